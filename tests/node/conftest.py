@@ -12,18 +12,18 @@ WHOLE_BYTES_MAX = probe.PROBE_BYTES_MAX
 
 
 @pytest.fixture(autouse=True)
-def _plans_made_once() -> Generator[None]:
-    """Let the nodes of a simulated cluster share their plans: it saves half of the time.
+def _memoize_plans() -> Generator[None]:
+    """Share plans between the nodes of a simulated cluster, which halves the run time.
 
-    That they leave the same trace without it is tested in tests/simulation.
+    tests/simulation checks that the trace is the same without sharing.
     """
     with memoized_plans():
         yield
 
 
 @pytest.fixture(autouse=True)
-def _no_search_for_cycles() -> Generator[None]:
-    """Let it wait for the end of a test, as in the simulator's own runs."""
+def _disable_gc() -> Generator[None]:
+    """Disable cyclic garbage collection during a test, as the simulator's runs do."""
     gc.disable()
     yield
     gc.enable()
@@ -31,17 +31,17 @@ def _no_search_for_cycles() -> Generator[None]:
 
 @pytest.fixture(autouse=True)
 def _small_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let probes stay as small as the first: their pieces were nearly half of all messages.
+    """Keep all probes at the initial size; otherwise they are nearly half of all messages.
 
-    They grow for the sake of bursts, which simulated links do not let pass.
+    Probes grow to get past a link's burst allowance, which simulated links do not have.
     """
     for module in (probe, estimate):
         monkeypatch.setattr(module, "PROBE_BYTES_MAX", probe.PROBE_BYTES_FIRST)
 
 
 @pytest.fixture
-def whole_probes(_small_probes: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let them grow all the same, where it matters what is measured, and when."""
+def full_size_probes(_small_probes: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Restore probe growth, for tests that depend on the results or timing of probes."""
     for module in (probe, estimate):
         monkeypatch.setattr(module, "PROBE_BYTES_MAX", WHOLE_BYTES_MAX)
 

@@ -1,8 +1,9 @@
-"""Valid messages that come when they should not, or say what cannot be: no node falls over them.
+"""Fuzz nodes with well-formed messages that are mistimed or have impossible contents.
 
-They are real ones of a cluster that trains, changes and recovers, given to copies of its nodes at
-any other time, many with fields of other messages in them. A copy may refuse to go on, if it is
-told another history; it may never raise. ``GREEDW_FUZZ`` multiplies their number.
+The messages are recorded from a cluster that trains, changes its membership and recovers. They are
+delivered to copies of its nodes at other times, often with fields taken from other messages. A copy
+may stop if it receives a conflicting history, but it must never raise. ``GREEDW_FUZZ`` multiplies
+the number of runs.
 """
 
 import copy
@@ -31,7 +32,7 @@ SCALE: Final = int(os.environ.get("GREEDW_FUZZ", "1"))
 SECOND_US: Final = 1_000_000
 SCENES: Final = 60
 EVERY_SCENES: Final = 4
-"""How often something happens to the cluster."""
+"""Number of scenes between two faults or operations on the cluster."""
 
 MESSAGES_OF_A_COPY: Final = 25
 KEPT_OF_A_KIND: Final = 40
@@ -41,7 +42,7 @@ NUMBERS: Final = (0, 1, 2, 255, 2**31, 2**62 - 1)
 
 
 class Overheard:
-    """What the nodes of a cluster said, by kind, and the values that were in it, by field."""
+    """Recorder of a cluster's messages by type, and of their values by field name."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -50,7 +51,7 @@ class Overheard:
         self._values: dict[str, deque[Any]] = defaultdict(newest)
 
     def __call__(self, _host: SimHost, send: Send) -> bool:
-        """Remember a message; none is lost by it."""
+        """Record a message without dropping it."""
         self._messages[type(send.message)].append(send.message)
         self._note(send.message)
         return False
@@ -60,7 +61,7 @@ class Overheard:
         return set(self._messages)
 
     def any_message(self) -> ControlMessage:
-        """Return a message, as it was or with other values in up to three fields."""
+        """Return a recorded message with up to three fields mutated."""
         kind = self._rng.choice(sorted(self._messages, key=lambda kind: kind.__name__))
         message = self._rng.choice(self._messages[kind])
         for _ in range(self._rng.randrange(4)):
@@ -68,7 +69,7 @@ class Overheard:
         return message
 
     def _altered(self, record: RecordT) -> RecordT:
-        """Return the record with one field changed, in it or in a record inside; if that is one."""
+        """Return the record with one field, possibly nested, mutated if the result is valid."""
         names = record.__struct_fields__
         if not names:
             return record
@@ -84,7 +85,7 @@ class Overheard:
         fields = [other if field == name else getattr(record, field) for field in names]
         try:
             return unpack(msgspec.msgpack.encode(fields), type(record))
-        except MalformedMessageError:  # no peer could send it, because it would not be taken in
+        except MalformedMessageError:  # the receiver would reject it when decoding
             return record
 
     def _note(self, record: Record) -> None:
@@ -98,7 +99,7 @@ class Overheard:
 
 
 def scenes(cluster: SimCluster, rng: random.Random) -> Iterator[None]:
-    """Let a cluster live through all that can happen to one, and stop at any moment."""
+    """Run a cluster through a series of faults and operations, yielding at random times."""
     job = cluster.submit(1, epochs=100_000)
     steps: tuple[Callable[[], object], ...] = (
         partial(cluster.crash, 3),
@@ -129,7 +130,7 @@ def _for_all(do: Callable[[int], None], cluster: SimCluster) -> None:
 def provoke(
     node: Node, now_us: int, senders: list[MemberId], said: Overheard, rng: random.Random
 ) -> None:
-    """Give a node messages and ticks, until it has had enough or stops."""
+    """Feed a node random messages and ticks, up to the limit or until it stops."""
     for _ in range(MESSAGES_OF_A_COPY):
         lineage = node.lineage if rng.random() < 0.9 else LineageId("f" * 32)
         message = events.MessageReceived(rng.choice(senders), lineage, said.any_message())
@@ -150,13 +151,13 @@ def itself(record: Record, _memo: dict[int, Any]) -> Record:
 def test_no_valid_message_at_any_time_makes_a_node_raise(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # No record ever changes, so copies of a node may share them. Most of a node is records.
+    # Records are immutable and make up most of a node, so copies of a node share them.
     monkeypatch.setattr(Record, "__deepcopy__", itself, raising=False)
-    rng = random.Random(seed)  # noqa: S311 - seeded, guards nothing
+    rng = random.Random(seed)  # noqa: S311 - not used for security
     cluster = SimCluster(4, seed)
     said = cluster.loses = Overheard(rng)
     for host in cluster.hosts:
-        host.unit_us = 20_000  # or there would be thousands of rounds
+        host.unit_us = 20_000  # otherwise there would be thousands of rounds
     cluster.found()
     for number in (1, 2, 3):
         cluster.join(number)
@@ -165,7 +166,7 @@ def test_no_valid_message_at_any_time_makes_a_node_raise(
     for _ in scenes(cluster, rng):
         senders = [host.member.id for host in cluster.hosts]
         now = [copy.deepcopy(host.node) for host in cluster.hosts if host.node is not None]
-        # Those of the scene before have not heard yet what was said since.
+        # The copies from the previous scene have not received the messages sent since then.
         for node in (*earlier, *copy.deepcopy(now)):
             provoke(node, cluster.agenda.now_us, senders, said, rng)
         earlier = now

@@ -13,7 +13,7 @@ SECOND_US = 1_000_000
 
 
 def formed(hosts: int, seed: int) -> SimCluster:
-    """Return a cluster of which all hosts are members."""
+    """Return a cluster in which all hosts are members."""
     cluster = SimCluster(hosts, seed)
     cluster.found()
     cluster.run_for(300_000)
@@ -24,7 +24,7 @@ def formed(hosts: int, seed: int) -> SimCluster:
 
 
 def training(hosts: int, seed: int, *, epochs: int = 2) -> SimCluster:
-    """Return a cluster with a job under way."""
+    """Return a cluster with a running job."""
     cluster = formed(hosts, seed)
     cluster.submit(hosts - 1, epochs=epochs)
     cluster.run_until(lambda: cluster.jobs(0) != (), within_us=20 * SECOND_US)
@@ -41,7 +41,7 @@ def members(cluster: SimCluster, number: int) -> tuple[MemberStatus, ...]:
 
 
 def random_run(seed: int) -> SimCluster:
-    """Train while connections break, hosts pause and members leave; everything must end well."""
+    """Train while connections break, hosts pause and members leave, and check the result."""
     rng = random.Random(seed)  # noqa: S311 - a test is seeded, not secret
     hosts = rng.randint(1, 7)
     cluster = SimCluster(hosts, seed, replay=f"pytest tests/node -k 'random_run and {seed}'")
@@ -72,7 +72,8 @@ def random_run(seed: int) -> SimCluster:
     # Paused hosts have not sent the heartbeat of the last round yet.
     cluster.run_for(5 * SECOND_US)
     digests = {d for n in staying for d in cluster.jobs(n)[-1].digests.values()}
-    # Who was out of reach when the job ended, and came back after the others had left, has none.
+    # A member has no digest if it was unreachable at the end of the job and returned after the
+    # others had left.
     assert len(digests) == 1 or (left and not digests), cluster.describe()
     return cluster
 
@@ -125,7 +126,7 @@ def test_all_links_are_measured_within_seconds_of_forming() -> None:
     )
 
 
-def test_links_are_rough_for_seconds_after_forming_and_that_to_a_dead_member_is_not() -> None:
+def test_link_estimates_become_precise_within_seconds_ignoring_crashed_member() -> None:
     cluster = formed(4, seed=5)
 
     def is_rough() -> bool:
@@ -134,10 +135,10 @@ def test_links_are_rough_for_seconds_after_forming_and_that_to_a_dead_member_is_
     assert is_rough()
     cluster.crash(3)
     cluster.run_until(lambda: not is_rough(), within_us=10 * SECOND_US)
-    assert cluster.status(2).topology.links_known == 6  # those among the three that live
+    assert cluster.status(2).topology.links_known == 6  # the links among the three survivors
 
 
-def test_founder_leaves_and_the_others_train_on() -> None:
+def test_training_continues_after_founder_leaves() -> None:
     cluster = training(4, seed=11, epochs=20)
     cluster.run_for(200_000)
     request = cluster.leave(0)
@@ -147,13 +148,13 @@ def test_founder_leaves_and_the_others_train_on() -> None:
     assert sorted(member_names(cluster, 1)) == ["host-1", "host-2", "host-3"]
 
 
-def test_last_member_leaves_at_once_when_it_is_alone() -> None:
+def test_sole_member_leaves_immediately() -> None:
     cluster = formed(1, seed=2)
     cluster.leave(0)
     assert cluster.hosts[0].stopped is not None
 
 
-def test_all_members_leaving_at_once_all_get_out() -> None:
+def test_all_members_can_leave_simultaneously() -> None:
     cluster = formed(4, seed=13)
     for number in range(4):
         cluster.leave(number)
@@ -163,7 +164,7 @@ def test_all_members_leaving_at_once_all_get_out() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", range(4))
-def test_killed_peer_is_known_to_everybody_at_once_and_the_job_goes_on_without_it(
+def test_crash_is_detected_immediately_by_all_and_job_continues(
     victim: int,
 ) -> None:
     cluster = training(4, seed=17, epochs=25)
@@ -179,7 +180,7 @@ def test_killed_peer_is_known_to_everybody_at_once_and_the_job_goes_on_without_i
     assert cluster.oracle.rounds == cluster.jobs(living[0])[-1].rounds
 
 
-def test_silent_peer_is_left_out_within_five_seconds_and_takes_part_again_when_it_is_back() -> None:
+def test_silent_peer_is_excluded_within_five_seconds_and_rejoins_when_it_resumes() -> None:
     cluster = training(3, seed=19, epochs=2_000)
     for host in cluster.hosts:
         host.unit_us = 20_000
@@ -201,7 +202,7 @@ def test_silent_peer_is_left_out_within_five_seconds_and_takes_part_again_when_i
     )
 
 
-def test_two_nodes_without_the_senior_one_freeze_and_go_on_when_it_is_heard_again() -> None:
+def test_younger_of_two_nodes_freezes_until_oldest_is_reachable_again() -> None:
     cluster = training(2, seed=23, epochs=50)
     cluster.pause(0, for_us=20 * SECOND_US)
     cluster.run_for(4 * SECOND_US)
@@ -212,14 +213,14 @@ def test_two_nodes_without_the_senior_one_freeze_and_go_on_when_it_is_heard_agai
     cluster.run_until(lambda: finished(cluster, 0, 1), within_us=60 * SECOND_US)
 
 
-def test_two_nodes_without_the_junior_one_go_on() -> None:
+def test_oldest_of_two_nodes_continues_without_the_other() -> None:
     cluster = training(2, seed=23, epochs=50)
     cluster.crash(1)
     cluster.run_until(lambda: finished(cluster, 0), within_us=30 * SECOND_US)
     assert cluster.oracle.rounds == cluster.jobs(0)[-1].rounds
 
 
-def test_job_can_be_stopped_by_the_members_that_live() -> None:
+def test_surviving_members_can_stop_the_job() -> None:
     cluster = training(4, seed=29, epochs=5_000)
     names = {status.name: number for number, status in enumerate(cluster.statuses())}
     leader = names[cluster.status(0).leader or ""]
@@ -230,7 +231,7 @@ def test_job_can_be_stopped_by_the_members_that_live() -> None:
     assert "stopped by a user" in cluster.jobs(asked)[-1].reason
 
 
-def test_running_job_stops_after_its_round_at_a_users_wish() -> None:
+def test_running_job_stops_after_current_round_on_request() -> None:
     cluster = training(3, seed=31, epochs=100)
     job = cluster.oracle.rounds
     cluster.stop_job(2, _job_id(cluster, 2))
@@ -240,7 +241,7 @@ def test_running_job_stops_after_its_round_at_a_users_wish() -> None:
 
 
 @pytest.mark.slow
-def test_job_goes_on_without_members_whose_worker_failed_while_the_others_are_a_quorum() -> None:
+def test_job_continues_after_worker_failure_while_the_rest_are_a_quorum() -> None:
     cluster = training(4, seed=37, epochs=20)
     cluster.run_for(100_000)
     cluster.hosts[3].kill_worker(_job_id(cluster, 3), "worker died: signal 9")
@@ -248,7 +249,7 @@ def test_job_goes_on_without_members_whose_worker_failed_while_the_others_are_a_
     assert cluster.oracle.rounds == cluster.jobs(0)[-1].rounds
 
 
-def test_job_fails_with_the_workers_last_words_when_those_left_are_no_quorum() -> None:
+def test_job_fails_with_worker_errors_when_the_rest_are_not_a_quorum() -> None:
     cluster = training(4, seed=37, epochs=5_000)
     cluster.run_for(100_000)
     assert cluster.status(1).members[0].name == "host-0"
@@ -285,7 +286,7 @@ def test_job_ends_everywhere_whenever_a_worker_dies(hosts: int, seed: int) -> No
     cluster.run_until(lambda: finished(cluster, *range(hosts)), within_us=60 * SECOND_US)
 
 
-def test_job_is_refused_by_name_before_its_first_round_when_a_node_lacks_the_data() -> None:
+def test_job_is_refused_before_first_round_naming_the_node_that_lacks_data() -> None:
     cluster = formed(3, seed=41)
     cluster.hosts[1].refusal = "data set /data has hash aa, the job names bb"
     cluster.submit(2)
@@ -309,7 +310,7 @@ def leader_of(cluster: SimCluster) -> int:
     return names.index(cluster.status(0).leader or "")
 
 
-def test_job_is_refused_at_once_with_the_reason_where_no_quorum_is_heard() -> None:
+def test_job_is_refused_immediately_with_reason_when_no_quorum_is_reachable() -> None:
     cluster = formed(3, seed=44)
     asked = leader_of(cluster)
     others = [n for n in range(3) if n != asked]
@@ -325,7 +326,7 @@ def test_job_is_refused_at_once_with_the_reason_where_no_quorum_is_heard() -> No
 
 
 @pytest.mark.parametrize("by_the_leader", [True, False])
-def test_job_that_was_given_up_does_not_start_when_the_quorum_is_back(
+def test_failed_submission_does_not_start_when_quorum_returns(
     by_the_leader: bool,
 ) -> None:
     cluster = formed(3, seed=45)
@@ -354,7 +355,7 @@ def test_job_starts_without_a_member_that_is_not_reachable() -> None:
     cluster.run_until(lambda: finished(cluster, *living), within_us=20 * SECOND_US)
 
 
-def test_lone_founder_goes_on_after_a_restart_in_a_new_lineage() -> None:
+def test_sole_member_continues_in_new_lineage_after_restart() -> None:
     cluster = formed(1, seed=47)
     before = cluster.status(0).lineage
     cluster.crash(0)
@@ -367,7 +368,7 @@ def test_lone_founder_goes_on_after_a_restart_in_a_new_lineage() -> None:
     cluster.run_until(lambda: finished(cluster, 0), within_us=30 * SECOND_US)
 
 
-def test_restarted_member_is_admitted_as_a_new_life_when_no_job_runs() -> None:
+def test_restarted_member_is_admitted_as_new_incarnation_when_no_job_runs() -> None:
     cluster = formed(3, seed=53)
     # Until the links are measured, entries follow one another and the leader may change.
     cluster.run_for(8 * SECOND_US)
@@ -383,7 +384,7 @@ def test_restarted_member_is_admitted_as_a_new_life_when_no_job_runs() -> None:
     assert cluster.are_members(0, 1, 2)
 
 
-def test_same_seed_gives_the_same_trace_and_another_seed_another_one() -> None:
+def test_trace_is_determined_by_the_seed() -> None:
     one = random_run(4).trace_digest()
     assert random_run(4).trace_digest() == one
     assert random_run(8).trace_digest() != one

@@ -1,4 +1,4 @@
-"""While a quorum is alive, the job goes on: a back-off ends when the others wait for it."""
+"""A job continues while a quorum is alive: a backoff ends early if it blocks the others."""
 
 import pytest
 
@@ -10,7 +10,7 @@ SECOND_US = 1_000_000
 
 
 def slow_down(cluster: SimCluster, number: int, times: int) -> None:
-    """Make every link of a host slower, both ways."""
+    """Slow down all links of a host in both directions."""
     one = cluster.hosts[number].node_id
     for host in cluster.hosts:
         if host.node_id != one:
@@ -23,10 +23,10 @@ def events_of(cluster: SimCluster, number: int) -> list[str]:
 
 
 @pytest.mark.slow
-def test_member_that_fell_behind_again_and_again_goes_on_at_once_when_rounds_wait_for_it(
+def test_lagging_member_ends_its_backoff_when_rounds_wait_for_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(admissions, "PACED_ROUNDS_MAX", 1)  # so that it cannot keep up
+    monkeypatch.setattr(admissions, "PACED_ROUNDS_MAX", 1)  # so that the member cannot keep up
     cluster = SimCluster.formed(3, seed=1)
     for host in cluster.hosts:
         host.results_kept = 2
@@ -42,14 +42,14 @@ def test_member_that_fell_behind_again_and_again_goes_on_at_once_when_rounds_wai
     )
     fetched = events_of(cluster, late).count("state installed")
     cluster.run_for(2 * SECOND_US)
-    assert events_of(cluster, late).count("state installed") == fetched, "it rests for a while"
+    assert events_of(cluster, late).count("state installed") == fetched, "it must back off"
     cluster.crash(3 - late)
     reached = cluster.oracle.rounds
     cluster.run_until(lambda: cluster.oracle.rounds > reached + 2, within_us=4 * SECOND_US)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_round_is_repeated_as_soon_as_the_worker_is_back_that_it_takes(seed: int) -> None:
+def test_round_is_retried_as_soon_as_the_required_worker_is_back(seed: int) -> None:
     cluster = SimCluster.formed(3, seed)
     for host in cluster.hosts:
         host.unit_us = 100_000
@@ -59,7 +59,7 @@ def test_round_is_repeated_as_soon_as_the_worker_is_back_that_it_takes(seed: int
     needed, gone = (n for n in range(3) if n != leader)
     cluster.crash(gone)
     cluster.run_for(SECOND_US)
-    for _ in range(9):  # so that each failure would make the next pause longer
+    for _ in range(9):  # repeated failures would normally increase the backoff
         cluster.run_for(150_000)
         job = cluster.jobs(needed)[-1].id
         cluster.hosts[needed].crash_worker(job, "worker died: signal 9", restart_after_us=100_000)
@@ -71,8 +71,8 @@ def test_round_is_repeated_as_soon_as_the_worker_is_back_that_it_takes(seed: int
     )
 
 
-@pytest.mark.usefixtures("whole_probes")
-def test_simulator_finds_a_job_that_waits_though_a_quorum_could_go_on_with_it() -> None:
+@pytest.mark.usefixtures("full_size_probes")
+def test_simulator_detects_job_that_stalls_although_a_quorum_could_continue() -> None:
     cluster = SimCluster.formed(3, seed=3)
     cluster.submit(0, epochs=100_000)
     cluster.run_until(lambda: cluster.oracle.rounds >= 5, within_us=20 * SECOND_US)
@@ -87,7 +87,7 @@ def test_simulator_finds_a_job_that_waits_though_a_quorum_could_go_on_with_it() 
     cluster.block(0, 1)
     cluster.block(1, 2)
     cluster.block(2, 0)
-    watch(2 * STALL_US_MAX)  # nobody could
+    watch(2 * STALL_US_MAX)  # no quorum can continue
     for one, other in ((0, 1), (1, 2), (2, 0)):
         cluster.unblock(one, other)
     cluster.loses = lambda _host, _send: True
@@ -95,7 +95,7 @@ def test_simulator_finds_a_job_that_waits_though_a_quorum_could_go_on_with_it() 
         watch(2 * STALL_US_MAX)
 
 
-def test_who_is_called_back_from_resting_has_a_state_at_once() -> None:
+def test_member_recalled_from_standby_participates_promptly() -> None:
     cluster = SimCluster(3, seed=3)
     late = cluster.hosts[2]
     cluster.network.extra_latency_us[late.node_id] = 100_000

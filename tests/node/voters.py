@@ -1,4 +1,4 @@
-"""A voter to which a test tells messages that no honest cluster would send."""
+"""A voter to which tests deliver messages that a correct cluster would not send."""
 
 from dataclasses import dataclass
 
@@ -32,7 +32,7 @@ SECOND_US = 1_000_000
 
 @dataclass
 class Voter:
-    """A member that holds a round's bytes, and from which the round's ACCEPT was kept."""
+    """A member that holds a round's result but has not received the round's ACCEPT."""
 
     node: Node
     me: MemberId
@@ -65,7 +65,7 @@ class Voter:
         return newest.from_view
 
     def told_accept(self, **changes: object) -> list[effects.Effect]:
-        """Tell the voter to accept the round with these fields changed."""
+        """Deliver the round's ACCEPT with the given entry fields changed."""
         entry = msgspec.structs.replace(self.round, **changes)
         return self.tell(msgspec.structs.replace(self.accept, entry=entry))
 
@@ -89,7 +89,7 @@ def answers(told: list[effects.Effect], kind: type) -> list[object]:
 
 
 def heartbeat(voter: Voter) -> Heartbeat:
-    """Return what a member says that knows no more than the voter, and cannot compute."""
+    """Return the heartbeat of a member at the voter's log position that cannot compute."""
     return Heartbeat(
         committed=EntryIndex(voter.round.index - 1),
         entry_id=voter.round.previous,

@@ -1,4 +1,4 @@
-"""The simulated disk: what survives a loss of power, and what may not."""
+"""Durability of the simulated disk's contents across a power loss."""
 
 import random
 
@@ -42,7 +42,7 @@ def survivors(disk: Disk, seed: int) -> list[int]:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("done", range(STEPS + 1))
-def test_older_checkpoint_is_found_whenever_the_power_goes_while_a_new_one_is_written(
+def test_a_checkpoint_survives_power_loss_at_any_step_of_writing_a_new_one(
     done: int, seed: int
 ) -> None:
     disk = Disk()
@@ -56,7 +56,7 @@ def test_older_checkpoint_is_found_whenever_the_power_goes_while_a_new_one_is_wr
     assert set(found) <= {1, 2}
 
 
-def test_checkpoint_whose_files_were_not_synced_is_lost_or_torn_by_some_loss_of_power() -> None:
+def test_unsynced_checkpoint_is_sometimes_lost_or_torn_by_power_loss() -> None:
     lost = 0
     for seed in range(50):
         disk = Disk()
@@ -70,7 +70,7 @@ def test_checkpoint_whose_files_were_not_synced_is_lost_or_torn_by_some_loss_of_
     assert 0 < lost < 50
 
 
-def test_name_that_was_not_synced_may_be_gone_and_then_the_one_before_is_back() -> None:
+def test_unsynced_rename_may_revert_to_previous_checkpoint() -> None:
     seen: set[tuple[int, ...]] = set()
     for seed in range(50):
         disk = Disk()
@@ -86,7 +86,7 @@ def test_name_that_was_not_synced_may_be_gone_and_then_the_one_before_is_back() 
     assert seen == {(1,), (2,)}
 
 
-def test_full_disk_takes_no_checkpoint_and_keeps_what_it_has_and_the_durable_record() -> None:
+def test_full_disk_rejects_checkpoints_but_keeps_old_ones_and_the_durable_record() -> None:
     disk = Disk()
     write(disk, 1, keep=1)
     disk.full = True
@@ -97,7 +97,7 @@ def test_full_disk_takes_no_checkpoint_and_keeps_what_it_has_and_the_durable_rec
     assert disk.durable == Durable(LINEAGE, EntryIndex(5), None)
 
 
-def test_no_more_checkpoints_stay_than_are_kept_and_those_are_the_last_written() -> None:
+def test_only_the_most_recently_written_checkpoints_are_kept() -> None:
     disk = Disk()
     for number in (5, 9, 3):
         write(disk, number, keep=2)

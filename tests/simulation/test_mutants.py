@@ -1,8 +1,8 @@
-"""Every planted fault is found, by runs that begin at the seed that is known to show it soonest.
+"""The simulator detects every mutant, starting from the seed known to expose it fastest.
 
-A change of the protocol or of the faults changes all runs. Where a test here fails, or the tests
-take long, look for the seeds anew: python tests/simulation/test_mutants.py [NAME...]. Of all of
-them that takes minutes.
+A change to the protocol or to the faults changes all runs. If these tests fail or become slow,
+search for new seeds: python tests/simulation/test_mutants.py [NAME...]. The search takes minutes
+for all mutants.
 """
 
 import json
@@ -22,7 +22,7 @@ SEEDS = Path(__file__).parent / "mutant_seeds.json"
 NAMES = [mutant.name for mutant in MUTANTS]
 SHORT_S = 0.1
 MORE_SEEDS = 12
-"""So many seeds are tried after the first that shows a fault, unless one takes a short run."""
+"""Number of seeds tried after the first that exposes a mutant, unless one run is short."""
 
 
 def known_seeds() -> dict[str, int]:
@@ -31,25 +31,25 @@ def known_seeds() -> dict[str, int]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)  # one that is hard to find, when its seed is not known any more
+@pytest.mark.timeout(900)  # allows a long search if the recorded seed is stale
 @pytest.mark.parametrize("name", NAMES)
-def test_planted_fault_is_found(name: str) -> None:
+def test_mutant_is_detected(name: str) -> None:
     mutant = mutant_named(name)
     assert mutant is not None
     kill = find_mutant(mutant, first=known_seeds().get(name, 0))
     assert kill.seeds is not None, f"{name} survived {SEEDS_BUDGET} runs: {mutant.description}"
 
 
-def test_seeds_are_known_of_planted_faults_alone_and_within_the_budget() -> None:
+def test_every_mutant_has_exactly_one_recorded_seed_within_the_budget() -> None:
     known = known_seeds()
     assert sorted(known) == sorted(NAMES)
     assert max(known.values()) < SEEDS_BUDGET
 
 
 def cheapest_seed(name: str) -> int | None:
-    """Return a seed whose run shows a planted fault after little processor time, if any does."""
+    """Return a seed that exposes a mutant in little CPU time, or None if no seed does."""
     mutant = mutant_named(name)
-    assert mutant is not None, f"there is no mutant {name}"
+    assert mutant is not None, f"unknown mutant {name}"
     cost_s, cheapest, stop, seed = float("inf"), None, SEEDS_BUDGET, 0
     while seed < stop and cost_s > SHORT_S:
         begin_s = time.process_time()

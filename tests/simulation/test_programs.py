@@ -1,4 +1,4 @@
-"""What becomes of a job whose program is at fault on one machine, or on some samples."""
+"""Jobs with a program that fails on one machine or on some samples."""
 
 from dataclasses import replace
 
@@ -40,12 +40,12 @@ def test_machine_on_which_samples_raise_leaves_the_job_in_the_third_round() -> N
     cluster.hosts[1].program.failure_mode = ProgramFailureMode.RAISES
     cluster.run_until(lambda: "worker failed" in events_of(cluster, 1), within_us=20 * SECOND_US)
     assert goes_on(cluster)
-    # The third one may have begun early, while the second was not decided.
+    # The third round may have started speculatively, before the second was decided.
     assert 0 < events_of(cluster, 0).count("round passed over") < CONSECUTIVE_SKIPS_MAX
     assert cluster.are_members(0, 1, 2)
 
 
-def test_machine_on_which_the_program_crashes_starts_it_again_three_times() -> None:
+def test_crashing_program_is_restarted_three_times() -> None:
     cluster = training(unit_us=20_000)
     cluster.hosts[2].program.failure_mode = ProgramFailureMode.CRASHES
     cluster.run_until(lambda: "worker failed" in events_of(cluster, 2), within_us=20 * SECOND_US)
@@ -54,7 +54,7 @@ def test_machine_on_which_the_program_crashes_starts_it_again_three_times() -> N
     assert goes_on(cluster)
 
 
-def test_others_go_on_without_a_machine_on_which_the_program_hangs_until_it_has_another() -> None:
+def test_others_continue_while_program_hangs_on_one_machine_until_worker_is_replaced() -> None:
     cluster = training(unit_us=400_000)
     program = cluster.hosts[2].program
     program.failure_mode = ProgramFailureMode.HANGS
@@ -78,14 +78,14 @@ def test_samples_that_raise_on_every_machine_fail_the_job_and_the_next_one_runs(
     assert [job.state for job in cluster.jobs(1)] == ["failed", "running"]
 
 
-def test_others_do_not_wait_for_a_member_that_hangs_over_what_came_before() -> None:
-    """It cannot follow to the entry after which it was last asked, and takes part in none."""
+def test_others_do_not_wait_for_a_member_that_hangs_on_an_earlier_entry() -> None:
+    """The member cannot reach the entry of its latest attempt, so it joins no attempt."""
     planned = CampaignSpec(118, 119, profile="programs", only=frozenset({0, 4})).run_plan(118)
     assert run(planned).fault == ""
 
 
-def test_member_without_a_worker_votes_for_no_state_that_most_others_do_not_have() -> None:
-    """Those who propose next would be bound by it, and refused by all who know better."""
+def test_member_without_worker_does_not_vote_for_a_state_that_most_others_lack() -> None:
+    """Later proposers would have to adopt that value, and correct replicas would refuse it."""
     planned = replace(CampaignSpec(15, 16, profile="programs").run_plan(15), faults=())
     alone = Run(planned)
     agenda, (bad, *_, broken, _) = alone.cluster.agenda, alone.cluster.hosts[:5]

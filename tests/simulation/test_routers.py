@@ -1,4 +1,4 @@
-"""Whole runs with faults in clusters of which most members can only dial out."""
+"""Runs with faults in clusters where most members can only make outgoing connections."""
 
 import pytest
 
@@ -12,7 +12,7 @@ KINDS = frozenset({"resets", "delays", "pauses", "slow-nodes", "workers", "parti
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_run_with_faults_is_clean_where_only_two_hosts_can_be_dialled(seed: int) -> None:
+def test_run_with_faults_passes_when_only_two_hosts_accept_connections(seed: int) -> None:
     profile = profile_named("bad-link")
     assert profile is not None
     planned = plan_seed(seed, profile, nodes=6, kinds=KINDS)

@@ -1,4 +1,4 @@
-"""Whole runs of the shipped simulator: clean, repeatable, and striking where they are aimed."""
+"""Complete simulator runs pass, are deterministic, and inject faults at the targeted steps."""
 
 import os
 import subprocess
@@ -32,32 +32,32 @@ def traces() -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(len(PROFILES)))
-def test_run_of_each_profile_is_clean(seed: int) -> None:
+def test_run_of_each_profile_passes(seed: int) -> None:
     outcome = run_seed(CampaignSpec(seed, seed + 1), seed)
     assert outcome.fault == ""
     assert outcome.entries > 0
 
 
 @pytest.mark.slow
-def test_far_node_that_restarts_while_one_trains_alone_is_admitted_when_rounds_are_shared() -> None:
-    """It has caught up while its earlier life is still in the view."""
+def test_distant_node_restarted_in_solo_mode_is_admitted_in_data_parallel_mode() -> None:
+    """The node catches up while its previous incarnation is still in the view."""
     assert run_seed(CampaignSpec(7598, 7599, profile="far"), 7598).fault == ""
 
 
-def test_round_that_lacks_a_member_that_is_down_and_one_without_a_worker_is_not_the_end() -> None:
-    """The third one has accepted it. The two that are there give up their votes, and go on."""
+def test_cluster_recovers_from_round_blocked_by_crashed_member_and_failed_worker() -> None:
+    """The third member accepted the round. The two running members reincarnate and continue."""
     outcome = run_seed(CampaignSpec(9972, 9973, profile="alone"), 9972)
     assert (outcome.fault, outcome.progress_required, outcome.recoveries) == ("", True, 1)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [3718, 5485, 7936])
-def test_cluster_gets_over_a_spoiled_state_that_is_passed_on_or_outlasts_its_job(seed: int) -> None:
+def test_cluster_recovers_from_corrupted_state_that_spreads_or_outlasts_its_job(seed: int) -> None:
     outcome = run_seed(CampaignSpec(seed, seed + 1, profile="bad-memory"), seed)
     assert (outcome.fault, outcome.progress_required) == ("", True)
 
 
-def test_same_seed_gives_the_same_trace_and_another_seed_another_one() -> None:
+def test_trace_is_determined_by_the_seed() -> None:
     order = CampaignSpec(0, 100, profile="mixed")
     one = run_seed(order, 7).trace
     assert run_seed(order, 7).trace == one
@@ -66,7 +66,7 @@ def test_same_seed_gives_the_same_trace_and_another_seed_another_one() -> None:
 
 @pytest.mark.slow
 def test_trace_does_not_depend_on_the_hash_seed() -> None:
-    """This process has another one than that, drawn at random."""
+    """The test process has a random hash seed, and the subprocess has a fixed one."""
     found = subprocess.run(
         [sys.executable, "-c", PROGRAM, os.path.dirname(__file__)],
         env={**os.environ, "PYTHONHASHSEED": "42"},
@@ -98,9 +98,9 @@ def test_nodes_of_a_simulation_share_each_view_and_plan(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-def test_every_step_is_reached_by_a_fault_that_is_aimed_at_it() -> None:
-    """Faults that only pause for a moment leave all later steps to come."""
-    missing = set(STEPS) - {"reborn"}  # seldom needed; see the seed below
+def test_targeted_faults_reach_every_step() -> None:
+    """The faults are 1 ms pauses, so they do not prevent later steps."""
+    missing = set(STEPS) - {"reborn"}  # this step is rare; the next test covers it
     for seed in range(12):
         power = profile_named("power")
         assert power is not None
@@ -126,8 +126,8 @@ def test_every_step_is_reached_by_a_fault_that_is_aimed_at_it() -> None:
     assert missing == set()
 
 
-def test_members_whose_state_died_with_the_senior_half_give_up_their_votes_and_go_on() -> None:
-    """The senior one alone chose a round and admitted a third one, and died with its state."""
+def test_members_reincarnate_and_continue_when_state_is_lost_with_oldest_member() -> None:
+    """The oldest member chose a round alone, admitted a third, and crashed with the state."""
     run = Run(CampaignSpec(163, 164, profile="three", only=frozenset({2, 3, 4})).run_plan(163))
     assert run.go().fault == ""
     given_up = [h.name for h in run.cluster.hosts for n in h.notes if n.event == "votes given up"]
@@ -138,37 +138,37 @@ def test_members_whose_state_died_with_the_senior_half_give_up_their_votes_and_g
 @pytest.mark.parametrize(
     ("profile", "seed", "only"),
     [
-        pytest.param("leave", 876, {4, 5, 11}, id="newcomer whose acquaintances have left"),
-        pytest.param("power", 1616, None, id="memory on a host that is cut off"),
-        pytest.param("data", 2279, {1}, id="data that is still on its way"),
+        pytest.param("leave", 876, {4, 5, 11}, id="newcomer whose known peers have left"),
+        pytest.param("power", 1616, None, id="state on a partitioned host"),
+        pytest.param("data", 2279, {1}, id="data still in transfer"),
     ],
 )
-def test_nothing_is_demanded_that_nobody_can_do(
+def test_oracle_does_not_require_impossible_progress(
     profile: str, seed: int, only: set[int] | None
 ) -> None:
     chosen = None if only is None else frozenset(only)
     assert run_seed(CampaignSpec(seed, seed + 1, profile=profile, only=chosen), seed).fault == ""
 
 
-def test_host_that_crashes_as_it_takes_part_with_a_share_that_is_there_breaks_no_rule() -> None:
+def test_crash_while_joining_attempt_with_computed_share_violates_no_invariant() -> None:
     planned = CampaignSpec(144, 145, profile="mixed", only=frozenset({4, 8, 9})).run_plan(144)
     assert run(planned).fault == ""
 
 
-def test_sum_of_an_older_lineage_is_not_taken_for_one_of_the_same_entry_and_ballot() -> None:
-    """Host 1 has kept one that came before all others lost their power."""
+def test_partial_sum_from_older_lineage_is_not_used_for_same_entry_and_ballot() -> None:
+    """Host 1 still buffers a partial sum from before all other hosts lost power."""
     planned = CampaignSpec(5505, 5506, profile="stripes", only=frozenset({0, 1, 6})).run_plan(5505)
     assert run(planned).fault == ""
 
 
 @pytest.mark.slow
-def test_state_counts_although_the_last_member_that_had_it_leaves_before_it_is_written() -> None:
+def test_run_passes_when_last_holder_of_a_state_leaves_before_it_is_written() -> None:
     outcome = run_seed(CampaignSpec(2473, 2474, profile="stripes"), 2473)
     assert outcome.fault == ""
 
 
 @pytest.mark.slow
-def test_failing_run_is_told_with_its_replay_and_only_with_faults_that_it_takes() -> None:
+def test_failing_run_is_reported_with_replay_command_and_minimal_faults() -> None:
     mutant = mutant_named("old-ballot-not-refused") or mutant_named("lower-ballot-not-refused")
     assert mutant is not None
     order = CampaignSpec(0, 100, profile="mixed")
@@ -191,7 +191,7 @@ def kind_of(fault: PlannedFault | TargetedFault | FaultScenario) -> str:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_switch_leaves_out_faults_of_its_kind_and_no_others(kind: str) -> None:
+def test_disabling_a_fault_kind_removes_only_faults_of_that_kind(kind: str) -> None:
     for seed in range(27):
         order = CampaignSpec(seed, seed + 1)
         everything = order.run_plan(seed)
@@ -201,7 +201,7 @@ def test_switch_leaves_out_faults_of_its_kind_and_no_others(kind: str) -> None:
         assert without.torn_writes == (kind != "torn-writes")
 
 
-def test_plan_of_a_seed_has_faults_of_every_kind_within_some_hundred_seeds() -> None:
+def test_every_fault_kind_is_planned_within_300_seeds() -> None:
     kinds = {
         kind_of(fault)
         for seed in range(300)
@@ -210,7 +210,7 @@ def test_plan_of_a_seed_has_faults_of_every_kind_within_some_hundred_seeds() -> 
     assert kinds == ALL - {"torn-writes"}
 
 
-def test_hosts_that_stay_down_for_ever_are_planned_and_the_rest_comes_back() -> None:
+def test_some_plans_leave_hosts_down_permanently() -> None:
     plans = [CampaignSpec(seed, seed + 1).run_plan(seed) for seed in range(300)]
     assert any(plan.left_down for plan in plans)
     assert any(fault.duration_us >= NEVER_US for plan in plans for fault in plan.faults)
@@ -218,9 +218,9 @@ def test_hosts_that_stay_down_for_ever_are_planned_and_the_rest_comes_back() -> 
 
 
 @pytest.mark.slow
-def test_every_plot_begins_within_some_runs() -> None:
+def test_every_fault_scenario_is_triggered_by_some_run() -> None:
     begun: set[str] = set()
-    for seed in range(93, 300):  # one in fifty has the rarest of them, and the first of those is 93
+    for seed in range(93, 300):  # the rarest scenario occurs in 1 of 50 runs, first at seed 93
         begun |= {*run_seed(CampaignSpec(seed, seed + 1, profile="plots"), seed).triggered} & {
             *SCENARIOS
         }
@@ -230,8 +230,8 @@ def test_every_plot_begins_within_some_runs() -> None:
 
 
 @pytest.mark.slow
-def test_cluster_that_nodes_join_and_leave_all_the_time_trains_a_hundred_rounds() -> None:
-    """With a fifth of the nodes of the profile, which alone would take most of a minute."""
+def test_cluster_with_constant_churn_trains_a_hundred_rounds() -> None:
+    """Uses a fifth of the profile's nodes, because the full size takes almost a minute."""
     outcome = run(plan_seed(1, CHURN, nodes=12, kinds=ALL))
     assert outcome.fault == ""
     assert outcome.rounds >= CHURN.train_rounds

@@ -1,4 +1,4 @@
-"""Shrinking a list of faults to those that a failure takes."""
+"""Shrinking a list of faults to a minimal set that reproduces a failure."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -18,7 +18,7 @@ def test_shrinking_finds_exactly_the_faults_that_are_needed(
 
 
 @given(everything=numbers, data=st.data())
-def test_what_is_left_fails_still_and_nothing_can_be_left_out_alone(
+def test_shrunk_set_still_fails_and_is_minimal(
     everything: tuple[int, ...], data: st.DataObject
 ) -> None:
     causes = data.draw(st.lists(st.sets(st.sampled_from(everything), min_size=1), min_size=1))
@@ -32,7 +32,7 @@ def test_what_is_left_fails_still_and_nothing_can_be_left_out_alone(
 
 
 @given(everything=numbers, tries=st.integers(min_value=0, max_value=20))
-def test_no_more_runs_are_made_than_allowed_and_the_rest_still_fails(
+def test_shrinking_respects_run_limit_and_result_still_fails(
     everything: tuple[int, ...], tries: int
 ) -> None:
     asked: list[tuple[int, ...]] = []

@@ -1,4 +1,4 @@
-"""Nodes that become slow in the middle of a round, and others that take their units."""
+"""Work stealing from nodes that slow down in the middle of a round."""
 
 from dataclasses import replace
 from functools import partial
@@ -20,7 +20,7 @@ SECOND = 1_000_000
 
 
 def round_us(*, stealing: bool, slower: int) -> int:
-    """How long a round takes in the middle of which a node becomes so many times slower."""
+    """Return the duration of a round in which one node slows down by the factor ``slower``."""
     cluster = SimCluster(HOSTS, 7, NetworkOptions(), "")
     for host in cluster.hosts:
         host.unit_us = UNIT_US
@@ -42,7 +42,7 @@ def round_us(*, stealing: bool, slower: int) -> int:
     return ends_us[-1] - ends_us[-2]
 
 
-def test_a_node_four_times_slower_from_mid_round_costs_less_than_half_with_stealing() -> None:
+def test_stealing_more_than_halves_the_cost_of_a_fourfold_mid_round_slowdown() -> None:
     usual = round_us(stealing=True, slower=1)
     assert round_us(stealing=False, slower=1) == usual
     cost = round_us(stealing=False, slower=4) - usual
@@ -52,7 +52,7 @@ def test_a_node_four_times_slower_from_mid_round_costs_less_than_half_with_steal
 
 @pytest.mark.parametrize("action", ["crash", "pause", "isolate"])
 @pytest.mark.parametrize("step", STEALING_STEPS)
-def test_who_steals_or_is_stolen_from_may_die_at_each_step(step: str, action: str) -> None:
+def test_thief_or_straggler_may_fail_at_any_step(step: str, action: str) -> None:
     profile = profile_named("stealing")
     assert profile is not None
     for seed in range(5):
@@ -65,4 +65,4 @@ def test_who_steals_or_is_stolen_from_may_die_at_each_step(step: str, action: st
         assert outcome.fault == ""
         if step in outcome.triggered:
             return
-    pytest.fail(f"no run came to the step {step!r}")
+    pytest.fail(f"no run reached the step {step!r}")

@@ -1,4 +1,4 @@
-"""Faults that strike attempts of several stripes, by plans that are chosen and by any at all."""
+"""Faults in attempts with several stripes, using both the planner's and random trees."""
 
 import random
 
@@ -16,11 +16,12 @@ from greedw_p2p.view import Stripe, Traffic, Tree
 
 SEEDS = range(16)
 SHAPED = range(8)
-"""They find every planted fault of sums that twice as many find, the last with the eighth."""
+"""Seeds for random trees. These 8 detect the same partial-sum mutants as 16 do; the last mutant
+needs the eighth seed."""
 
 
 class Watch:
-    """Counts the attempts of several stripes that end well, and that break, at any host."""
+    """Counters of finished and failed multi-stripe attempts on all hosts."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.finished = 0
@@ -42,7 +43,7 @@ class Watch:
 
 
 def random_tree(rng: random.Random, count: int, root: int) -> Tree:
-    """Return a tree over nodes in any order, rooted anywhere."""
+    """Return a random tree with the given root."""
     order = [root, *rng.sample([n for n in range(count) if n != root], count - 1)]
     parents = [root] * count
     for place in range(1, count):
@@ -53,7 +54,7 @@ def random_tree(rng: random.Random, count: int, root: int) -> Tree:
 def any_stripes(
     network: Network, traffic: Traffic, before: tuple[Stripe, ...], root: NodeId | None = None
 ) -> tuple[Stripe, ...]:
-    """Return stripes that no costs would lead to, the same on every node."""
+    """Return random stripes that ignore link costs and are identical on every node."""
     del before
     members = network.nodes
     rng = random.Random(f"{members} {traffic} {root}")  # noqa: S311 - the same on every node
@@ -68,23 +69,23 @@ def any_stripes(
 
 
 @pytest.mark.slow
-def test_faults_strike_rounds_of_several_stripes_and_every_sample_counts_once(
+def test_every_sample_counts_once_under_faults_in_multi_stripe_rounds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     watch = Watch(monkeypatch)
-    # Every campaign has many more of these runs: here there are as many as it takes to see that
-    # faults strike where they are meant to.
+    # Campaigns include many more such runs. This test only runs enough of them to show that faults
+    # hit multi-stripe attempts.
     for seed in SEEDS:
         outcome = run_seed(CampaignSpec(seed, seed + 1, profile="stripes"), seed)
         assert outcome.fault == ""
         if watch.finished > 100 and watch.broken > 5 and watch.two_ways > 50:
             return
-    pytest.fail(f"{watch.finished} finished, {watch.broken} broken, {watch.two_ways} two ways")
+    pytest.fail(f"{watch.finished} finished, {watch.broken} failed, {watch.two_ways} asymmetric")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("profile", ["mixed", "bad-link", "slow-links"])
-def test_trees_up_and_down_of_any_shape_end_with_the_same_sums(
+def test_arbitrary_reduce_and_broadcast_trees_give_the_same_result(
     monkeypatch: pytest.MonkeyPatch, profile: str
 ) -> None:
     monkeypatch.setattr(fold, "select_for_network", any_stripes)

@@ -1,4 +1,4 @@
-"""Workers that are lost or stand still while rounds begin early, and what others make of it."""
+"""Workers that crash or stall during speculative rounds, and the cluster's response."""
 
 import random
 from dataclasses import replace
@@ -22,7 +22,7 @@ SECOND_US = 1_000_000
 
 
 class Watch:
-    """Counts the shares that are computed, and those that were begun early."""
+    """Counters of all computed shares and of those started speculatively."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.shares = self.early = 0
@@ -38,7 +38,7 @@ class Watch:
         monkeypatch.setattr(SimProcess, "_compute", computing)
 
 
-def test_most_rounds_begin_early_where_nothing_goes_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_most_rounds_start_speculatively_without_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     watch, profile = Watch(monkeypatch), profile_named("mixed")
     assert profile is not None
     assert run(plan_seed(1, profile, nodes=3, kinds=frozenset())).fault == ""
@@ -46,7 +46,7 @@ def test_most_rounds_begin_early_where_nothing_goes_wrong(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_rounds_are_right_however_often_workers_are_lost(seed: int) -> None:
+def test_rounds_are_correct_despite_frequent_worker_crashes(seed: int) -> None:
     rng = random.Random(f"workers {seed}")  # noqa: S311 - seeded, not secret
     profile = profile_named("mixed")
     assert profile is not None
@@ -62,14 +62,14 @@ def test_rounds_are_right_however_often_workers_are_lost(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_workers_that_die_at_the_worst_moment_are_no_fault_by_themselves() -> None:
-    """Planted faults of a job's work are looked for in such runs."""
+def test_worst_case_worker_crashes_alone_violate_no_invariant() -> None:
+    """The executor mutants use such runs, so the runs must pass without a mutant."""
     with crashing_workers():
         for seed in range(6):
             assert run_seed(CampaignSpec(seed, seed + 1, profile="mixed"), seed).fault == ""
 
 
-def test_others_go_on_without_a_worker_that_stands_still_until_it_moves_again() -> None:
+def test_others_continue_without_stalled_worker_until_it_resumes() -> None:
     cluster = SimCluster.formed(3, seed=3)
     job = cluster.submit(0, epochs=100_000)
     cluster.run_until(lambda: cluster.oracle.rounds >= 5, within_us=20 * SECOND_US)

@@ -1,4 +1,4 @@
-"""The bytes of a result: waited for while they may still come, else fetched."""
+"""A voter waits for a result while it may still arrive, and otherwise fetches it."""
 
 import msgspec
 
@@ -23,7 +23,7 @@ from greedw_p2p.wire.messages import (
 from tests.node.voters import SECOND_US, Voter, answers, heartbeat
 
 
-def test_result_stays_known_when_a_higher_ballot_starts_another_attempt_after_its_acceptance(
+def test_accepted_result_is_kept_when_higher_ballot_starts_another_attempt(
     voter: Voter,
 ) -> None:
     voter.tell(voter.accept)
@@ -36,7 +36,7 @@ def test_result_stays_known_when_a_higher_ballot_starts_another_attempt_after_it
     assert not any(isinstance(e, effects.FetchResult | effects.ApplyResult) for e in told)
 
 
-def test_result_that_was_not_accepted_is_fetched_after_another_attempt_has_begun(
+def test_unaccepted_result_is_fetched_after_another_attempt_starts(
     voter: Voter,
 ) -> None:
     told = voter.tell(start_of_another_attempt(voter))
@@ -49,7 +49,7 @@ def test_result_that_was_not_accepted_is_fetched_after_another_attempt_has_begun
     assert any(isinstance(e, effects.CancelAttempt) for e in told)
 
 
-def test_result_is_waited_for_while_it_comes_in_however_slowly_and_fetched_when_nothing_moves(
+def test_result_is_fetched_only_after_its_transfer_stalls(
     voter: Voter,
 ) -> None:
     voter.tell(start_of_another_attempt(voter))
@@ -65,7 +65,7 @@ def test_result_is_waited_for_while_it_comes_in_however_slowly_and_fetched_when_
     assert [fetch.digest for fetch in fetches(told)][:1] == [voter.round.result]
 
 
-def test_result_is_fetched_from_another_when_its_holder_says_nothing(voter: Voter) -> None:
+def test_result_is_fetched_from_another_member_when_holder_is_silent(voter: Voter) -> None:
     told = accept_after_another_attempt(voter)
     for tick in range(1, 7):
         heard = events.Ticked(0, 0, (voter.other.node,))
@@ -73,7 +73,7 @@ def test_result_is_fetched_from_another_when_its_holder_says_nothing(voter: Vote
     assert [fetch.holder for fetch in fetches(told)] == [voter.leader.node, voter.other.node]
 
 
-def test_result_is_fetched_from_another_when_its_holder_is_heard_but_does_not_hear_this_node(
+def test_result_is_fetched_from_another_member_when_holder_cannot_reach_this_node(
     voter: Voter,
 ) -> None:
     told = accept_after_another_attempt(voter)
@@ -86,7 +86,7 @@ def test_result_is_fetched_from_another_when_its_holder_is_heard_but_does_not_he
 
 
 def accept_after_another_attempt(voter: Voter) -> list[effects.Effect]:
-    """Have the round accepted by a voter that takes part in an attempt with another ballot."""
+    """Send the round's ACCEPT to a voter that is in an attempt with a different ballot."""
     voter.tell(start_of_another_attempt(voter))
     ballot = Ballot(2, voter.leader.node)
     voter.tell(Prepare(voter.round.index, voter.round.previous, ballot))
@@ -94,7 +94,7 @@ def accept_after_another_attempt(voter: Voter) -> list[effects.Effect]:
 
 
 def start_of_another_attempt(voter: Voter) -> Start:
-    """Return a START of the leader for the round, without the other member."""
+    """Return the leader's START for the round, without the third member as a participant."""
     plain = Start(
         voter.round.index,
         voter.round.previous,
@@ -111,7 +111,7 @@ def start_of_another_attempt(voter: Voter) -> Start:
     return msgspec.structs.replace(plain, view=plan.view_digest, plan=plan.digest())
 
 
-def test_result_is_asked_for_again_when_it_did_not_come_and_a_late_start_names_its_ballot(
+def test_failed_fetch_is_retried_after_late_start_for_the_same_ballot(
     voter: Voter,
 ) -> None:
     voter.node.handle(events.PeerDisconnected(voter.other, "gone"), voter.now_us)
@@ -130,7 +130,7 @@ def test_result_is_asked_for_again_when_it_did_not_come_and_a_late_start_names_i
         job=msgspec.structs.replace(job, next_round=job.next_round + 1),
     )
     (fetch,) = fetches(voter.tell(Commit(after)))
-    # The leader's START was on its way while another member said what had come of it.
+    # The leader's START was still in flight when another member reported the outcome.
     start = Start(
         index=after.index,
         previous=after.previous,
@@ -154,7 +154,7 @@ def test_result_is_asked_for_again_when_it_did_not_come_and_a_late_start_names_i
     assert [again.digest for again in fetches(told)][:1] == [after.result]
 
 
-def test_bytes_of_a_round_count_as_gone_when_another_one_was_applied_in_its_place(
+def test_speculating_on_another_result_discards_the_previous_result(
     voter: Voter,
 ) -> None:
     one = voter.round
@@ -167,7 +167,7 @@ def test_bytes_of_a_round_count_as_gone_when_another_one_was_applied_in_its_plac
     assert (entry.holds(one), entry.holds(other)) == (False, True)
 
 
-def test_result_of_another_ballot_is_fetched_at_once_where_the_own_attempt_has_finished(
+def test_result_of_another_ballot_is_fetched_immediately_if_own_attempt_has_finished(
     voter: Voter,
 ) -> None:
     start = start_of_another_attempt(voter)

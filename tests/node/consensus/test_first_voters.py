@@ -1,4 +1,4 @@
-"""What one node has trained goes to a quorum first, and to all others when it is chosen."""
+"""The result of a solo segment goes to a quorum first, and to the rest once chosen."""
 
 from greedw_p2p.ids import MemberId
 from greedw_p2p.log.entry import EntryKind
@@ -12,7 +12,7 @@ HOSTS = 5
 
 
 class Asked:
-    """Notes who is asked to accept which stretch, before it is committed anywhere."""
+    """Recorder of the members that receive an ACCEPT for each solo segment."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.by_entry: dict[int, set[MemberId]] = {}
@@ -44,7 +44,7 @@ def entry_of(host: SimHost) -> int:
     return host.node.ledger.index
 
 
-def test_only_as_many_are_asked_as_make_a_quorum_and_all_have_the_state_soon() -> None:
+def test_accept_goes_only_to_a_quorum_and_all_members_commit_soon() -> None:
     cluster, asked = training_alone()
     assert {len(to) for to in asked.by_entry.values()} == {HOSTS // 2}
     entry = max(asked.by_entry)
@@ -53,7 +53,7 @@ def test_only_as_many_are_asked_as_make_a_quorum_and_all_have_the_state_soon() -
     )
 
 
-def test_the_next_one_is_asked_where_one_of_the_first_has_died() -> None:
+def test_accept_goes_to_next_member_when_a_first_voter_crashes() -> None:
     cluster, asked = training_alone()
     gone = next(n for n, host in enumerate(cluster.hosts) if host.member.id in asked.newest())
     cluster.crash(gone)

@@ -1,4 +1,4 @@
-"""When what a lineage came to last is known to some nodes alone, and these have died."""
+"""Recovery when only crashed nodes know the latest decision of a lineage."""
 
 from greedw_p2p.node.status import NodeState
 from greedw_p2p.testing.cluster import SimCluster, member_names
@@ -8,13 +8,13 @@ SECOND_US = 1_000_000
 
 
 def are_members(cluster: SimCluster, *numbers: int) -> bool:
-    """Tell whether exactly these hosts, in their present lives, are members that hear a quorum."""
+    """Return whether exactly these hosts' current incarnations are members with a quorum."""
     return cluster.are_members(*numbers) and all(
         cluster.status(number).state is NodeState.MEMBER for number in numbers
     )
 
 
-def test_successor_that_only_the_dead_know_is_waited_for_and_followed_when_they_are_back() -> None:
+def test_successor_known_only_to_crashed_node_is_awaited_and_adopted_after_restart() -> None:
     cluster = SimCluster(4, seed=31)
     cluster.found()
     cluster.join(1)
@@ -38,7 +38,7 @@ def test_successor_that_only_the_dead_know_is_waited_for_and_followed_when_they_
     cluster.run_until(lambda: are_members(cluster, 0, 1, 2, 3), within_us=100 * SECOND_US)
 
 
-def test_successor_is_begun_by_who_does_not_know_the_config_of_which_it_is_a_quorum() -> None:
+def test_recovery_succeeds_when_a_node_missed_the_config_in_which_it_is_a_quorum() -> None:
     cluster = SimCluster.formed(3, seed=32)
     last = cluster.hosts[1].node_id
     kinds = Accept | Commit | Entries | Prepare

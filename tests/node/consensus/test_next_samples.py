@@ -1,4 +1,4 @@
-"""What a node is told of its next share is what the next round's plan gives it."""
+"""A node's predicted next share matches its share in the next round's plan."""
 
 import random
 from collections.abc import Sequence
@@ -61,7 +61,7 @@ def expected(view: View, job: JobState, kind: EntryKind = EntryKind.ROUND) -> li
     return [(0, 0) if run is None else (run.start, run.units) for run in found]
 
 
-def test_shares_that_move_a_little_are_known_a_round_ahead() -> None:
+def test_small_share_changes_are_known_one_round_ahead() -> None:
     spec = msgspec.structs.replace(SPEC, epochs=40)
     view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Traffic(1_000))
     noise, moves = random.Random(3), 0  # noqa: S311 - seeded, not secret
@@ -69,7 +69,7 @@ def test_shares_that_move_a_little_are_known_a_round_ahead() -> None:
         before = shares_of(view, spec, number)
         told = expected(view, job_at(number, spec))
         slow = 1.2 if number > 30 else 1.0
-        # Rounds of a second: what short ones say of a speed moves shares more seldom.
+        # Use rounds of about 1 s, because measurements from short rounds change shares less often.
         paces_us = [noise.gauss(pace, 800) for pace in (10_000, 11_000, 12_000 * slow, 13_000)]
         view = after_round(view, paces_us)
         assert told == list(shares_of(view, spec, number + 1).values())
@@ -79,7 +79,7 @@ def test_shares_that_move_a_little_are_known_a_round_ahead() -> None:
     assert moves > 3
 
 
-def test_shares_that_move_much_do_so_at_once() -> None:
+def test_large_share_changes_apply_immediately() -> None:
     view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Traffic(1_000))
     told = expected(view, job_at(0))
     view = after_round(view, [100, 100, 100, 400])
@@ -91,12 +91,12 @@ def test_shares_that_move_much_do_so_at_once() -> None:
     ("changes", "round_number", "samples"),
     [
         ({}, 2, 1_000 - 768),  # the last round of the epoch is smaller
-        ({}, 3, 256),  # the next one begins again
+        ({}, 3, 256),  # the next epoch starts with a full batch
         ({"evaluate_rounds": 4}, 3, 0),
-        ({"held_out": 0}, 7, 0),  # there is no other one
+        ({"held_out": 0}, 7, 0),  # the last round of the job
     ],
 )
-def test_nothing_is_known_where_an_evaluation_or_nothing_follows(
+def test_no_samples_are_predicted_before_an_evaluation_or_the_end_of_the_job(
     changes: dict[str, int], round_number: int, samples: int
 ) -> None:
     view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Traffic(1_000))

@@ -1,4 +1,4 @@
-"""Rounds whose gradients are not finite: nothing of them is applied, and the node is named."""
+"""Rounds with non-finite gradients are skipped, and the responsible node is named."""
 
 import pytest
 
@@ -11,7 +11,7 @@ SECOND_US = 1_000_000
 
 
 def run_to_the_end(infinite: dict[int, set[int]]) -> SimCluster:
-    """Run a job on three hosts, of which some compute rounds that are not finite, to its end."""
+    """Run a job on three hosts until it ends; ``infinite`` maps hosts to non-finite rounds."""
     cluster = SimCluster.formed(3, seed=5)
     for number, rounds in infinite.items():
         cluster.hosts[number].infinite_rounds = frozenset(rounds)
@@ -28,7 +28,7 @@ def passed_over(cluster: SimCluster, number: int) -> list[str]:
     return [str(n.fields["reason"]) for n in notes if n.event == "round passed over"]
 
 
-def test_single_rounds_are_passed_over_and_the_job_goes_on() -> None:
+def test_job_continues_after_isolated_skipped_rounds() -> None:
     cluster = run_to_the_end({1: {2, 3, 6}, 2: {3}})
     assert [cluster.job_state(n) for n in range(3)] == ["finished"] * 3
     told = passed_over(cluster, 0)
@@ -38,7 +38,7 @@ def test_single_rounds_are_passed_over_and_the_job_goes_on() -> None:
     assert cluster.jobs(0)[-1].reason == ""
 
 
-def test_audit_tells_of_rounds_that_were_passed_over() -> None:
+def test_audit_reports_skipped_rounds() -> None:
     cluster = run_to_the_end({1: {2}})
     node = cluster.hosts[2].node
     assert node is not None
@@ -49,7 +49,7 @@ def test_audit_tells_of_rounds_that_were_passed_over() -> None:
     assert [(fault.round, fault.kind) for fault in report.faults] == [(3, FaultKind.SKIPPED_ROUND)]
 
 
-def test_job_pauses_when_several_in_a_row_are_not_finite_and_another_one_may_start() -> None:
+def test_job_pauses_after_consecutive_non_finite_rounds_and_another_job_can_start() -> None:
     first = 4
     cluster = run_to_the_end({2: set(range(first, 1000))})
     assert [cluster.job_state(n) for n in range(3)] == ["paused"] * 3
@@ -66,7 +66,7 @@ def test_job_pauses_when_several_in_a_row_are_not_finite_and_another_one_may_sta
     assert [known.state for known in cluster.jobs(0)] == ["paused", "finished"]
 
 
-def test_no_checkpoint_is_written_of_the_state_that_a_job_pauses_with() -> None:
+def test_no_checkpoint_is_written_for_the_state_at_the_pause() -> None:
     cluster = run_to_the_end({2: set(range(4, 1000))})
     for host in cluster.hosts:
         jobs = [checkpoint.entry.job for _, checkpoint in host.disk.checkpoints()]
@@ -74,16 +74,16 @@ def test_no_checkpoint_is_written_of_the_state_that_a_job_pauses_with() -> None:
         assert all(job is not None and job.next_round <= 4 for job in jobs)
 
 
-def test_last_state_is_written_though_the_last_round_was_passed_over() -> None:
+def test_final_state_is_written_when_last_round_is_skipped() -> None:
     cluster = run_to_the_end({1: {19}})
     assert cluster.job_state(0) == "finished"
     written = [checkpoint.entry.job for _, checkpoint in cluster.hosts[0].disk.checkpoints()]
     assert (written[0] and written[0].next_round) == 20
 
 
-@pytest.mark.parametrize("in_row", range(1, CONSECUTIVE_SKIPS_MAX))
-def test_rounds_that_are_not_finite_count_only_in_a_row(in_row: int) -> None:
-    infinite = {n for n in range(15) if n % (in_row + 1)}
+@pytest.mark.parametrize("consecutive", range(1, CONSECUTIVE_SKIPS_MAX))
+def test_only_consecutive_non_finite_rounds_pause_the_job(consecutive: int) -> None:
+    infinite = {n for n in range(15) if n % (consecutive + 1)}
     cluster = run_to_the_end({0: infinite})
     assert cluster.job_state(0) == "finished"
     assert len(passed_over(cluster, 1)) == len(infinite)

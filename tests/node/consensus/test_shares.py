@@ -1,4 +1,4 @@
-"""Shares of a simulated cluster follow the speed of its hosts, as agreed in the log."""
+"""Shares in a simulated cluster follow the agreed throughput of its hosts."""
 
 import random
 from itertools import pairwise
@@ -13,7 +13,7 @@ BATCH = 256
 
 
 def training(hosts: int, seed: int) -> SimCluster:
-    """Return a cluster of equal hosts with a job under way."""
+    """Return a cluster of equal hosts with a running job."""
     cluster = SimCluster(hosts, seed)
     cluster.found()
     cluster.run_for(300_000)
@@ -31,7 +31,7 @@ def round_of(cluster: SimCluster) -> int:
 
 
 def shares_at(cluster: SimCluster, round_number: int) -> list[int]:
-    """Return the share of each host in a round that is still to come."""
+    """Run until a future round, and return each host's share in that round."""
     cluster.run_until(lambda: round_of(cluster) >= round_number, within_us=20 * SECOND_US)
     assert round_of(cluster) == round_number
     shares = {member.name: member.share for member in cluster.status(0).members}
@@ -50,11 +50,11 @@ def test_shares_of_equal_hosts_are_equal() -> None:
 
 
 @pytest.mark.parametrize("victim", range(4))
-def test_shares_are_right_three_rounds_after_a_host_became_four_times_slower(victim: int) -> None:
+def test_shares_rebalance_within_three_rounds_of_a_fourfold_slowdown(victim: int) -> None:
     cluster = training(4, seed=7)
     began = round_of(cluster)
     cluster.hosts[victim].unit_us *= 4
-    # The round under way may have been computed before, so the first slow one is the next.
+    # The current round may be computed already, so the next round is the first slow one.
     shares = shares_at(cluster, began + 4)
     ends = finish_us(cluster, shares)
     assert sum(shares) == BATCH
@@ -62,7 +62,7 @@ def test_shares_are_right_three_rounds_after_a_host_became_four_times_slower(vic
     assert shares_at(cluster, began + 12) == shares
 
 
-def test_a_host_that_is_fast_again_has_its_share_back_three_rounds_later() -> None:
+def test_host_regains_its_share_within_three_rounds_of_speeding_up() -> None:
     cluster = training(3, seed=9)
     cluster.hosts[1].unit_us *= 4
     assert shares_at(cluster, round_of(cluster) + 6)[1] < BATCH // 8
@@ -79,12 +79,12 @@ def test_hosts_of_unequal_speed_finish_together_from_the_second_round_on() -> No
     assert max(ends) - min(ends) <= 80
 
 
-def test_sixty_quiet_rounds_of_unequal_hosts_change_their_shares_six_times_at_most() -> None:
+def test_shares_change_at_most_six_times_in_sixty_rounds_with_low_noise() -> None:
     cluster = SimCluster(4, 13)
     paces_us = [1_000, 1_000, 2_000, 4_000]
     founded(cluster, paces_us)
     cluster.submit(0, samples=80 * BATCH, epochs=1, batch=BATCH)
-    # Of 2 %: what a machine is like that does nothing else.
+    # 2% noise is typical of an otherwise idle machine.
     noise = random.Random(13)  # noqa: S311
     seen = [shares_at(cluster, 2)]
     for number in range(3, 63):
@@ -98,18 +98,18 @@ def test_sixty_quiet_rounds_of_unequal_hosts_change_their_shares_six_times_at_mo
     assert max(idle_share(cluster, shares) for shares in seen) <= 0.08
 
 
-def test_nodes_idle_half_the_time_with_equal_shares_and_hardly_with_those_that_follow() -> None:
+def test_proportional_shares_remove_most_idle_time_of_equal_shares() -> None:
     cluster = SimCluster(4, 17)
     founded(cluster, [1_000, 1_000, 2_000, 4_000])
     cluster.submit(0, samples=40 * BATCH, epochs=1, batch=BATCH)
     assert 0.4 < idle_share(cluster, [BATCH // 4] * 4) < 0.6
     assert idle_share(cluster, shares_at(cluster, 2)) <= 0.08
     cluster.hosts[0].unit_us *= 4
-    # The round under way may have been computed before, so the first slow one is the next.
+    # The current round may be computed already, so the next round is the first slow one.
     assert idle_share(cluster, shares_at(cluster, 6)) <= 0.12
 
 
-def test_a_host_that_allows_half_its_speed_counts_as_half_as_fast_from_the_next_round_on() -> None:
+def test_host_throttled_to_half_counts_as_half_as_fast_from_next_round() -> None:
     cluster = training(3, seed=19)
     cluster.hosts[2].allowed_percent = 50
     first, second, third = shares_at(cluster, round_of(cluster) + 2)
@@ -120,7 +120,7 @@ def test_a_host_that_allows_half_its_speed_counts_as_half_as_fast_from_the_next_
     assert max(shares) - min(shares) <= 1
 
 
-def test_a_host_that_pauses_computes_nothing_until_all_others_do() -> None:
+def test_paused_host_gets_no_share_unless_all_hosts_are_paused() -> None:
     cluster = training(3, seed=23)
     cluster.hosts[1].allowed_percent = 0
     assert shares_at(cluster, round_of(cluster) + 2) == [128, 0, 128]
@@ -132,7 +132,7 @@ def test_a_host_that_pauses_computes_nothing_until_all_others_do() -> None:
 
 
 def founded(cluster: SimCluster, paces_us: list[int]) -> None:
-    """Make one cluster of hosts that take so long for a sample."""
+    """Form one cluster from hosts with the given compute times per sample."""
     cluster.found()
     cluster.run_for(300_000)
     for number, unit_us in enumerate(paces_us):
@@ -144,6 +144,6 @@ def founded(cluster: SimCluster, paces_us: list[int]) -> None:
 
 
 def idle_share(cluster: SimCluster, shares: list[int]) -> float:
-    """Return which part of a round's computation the hosts wait on average."""
+    """Return the mean fraction of a round's compute time that the hosts spend waiting."""
     ends = finish_us(cluster, shares)
     return 1 - sum(ends) / len(ends) / max(ends)

@@ -35,7 +35,7 @@ def audit_of(cluster: SimCluster) -> AuditReport:
     return audit(record, str)
 
 
-def test_losses_are_all_sums_over_all_weights() -> None:
+def test_loss_is_total_loss_sum_divided_by_total_weight() -> None:
     def weighted(loss_sum: float, weight: float) -> Amend:
         return lambda _, tally: Tally(tally.samples, loss_sum, 0, weight)
 
@@ -85,7 +85,7 @@ def test_skipped_local_steps_are_missing_in_the_audit() -> None:
     assert {fault.kind for fault in report.faults} == {FaultKind.SKIPPED_STEPS}
 
 
-def test_audit_omits_epochs_whose_skipped_steps_the_trail_has_no_room_for() -> None:
+def test_audit_omits_epochs_whose_skipped_steps_exceed_the_fault_limit() -> None:
     known = FAULTS_MAX // 4
     report = audit_of(ended({1: skips_one_sample}, epochs=known + 2))
     assert report.samples == 60 * (known + 2)
@@ -101,7 +101,7 @@ def test_rounds_in_which_every_step_was_skipped_pause_the_job() -> None:
     assert "--lr" in job.reason
 
 
-def test_exception_on_other_members_is_the_cause_everywhere() -> None:
+def test_exception_on_other_members_is_reported_as_the_cause_everywhere() -> None:
     def raises(sample: int) -> Amend:
         return lambda _, tally: Tally(tally.samples, math.nan, 0, fault=f"sample {sample}: {BOOM}")
 
@@ -119,7 +119,7 @@ def test_exception_on_other_members_is_the_cause_everywhere() -> None:
         assert "learning rate" not in text
 
 
-def test_reason_of_a_pause_names_the_machines_of_the_earlier_rounds_too() -> None:
+def test_pause_reason_also_names_machines_that_failed_in_earlier_rounds() -> None:
     def raises_in(*rounds: int) -> Amend:
         failed = {"loss_sum": math.nan, "fault": f"sample 1: {BOOM}"}
         return lambda n, tally: replace(tally, **(failed if n in rounds else {"loss_sum": 1.0}))

@@ -1,4 +1,4 @@
-"""Leaders and participants die or fall silent at every step; the others go on by themselves."""
+"""Training continues when a leader or participant crashes or hangs at any protocol step."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -14,10 +14,10 @@ from greedw_p2p.wire.messages import Accept, Ack, Commit, ControlMessage, Prepar
 SECOND_US = 1_000_000
 
 WITHIN_US = 3 * SECOND_US
-"""Until survivors commit again: rounds take milliseconds here."""
+"""Time limit for the survivors to commit again. Rounds take milliseconds in these tests."""
 
 SILENCE_US = 2 * SECOND_US
-"""More than that where nothing says that the victim is gone but its silence."""
+"""Additional time allowed when the failure can be detected only by missing heartbeats."""
 
 Failure = Callable[[SimCluster, int], None]
 
@@ -41,7 +41,7 @@ def is_round(message: ControlMessage) -> bool:
 
 
 def training(hosts: int, seed: int) -> SimCluster:
-    """Return a cluster whose job has made some rounds, all links measured."""
+    """Return a cluster with all links measured and a job that has committed three rounds."""
     cluster = SimCluster.formed(hosts, seed)
     cluster.run_for(8 * SECOND_US)
     cluster.submit(hosts - 1, epochs=6)
@@ -51,7 +51,7 @@ def training(hosts: int, seed: int) -> SimCluster:
 
 @dataclass
 class FailAt:
-    """Lets the sender of a message fail after so many of its receivers got it."""
+    """Message hook that fails a sender after ``receivers`` peers got a matching message."""
 
     cluster: SimCluster
     fail: Failure
@@ -92,7 +92,7 @@ STEPS: dict[str, Callable[[ControlMessage], bool]] = {
 @any_failure
 @pytest.mark.parametrize(("hosts", "receivers"), [(3, 0), (3, 1), (5, 1), (5, 2)])
 @pytest.mark.parametrize("step", ["start", "ack", "accept", "commit"])
-def test_training_goes_on_when_a_node_fails_at_any_step(
+def test_training_continues_when_a_node_fails_at_any_step(
     hosts: int, step: str, receivers: int, failure: str
 ) -> None:
     fail, within_us = FAILURES[failure]
@@ -111,10 +111,10 @@ def test_training_goes_on_when_a_node_fails_at_any_step(
 
 @any_failure
 @pytest.mark.parametrize("step", ["prepare", "promise", "start", "accept"])
-def test_training_goes_on_when_the_one_that_takes_over_fails_too(step: str, failure: str) -> None:
+def test_training_continues_when_takeover_candidate_also_fails(step: str, failure: str) -> None:
     fail, within_us = FAILURES[failure]
     cluster = training(5, seed=7)
-    # A node has one promise to give to each candidate, and several of the other messages.
+    # A node sends one PROMISE per candidate, but several of each other message.
     second = FailAt(cluster, fail, STEPS[step], 0 if step == "promise" else 1)
 
     def crash_first(cluster: SimCluster, number: int) -> None:
@@ -135,16 +135,16 @@ def leader_of(cluster: SimCluster, number: int) -> int:
 
 
 def idle(hosts: int, seed: int) -> SimCluster:
-    """Return a cluster without a job, all links measured, and what looked bad measured again."""
+    """Return a cluster without a job, after all links are measured and bad links remeasured."""
     cluster = SimCluster.formed(hosts, seed)
     cluster.run_for(80 * SECOND_US)
     return cluster
 
 
-@pytest.mark.usefixtures("whole_probes")
+@pytest.mark.usefixtures("full_size_probes")
 @any_failure
 @pytest.mark.parametrize("hosts", [3, 6])
-def test_idle_cluster_names_another_leader_by_one_entry_and_then_rests(
+def test_idle_cluster_replaces_failed_leader_with_exactly_one_entry(
     hosts: int, failure: str
 ) -> None:
     fail, within_us = FAILURES[failure]
@@ -161,15 +161,15 @@ def test_idle_cluster_names_another_leader_by_one_entry_and_then_rests(
     assert cluster.status(living[0]).committed == entries + 1
 
 
-@pytest.mark.usefixtures("whole_probes")
-def test_idle_cluster_rests_while_its_leader_lives() -> None:
+@pytest.mark.usefixtures("full_size_probes")
+def test_idle_cluster_commits_nothing_while_leader_is_alive() -> None:
     cluster = idle(4, seed=22)
     entries = cluster.status(0).committed
     cluster.run_for(60 * SECOND_US)
     assert cluster.status(0).committed == entries
 
 
-@pytest.mark.usefixtures("whole_probes")
+@pytest.mark.usefixtures("full_size_probes")
 def test_job_that_is_submitted_while_the_leader_is_dead_runs() -> None:
     cluster = idle(5, seed=23)
     leader = leader_of(cluster, 0)
@@ -181,7 +181,7 @@ def test_job_that_is_submitted_while_the_leader_is_dead_runs() -> None:
     )
 
 
-# -- several at once, partitions, bad links -------------------------------------------------------
+# -- simultaneous failures, partitions, bad links ---------------------------------------
 
 
 def cut_off(cluster: SimCluster, some: list[int], others: list[int]) -> None:
@@ -199,7 +199,7 @@ def mend(cluster: SimCluster) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_two_of_five_that_die_at_once_stop_nobody(seed: int) -> None:
+def test_training_continues_when_two_of_five_crash_simultaneously(seed: int) -> None:
     cluster = training(5, seed)
     leader = leader_of(cluster, 0)
     for number in (leader, (leader + 1 + seed) % 5):
@@ -209,7 +209,7 @@ def test_two_of_five_that_die_at_once_stop_nobody(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_larger_part_goes_on_and_the_smaller_one_freezes_and_comes_back(seed: int) -> None:
+def test_majority_continues_while_minority_freezes_and_later_rejoins(seed: int) -> None:
     cluster = training(5, seed)
     small = [leader_of(cluster, 0), (leader_of(cluster, 0) + 2) % 5]
     large = [n for n in range(5) if n not in small]
@@ -228,7 +228,7 @@ def test_larger_part_goes_on_and_the_smaller_one_freezes_and_comes_back(seed: in
 
 @pytest.mark.slow
 @pytest.mark.parametrize("one_way", [False, True])
-def test_link_that_is_bad_for_ever_stops_nobody_and_does_not_move_the_lead_about(
+def test_permanently_broken_link_neither_stops_training_nor_makes_leadership_flap(
     one_way: bool,
 ) -> None:
     cluster = training(4, seed=1)
@@ -251,7 +251,7 @@ def test_link_that_is_bad_for_ever_stops_nobody_and_does_not_move_the_lead_about
     assert len(moved) <= 2, moved
 
 
-def test_three_of_five_go_on_though_the_leader_and_another_do_not_hear_each_other() -> None:
+def test_three_of_five_continue_when_leader_and_one_survivor_cannot_reach_each_other() -> None:
     cluster = training(5, seed=4)
     leader = leader_of(cluster, 0)
     deaf, between, *dead = [n for n in range(5) if n != leader]
@@ -259,12 +259,12 @@ def test_three_of_five_go_on_though_the_leader_and_another_do_not_hear_each_othe
     cluster.block(deaf, leader)
     for number in dead:
         cluster.crash(number)
-    # The one between them is the only one that hears a quorum: only it can lead.
+    # Only the node between them reaches a quorum, so only that node can lead.
     cluster.run_until(lambda: leader_of(cluster, between) == between, within_us=10 * SECOND_US)
     cluster.run_until(lambda: cluster.job_state(between) == "finished", within_us=60 * SECOND_US)
 
 
-def test_third_attempt_at_a_round_is_a_star_and_ends_it() -> None:
+def test_third_attempt_at_a_round_uses_a_star_and_succeeds() -> None:
     cluster = training(5, seed=6)
     starts: list[Start] = []
     broken = 0
@@ -292,10 +292,10 @@ def test_third_attempt_at_a_round_is_a_star_and_ends_it() -> None:
     assert not starts[-1].star
 
 
-# -- what is no failure ---------------------------------------------------------------------------
+# -- delays that are not failures -------------------------------------------------------
 
 
-def test_round_that_takes_a_minute_is_not_taken_away_from_its_leader() -> None:
+def test_one_minute_round_does_not_trigger_takeover() -> None:
     cluster = SimCluster.formed(3, seed=31)
     cluster.run_for(8 * SECOND_US)
     for host in cluster.hosts:
@@ -306,7 +306,7 @@ def test_round_that_takes_a_minute_is_not_taken_away_from_its_leader() -> None:
     assert "ballot started" not in notes
 
 
-def test_attempt_without_a_lost_participant_keeps_the_shares_of_those_who_stay() -> None:
+def test_retry_without_lost_participant_keeps_shares_of_remaining_members() -> None:
     cluster = training(4, seed=33)
     for host in cluster.hosts:
         host.unit_us = SECOND_US // 20
@@ -331,7 +331,7 @@ def test_attempt_without_a_lost_participant_keeps_the_shares_of_those_who_stay()
     assert set(again.participants) < set(first.participants)
 
 
-def test_job_pauses_and_says_who_has_no_worker_when_the_others_are_no_quorum() -> None:
+def test_job_waits_and_names_members_without_worker_when_the_rest_are_not_a_quorum() -> None:
     cluster = training(4, seed=35)
     job = cluster.jobs(0)[-1].id
     senior = next(n for n in range(4) if cluster.status(0).members[0].name == f"host-{n}")

@@ -1,4 +1,4 @@
-"""One voter's answers to messages made up for it: the rules that no honest cluster puts to test."""
+"""One voter's replies to handcrafted messages, for rules that a correct cluster rarely hits."""
 
 import msgspec
 import pytest
@@ -30,7 +30,7 @@ from greedw_p2p.wire.messages import (
 from tests.node.voters import SECOND_US, Voter, answers
 
 
-def test_round_is_acknowledged_with_its_bytes_and_applied_ahead_but_not_taken_over(
+def test_round_with_result_is_acknowledged_and_applied_speculatively_but_not_adopted(
     voter: Voter,
 ) -> None:
     told = voter.tell(voter.accept)
@@ -46,7 +46,7 @@ def test_round_is_acknowledged_with_its_bytes_and_applied_ahead_but_not_taken_ov
     ]
 
 
-def test_chosen_round_is_taken_over_and_then_told(voter: Voter) -> None:
+def test_state_of_chosen_round_is_adopted_before_commit_is_reported(voter: Voter) -> None:
     voter.tell(voter.accept)
     told = voter.tell(Commit(voter.round))
     kinds = [type(e).__name__ for e in told]
@@ -60,13 +60,13 @@ def test_state_of_an_accepted_round_is_dropped_when_another_entry_is_chosen(vote
     assert not any(isinstance(e, effects.FlipState) for e in told)
 
 
-def test_round_is_not_acknowledged_without_its_bytes(voter: Voter) -> None:
+def test_round_is_not_acknowledged_without_its_result(voter: Voter) -> None:
     other = msgspec.structs.replace(voter.round, result=ContentDigest(b"x" * 16))
     told = voter.tell(msgspec.structs.replace(voter.accept, entry=other))
     assert answers(told, Ack) == []
 
 
-def test_change_of_the_config_is_on_the_disk_before_it_is_acknowledged(voter: Voter) -> None:
+def test_config_change_is_persisted_before_it_is_acknowledged(voter: Voter) -> None:
     entry = voter.config_entry()
     told = voter.tell(msgspec.structs.replace(voter.accept, entry=entry))
     assert [type(e).__name__ for e in told] == ["Persist", "Send"]
@@ -77,7 +77,7 @@ def test_change_of_the_config_is_on_the_disk_before_it_is_acknowledged(voter: Vo
     )
 
 
-def test_entry_with_a_figure_that_is_no_number_is_not_acknowledged(voter: Voter) -> None:
+def test_entry_with_nan_loss_is_not_acknowledged(voter: Voter) -> None:
     assert voter.round.outcome is not None
     outcome = msgspec.structs.replace(voter.round.outcome, loss_sum=float("nan"))
     other = msgspec.structs.replace(voter.round, outcome=outcome)
@@ -88,7 +88,7 @@ def notes(told: list[effects.Effect]) -> list[str]:
     return [e.event for e in told if isinstance(e, effects.Note)]
 
 
-def test_round_that_names_another_state_is_not_voted_for_and_the_own_one_stays(
+def test_round_with_different_state_digest_gets_no_vote_and_local_state_is_kept(
     voter: Voter,
 ) -> None:
     told = voter.told_accept(state=StateDigest(b"y" * 16))
@@ -96,7 +96,7 @@ def test_round_that_names_another_state_is_not_voted_for_and_the_own_one_stays(
     assert answers(voter.tell(voter.accept), Ack) != []
 
 
-def test_chosen_round_that_names_another_state_is_committed_without_the_own_one(
+def test_chosen_round_with_different_state_digest_commits_and_discards_local_state(
     voter: Voter,
 ) -> None:
     told = voter.tell(Commit(msgspec.structs.replace(voter.round, state=StateDigest(b"y" * 16))))
@@ -107,10 +107,10 @@ def test_chosen_round_that_names_another_state_is_committed_without_the_own_one(
 
 
 @pytest.mark.parametrize("others_have_it", [True, False])
-def test_proposers_state_holds_after_a_while_where_no_other_has_a_quorum(
+def test_proposer_state_wins_after_timeout_unless_local_state_has_a_quorum(
     voter: Voter, *, others_have_it: bool
 ) -> None:
-    """A third member says that it has this node's state, or that it has none."""
+    """The third member reports either this node's state or no state."""
     told = voter.told_accept(state=StateDigest(b"y" * 16))
     peers = voter.node._context.peers  # pyright: ignore[reportPrivateUsage]
     seconds = 0
@@ -141,13 +141,13 @@ def test_entry_on_another_history_stops_the_node(voter: Voter) -> None:
     assert not any(isinstance(e, effects.Committed) for e in told)
 
 
-def test_ballot_zero_of_another_than_the_leader_is_ignored(voter: Voter) -> None:
+def test_ballot_zero_from_non_leader_is_ignored(voter: Voter) -> None:
     ballot = Ballot(0, voter.other.node)
     accept = msgspec.structs.replace(voter.accept, ballot=ballot)
     assert answers(voter.tell(accept, voter.other), Ack) == []
 
 
-def test_ballot_of_another_owner_than_the_sender_is_ignored(voter: Voter) -> None:
+def test_ballot_not_owned_by_sender_is_ignored(voter: Voter) -> None:
     assert voter.tell(voter.accept, voter.other) == []
 
 
@@ -165,7 +165,7 @@ def test_ballot_below_a_promise_is_refused_in_accept_and_start(voter: Voter) -> 
     assert answers(voter.tell(start), Nack) == [nack]
 
 
-def test_promise_tells_what_was_accepted(voter: Voter) -> None:
+def test_promise_includes_accepted_entry(voter: Voter) -> None:
     voter.tell(voter.accept)
     entry, promised = voter.round, Ballot(3, voter.leader.node)
     assert answers(voter.tell(Prepare(entry.index, entry.previous, promised)), Promise) == [
@@ -173,7 +173,7 @@ def test_promise_tells_what_was_accepted(voter: Voter) -> None:
     ]
 
 
-def test_attempt_on_another_view_is_refused_by_name(voter: Voter) -> None:
+def test_attempt_with_different_view_is_refused_with_the_reason(voter: Voter) -> None:
     entry, ballot = voter.round, Ballot(1, voter.leader.node)
     ids = tuple(sorted((voter.me, voter.leader, voter.other)))
     start = Start(
@@ -197,7 +197,7 @@ def test_attempt_on_another_view_is_refused_by_name(voter: Voter) -> None:
 
 
 def start_after(voter: Voter) -> Start:
-    """Return the START of the entry after the round, on a view that is not this voter's."""
+    """Return the START of the entry after the round, with a view digest that does not match."""
     index, ballot = EntryIndex(voter.round.index + 1), Ballot(0, voter.round.leader)
     ids = tuple(sorted((voter.me, voter.leader, voter.other)))
     return Start(
@@ -217,7 +217,7 @@ def test_accepted_round_is_committed_by_a_message_that_builds_on_it(voter: Voter
     assert [e.entry for e in told if isinstance(e, effects.Committed)] == [voter.round]
 
 
-def test_message_that_is_ahead_is_handled_when_the_entry_before_it_is_committed(
+def test_early_message_is_handled_after_previous_entry_commits(
     voter: Voter,
 ) -> None:
     sender = member_of(voter, voter.round)
@@ -242,10 +242,10 @@ def test_node_that_was_removed_acknowledges_nothing_more(voter: Voter) -> None:
     assert answers(voter.tell(accept, owner), Ack) == []
 
 
-# -- what an acceptor looks at before it votes ----------------------------------------------------
+# -- validation before voting -----------------------------------------------------------
 
 
-def test_round_is_refused_loudly_unless_its_parts_are_its_own_samples_each_once(
+def test_round_is_refused_and_logged_unless_each_sample_is_contributed_exactly_once(
     voter: Voter,
 ) -> None:
     whole = voter.round.contributions
@@ -266,7 +266,7 @@ def test_round_is_refused_loudly_unless_its_parts_are_its_own_samples_each_once(
     assert len(answers(voter.tell(voter.accept), Ack)) == 1
 
 
-def test_round_is_refused_when_a_part_is_of_a_stranger_or_the_count_is_wrong(voter: Voter) -> None:
+def test_round_with_non_member_contribution_or_wrong_sample_count_is_refused(voter: Voter) -> None:
     stranger = MemberId(voter.other.node, Incarnation(voter.other.incarnation + 1))
     parts = tuple(
         msgspec.structs.replace(part, member=stranger) if part.member == voter.other else part
@@ -286,7 +286,7 @@ def test_round_that_is_not_the_next_one_is_refused(voter: Voter) -> None:
     assert answers(voter.told_accept(job=skipped), Ack) == []
 
 
-def test_leader_that_is_no_member_is_refused(voter: Voter) -> None:
+def test_entry_with_non_member_leader_is_refused(voter: Voter) -> None:
     assert answers(voter.told_accept(leader=NodeId("f" * 32)), Ack) == []
 
 
@@ -295,20 +295,20 @@ def test_ballot_zero_gets_no_promise(voter: Voter) -> None:
     assert voter.tell(prepare) == []
 
 
-# -- who may take over ----------------------------------------------------------------------------
+# -- conditions for a takeover ----------------------------------------------------------
 
 
 def prepare_of(voter: Voter, member: MemberId) -> Prepare:
     return Prepare(voter.round.index, voter.round.previous, Ballot(1, member.node))
 
 
-def test_prepare_of_another_waits_while_the_leader_is_heard_and_gets_on(voter: Voter) -> None:
+def test_prepare_is_deferred_while_leader_is_reachable_and_makes_progress(voter: Voter) -> None:
     voter.tell(voter.accept)
     assert voter.tell(prepare_of(voter, voter.other), voter.other) == []
     assert len(answers(voter.tell(Commit(voter.round)), Promise)) == 0
 
 
-def test_prepare_that_waited_is_answered_when_the_leaders_connection_ends(voter: Voter) -> None:
+def test_deferred_prepare_is_answered_when_leader_disconnects(voter: Voter) -> None:
     voter.tell(voter.accept)
     voter.tell(prepare_of(voter, voter.other), voter.other)
     told = voter.node.handle(events.PeerDisconnected(voter.leader, "reset"), voter.now_us)
@@ -324,7 +324,7 @@ def test_prepare_that_waited_is_answered_when_the_leaders_connection_ends(voter:
 
 
 @pytest.mark.parametrize("skipped", [1, None])
-def test_change_that_moves_the_job_on_or_drops_it_is_not_acknowledged(
+def test_config_change_that_advances_or_drops_the_job_is_not_acknowledged(
     voter: Voter, skipped: int | None
 ) -> None:
     entry, job = voter.config_entry(), voter.job_before

@@ -1,4 +1,4 @@
-"""Work moves to the best machine that there is, though only who trains reports on itself."""
+"""Solo training moves to the best machine, although only the trainer reports throughput."""
 
 import pytest
 
@@ -23,7 +23,7 @@ def training(*unit_us: int, members: int = 0, seed: int = 2) -> SimCluster:
 
 
 def comes_to_train(cluster: SimCluster, number: int) -> None:
-    """Run until a host has trained a stretch, and see that it goes on."""
+    """Run until a host has trained a solo segment, and check that it remains the trainer."""
     host = cluster.hosts[number]
 
     def has_trained() -> bool:
@@ -35,27 +35,27 @@ def comes_to_train(cluster: SimCluster, number: int) -> None:
     index = host.node.ledger.index
     cluster.run_for(7 * SECOND_US)
     assert has_trained()
-    assert 2 <= host.node.ledger.index - index <= 5, "stretches follow, and little else"
+    assert 2 <= host.node.ledger.index - index <= 5, "expected solo segments and few other entries"
 
 
-@pytest.mark.parametrize("wish", ["stop", "pause", "trainer leaves", "another leaves"])
-def test_nobody_waits_for_the_end_of_a_stretch(wish: str) -> None:
+@pytest.mark.parametrize("action", ["stop", "pause", "trainer leaves", "another leaves"])
+def test_request_ends_the_current_segment_early(action: str) -> None:
     cluster = training(100, 300, 900)
     comes_to_train(cluster, 0)
     ledger = cluster.hosts[1].node.ledger
     index = ledger.index
     cluster.run_until(lambda: ledger.index > index, within_us=3 * SECOND_US)
     rounds = ledger.job.next_round
-    if wish == "stop":
+    if action == "stop":
         cluster.stop_job(1, ledger.job.spec.id)
-    elif wish == "pause":
+    elif action == "pause":
         cluster.hosts[0].allowed_percent = 0
     else:
-        cluster.leave(0 if wish == "trainer leaves" else 2)
+        cluster.leave(0 if action == "trainer leaves" else 2)
     cluster.run_until(lambda: ledger.job.next_round > rounds, within_us=SECOND_US)
 
 
-def test_job_can_be_stopped_in_the_first_stretch_after_its_trainer_has_died() -> None:
+def test_job_can_be_stopped_in_first_segment_after_trainer_crashes() -> None:
     cluster = training(50, 100, 100)
     comes_to_train(cluster, 0)
     cluster.crash(0)
@@ -73,7 +73,7 @@ def test_a_faster_newcomer_takes_over(members: int) -> None:
     comes_to_train(cluster, 2)
 
 
-def test_work_comes_back_to_a_host_that_has_paused() -> None:
+def test_training_returns_to_a_host_after_its_pause() -> None:
     cluster = training(100, 300, 900)
     comes_to_train(cluster, 0)
     cluster.hosts[0].allowed_percent = 0
@@ -83,7 +83,7 @@ def test_work_comes_back_to_a_host_that_has_paused() -> None:
 
 
 @pytest.mark.parametrize("unit_us", [(600, 50, 600, 200), (600, 50, 200, 600)])
-def test_the_next_best_goes_on_when_the_best_dies(unit_us: tuple[int, ...]) -> None:
+def test_second_fastest_host_takes_over_when_fastest_crashes(unit_us: tuple[int, ...]) -> None:
     cluster = training(*unit_us)
     comes_to_train(cluster, 1)
     cluster.crash(1)

@@ -1,4 +1,4 @@
-"""Members whose worker has failed for good: they still vote, and give what is in their memory."""
+"""Members with a permanently failed worker still vote and serve the state in their memory."""
 
 from greedw_p2p.ids import MemberId
 from greedw_p2p.node import effects, events
@@ -24,7 +24,7 @@ def training(seed: int) -> SimCluster:
 
 
 def a_follower(cluster: SimCluster) -> int:
-    """Return the first host that does not lead."""
+    """Return the first host that is not the leader."""
     return next(n for n in range(3) if cluster.status(0).leader != f"host-{n}")
 
 
@@ -34,7 +34,7 @@ def fail_worker(cluster: SimCluster, number: int) -> None:
 
 
 def restart(cluster: SimCluster, *numbers: int) -> None:
-    """Let hosts lose their memory, all at once."""
+    """Crash hosts simultaneously and restart them 1 s later."""
     for number in numbers:
         cluster.crash(number)
     cluster.run_for(SECOND_US)
@@ -43,12 +43,12 @@ def restart(cluster: SimCluster, *numbers: int) -> None:
 
 
 def sources_of(cluster: SimCluster, number: int) -> list[object]:
-    """Return from whom a host had the job's state."""
+    """Return the sources from which a host installed the job's state."""
     notes = cluster.hosts[number].notes
     return [note.fields["source"] for note in notes if note.event == "state installed"]
 
 
-def test_state_that_only_a_member_without_a_worker_has_left_is_fetched_from_it() -> None:
+def test_state_is_fetched_from_member_without_worker_if_it_has_the_only_replica() -> None:
     cluster = training(seed=3)
     before = cluster.jobs(0)[-1].round
     assert before > 2
@@ -62,7 +62,7 @@ def test_state_that_only_a_member_without_a_worker_has_left_is_fetched_from_it()
     assert cluster.job_state(0) == "running"
 
 
-def test_last_member_that_has_the_state_does_not_leave_before_others_have_it() -> None:
+def test_member_with_only_replica_does_not_leave_until_others_have_the_state() -> None:
     cluster = training(seed=5)
     before = cluster.jobs(0)[-1].round
     fail_worker(cluster, 0)
@@ -80,9 +80,9 @@ def test_last_member_that_has_the_state_does_not_leave_before_others_have_it() -
 
 
 def restart_the_leader_while_a_round_is_accepted(cluster: SimCluster, failed: int) -> int:
-    """Let the leader lose its memory when one other host has accepted its round; return that one.
+    """Restart the leader after exactly one other host has accepted its round.
 
-    The third one, whose worker has ``failed``, hears of it later.
+    Return that host. The third host, ``failed``, has no worker and learns of the round later.
     """
     leader = next(n for n in range(3) if cluster.status(0).leader == f"host-{n}")
     other = next(n for n in range(3) if n not in (leader, failed))
@@ -104,7 +104,7 @@ def restart_the_leader_while_a_round_is_accepted(cluster: SimCluster, failed: in
     return other
 
 
-def test_member_without_a_worker_votes_for_a_round_while_it_has_the_state_before_it() -> None:
+def test_member_without_worker_votes_for_a_round_if_it_has_the_preceding_state() -> None:
     cluster = training(seed=7)
     before = cluster.jobs(0)[-1].round
     failed = a_follower(cluster)
@@ -114,7 +114,7 @@ def test_member_without_a_worker_votes_for_a_round_while_it_has_the_state_before
     assert cluster.oracle.recovery.count == 0
 
 
-def test_member_that_can_vote_on_no_round_starts_a_new_life_where_the_others_wait_for_it() -> None:
+def test_member_that_cannot_vote_on_rounds_reincarnates_when_it_blocks_the_others() -> None:
     cluster = training(seed=7)
     first = cluster.jobs(0)[-1].round
     failed = a_follower(cluster)
@@ -125,14 +125,14 @@ def test_member_that_can_vote_on_no_round_starts_a_new_life_where_the_others_wai
     assert cluster.status(0).leader != f"host-{failed}"
     other = restart_the_leader_while_a_round_is_accepted(cluster, failed)
     cluster.run_for(50 * SECOND_US)
-    assert cluster.hosts[failed].member.incarnation == life, "the others may yet get the state"
+    assert cluster.hosts[failed].member.incarnation == life, "the others may still get the state"
     cluster.run_until(lambda: cluster.jobs(other)[-1].round > before + 2, within_us=60 * SECOND_US)
     assert cluster.hosts[failed].member.incarnation == life + 1
     assert cluster.oracle.recovery.count == 1
     assert cluster.oracle.liveness.all_are_members()
 
 
-def test_newcomer_that_refused_the_running_job_joins_it_once_it_may_load_it() -> None:
+def test_newcomer_that_refused_running_job_joins_once_loading_is_permitted() -> None:
     cluster = SimCluster(4, seed=12)
     cluster.found()
     for number in (1, 2):
@@ -158,7 +158,7 @@ def test_newcomer_that_refused_the_running_job_joins_it_once_it_may_load_it() ->
     cluster.run_until(lambda: "host-3" in cluster.jobs(0)[-1].digests, within_us=20 * SECOND_US)
 
 
-def test_member_that_refused_the_running_job_counts_again_once_it_computes() -> None:
+def test_warning_about_member_that_refused_running_job_clears_once_it_computes() -> None:
     cluster = SimCluster.formed(3, seed=4)
     for host in cluster.hosts:
         host.unit_us = SECOND_US // 20
@@ -174,13 +174,13 @@ def test_member_that_refused_the_running_job_counts_again_once_it_computes() -> 
     late.deliver(events.JobMayLoad(job))
     cluster.run_until(lambda: not told(cluster), within_us=5 * SECOND_US)
     assert cluster.status(2).members[2].can_compute
-    # One that fails later is told of as if nothing had been.
+    # A later failure is reported independently of the earlier refusal.
     fail_worker(cluster, 2)
     cluster.run_until(lambda: bool(told(cluster)), within_us=20 * SECOND_US)
     assert "for the fourth time" in told(cluster)[0]
 
 
 def told(cluster: SimCluster) -> list[str]:
-    """Return what the leader says is wrong with workers."""
+    """Return the leader's health warnings about workers."""
     leader = next(n for n in range(3) if cluster.status(0).leader == f"host-{n}")
     return [c.text for c in cluster.status(leader).concerns if c.subject == "worker"]

@@ -1,4 +1,4 @@
-"""Jobs whose data some members lack: they fetch it, and the others go on without them meanwhile."""
+"""Members that lack a job's data fetch it, while the others train without them."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def computes(cluster: SimCluster, number: int) -> bool:
     return next(member.can_compute for member in members if member.is_self)
 
 
-def test_job_begins_without_the_member_whose_data_takes_long_and_takes_it_in_later() -> None:
+def test_job_starts_without_member_with_slow_data_transfer_and_includes_it_later() -> None:
     cluster = without_data(3, 5, 2)
     began_us = cluster.agenda.now_us
     cluster.submit(0, epochs=LONG)
@@ -37,7 +37,7 @@ def test_job_begins_without_the_member_whose_data_takes_long_and_takes_it_in_lat
     assert {cluster.jobs(number)[-1].reason for number in range(3)} == {""}
 
 
-def test_job_waits_until_a_quorum_has_its_data_and_says_who_lacks_it_once() -> None:
+def test_job_waits_for_a_quorum_with_data_and_lists_the_rest_in_one_message() -> None:
     cluster = without_data(3, 5, 1, 2)
     cluster.submit(0, epochs=LONG)
     cluster.run_for(SECOND_US)
@@ -52,13 +52,13 @@ def test_data_comes_from_another_member_when_its_holder_dies(seed: int) -> None:
     cluster = without_data(4, seed, 3)
     cluster.submit(0, epochs=LONG)
     cluster.run_until(lambda: cluster.job_state(1) == "running", within_us=20 * SECOND_US)
-    cluster.crash(0)  # whom it has asked first: there the job was submitted
+    cluster.crash(0)  # the first source, because the job was submitted there
     cluster.run_until(lambda: computes(cluster, 3), within_us=40 * SECOND_US)
     noted = [note for note in cluster.hosts[3].notes if note.event == "data fetched"]
     assert [note.fields["source"] for note in noted] != ["host-0"]
 
 
-def test_job_is_refused_when_nobody_gives_its_data_and_all_who_lack_it_are_named() -> None:
+def test_job_with_unavailable_data_is_refused_naming_all_members_that_lack_it() -> None:
     cluster = without_data(3, 5, 1, 2)
     cluster.submit(0)
     cluster.hosts[0].data.is_present = False  # its files were removed
@@ -68,7 +68,7 @@ def test_job_is_refused_when_nobody_gives_its_data_and_all_who_lack_it_are_named
     assert all(not host.workers for host in cluster.hosts[1:])
 
 
-def test_member_that_cannot_run_a_job_does_not_keep_others_from_saying_so() -> None:
+def test_refusal_lists_every_member_that_cannot_run_the_job() -> None:
     cluster = SimCluster.formed(5, seed=3)
     for number, reason in ((1, "no data"), (2, "no room"), (3, "no data")):
         cluster.hosts[number].refusal = reason
@@ -80,7 +80,7 @@ def test_member_that_cannot_run_a_job_does_not_keep_others_from_saying_so() -> N
     )
 
 
-def test_origin_that_does_not_give_its_data_is_told_of_once() -> None:
+def test_origin_that_fails_to_serve_data_is_logged_once() -> None:
     cluster = without_data(2, 5, 1)
     cluster.submit(0, epochs=LONG)
     cluster.hosts[0].data.is_present = False
@@ -106,7 +106,7 @@ def test_refusal_waits_for_members_that_load_slowly_and_groups_equal_reasons() -
     assert [note.event for note in cluster.hosts[1].notes].count("job refused here") == 1
 
 
-def test_refusal_names_a_member_that_has_not_answered_when_the_wait_is_over() -> None:
+def test_refusal_names_member_that_has_not_answered_by_the_timeout() -> None:
     cluster = SimCluster.formed(3, seed=3)
     cluster.hosts[1].refusal = "no data"
     cluster.hosts[2].load_us = 2 * LOADING_WAIT_US

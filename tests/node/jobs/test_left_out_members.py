@@ -1,4 +1,4 @@
-"""Members that a job was started without: they are not asked, and go on voting on the rest."""
+"""Members excluded from a job never load it, but still vote on other entries."""
 
 import pytest
 
@@ -15,7 +15,7 @@ JOB = JobId("sim-without")
 
 
 def submit(cluster: SimCluster, number: int, *left_out: int, epochs: int = 2) -> None:
-    """Submit a job of slow rounds at a host that others take no part in."""
+    """Submit a job with slow rounds at host ``number``, excluding the hosts ``left_out``."""
     for host in cluster.hosts:
         host.unit_us = SECOND_US // 10
     spec = JobSpec(
@@ -37,7 +37,7 @@ def submit(cluster: SimCluster, number: int, *left_out: int, epochs: int = 2) ->
 
 
 @pytest.mark.parametrize("left_out", range(3))
-def test_job_ends_without_a_member_that_never_loads_it_whoever_leads(left_out: int) -> None:
+def test_job_finishes_without_excluded_member_regardless_of_leader(left_out: int) -> None:
     cluster = SimCluster.formed(3, seed=11)
     others = [number for number in range(3) if number != left_out]
     cluster.hosts[left_out].refusal = "it was asked"
@@ -48,7 +48,7 @@ def test_job_ends_without_a_member_that_never_loads_it_whoever_leads(left_out: i
     digests = cluster.jobs(left_out)[-1].digests
     assert sorted(digests) == [f"host-{number}" for number in others]
     assert len(set(digests.values())) == 1
-    # It takes part in the next one as if nothing had been.
+    # The excluded member participates normally in the next job.
     cluster.hosts[left_out].refusal = ""
     cluster.submit(left_out)
     cluster.run_until(
@@ -56,7 +56,7 @@ def test_job_ends_without_a_member_that_never_loads_it_whoever_leads(left_out: i
     )
 
 
-def test_member_left_out_says_so_and_is_no_trouble_to_anybody() -> None:
+def test_excluded_member_is_shown_in_status_and_causes_no_warnings() -> None:
     cluster = SimCluster.formed(4, seed=3)
     submit(cluster, 1, 2, epochs=10_000)
     cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
@@ -69,7 +69,7 @@ def test_member_left_out_says_so_and_is_no_trouble_to_anybody() -> None:
         assert sum(status.topology.shares.values()) == 16
 
 
-def test_member_left_out_tells_its_status_when_it_reaches_none_of_those_who_train() -> None:
+def test_excluded_member_reports_status_when_no_participant_is_reachable() -> None:
     cluster = SimCluster.formed(3, seed=3)
     submit(cluster, 1, 2, epochs=10_000)
     cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
@@ -83,7 +83,7 @@ def test_member_left_out_tells_its_status_when_it_reaches_none_of_those_who_trai
     assert [member.share for member in status.members] == [0, 0, 0]
 
 
-def test_member_left_out_tells_its_status_while_all_who_train_leave() -> None:
+def test_excluded_member_reports_status_while_all_participants_leave() -> None:
     cluster = SimCluster.formed(3, seed=3)
     submit(cluster, 1, 2, epochs=10_000)
     cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
@@ -96,7 +96,7 @@ def test_member_left_out_tells_its_status_while_all_who_train_leave() -> None:
     assert (job.state, job.reason) == ("failed", "host-2 is left out (--without)")
 
 
-def test_job_without_a_quorum_of_members_is_refused_with_the_figures() -> None:
+def test_job_that_excludes_a_quorum_is_refused_with_member_counts() -> None:
     cluster = SimCluster.formed(3, seed=5)
     submit(cluster, 1, 0, 2)
     cluster.run_until(lambda: cluster.hosts[1].replies != [], within_us=20 * SECOND_US)
@@ -107,7 +107,7 @@ def test_job_without_a_quorum_of_members_is_refused_with_the_figures() -> None:
     )
 
 
-def test_member_left_out_votes_for_who_is_to_be_removed_and_how_the_job_ends() -> None:
+def test_excluded_member_votes_on_evictions_and_on_stopping_the_job() -> None:
     cluster = SimCluster.formed(3, seed=9)
     submit(cluster, 0, 2, epochs=10_000)
     cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
@@ -122,7 +122,7 @@ def test_member_left_out_votes_for_who_is_to_be_removed_and_how_the_job_ends() -
     cluster.run_until(lambda: cluster.job_state(2) == "stopped", within_us=60 * SECOND_US)
 
 
-def test_member_left_out_that_restarts_waits_for_the_end_of_the_job_and_says_why() -> None:
+def test_restarted_excluded_member_waits_for_job_to_end_and_reports_why() -> None:
     cluster = SimCluster.formed(4, seed=21)
     cluster.hosts[3].refusal = "it was asked"
     submit(cluster, 0, 3, epochs=12)

@@ -10,7 +10,7 @@ SECOND_US = 1_000_000
 
 
 def formed(*unit_us, load_s=0):
-    """Return a cluster of which the last member takes long to load a job."""
+    """Return a cluster whose last member needs ``load_s`` extra seconds to load a job."""
     cluster, numbers = SimCluster(len(unit_us), 2), range(len(unit_us))
     for host, us in zip(cluster.hosts, unit_us, strict=True):
         host.unit_us = us
@@ -51,7 +51,7 @@ def test_job_takes_as_long_as_on_one_machine_plus_a_bounded_wait(origin, load_s)
     assert (len(job.digests), len(set(job.digests.values()))) == (3, 1)
 
 
-def test_second_machine_that_is_left_to_load_takes_part_when_it_is_ready():
+def test_slow_loading_second_machine_participates_once_ready():
     one_us, both_us = (took_us(formed(*[5_000] * count), epochs=2) for count in (1, 2))
     solo = (20 * SECOND_US - DATA_WAIT_US) / one_us
     late_us = took_us(formed(5_000, 5_000, load_s=20), epochs=2)
@@ -67,7 +67,7 @@ def test_job_that_is_stopped_while_a_member_loads_it_is_unloaded_everywhere():
     assert (cluster.hosts[0].workers, cluster.hosts[0].node.ledger.job) == ({}, None)
 
 
-def test_every_member_names_who_is_waited_for():
+def test_every_member_names_the_member_that_is_still_loading():
     cluster = formed(100_000, 100_000, 100_000, load_s=4)
     submit(cluster, origin=1)
     cluster.run_for(3 * SECOND_US)
@@ -77,7 +77,7 @@ def test_every_member_names_who_is_waited_for():
 
 
 @pytest.mark.parametrize("origin", [0, 1])
-def test_job_that_is_stopped_around_its_beginning_does_not_go_on(origin):
+def test_job_that_is_stopped_around_its_start_does_not_continue(origin):
     def submitted():
         cluster = formed(100_000, 100_000, 100_000)
         return cluster, cluster.submit(origin, epochs=1_000), cluster.hosts[0].node.ledger

@@ -1,4 +1,4 @@
-"""What a node says to those who steal from it, and to whom it steals from, at one moment each."""
+"""The messages of one node in work stealing, as the straggler and as the thief."""
 
 from collections.abc import Sequence
 
@@ -73,7 +73,7 @@ def order_of(plan: Plan) -> BeginAttempt:
 
 
 class Node:
-    """One node in the middle of its share; time is told by hand."""
+    """One node that is computing its share, with a manually advanced clock."""
 
     def __init__(self, speeds: tuple[Speed, ...] = SPEEDS) -> None:
         self.now_us = 0
@@ -85,7 +85,7 @@ class Node:
         self.stealing = WorkStealing(ME, order, division, self.share)
 
     def compute(self, blocks: int, slower: int = 1) -> None:
-        """Do so many blocks, and begin the next."""
+        """Complete ``blocks`` blocks and start the next one."""
         units = self.share.next()
         for _ in range(blocks):
             self.now_us += units * UNIT_US * slower
@@ -105,7 +105,7 @@ def node() -> Node:
     return Node()
 
 
-def test_a_share_is_cut_where_that_costs_little_and_sums_can_still_leave_in_time() -> None:
+def test_share_is_split_only_if_overhead_is_low_and_gradients_can_be_sent_in_time() -> None:
     def cut(share: int, **changes: int) -> tuple[int, int] | None:
         division = split_into_blocks(plan_of(share, **changes), ME.node, SPEEDS, 1)
         return None if division is None else (division.block_units, division.last_block_units)
@@ -128,14 +128,14 @@ def test_a_share_is_cut_where_that_costs_little_and_sums_can_still_leave_in_time
     assert costly.block_units == 2 * OVERHEAD_MULTIPLE_MIN
 
 
-def test_who_is_on_time_says_nothing(node: Node) -> None:
+def test_node_on_schedule_sends_nothing(node: Node) -> None:
     for _ in range(BLOCKS_MAX - 1):
         node.compute(0)
         node.now_us += node.block * UNIT_US
         assert node.look() == []
 
 
-def test_who_falls_behind_tells_the_others_once_and_cedes_each_its_part(node: Node) -> None:
+def test_straggler_notifies_peers_once_and_grants_each_disjoint_units(node: Node) -> None:
     node.compute(3)
     node.compute(1, slower=4)
     told = node.look()
@@ -152,12 +152,12 @@ def test_who_falls_behind_tells_the_others_once_and_cedes_each_its_part(node: No
         assert isinstance(answer, SendStealingMessage)
         assert isinstance(answer.message, StealGrant)
         ceded += range(answer.message.start, answer.message.start + answer.message.units)
-        assert node.hear(thief, StealRequest(*ATTEMPT, number)) == []  # it came twice
+        assert node.hear(thief, StealRequest(*ATTEMPT, number)) == []  # a duplicate request
     assert len(ceded) == len(set(ceded)) > left.left / 2
     assert sum(run.units for run in node.share.runs) == SHARE - len(ceded)
 
 
-def test_the_time_for_applying_a_result_is_no_head_start() -> None:
+def test_time_to_apply_a_result_does_not_hide_a_straggler() -> None:
     applying = Speed(ME.node, UNIT_US * 1000, 80_000_000, 0, 0)
     node = Node((applying, *SPEEDS[1:]))
     node.compute(1)
@@ -168,7 +168,7 @@ def test_the_time_for_applying_a_result_is_no_head_start() -> None:
     ]
 
 
-def test_a_host_that_pauses_is_told_of_no_units_and_shares_none() -> None:
+def test_paused_host_gets_no_notice_and_offers_no_units() -> None:
     speeds = (*SPEEDS[:2], Speed(OTHER.node, UNIT_US * 1000, 0, 0, 0, allowed_percent=0))
     assert split_into_blocks(plan_of(SHARE), OTHER.node, speeds, 1) is None
     node = Node(speeds)
@@ -179,7 +179,7 @@ def test_a_host_that_pauses_is_told_of_no_units_and_shares_none() -> None:
     ]
 
 
-def test_who_has_begun_all_its_units_cedes_none(node: Node) -> None:
+def test_node_that_has_started_all_its_units_grants_none(node: Node) -> None:
     node.compute(4)
     node.compute(1, slower=4)
     assert node.look()
@@ -190,19 +190,19 @@ def test_who_has_begun_all_its_units_cedes_none(node: Node) -> None:
     ]
 
 
-def test_units_of_another_are_asked_for_and_added_by_who_is_done_earlier(node: Node) -> None:
+def test_faster_node_requests_units_and_adds_them_to_its_share(node: Node) -> None:
     node.compute(4)
     soon, late = (StragglerNotice(*ATTEMPT, us) for us in (UNIT_US, 10 * SHARE * UNIT_US))
     assert node.hear(OTHER, soon) == []
     assert node.hear(OTHER, late) == [SendStealingMessage(OTHER, StealRequest(*ATTEMPT, 1))]
-    assert node.hear(FAST, late) == []  # one question at a time
-    assert node.hear(FAST, StealGrant(*ATTEMPT, 1, 200, 8)) == []  # who was not asked
+    assert node.hear(FAST, late) == []  # one request at a time
+    assert node.hear(FAST, StealGrant(*ATTEMPT, 1, 200, 8)) == []  # an unsolicited grant
     assert node.share.runs == [UnitRun(0, SHARE)]
     assert node.hear(OTHER, StealGrant(*ATTEMPT, 1, 440, 40)) == []
     assert node.share.runs == [UnitRun(0, SHARE), UnitRun(440, 40)]
 
 
-def test_units_that_cannot_be_break_the_attempt_and_name_who_ceded_them(node: Node) -> None:
+def test_invalid_grant_aborts_attempt_and_names_its_sender(node: Node) -> None:
     node.compute(4)
     assert node.hear(OTHER, StragglerNotice(*ATTEMPT, 2**62))
     (found,) = node.hear(OTHER, StealGrant(*ATTEMPT, 1, 470, 2**62))
@@ -211,7 +211,7 @@ def test_units_that_cannot_be_break_the_attempt_and_name_who_ceded_them(node: No
     assert node.share.runs == [UnitRun(0, SHARE)]
 
 
-def test_an_answer_that_does_not_come_breaks_the_attempt_before_the_share_is_summed(
+def test_missing_reply_aborts_attempt_before_share_is_closed(
     node: Node,
 ) -> None:
     node.compute(4)
@@ -223,13 +223,15 @@ def test_an_answer_that_does_not_come_breaks_the_attempt_before_the_share_is_sum
     assert isinstance(found, AbortStealingAttempt)
     assert found.peer == OTHER.node
     node.compute(SHARE)  # more blocks than there are
-    assert not node.share.is_closed, "sums without the units that may be its own would leave"
+    assert not node.share.is_closed, (
+        "the partial sum would be sent without units that may have been granted"
+    )
     node.stealing.end()
     node.compute(1)
     assert node.share.is_closed
 
 
-def test_messages_of_another_attempt_or_of_who_takes_no_part_say_nothing(node: Node) -> None:
+def test_messages_from_other_attempts_or_non_participants_are_ignored(node: Node) -> None:
     node.compute(4)
     lineage, index, _ = ATTEMPT
     stale = StragglerNotice(lineage, index, Ballot(1, ME.node), 2**40)

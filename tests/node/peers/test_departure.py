@@ -1,4 +1,4 @@
-"""Leaving: nobody takes the job's state or the quorum along, and nobody waits without an answer."""
+"""A leave never loses the job's state or the quorum, and every request gets a reply."""
 
 import pytest
 
@@ -23,7 +23,7 @@ def test_member_stays_until_the_others_have_the_state_of_the_job_when_it_leaves(
     cluster = SimCluster.formed(2, seed=0)
     for host in cluster.hosts:
         host.unit_us = SAMPLE_US
-    cluster.hosts[1].disk.full = True  # only the other one has a checkpoint
+    cluster.hosts[1].disk.full = True  # only host 0 has a checkpoint
     cluster.submit(0, epochs=100_000)
     cluster.run_until(lambda: cluster.job_state(1) == "running", within_us=20 * SECOND_US)
     disk = cluster.hosts[0].disk
@@ -51,7 +51,7 @@ def test_member_stays_until_the_others_have_the_state_of_the_job_when_it_leaves(
     assert cluster.jobs(1)[-1].round > newest.round
 
 
-def test_leave_is_refused_with_the_reason_when_nobody_who_stays_is_reachable() -> None:
+def test_leave_is_refused_with_reason_when_no_remaining_member_is_reachable() -> None:
     cluster = SimCluster.formed(2, seed=1)
     cluster.crash(1)
     cluster.run_for(SECOND_US)
@@ -66,13 +66,11 @@ def test_leave_is_refused_with_the_reason_when_nobody_who_stays_is_reachable() -
     cluster.run_until(lambda: cluster.are_members(0, 1), within_us=30 * SECOND_US)
 
 
-def test_with_the_last_member_the_cluster_ends_and_nothing_is_asked_of_who_is_left_outside() -> (
-    None
-):
+def test_oracle_requires_no_progress_after_last_member_leaves() -> None:
     cluster = SimCluster.formed(2, seed=2)
     cluster.leave(1)
     cluster.run_until(lambda: cluster.hosts[1].stopped is not None, within_us=20 * SECOND_US)
-    cluster.restart(1)  # it would come back
+    cluster.restart(1)  # the node can rejoin
     assert cluster.oracle.liveness.must_make_progress(all_are_up=True)
     cluster.crash(1)
     cluster.leave(0)
@@ -82,11 +80,11 @@ def test_with_the_last_member_the_cluster_ends_and_nothing_is_asked_of_who_is_le
 
 
 def _with_newcomers(*, seed: int, refusal: str = "") -> SimCluster:
-    """Return a cluster of one that trains, and that two others are about to join."""
+    """Return a training cluster of one member, with two newcomers waiting for admission."""
     cluster = SimCluster(3, seed=seed)
     cluster.found()
     for host in cluster.hosts:
-        host.unit_us = SAMPLE_US  # or one alone runs thousands of rounds a second
+        host.unit_us = SAMPLE_US  # otherwise a single node runs thousands of rounds per second
     cluster.submit(0, epochs=100_000)
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
     for number in (1, 2):
@@ -97,9 +95,9 @@ def _with_newcomers(*, seed: int, refusal: str = "") -> SimCluster:
 
 
 @pytest.mark.parametrize("asleep_s", [0, 7])
-def test_only_member_lets_in_who_waits_for_it_before_it_leaves(asleep_s: int) -> None:
+def test_sole_member_admits_waiting_newcomers_before_leaving(asleep_s: int) -> None:
     cluster = _with_newcomers(seed=2)
-    cluster.pause(0, asleep_s * SECOND_US)  # the others do not hear it any more
+    cluster.pause(0, asleep_s * SECOND_US)  # the others stop receiving its heartbeats
     request = cluster.leave(0)
     cluster.run_until(lambda: not cluster.hosts[0].is_up, within_us=30 * SECOND_US)
     assert [(r.request, r.error) for r in cluster.hosts[0].replies][-1] == (request, "")
@@ -109,7 +107,7 @@ def test_only_member_lets_in_who_waits_for_it_before_it_leaves(asleep_s: int) ->
     assert cluster.jobs(1)[-1].round > rounds
 
 
-def test_leave_of_the_only_member_is_refused_when_who_waits_for_it_does_not_get_ready() -> None:
+def test_leave_of_sole_member_is_refused_when_newcomers_never_become_ready() -> None:
     cluster = _with_newcomers(seed=3, refusal="no data here")
     request = cluster.leave(0)
     replies = cluster.hosts[0].replies
@@ -123,7 +121,7 @@ def test_leave_of_the_only_member_is_refused_when_who_waits_for_it_does_not_get_
     cluster.run_until(lambda: not cluster.hosts[0].is_up, within_us=20 * SECOND_US)
 
 
-def test_leader_stays_until_who_was_admitted_knows_it() -> None:
+def test_leader_stays_until_newcomer_learns_of_its_admission() -> None:
     cluster = SimCluster(2, seed=4)
     cluster.found()
     cluster.join(1)
@@ -133,7 +131,7 @@ def test_leader_stays_until_who_was_admitted_knows_it() -> None:
         is_in = cluster.oracle.liveness.is_member(newcomer)
         return is_in and newcomer.node_id in (host.node_id, send.to.node)
 
-    cluster.loses = is_lost  # what it said before holds for a while: it is heard
+    cluster.loses = is_lost  # the newcomer counts as reachable until its heartbeat expires
     both = ("host-0", "host-1")
     cluster.run_until(lambda: member_names(cluster, 0) == both, within_us=20 * SECOND_US)
     cluster.leave(0)
@@ -145,7 +143,7 @@ def test_leader_stays_until_who_was_admitted_knows_it() -> None:
     assert cluster.are_members(1)
 
 
-def test_newcomer_that_left_too_soon_is_not_awaited_when_all_whom_it_knew_have_left() -> None:
+def test_oracle_does_not_await_former_newcomer_whose_known_peers_have_all_left() -> None:
     cluster = SimCluster(3, seed=5)
     cluster.found()
     cluster.join(1)
@@ -165,13 +163,13 @@ def test_newcomer_that_left_too_soon_is_not_awaited_when_all_whom_it_knew_have_l
 
 
 def _lose_entries(cluster: SimCluster, to: int) -> None:
-    """Let a host learn of no entry any more."""
+    """Drop all messages from which a host could learn of entries."""
     target = cluster.hosts[to].node_id
     kinds = Accept | Commit | Entries | Prepare | Start
     cluster.loses = lambda _, send: send.to.node == target and isinstance(send.message, kinds)
 
 
-def test_member_that_goes_without_knowing_who_is_out_does_not_let_that_one_stop() -> None:
+def test_removed_member_keeps_running_while_a_leaving_member_is_unaware_of_the_removal() -> None:
     cluster = SimCluster.formed(3, seed=5)
     _lose_entries(cluster, 1)
     cluster.leave(0)
@@ -188,7 +186,7 @@ def test_member_that_goes_without_knowing_who_is_out_does_not_let_that_one_stop(
     cluster.run_until(lambda: cluster.are_members(1, 2), within_us=60 * SECOND_US)
 
 
-def test_leave_that_waits_for_a_long_round_gets_on_and_one_without_a_quorum_does_not() -> None:
+def test_leave_counts_as_stuck_without_quorum_but_not_during_a_long_round() -> None:
     cluster = SimCluster.formed(3, seed=6)
     for host in cluster.hosts:
         host.unit_us = SECOND_US // 2

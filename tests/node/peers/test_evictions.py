@@ -1,4 +1,4 @@
-"""An operator removes members that are gone: training goes on without them."""
+"""Eviction of failed members, manual and automatic; training continues without them."""
 
 import random
 
@@ -26,7 +26,7 @@ def finished(cluster: SimCluster, numbers: list[int]) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_training_goes_on_without_members_that_died_at_any_moment_once_evicted(seed: int) -> None:
+def test_training_continues_after_evicting_members_that_crashed_at_random_times(seed: int) -> None:
     rng = random.Random(seed)  # noqa: S311 - a test is seeded, not secret
     hosts = rng.randint(3, 7)
     cluster = training(hosts, seed)
@@ -58,7 +58,7 @@ def test_member_that_is_alive_is_not_evicted() -> None:
     assert "is alive and heard; run greedw leave there" in cluster.hosts[0].replies[-1].error
 
 
-def test_stranger_is_not_evicted_and_the_members_are_named() -> None:
+def test_evicting_unknown_name_fails_and_lists_the_members() -> None:
     cluster = SimCluster.formed(2, seed=3)
     cluster.hosts[1].name = "nobody"
     cluster.evict(0, 1)
@@ -68,7 +68,7 @@ def test_stranger_is_not_evicted_and_the_members_are_named() -> None:
     assert reply.fault is RequestFault.USAGE
 
 
-def test_machine_that_is_no_member_any_more_can_still_be_kept_out_by_name_or_id() -> None:
+def test_former_member_can_be_found_for_eviction_by_name_or_id() -> None:
     cluster = SimCluster.formed(3, seed=5)
     gone = cluster.hosts[2]
     cluster.crash(2)
@@ -83,7 +83,7 @@ def test_machine_that_is_no_member_any_more_can_still_be_kept_out_by_name_or_id(
     )
 
 
-def test_only_who_is_no_member_is_kept_out_without_the_others() -> None:
+def test_only_non_members_can_be_evicted_without_consensus() -> None:
     cluster = SimCluster.formed(2, seed=3)
     node = cluster.hosts[0].node
     assert node is not None
@@ -94,7 +94,7 @@ def test_only_who_is_no_member_is_kept_out_without_the_others() -> None:
             is evictions.find_non_member(member.node_id)
             is None
         )
-    assert evictions.find_non_member("f" * 32) == "f" * 32, "who has not come yet goes by its id"
+    assert evictions.find_non_member("f" * 32) == "f" * 32, "an unknown node is found by its id"
     assert evictions.find_non_member("host-7") is None
 
 
@@ -104,7 +104,7 @@ def test_node_does_not_evict_itself() -> None:
     assert "greedw leave" in cluster.hosts[0].replies[-1].error
 
 
-def test_minority_evicts_nobody() -> None:
+def test_minority_cannot_evict() -> None:
     cluster = SimCluster.formed(4, seed=7)
     senior = next(n for n in range(4) if cluster.status(0).members[0].name == f"host-{n}")
     victims = [n for n in range(4) if n != senior][:2]
@@ -130,7 +130,7 @@ def test_evicted_machine_comes_back_as_a_newcomer_when_no_job_runs() -> None:
 
 
 @pytest.mark.parametrize("seed", [13, 16, 21, 30])
-def test_newcomer_that_left_while_its_admission_was_decided_is_removed_unasked(seed: int) -> None:
+def test_newcomer_that_left_during_admission_is_removed_automatically(seed: int) -> None:
     cluster = SimCluster(4, seed)
     cluster.found()
     for number in (1, 2):
@@ -143,13 +143,14 @@ def test_newcomer_that_left_while_its_admission_was_decided_is_removed_unasked(s
         cluster.pause(number, for_us=2 * SECOND_US)
     cluster.join(3)
     cluster.run_for(750_000)
-    # Its admission waits for the paused ones; it is no member yet, and so may go at once.
+    # The admission waits for the paused members. The newcomer is not a member yet, so it may leave
+    # immediately.
     cluster.leave(3)
     cluster.run_until(lambda: cluster.hosts[3].stopped is not None, within_us=10 * SECOND_US)
     cluster.run_until(lambda: cluster.are_members(0, 1, 2), within_us=10 * SECOND_US)
 
 
-def test_member_that_is_silent_for_two_minutes_is_removed_unasked_and_not_sooner() -> None:
+def test_silent_member_is_removed_automatically_after_two_minutes_and_not_sooner() -> None:
     cluster = SimCluster.formed(5, seed=17)
     cluster.run_for(8 * SECOND_US)
     leader = next(n for n in range(5) if cluster.status(0).leader == f"host-{n}")
@@ -160,7 +161,7 @@ def test_member_that_is_silent_for_two_minutes_is_removed_unasked_and_not_sooner
     cluster.run_until(lambda: cluster.are_members(*living), within_us=10 * SECOND_US)
 
 
-def test_minority_removes_nobody_however_long_the_others_are_gone() -> None:
+def test_minority_never_removes_members_automatically() -> None:
     cluster = SimCluster.formed(3, seed=19)
     senior = next(n for n in range(3) if cluster.status(0).members[0].name == f"host-{n}")
     for number in {0, 1, 2} - {senior}:
@@ -170,7 +171,7 @@ def test_minority_removes_nobody_however_long_the_others_are_gone() -> None:
 
 
 @pytest.mark.slow
-def test_member_that_only_the_leader_does_not_hear_is_not_removed() -> None:
+def test_member_unreachable_only_from_leader_is_not_removed() -> None:
     cluster = SimCluster.formed(4, seed=23)
     cluster.run_for(8 * SECOND_US)
     leader = next(n for n in range(4) if cluster.status(0).leader == f"host-{n}")
@@ -181,7 +182,7 @@ def test_member_that_only_the_leader_does_not_hear_is_not_removed() -> None:
     assert cluster.are_members(0, 1, 2, 3)
 
 
-def test_member_that_is_back_in_time_stays_and_its_time_begins_anew() -> None:
+def test_eviction_timer_resets_when_member_returns_in_time() -> None:
     cluster = SimCluster.formed(3, seed=29)
     away = next(n for n in range(3) if cluster.status(0).members[-1].name == f"host-{n}")
     for _ in range(3):

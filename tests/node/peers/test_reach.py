@@ -1,4 +1,4 @@
-"""A link that is down for good keeps nobody out: one leads whom everybody hears."""
+"""A permanently broken link excludes no node: a member that reaches all nodes leads."""
 
 import pytest
 
@@ -13,19 +13,19 @@ SAMPLE_US = 20_000
 
 
 def leader_of(cluster: SimCluster, number: int) -> int:
-    """Return the number of the host that leads, as another one sees it."""
+    """Return the index of the leader, as seen by host ``number``."""
     name = cluster.status(number).leader
     return next(n for n, host in enumerate(cluster.hosts) if host.name == name)
 
 
 def part(cluster: SimCluster, one: int, other: int) -> None:
-    """Let nothing through between two hosts, for good."""
+    """Block both directions between two hosts permanently."""
     cluster.block(one, other)
     cluster.block(other, one)
 
 
 @pytest.mark.parametrize("trains", [False, True])
-def test_newcomer_that_the_leader_never_hears_is_admitted(trains: bool) -> None:
+def test_newcomer_unreachable_from_leader_is_admitted(trains: bool) -> None:
     cluster = SimCluster(4, seed=3)
     cluster.found()
     for number in (1, 2):
@@ -43,7 +43,7 @@ def test_newcomer_that_the_leader_never_hears_is_admitted(trains: bool) -> None:
 
 
 @pytest.mark.slow
-def test_member_whose_link_to_the_leader_fails_computes_again_under_another_one() -> None:
+def test_member_whose_link_to_leader_fails_computes_again_under_new_leader() -> None:
     cluster = SimCluster.formed(4, seed=4)
     for host in cluster.hosts:
         host.unit_us = SAMPLE_US
@@ -66,5 +66,5 @@ def test_member_whose_link_to_the_leader_fails_computes_again_under_another_one(
     cluster.run_for(8 * SECOND_US)
     hosts = [host.member.id for host in cluster.hosts]
     assert all({part.member for part in entry.contributions} == {*hosts} for entry in rounds)
-    assert len({entry.leader for entry in rounds}) == 1, "the lead wanders"
+    assert len({entry.leader for entry in rounds}) == 1, "the leader keeps changing"
     assert rounds[0].leader not in (hosts[leader].node, hosts[cut].node)

@@ -1,4 +1,4 @@
-"""Members that cannot connect with each other: agreed by all, used by no plan, and no link lost."""
+"""Pairs of members that cannot connect are in the agreed view, and no plan uses them."""
 
 from itertools import combinations
 
@@ -13,7 +13,7 @@ from greedw_p2p.testing.routers import put_behind_routers
 from greedw_p2p.view import View
 from greedw_p2p.wire.messages import Start
 
-pytestmark = pytest.mark.usefixtures("whole_probes")
+pytestmark = pytest.mark.usefixtures("full_size_probes")
 
 SECOND_US = 1_000_000
 SAMPLE_US = 10_000
@@ -27,7 +27,7 @@ def view_of(cluster: SimCluster, number: int) -> View:
 
 
 def shut_pairs(cluster: SimCluster, number: int = 0) -> set[tuple[int, int]]:
-    """Return the pairs of hosts that cannot connect by the view that one of them has."""
+    """Return the unreachable pairs of hosts in the view of host ``number``."""
     view = view_of(cluster, number)
     rank = {node: place for place, node in enumerate(view.members)}
     ranks = {n: rank[h.node_id] for n, h in enumerate(cluster.hosts) if h.node_id in rank}
@@ -36,7 +36,7 @@ def shut_pairs(cluster: SimCluster, number: int = 0) -> set[tuple[int, int]]:
 
 
 def formed(hosts: int, closed: range, seed: int) -> SimCluster:
-    """Return a cluster of which some are behind routers, when that has shown."""
+    """Return a settled cluster in which the hosts ``closed`` are behind routers."""
     cluster = SimCluster(hosts, seed)
     put_behind_routers(cluster, closed)
     cluster.found()
@@ -49,7 +49,7 @@ def formed(hosts: int, closed: range, seed: int) -> SimCluster:
 
 
 @pytest.mark.parametrize(("hosts", "first_closed"), [(6, 1), (6, 2), (3, 1)])
-def test_cluster_behind_routers_trains_and_no_plan_of_any_round_joins_two_that_cannot_connect(
+def test_cluster_behind_routers_trains_and_no_plan_uses_an_unreachable_pair(
     hosts: int, first_closed: int
 ) -> None:
     closed = range(first_closed, hosts)
@@ -69,15 +69,17 @@ def test_cluster_behind_routers_trains_and_no_plan_of_any_round_joins_two_that_c
     cluster.run_until(lambda: cluster.job_state(0) == "finished", within_us=60 * SECOND_US)
     members = {host.member.id for host in cluster.hosts}
     assert {frozenset(start.participants) for start in starts} == {frozenset(members)}
-    assert {start.ballot.number for start in starts} == {0}, "an attempt was in vain"
-    assert not any(start.avoid for start in starts), "what is agreed need not be told"
+    assert {start.ballot.number for start in starts} == {0}, "an attempt failed"
+    assert not any(start.avoid for start in starts), (
+        "START must not repeat pairs that are in the view"
+    )
     barred = {cluster.hosts[number].name for number in closed}
     edges = cluster.status(0).topology.edges
     assert edges
     assert not any({edge.node, edge.parent} <= barred for edge in edges)
 
 
-def test_pair_that_can_connect_again_is_a_link_again() -> None:
+def test_pair_is_removed_from_unreachable_pairs_when_it_can_connect_again() -> None:
     cluster = formed(4, range(1, 4), seed=6)
     assert shut_pairs(cluster) == {(1, 2), (1, 3), (2, 3)}
     cluster.unblock(1, 2)
@@ -86,7 +88,7 @@ def test_pair_that_can_connect_again_is_a_link_again() -> None:
     assert shut_pairs(cluster) == {(1, 3), (2, 3)}
 
 
-def test_member_that_restarts_or_stands_still_for_a_while_is_cut_off_from_nobody() -> None:
+def test_restarted_or_paused_member_creates_no_unreachable_pairs() -> None:
     cluster = SimCluster.formed(5, seed=7)
 
     def nothing_shut_for(duration_us: int) -> None:
@@ -103,7 +105,7 @@ def test_member_that_restarts_or_stands_still_for_a_while_is_cut_off_from_nobody
     nothing_shut_for(12 * SECOND_US)
 
 
-def test_machine_that_is_down_counts_as_one_that_comes_back_the_same_way() -> None:
+def test_unreachable_pairs_of_a_crashed_machine_are_kept() -> None:
     cluster = formed(5, range(2, 5), seed=8)
     before = shut_pairs(cluster)
     cluster.crash(4)
@@ -111,14 +113,14 @@ def test_machine_that_is_down_counts_as_one_that_comes_back_the_same_way() -> No
     assert shut_pairs(cluster) == before
 
 
-def test_member_behind_a_router_leaves_a_cluster_like_any_other() -> None:
+def test_member_behind_a_router_can_leave() -> None:
     cluster = formed(6, range(1, 6), seed=9)
     cluster.leave(5)
     cluster.run_until(lambda: cluster.are_members(0, 1, 2, 3, 4), within_us=20 * SECOND_US)
     cluster.run_until(lambda: not cluster.hosts[5].is_up, within_us=20 * SECOND_US)
 
 
-def test_another_open_machine_takes_the_lead_over_when_the_one_that_led_is_gone() -> None:
+def test_another_publicly_reachable_machine_takes_over_when_leader_crashes() -> None:
     cluster = formed(7, range(2, 7), seed=10)
     for host in cluster.hosts:
         host.unit_us = SAMPLE_US

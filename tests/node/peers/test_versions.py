@@ -1,4 +1,4 @@
-"""Members that run another version are up: they are named, and nobody is to give them up."""
+"""Members with another version are reported as running, and forced recovery is refused."""
 
 import pytest
 
@@ -10,13 +10,13 @@ SECOND_US = 1_000_000
 
 
 @pytest.mark.parametrize(
-    ("version", "said", "todo"),
+    ("version", "summary", "advice"),
     [
         (PROTOCOL_VERSION - 1, "host-0 and host-1 run an older", "on host-0 and host-1 too"),
         (PROTOCOL_VERSION + 1, "host-0 and host-1 run a newer", "on this machine too"),
     ],
 )
-def test_who_answers_in_another_version_is_named_and_not_given_up(version, said, todo):
+def test_members_with_another_version_are_named_and_block_forced_recovery(version, summary, advice):
     cluster = SimCluster.formed(3, seed=3)
     cluster.run_for(2 * SECOND_US)
     for number in (0, 1):
@@ -29,13 +29,13 @@ def test_who_answers_in_another_version_is_named_and_not_given_up(version, said,
     status = cluster.status(2)
     assert "--force" not in status.advice
     (concern,) = (c for c in status.concerns if c.subject == "versions")
-    assert concern.text.startswith(said)
-    assert todo in concern.advice
+    assert concern.text.startswith(summary)
+    assert advice in concern.advice
     assert [m.state for m in status.members] == ["other version", "other version", "alive"]
 
     host.deliver(events.Recover(1, is_confirmed=True))
     (reply,) = host.replies
-    assert said in reply.error
+    assert summary in reply.error
 
-    cluster.run_for(100 * SECOND_US)  # they are seen no more
+    cluster.run_for(100 * SECOND_US)  # the version reports expire
     assert "--force" in cluster.status(2).advice

@@ -1,4 +1,4 @@
-"""How a node watches over its peers, and over itself."""
+"""SWIM probing of peers, and a node's detection of its own stalls."""
 
 from collections.abc import Sequence
 
@@ -30,7 +30,7 @@ SUSPECT_US = SUSPECT_AFTER_TICKS * TICK_US
 
 
 class Alone:
-    """A node of a formed cluster, taken out of the simulation: only the test speaks to it."""
+    """A node of a formed cluster that receives events only from the test."""
 
     def __init__(self, hosts: int = 3, *, seed: int = 5, training: bool = False) -> None:
         self.cluster = SimCluster.formed(hosts, seed=seed)
@@ -80,7 +80,7 @@ def told(host: SimHost, event: str) -> list[Note]:
     return [note for note in host.notes if note.event == event]
 
 
-def test_late_peer_is_asked_directly_and_through_others_before_it_is_suspected() -> None:
+def test_late_peer_is_probed_directly_and_indirectly_before_it_is_suspected() -> None:
     alone = Alone(5)
     silent, *others = alone.others
     nodes = tuple(member.node for member in others)
@@ -105,7 +105,7 @@ def test_late_peer_is_asked_directly_and_through_others_before_it_is_suspected()
     assert set(alone.states().values()) == {"alive", "suspected"}
 
 
-def test_peer_whose_bytes_come_in_on_any_connection_is_slow_and_not_suspected() -> None:
+def test_peer_with_traffic_on_any_connection_is_not_suspected() -> None:
     alone = Alone(3)
     clogged, silent = alone.others
     for _ in range(4 * SUSPECT_AFTER_TICKS):
@@ -114,7 +114,7 @@ def test_peer_whose_bytes_come_in_on_any_connection_is_slow_and_not_suspected() 
     assert alone.states()[alone.name(silent)] == "suspected"
 
 
-def test_node_that_is_asked_about_a_third_answers_when_that_has_spoken() -> None:
+def test_indirect_ping_is_answered_once_after_target_responds() -> None:
     alone = Alone(3)
     asker, target = alone.others
     effects = alone.hear(asker, IndirectPing(77, target))
@@ -125,7 +125,7 @@ def test_node_that_is_asked_about_a_third_answers_when_that_has_spoken() -> None
     assert sent(alone.hear(target, Pong(alone.now_us)), IndirectPong) == []
 
 
-def test_question_about_a_node_that_never_answers_is_forgotten() -> None:
+def test_indirect_ping_expires_when_target_does_not_respond() -> None:
     alone = Alone(3)
     asker, target = alone.others
     alone.hear(asker, IndirectPing(77, target))
@@ -134,7 +134,7 @@ def test_question_about_a_node_that_never_answers_is_forgotten() -> None:
     assert sent(alone.hear(target, Pong(alone.now_us)), IndirectPong) == []
 
 
-def test_peer_that_others_reach_is_told_apart_and_its_link_named() -> None:
+def test_indirectly_reachable_peer_is_not_suspected_and_its_link_is_reported_down() -> None:
     alone = Alone(4)
     far, *others = alone.others
     nodes = tuple(member.node for member in others)
@@ -157,9 +157,7 @@ def test_peer_that_others_reach_is_told_apart_and_its_link_named() -> None:
     assert alone.states()[alone.name(far)] == "alive"
 
 
-def test_node_that_stood_still_gives_up_its_attempt_and_trusts_nobody_that_does_not_answer() -> (
-    None
-):
+def test_stalled_node_cancels_attempt_and_requires_fresh_replies_from_peers() -> None:
     alone = Alone(3, training=True)
     effects = alone.tick(*(m.node for m in alone.others), lag_us=SUSPECT_US)
     kinds = [type(effect) for effect in effects]
@@ -177,7 +175,7 @@ def test_node_that_stood_still_gives_up_its_attempt_and_trusts_nobody_that_does_
         if isinstance(message, AttemptFailureReport)
     } == {alone.host.node_id}
     one, other = alone.others
-    alone.hear(one, Pong(1))  # an answer to what was said before the sleep
+    alone.hear(one, Pong(1))  # a reply to a ping from before the stall
     assert not alone.node.status(alone.now_us).hears_quorum
     alone.hear(one, Pong(alone.now_us))
     assert alone.node.status(alone.now_us).hears_quorum
@@ -185,14 +183,14 @@ def test_node_that_stood_still_gives_up_its_attempt_and_trusts_nobody_that_does_
     assert alone.states()[alone.name(other)] == "unknown"
 
 
-def test_short_lag_wakes_nobody_up() -> None:
+def test_short_lag_does_not_count_as_a_stall() -> None:
     alone = Alone(3, training=True)
     effects = alone.tick(*(m.node for m in alone.others), lag_us=SUSPECT_US - 1)
     assert notes(effects, "woke up") == []
     assert CancelAttempt not in [type(effect) for effect in effects]
 
 
-def test_life_that_has_a_successor_is_given_up_at_the_news_unless_it_answers() -> None:
+def test_silent_incarnation_is_abandoned_after_gossip_about_a_newer_one() -> None:
     alone = Alone(3)
     old, teller = alone.others
     member = next(h.member for h in alone.cluster.hosts if h.member.id == old)
@@ -202,13 +200,13 @@ def test_life_that_has_a_successor_is_given_up_at_the_news_unless_it_answers() -
     assert [(e.peer, e.hang_up) for e in effects if isinstance(e, GiveUpOn)] == [(old, False)]
     assert [to for to, _ in sent(effects, Ping)] == [old]
     assert alone.states()[alone.name(old)] == "unknown"
-    # It is told once, and no tick goes by before it is over.
+    # Repeated gossip has no effect, and the node hangs up within two ticks.
     assert not any(isinstance(e, GiveUpOn) for e in alone.hear(teller, news))
     effects = alone.tick(teller.node) + alone.tick(teller.node)
     assert [(e.peer, e.hang_up) for e in effects if isinstance(e, GiveUpOn)] == [(old, True)]
 
 
-def test_life_that_answers_outlives_the_news_of_a_successor() -> None:
+def test_responding_incarnation_is_kept_despite_gossip_about_a_newer_one() -> None:
     alone = Alone(3)
     old, teller = alone.others
     member = next(h.member for h in alone.cluster.hosts if h.member.id == old)
@@ -220,7 +218,7 @@ def test_life_that_answers_outlives_the_news_of_a_successor() -> None:
     assert not any(isinstance(e, GiveUpOn) for e in effects)
 
 
-def test_own_id_that_is_met_elsewhere_is_told_once() -> None:
+def test_duplicate_node_id_is_reported_once() -> None:
     alone = Alone(3)
     teller = alone.others[0]
     mine = alone.host.member
@@ -237,7 +235,7 @@ def test_own_id_that_is_met_elsewhere_is_told_once() -> None:
 
 @settings(max_examples=20, deadline=None)
 @given(jumps=st.lists(st.integers(-(10**9), 10**7), min_size=1, max_size=20))
-def test_time_of_a_node_never_goes_back_whatever_clock_it_is_given(jumps: list[int]) -> None:
+def test_node_time_is_monotonic_despite_clock_jumps(jumps: list[int]) -> None:
     alone = Alone(2)
     stamps: list[int] = []
     for jump in jumps:
@@ -248,7 +246,7 @@ def test_time_of_a_node_never_goes_back_whatever_clock_it_is_given(jumps: list[i
     assert stamps == sorted(stamps)
 
 
-def test_stopped_host_is_suspected_within_two_seconds_and_refutes_it_when_it_is_back() -> None:
+def test_paused_host_is_suspected_within_two_seconds_and_refutes_it_on_resume() -> None:
     cluster = SimCluster.formed(4, seed=11)
     cluster.pause(1, for_us=6 * SECOND_US)
     cluster.run_for(SUSPECT_US + 2 * TICK_US)
@@ -263,7 +261,7 @@ def test_stopped_host_is_suspected_within_two_seconds_and_refutes_it_when_it_is_
     assert told(cluster.hosts[0], "peer heard again")
 
 
-def test_broken_link_between_two_hosts_makes_nobody_suspected_and_both_know_through_whom() -> None:
+def test_broken_link_causes_no_suspicion_and_both_ends_list_their_relays() -> None:
     cluster = SimCluster.formed(4, seed=13)
     cluster.block(0, 1)
     cluster.block(1, 0)
@@ -282,7 +280,7 @@ def test_broken_link_between_two_hosts_makes_nobody_suspected_and_both_know_thro
         assert {m.state for m in cluster.status(number).members} == {"alive"}
 
 
-def test_quiet_cluster_never_suspects_anybody() -> None:
+def test_idle_cluster_suspects_no_member() -> None:
     cluster = SimCluster.formed(5, seed=17)
     cluster.run_for(60 * SECOND_US)
     for host in cluster.hosts:

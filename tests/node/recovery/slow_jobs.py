@@ -1,4 +1,4 @@
-"""Clusters that lose members, or their memory, in the middle of a job of slow rounds."""
+"""Helpers for tests in which members crash or restart during a job with slow rounds."""
 
 from collections.abc import Iterable
 
@@ -7,7 +7,7 @@ from greedw_p2p.testing.cluster import SimCluster
 
 SECOND_US = 1_000_000
 SLOW_US = 4_000
-"""Time of a sample, so that a round takes some 100 ms."""
+"""Compute time per sample, chosen so that a round takes on the order of 100 ms."""
 
 
 def lineages(cluster: SimCluster) -> set[LineageId]:
@@ -20,13 +20,13 @@ def round_of(cluster: SimCluster, number: int) -> int:
 
 
 def seniority(cluster: SimCluster) -> list[int]:
-    """Return the hosts' numbers, senior first."""
+    """Return the host indexes, oldest member first."""
     names = [host.name for host in cluster.hosts]
     return [names.index(member.name) for member in cluster.status(0).members]
 
 
 def training(hosts: int, seed: int, *, epochs: int = 10) -> SimCluster:
-    """Return a cluster in the middle of a job of slow rounds, eight in an epoch."""
+    """Return a cluster in the middle of a job with eight slow rounds per epoch."""
     cluster = SimCluster.formed(hosts, seed)
     cluster.run_for(2 * SECOND_US)
     for host in cluster.hosts:
@@ -37,7 +37,7 @@ def training(hosts: int, seed: int, *, epochs: int = 10) -> SimCluster:
 
 
 def ended_well(cluster: SimCluster, numbers: Iterable[int]) -> None:
-    """Let the job end, and check it."""
+    """Run the job to completion, and check that the digests and lineages agree."""
     living = list(numbers)
     cluster.run_until(
         lambda: all(cluster.job_state(n) == "finished" for n in living), within_us=200 * SECOND_US

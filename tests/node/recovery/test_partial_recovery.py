@@ -1,11 +1,11 @@
-"""When some members live and some have restarted: who is waited for, and how it goes on."""
+"""Recovery when some members keep running and others have restarted."""
 
 from greedw_p2p.node.status import NodeState
 
 from .slow_jobs import SECOND_US, ended_well, lineages, round_of, seniority, training
 
 
-def test_living_members_with_one_that_restarted_go_on_without_those_who_stay_away() -> None:
+def test_survivors_and_one_restarted_member_recover_without_the_absent_members() -> None:
     cluster = training(5, seed=23)
     first, second, third, fourth, fifth = seniority(cluster)
     for number in (first, second, third):
@@ -14,7 +14,7 @@ def test_living_members_with_one_that_restarted_go_on_without_those_who_stay_awa
     cluster.restart(second)
     before = max(round_of(cluster, n) for n in (fourth, fifth))
     cluster.run_for(30 * SECOND_US)
-    assert cluster.status(fourth).state is NodeState.FROZEN, "it waits for who may come back"
+    assert cluster.status(fourth).state is NodeState.FROZEN, "it waits for absent members"
     assert "go on by themselves" in cluster.status(fourth).advice
     cluster.run_until(
         lambda: all(round_of(cluster, n) > before + 3 for n in (second, fourth, fifth)),
@@ -26,7 +26,7 @@ def test_living_members_with_one_that_restarted_go_on_without_those_who_stay_awa
     assert cluster.oracle.recovery.count == 1
 
 
-def test_members_that_come_back_with_their_memory_in_time_save_the_lineage() -> None:
+def test_lineage_is_kept_when_paused_members_resume_in_time() -> None:
     cluster = training(5, seed=24)
     old = lineages(cluster)
     first, second, third, _, _ = seniority(cluster)
@@ -39,7 +39,7 @@ def test_members_that_come_back_with_their_memory_in_time_save_the_lineage() -> 
     assert lineages(cluster) == old
 
 
-def test_survivors_that_never_hear_each_other_go_on_with_those_who_restarted() -> None:
+def test_mutually_unreachable_survivors_recover_with_restarted_members() -> None:
     cluster = training(4, seed=25)
     first, second, third, fourth = seniority(cluster)
     for one, other in ((first, second), (second, first)):
@@ -50,7 +50,8 @@ def test_survivors_that_never_hear_each_other_go_on_with_those_who_restarted() -
     for number in (third, fourth):
         cluster.restart(number)
     before = max(round_of(cluster, number) for number in (first, second))
-    # They hear both survivors, half of the members with the senior one: that is no quorum yet.
+    # The restarted nodes reach both survivors: half of the members, including the oldest. The
+    # survivors cannot reach each other, so they are not a working quorum.
     cluster.run_until(
         lambda: all(h.is_up and round_of(cluster, n) > before for n, h in enumerate(cluster.hosts)),
         within_us=200 * SECOND_US,
@@ -61,7 +62,7 @@ def test_survivors_that_never_hear_each_other_go_on_with_those_who_restarted() -
 # -- two nodes ------------------------------------------------------------------------------------
 
 
-def test_senior_of_two_goes_on_without_the_junior() -> None:
+def test_oldest_of_two_members_continues_without_the_other() -> None:
     cluster = training(2, seed=4)
     old = lineages(cluster)
     senior, junior = seniority(cluster)
@@ -73,7 +74,7 @@ def test_senior_of_two_goes_on_without_the_junior() -> None:
     assert lineages(cluster) == old
 
 
-def test_junior_of_two_freezes_and_goes_on_with_its_state_once_the_senior_restarted() -> None:
+def test_younger_of_two_freezes_and_resumes_with_its_state_after_oldest_restarts() -> None:
     cluster = training(2, seed=5)
     senior, junior = seniority(cluster)
     cluster.crash(senior)
@@ -83,12 +84,12 @@ def test_junior_of_two_freezes_and_goes_on_with_its_state_once_the_senior_restar
     life = cluster.hosts[junior].member.incarnation
     cluster.restart(senior)
     cluster.run_until(lambda: round_of(cluster, junior) > before, within_us=20 * SECOND_US)
-    assert cluster.hosts[junior].member.incarnation == life, "it need not give up its life"
+    assert cluster.hosts[junior].member.incarnation == life, "no new incarnation is needed"
     ended_well(cluster, [0, 1])
     assert cluster.oracle.recovery.count == 1
 
 
-def test_junior_of_two_still_shows_how_a_job_ended_in_the_lineage_that_goes_on() -> None:
+def test_final_digest_of_younger_of_two_is_still_shown_in_the_successor_lineage() -> None:
     cluster = training(2, seed=7, epochs=3)
     ended_well(cluster, [0, 1])
     senior, junior = seniority(cluster)
@@ -104,7 +105,7 @@ def test_junior_of_two_still_shows_how_a_job_ended_in_the_lineage_that_goes_on()
     assert cluster.jobs(senior)[-1].digests[name] == shown
 
 
-def test_junior_of_two_goes_on_in_the_same_lineage_when_the_senior_was_only_asleep() -> None:
+def test_younger_of_two_resumes_in_same_lineage_when_oldest_was_only_paused() -> None:
     cluster = training(2, seed=6)
     old = lineages(cluster)
     senior, junior = seniority(cluster)

@@ -1,4 +1,4 @@
-"""When a quorum has lost its memory: one successor of the history, and never one too many."""
+"""After a quorum loses its in-memory state, recovery chooses exactly one successor lineage."""
 
 import random
 from collections.abc import Callable, Iterable
@@ -21,14 +21,14 @@ from .slow_jobs import SECOND_US, SLOW_US, ended_well, lineages, round_of, senio
 
 
 def are_members(cluster: SimCluster, *numbers: int) -> bool:
-    """Tell whether exactly these hosts, in their present lives, are members that hear a quorum."""
+    """Return whether exactly these hosts' current incarnations are members with a quorum."""
     return cluster.are_members(*numbers) and all(
         cluster.status(number).state is NodeState.MEMBER for number in numbers
     )
 
 
 def ask_to_recover(cluster: SimCluster, number: int, *, confirmed: bool) -> effects.Reply:
-    """Ask as an operator does, and return the answer."""
+    """Request a forced recovery as an operator would, and return the reply."""
     request = 9000 + len(cluster.hosts[number].replies)
     cluster.hosts[number].deliver(events.Recover(request, is_confirmed=confirmed))
     cluster.run_until(
@@ -43,7 +43,7 @@ def noted(host: SimHost, event: str) -> list[effects.Note]:
 
 
 def cut_off(cluster: SimCluster, ones: Iterable[int], others: Iterable[int]) -> Callable[[], None]:
-    """Let nothing through between two groups; returns what heals it."""
+    """Partition two groups of hosts, and return a function that heals the partition."""
     pairs = [(a, b) for a in ones for b in others]
     for one, other in pairs:
         cluster.block(one, other)
@@ -60,7 +60,7 @@ def cut_off(cluster: SimCluster, ones: Iterable[int], others: Iterable[int]) -> 
 # -- one node -------------------------------------------------------------------------------------
 
 
-def test_lone_founder_that_restarts_goes_on_at_once_as_the_only_member() -> None:
+def test_sole_member_recovers_immediately_after_restart() -> None:
     cluster = SimCluster(1, seed=1)
     cluster.found()
     cluster.run_for(SECOND_US)
@@ -73,7 +73,7 @@ def test_lone_founder_that_restarts_goes_on_at_once_as_the_only_member() -> None
     assert cluster.status(0).state is NodeState.MEMBER
 
 
-def test_job_of_a_lone_founder_goes_on_from_its_newest_checkpoint() -> None:
+def test_job_of_sole_member_resumes_from_newest_checkpoint() -> None:
     cluster = SimCluster(1, seed=3)
     cluster.found()
     cluster.hosts[0].unit_us = SLOW_US
@@ -91,7 +91,7 @@ def test_job_of_a_lone_founder_goes_on_from_its_newest_checkpoint() -> None:
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
-def test_three_nodes_that_lost_power_go_on_whatever_the_order_of_starting(
+def test_three_nodes_recover_from_power_loss_in_any_restart_order(
     order: tuple[int, ...],
 ) -> None:
     cluster = training(3, seed=sum(n * 7**i for i, n in enumerate(order)))
@@ -107,7 +107,7 @@ def test_three_nodes_that_lost_power_go_on_whatever_the_order_of_starting(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_five_nodes_that_lost_power_go_on_with_however_many_suffice(seed: int) -> None:
+def test_five_nodes_recover_from_power_loss_once_a_quorum_has_restarted(seed: int) -> None:
     rng = random.Random(seed)  # noqa: S311 - a test is seeded, not secret
     cluster = training(5, seed)
     order = list(range(5))
@@ -141,7 +141,7 @@ def test_two_of_five_that_restarted_wait_for_a_third() -> None:
     cluster.run_until(lambda: are_members(cluster, 1, 3, 4), within_us=RECOVER_AFTER_US * 2)
 
 
-def test_quorum_that_lives_through_a_partial_power_loss_keeps_its_lineage() -> None:
+def test_quorum_that_survives_partial_power_loss_keeps_its_lineage() -> None:
     cluster = training(5, seed=9)
     old = lineages(cluster)
     for number in (0, 3):
@@ -154,11 +154,11 @@ def test_quorum_that_lives_through_a_partial_power_loss_keeps_its_lineage() -> N
     assert not any(noted(host, "recovery begun") for host in cluster.hosts)
 
 
-# -- the traps (agreement, section 5) -------------------------------------------------------------
+# -- pitfalls of recovery ---------------------------------------------------------------
 
 
 def give(cluster: SimCluster, number: int, change: Config) -> None:
-    """Put an accepted change of the config on a host's disk, as a proposer writes it first."""
+    """Write an accepted config change to a host's disk, as a proposer does before sending."""
     disk = cluster.hosts[number].disk
     durable = disk.durable
     assert durable is not None
@@ -168,8 +168,8 @@ def give(cluster: SimCluster, number: int, change: Config) -> None:
     disk.durable = msgspec.structs.replace(durable, accepted=accepted)
 
 
-def test_cut_off_pair_whose_own_config_was_only_accepted_begins_no_lineage() -> None:
-    """Fault 1: by the literal rule {A, D}, the newest config on any disk, would have gone on."""
+def test_partitioned_pair_with_merely_accepted_config_starts_no_lineage() -> None:
+    """Using only the newest config on any disk, {A, D}, would wrongly allow a recovery."""
     cluster = SimCluster(4, seed=11)
     cluster.found()
     cluster.run_for(TICK_US)
@@ -192,8 +192,8 @@ def test_cut_off_pair_whose_own_config_was_only_accepted_begins_no_lineage() -> 
     assert lineages(cluster) == old
 
 
-def test_node_that_lives_gives_up_its_votes_where_an_accepted_shrink_keeps_it_needed() -> None:
-    """Fault 3: A waits for a quorum of {A, B, C}; recovery from {A, C} waits for the end of A."""
+def test_running_node_reincarnates_when_accepted_smaller_config_blocks_recovery() -> None:
+    """A waits for a quorum of {A, B, C}; recovery from {A, C} needs A's incarnation to end."""
     cluster = SimCluster.formed(3, seed=12)
     cluster.run_for(6 * SECOND_US)
     leader = [host.name for host in cluster.hosts].index(cluster.status(0).leader or "")
@@ -216,8 +216,8 @@ def test_node_that_lives_gives_up_its_votes_where_an_accepted_shrink_keeps_it_ne
     assert len(lineages(cluster)) == 1
 
 
-def test_newcomers_named_in_an_accepted_config_give_up_their_lives_unaware_of_it() -> None:
-    """Fault 4: {A, D, E} was accepted by A; D and E never heard of it, and have no votes in it."""
+def test_newcomers_reincarnate_when_named_in_an_accepted_config_they_never_received() -> None:
+    """A accepted {A, D, E}. D and E never received that config and have not voted in it."""
     cluster = SimCluster(5, seed=13)
     cluster.found()
     cluster.run_for(TICK_US)
@@ -240,8 +240,8 @@ def test_newcomers_named_in_an_accepted_config_give_up_their_lives_unaware_of_it
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_two_coordinators_that_do_not_hear_each_other_begin_one_lineage(seed: int) -> None:
-    """Fault 5. The oracle counts the votes; refusals and one in four acknowledgements are lost."""
+def test_two_mutually_unreachable_recovery_proposers_start_one_lineage(seed: int) -> None:
+    """All NACKs and a quarter of the ACKs are lost. The oracle counts the votes."""
     rng = random.Random(seed)  # noqa: S311 - a test is seeded, not secret
     cluster = SimCluster.formed(5, seed)
     for number in range(5):
@@ -269,7 +269,7 @@ def test_two_coordinators_that_do_not_hear_each_other_begin_one_lineage(seed: in
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-def test_coordinator_that_dies_at_any_moment_of_the_choice_leaves_one_lineage(seed: int) -> None:
+def test_recovery_proposer_that_crashes_at_any_point_leaves_one_lineage(seed: int) -> None:
     rng = random.Random(seed)  # noqa: S311 - a test is seeded, not secret
     cluster = SimCluster.formed(3, seed)
     for number in range(3):
@@ -309,11 +309,11 @@ def test_full_disk_delays_a_recovery_but_does_not_stop_it() -> None:
     assert any(noted(host, "state not stored before it is gone on from") for host in cluster.hosts)
 
 
-# -- an operator's word ---------------------------------------------------------------------------
+# -- forced recovery --------------------------------------------------------------------
 
 
 def bereft(seed: int) -> tuple[SimCluster, int, list[int]]:
-    """Return a cluster of three of which one is left, frozen, and two are gone."""
+    """Return a cluster of three, its one frozen survivor, and its two crashed hosts."""
     cluster = training(3, seed)
     left = seniority(cluster)[2]
     gone = [n for n in range(3) if n != left]
@@ -323,7 +323,7 @@ def bereft(seed: int) -> tuple[SimCluster, int, list[int]]:
     return cluster, left, gone
 
 
-def test_operator_is_told_first_what_giving_up_a_quorum_means_and_nothing_changes() -> None:
+def test_unconfirmed_forced_recovery_describes_consequences_and_changes_nothing() -> None:
     cluster, left, gone = bereft(seed=16)
     old = lineages(cluster)
     reply = ask_to_recover(cluster, left, confirmed=False)
@@ -333,10 +333,10 @@ def test_operator_is_told_first_what_giving_up_a_quorum_means_and_nothing_change
     cluster.run_for(5 * SECOND_US)
     assert lineages(cluster) == old
     begun = noted(cluster.hosts[left], "recovery begun")
-    assert all(note.severity is effects.Severity.DEBUG for note in begun), "it was only asked"
+    assert all(note.severity is effects.Severity.DEBUG for note in begun), "it was only a preview"
 
 
-def test_operator_is_told_the_names_of_members_that_this_life_has_not_met() -> None:
+def test_forced_recovery_preview_names_members_that_this_incarnation_has_not_met() -> None:
     cluster = training(3, seed=16)
     left = seniority(cluster)[2]
     for number in range(3):
@@ -350,7 +350,7 @@ def test_operator_is_told_the_names_of_members_that_this_life_has_not_met() -> N
     assert sorted(names.split(", ")) == gone
 
 
-def test_operator_gives_up_a_quorum_and_the_state_that_is_left_goes_on() -> None:
+def test_forced_recovery_resumes_from_the_surviving_state() -> None:
     cluster, left, gone = bereft(seed=17)
     before = round_of(cluster, left)
     assert ask_to_recover(cluster, left, confirmed=True).error == ""
@@ -368,7 +368,7 @@ def test_operator_gives_up_a_quorum_and_the_state_that_is_left_goes_on() -> None
     cluster.run_until(lambda: are_members(cluster, 0, 1, 2), within_us=60 * SECOND_US)
 
 
-def test_quorum_that_is_in_sight_is_not_given_up() -> None:
+def test_forced_recovery_is_refused_while_a_quorum_is_reachable() -> None:
     cluster = SimCluster.formed(3, seed=18)
     cluster.crash(2)
     cluster.run_for(SECOND_US)
@@ -377,7 +377,7 @@ def test_quorum_that_is_in_sight_is_not_given_up() -> None:
     assert "greedw evict" in reply.error
 
 
-def test_force_is_refused_where_the_nodes_that_are_here_go_on_by_themselves() -> None:
+def test_forced_recovery_is_refused_when_automatic_recovery_is_possible() -> None:
     cluster = SimCluster.formed(3, seed=19)
     for number in range(3):
         cluster.lose_power(number)
@@ -389,7 +389,7 @@ def test_force_is_refused_where_the_nodes_that_are_here_go_on_by_themselves() ->
     cluster.run_until(lambda: are_members(cluster, 0, 1), within_us=40 * SECOND_US)
 
 
-def test_old_members_without_a_quorum_follow_the_history_that_an_operator_made() -> None:
+def test_old_members_without_quorum_join_the_forced_lineage() -> None:
     cluster = training(5, seed=20)
     group, rest = [0, 1], [2, 3, 4]
     cluster.crash(2)
@@ -404,7 +404,7 @@ def test_old_members_without_a_quorum_follow_the_history_that_an_operator_made()
 
 
 @pytest.mark.slow
-def test_both_histories_go_on_apart_and_say_so_where_a_quorum_of_the_old_one_lives() -> None:
+def test_both_lineages_continue_and_report_the_split_when_old_quorum_survives() -> None:
     cluster = training(5, seed=21)
     group, rest = [0, 1], [2, 3, 4]
     heal = cut_off(cluster, group, rest)

@@ -1,4 +1,4 @@
-"""All members restart after the same entry, and the job goes on from there."""
+"""All members restart after the same entry, and the job resumes from that entry."""
 
 import pytest
 
@@ -8,11 +8,11 @@ from greedw_p2p.testing.cluster import SimCluster
 
 SECOND_US = 1_000_000
 LATER = 5
-"""Entries between the word to restart and the restart."""
+"""Number of entries between the restart request and the restart."""
 
 
 def trains(cluster, number, *, beyond):
-    """Tell whether a host is up and has committed more rounds than so many."""
+    """Return whether a host is up and has committed more than ``beyond`` rounds."""
     if cluster.hosts[number].node is None:
         return False
     jobs = cluster.jobs(number)
@@ -30,7 +30,7 @@ def training(hosts, seed):
 
 
 def all_restart(cluster, after):
-    """Give all the word, and return their newest checkpoints once each has begun its next life."""
+    """Request a restart of all hosts, wait for it, and return their newest checkpoints."""
     lives = {host.name: host.member.incarnation for host in cluster.hosts}
     lineage = cluster.hosts[0].node.lineage
     for host in cluster.hosts:
@@ -43,7 +43,7 @@ def all_restart(cluster, after):
 
 
 @pytest.mark.parametrize("hosts", [1, 2, 3, 5])
-def test_all_restart_after_the_same_entry_and_the_job_goes_on_from_it_within_seconds(hosts):
+def test_all_members_restart_after_same_entry_and_job_resumes_within_seconds(hosts):
     cluster = training(hosts, seed=hosts)
     after = EntryIndex(cluster.status(0).committed + LATER)
     found = all_restart(cluster, after)
@@ -60,7 +60,7 @@ def test_all_restart_after_the_same_entry_and_the_job_goes_on_from_it_within_sec
     assert genesis.state.next_round > reached
 
 
-def test_who_was_told_to_wait_restarts_at_once_when_it_can_only_follow():
+def test_member_waiting_to_restart_restarts_immediately_for_a_past_entry():
     cluster = training(3, seed=7)
     host = cluster.hosts[2]
     life = host.member.incarnation
@@ -72,7 +72,7 @@ def test_who_was_told_to_wait_restarts_at_once_when_it_can_only_follow():
 
 
 @pytest.mark.slow
-def test_all_restart_although_the_job_ends_before_the_entry_that_was_named():
+def test_all_members_restart_when_job_ends_before_the_requested_entry():
     cluster = training(3, seed=8)
     lives = [host.member.incarnation for host in cluster.hosts]
     for host in cluster.hosts:

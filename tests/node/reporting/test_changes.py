@@ -1,4 +1,4 @@
-"""What the event feed is told of changes in the log."""
+"""Events that report changes in the replicated log."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def leader_of(cluster: SimCluster) -> int:
     return next(n for n, host in enumerate(cluster.hosts) if host.name == name)
 
 
-def test_admissions_and_departures_are_told_with_their_reasons() -> None:
+def test_admissions_and_departures_are_reported_with_reasons() -> None:
     cluster = SimCluster.formed(3, seed=21)
     admitted = [note.fields["member"] for note in told(cluster, 0, "member admitted")]
     assert sorted(map(str, admitted)) == ["host-1", "host-2"]
@@ -39,7 +39,7 @@ def test_admissions_and_departures_are_told_with_their_reasons() -> None:
     assert left.severity is Severity.INFO
 
 
-def test_member_that_comes_back_in_a_new_life_is_told_as_replaced() -> None:
+def test_member_with_new_incarnation_is_reported_as_replaced() -> None:
     cluster = SimCluster.formed(4, seed=22)
     cluster.crash(3)
     cluster.run_for(SECOND_US)
@@ -50,7 +50,7 @@ def test_member_that_comes_back_in_a_new_life_is_told_as_replaced() -> None:
     assert told(cluster, 0, "member removed") == []
 
 
-def test_takeover_is_told_with_who_does_it_and_without_whom_it_goes_on() -> None:
+def test_takeover_is_reported_with_reason_and_excluded_member() -> None:
     cluster = running(4, seed=23)
     leader = leader_of(cluster)
     other = (leader + 1) % 4
@@ -68,7 +68,7 @@ def test_takeover_is_told_with_who_does_it_and_without_whom_it_goes_on() -> None
 
 
 @pytest.mark.slow
-def test_tree_and_shares_are_told_on_change_alone_and_with_figures() -> None:
+def test_tree_and_shares_are_reported_only_on_change_and_with_measurements() -> None:
     cluster = running(3, seed=24)
     for number in range(3):
         rounds = cluster.jobs(number)[-1].round
@@ -79,7 +79,7 @@ def test_tree_and_shares_are_told_on_change_alone_and_with_figures() -> None:
         )
         assert 0 < len(trees) < 20
         assert 0 < len(shares) < 5
-    for slower in (8, 1, 8):  # the first time, the speeds may have been unknown before
+    for slower in (8, 1, 8):  # throughput may still be unknown before the first change
         before = len(told(cluster, 0, "shares changed"))
         cluster.hosts[1].unit_us = SAMPLE_US * slower
         cluster.run_until(
@@ -92,7 +92,7 @@ def test_tree_and_shares_are_told_on_change_alone_and_with_figures() -> None:
     assert "host-1 " in str(newest["shares"])
 
 
-def test_every_note_is_a_short_phrase_with_plain_figures() -> None:
+def test_every_event_has_a_short_lowercase_name_and_scalar_fields() -> None:
     cluster = running(4, seed=25)
     cluster.crash(leader_of(cluster))
     cluster.run_for(5 * SECOND_US)

@@ -1,4 +1,4 @@
-"""Members behind routers hear no quorum themselves: they tell of a healthy cluster all the same."""
+"""Members behind routers report a healthy cluster although they reach no quorum directly."""
 
 import pytest
 
@@ -11,7 +11,7 @@ SECOND_US = 1_000_000
 
 @pytest.fixture
 def cluster() -> SimCluster:
-    """Return five hosts that meet through the first one alone."""
+    """Return five hosts that can connect only to the first host."""
     cluster = SimCluster(5, seed=11)
     put_behind_routers(cluster, range(1, 5))
     cluster.found()
@@ -38,7 +38,7 @@ def test_member_behind_a_router_sees_all_others_and_starts_a_job(cluster: SimClu
 
 
 @pytest.mark.slow
-def test_cluster_waits_for_its_only_open_machine_says_so_and_goes_on_when_that_has_restarted(
+def test_cluster_freezes_and_warns_until_its_only_public_machine_restarts(
     cluster: SimCluster,
 ) -> None:
     cluster.crash(0)

@@ -1,4 +1,4 @@
-"""What a node tells people of itself and of the others."""
+"""The status that a node reports to users about itself and its peers."""
 
 from functools import partial
 
@@ -12,7 +12,7 @@ from greedw_p2p.testing.host import SimHost
 
 SECOND_US = 1_000_000
 SAMPLE_US = 5_000
-"""So that a second has some dozen rounds, not hundreds."""
+"""Compute time per sample, chosen for dozens of rounds per second instead of hundreds."""
 
 
 def formed(hosts: int, seed: int) -> SimCluster:
@@ -22,7 +22,7 @@ def formed(hosts: int, seed: int) -> SimCluster:
     return cluster
 
 
-def test_members_with_the_same_name_are_told_apart_everywhere() -> None:
+def test_members_with_same_name_get_distinct_names_everywhere() -> None:
     cluster = SimCluster(3, seed=61)
     for host in cluster.hosts:
         host.name = "raspberrypi"
@@ -64,7 +64,7 @@ def test_final_digests_stay_complete_while_later_entries_are_made() -> None:
     assert gone[0] == 3
 
 
-def test_earlier_jobs_keep_their_digests_and_a_newcomer_does_not_say_that_a_job_waits() -> None:
+def test_earlier_jobs_keep_digests_and_newcomer_shows_current_job_as_running() -> None:
     cluster = formed(3, seed=71)
     cluster.submit(1)
     cluster.run_until(lambda: cluster.job_state(0) == "finished", within_us=60 * SECOND_US)
@@ -86,7 +86,7 @@ def test_earlier_jobs_keep_their_digests_and_a_newcomer_does_not_say_that_a_job_
     assert cluster.status(2).pause == f"waiting to be admitted: loading job {second.id}"
 
 
-def test_restarted_member_that_is_not_enough_says_so_and_what_to_do() -> None:
+def test_restarted_member_without_quorum_reports_reason_and_advice() -> None:
     cluster = formed(3, seed=73)
     for number in range(3):
         cluster.crash(number)
@@ -108,7 +108,7 @@ def test_restarted_member_that_is_not_enough_says_so_and_what_to_do() -> None:
     assert cluster.status(2).advice == ""
 
 
-def test_quorum_shown_is_what_suffices_with_the_senior_member() -> None:
+def test_reported_quorum_size_depends_on_whether_oldest_member_is_reachable() -> None:
     cluster = formed(4, seed=79)
     assert cluster.status(1).quorum == 2
     senior = next(n for n in range(4) if cluster.status(1).members[0].name == f"host-{n}")
@@ -118,7 +118,7 @@ def test_quorum_shown_is_what_suffices_with_the_senior_member() -> None:
     assert cluster.status(other).quorum == 3
 
 
-def test_log_tells_once_that_a_job_started_waited_and_goes_on_and_who_left() -> None:
+def test_job_start_wait_resume_and_peer_departure_are_each_logged_once() -> None:
     cluster = formed(3, seed=83)
     cluster.submit(0, epochs=300)
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
@@ -136,7 +136,7 @@ def test_log_tells_once_that_a_job_started_waited_and_goes_on_and_who_left() -> 
     )
 
 
-def test_survivor_of_a_senior_that_died_says_what_brings_it_back_and_from_where_to_go_on() -> None:
+def test_survivor_of_oldest_member_explains_automatic_and_forced_recovery() -> None:
     cluster = formed(2, seed=89)
     cluster.submit(0, epochs=300)
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
@@ -157,7 +157,7 @@ def test_survivor_of_a_senior_that_died_says_what_brings_it_back_and_from_where_
 
 
 @pytest.mark.slow
-def test_stop_at_a_node_that_is_no_member_is_refused() -> None:
+def test_stop_request_at_a_non_member_is_refused() -> None:
     cluster = formed(2, seed=91)
     cluster.submit(0, epochs=1000)
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
@@ -170,7 +170,7 @@ def test_stop_at_a_node_that_is_no_member_is_refused() -> None:
     assert "no member yet" in cluster.hosts[1 - leader].replies[-1].error
 
 
-def test_member_tells_once_that_it_freezes_and_once_that_a_quorum_is_back_also_when_idle() -> None:
+def test_idle_member_logs_quorum_loss_and_return_once_each() -> None:
     cluster = formed(3, seed=97)
     for number in (1, 2):
         cluster.pause(number, for_us=6 * SECOND_US)
@@ -180,7 +180,7 @@ def test_member_tells_once_that_it_freezes_and_once_that_a_quorum_is_back_also_w
     assert told[0].fields == {"reachable": 1, "members": 3, "needed": 2}
 
 
-def test_member_that_is_not_reachable_has_no_share_and_the_others_have_all_of_the_round() -> None:
+def test_share_of_unreachable_member_is_shown_as_redistributed() -> None:
     cluster = formed(3, seed=101)
     cluster.submit(0, epochs=1000)
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
@@ -200,7 +200,7 @@ def has_stopped(host: SimHost) -> bool:
     return host.stopped is not None
 
 
-def test_those_who_left_first_come_to_know_whom_they_wait_for() -> None:
+def test_former_members_learn_which_member_they_must_wait_for() -> None:
     cluster = formed(4, seed=97)
     cluster.submit(0, epochs=500)
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
@@ -219,7 +219,7 @@ def test_those_who_left_first_come_to_know_whom_they_wait_for() -> None:
     cluster.run_until(lambda: cluster.are_members(0, 1, 2, 3), within_us=120 * SECOND_US)
 
 
-def test_what_a_member_says_when_it_is_ready_is_known_where_the_job_was_submitted() -> None:
+def test_member_load_warning_is_shown_only_where_job_was_submitted() -> None:
     for origin in range(3):
         cluster = SimCluster.formed(3, seed=13)
         speaker, other = (cluster.hosts[number] for number in range(3) if number != origin)

@@ -1,4 +1,4 @@
-"""Joining a job that runs, and members that are behind: they get its state; nobody waits long."""
+"""Newcomers and lagging members get a running job's state without long delays for others."""
 
 import itertools
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ NEVER_ENDS = 100_000
 
 
 class Watch:
-    """Notes what is sent, and when each round or evaluation was committed first."""
+    """Recorder of sent messages and of the first commit time of each round or evaluation."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
@@ -54,14 +54,14 @@ class Watch:
         return False
 
     def gaps_us(self, since_us: int, until_us: int) -> list[int]:
-        """Return the times between rounds, or evaluations, that followed each other."""
+        """Return the intervals between consecutive rounds or evaluations."""
         times = [at for at in self.rounds if since_us <= at <= until_us]
         return [after - before for before, after in itertools.pairwise(times)]
 
     def waits_us(self) -> list[tuple[int, int]]:
-        """Return the times between starts of rounds, each with the most that a newcomer asked for.
+        """Return each interval between round starts, and the longest that a newcomer requested.
 
-        What it said a moment before the first of them still counted.
+        A request sent up to one tick before the interval also counts.
         """
         return [
             (
@@ -72,14 +72,17 @@ class Watch:
         ]
 
     def of(self, host: SimHost) -> Iterator[tuple[MemberId, ControlMessage]]:
-        """Yield what a host has sent, and to whom."""
+        """Yield the recipient and message of everything that a host has sent."""
         return ((send.to, send.message) for by, send in self.sent if by is host)
 
 
 def training(
     members: int, hosts: int, seed: int, *, epochs: int = NEVER_ENDS, unit_us: int = 1_000
 ) -> SimCluster:
-    """Return a cluster whose first hosts train, in rounds of more than 10 ms: others take 3."""
+    """Return a cluster whose first hosts train, by default in rounds of more than 10 ms.
+
+    With the simulator's default compute time, a round takes 3 ms.
+    """
     cluster = SimCluster(hosts, seed)
     cluster.found()
     for number in range(1, members):
@@ -93,7 +96,7 @@ def training(
 
 
 def slow_down(cluster: SimCluster, number: int, times: int) -> None:
-    """Make every link of a host slower, both ways."""
+    """Slow down all links of a host in both directions."""
     one = cluster.hosts[number].node_id
     for host in cluster.hosts:
         if host.node_id != one:
@@ -120,7 +123,7 @@ def fetches_state(cluster: SimCluster, number: int) -> bool:
 
 
 def wait_until_it_computes(cluster: SimCluster, number: int, *, within_us: int) -> None:
-    """Wait until a round has counted samples of a host."""
+    """Run until a committed round includes samples from a host."""
     node = cluster.hosts[number].node_id
     watch = Watch(cluster)
 
@@ -148,17 +151,17 @@ def test_newcomer_is_admitted_and_computes_while_the_job_runs(seed: int) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("apply_us", [300, 60_000], ids=["", "and-slow-itself"])
-def test_newcomer_on_a_link_ten_times_slower_is_admitted_and_nobody_waits_longer_than_with_it(
+def test_newcomer_on_slow_link_delays_rounds_no_more_before_admission_than_after(
     apply_us: int,
 ) -> None:
-    # How long a round with it takes depends on its place in the tree, and that on the seed.
+    # The round time depends on the newcomer's position in the tree, which depends on the seed.
     ratios = sorted(_waits_before_and_after_admission(seed, apply_us) for seed in range(3))
     assert ratios[len(ratios) // 2] <= 1.2
     assert ratios[-1] <= 2
 
 
 def _waits_before_and_after_admission(seed: int, apply_us: int) -> float:
-    """Return how many times as long the longest wait for a newcomer is as a round with it."""
+    """Return the longest round interval before admission divided by the longest after it."""
     cluster = training(3, 4, seed, unit_us=20)
     slow_down(cluster, 3, 10)
     cluster.hosts[3].apply_us = apply_us
@@ -174,7 +177,7 @@ def _waits_before_and_after_admission(seed: int, apply_us: int) -> float:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_round_that_waits_for_a_newcomer_begins_when_the_time_is_over_and_not_at_a_tick(
+def test_round_delayed_for_newcomer_starts_on_time_instead_of_at_next_tick(
     seed: int,
 ) -> None:
     cluster = training(3, 4, seed)
@@ -188,7 +191,7 @@ def test_round_that_waits_for_a_newcomer_begins_when_the_time_is_over_and_not_at
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("whole_probes")
+@pytest.mark.usefixtures("full_size_probes")
 def test_newcomer_is_admitted_when_a_transfer_takes_hundreds_of_rounds() -> None:
     cluster = training(3, 4, seed=3, unit_us=20)
     slow_down(cluster, 3, 300)
@@ -215,14 +218,14 @@ def test_several_newcomers_at_once_are_all_admitted() -> None:
 
 
 @pytest.mark.slow
-def test_rounds_are_not_held_back_for_ever_for_a_newcomer_that_never_gets_there() -> None:
+def test_rounds_are_not_delayed_indefinitely_for_newcomer_that_never_catches_up() -> None:
     cluster = training(3, 4, seed=7, unit_us=20)
     slow_down(cluster, 3, 50)
     newcomer = cluster.hosts[3]
     lost = 0
 
     def loses(host: SimHost, send: effects.Send) -> bool:
-        """Let it say how slow it is, and never that it has the state."""
+        """Deliver the newcomer's heartbeats only until they report that it has the state."""
         nonlocal lost
         told = send.message
         hides = host is newcomer and isinstance(told, Heartbeat) and told.capable
@@ -231,11 +234,11 @@ def test_rounds_are_not_held_back_for_ever_for_a_newcomer_that_never_gets_there(
 
     cluster.loses = loses
     cluster.join(3)
-    cluster.run_until(lambda: lost > 0, within_us=10 * SECOND_US)  # it has the state
+    cluster.run_until(lambda: lost > 0, within_us=10 * SECOND_US)  # the newcomer has the state
     held_back = cluster.oracle.rounds
     cluster.run_for(5 * SECOND_US)
     assert cluster.oracle.rounds - held_back < 25
-    # At that pace it would take a minute.
+    # At the throttled rate, 200 rounds would take about a minute.
     cluster.run_until(lambda: cluster.oracle.rounds > held_back + 200, within_us=35 * SECOND_US)
     before = cluster.oracle.rounds
     cluster.run_for(SECOND_US)
@@ -244,7 +247,7 @@ def test_rounds_are_not_held_back_for_ever_for_a_newcomer_that_never_gets_there(
 
 
 @pytest.mark.slow
-def test_newcomer_turns_to_another_member_when_the_holder_dies_in_mid_transfer() -> None:
+def test_newcomer_fetches_from_another_member_when_source_crashes_mid_transfer() -> None:
     cluster = training(4, 5, seed=11)
     slow_down(cluster, 4, 200)
     cluster.join(4)
@@ -264,7 +267,7 @@ def test_newcomer_asks_the_nearest_member_for_the_state() -> None:
         other = cluster.hosts[number].node_id
         cluster.network.congestion[other, newcomer.node_id] = times
         cluster.network.congestion[newcomer.node_id, other] = times
-    newcomer.load_us = 5 * SECOND_US  # in which it measures its links
+    newcomer.load_us = 5 * SECOND_US  # time for the newcomer to measure its links
     set_pace(cluster, 20_000)
     watch = Watch(cluster)
     cluster.join(3)
@@ -289,7 +292,7 @@ def test_catching_up_ends_cleanly_when_the_job_is_stopped_meanwhile(after_ms: in
     )
 
 
-def test_newcomer_that_cannot_run_the_job_says_why_and_is_admitted_when_it_has_ended() -> None:
+def test_newcomer_that_cannot_run_job_reports_why_and_is_admitted_after_it_ends() -> None:
     cluster = training(3, 4, seed=19, epochs=40)
     cluster.hosts[3].refusal = "there is no data set at /data/mnist"
     cluster.join(3)
@@ -301,7 +304,7 @@ def test_newcomer_that_cannot_run_the_job_says_why_and_is_admitted_when_it_has_e
     assert cluster.job_state(0) == "finished"
 
 
-def test_restarted_member_is_admitted_anew_while_the_job_runs() -> None:
+def test_restarted_member_is_readmitted_while_the_job_runs() -> None:
     cluster = training(3, 3, seed=23)
     cluster.crash(2)
     cluster.run_for(SECOND_US)
@@ -316,7 +319,7 @@ def test_restarted_member_is_admitted_anew_while_the_job_runs() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sleeper", range(4))
-def test_member_that_slept_through_hundreds_of_rounds_takes_part_again(sleeper: int) -> None:
+def test_member_paused_for_hundreds_of_rounds_participates_again(sleeper: int) -> None:
     cluster = training(4, 4, seed=sleeper, unit_us=2_000)
     before = cluster.status(sleeper).committed
     cluster.pause(sleeper, for_us=6 * SECOND_US)
@@ -326,7 +329,8 @@ def test_member_that_slept_through_hundreds_of_rounds_takes_part_again(sleeper: 
     cluster.run_for(SECOND_US // 10)
     wait_until_it_computes(cluster, sleeper, within_us=3 * SECOND_US)
     assert "state installed" in events_of(cluster, sleeper)
-    # What it had in hand when it fell asleep is void, and it never goes back.
+    # The member does not vote on entries from before the pause, and its log position never
+    # decreases.
     told = [message for _, message in watch.of(cluster.hosts[sleeper])]
     indices = [message.committed for message in told if isinstance(message, Heartbeat)]
     assert indices == sorted(indices)
@@ -347,9 +351,9 @@ def test_member_that_missed_few_entries_needs_no_snapshot() -> None:
     assert "state installed" not in events_of(cluster, 3)
 
 
-def test_member_that_missed_an_admission_goes_on_with_who_was_admitted_and_is_alone_left() -> None:
+def test_member_that_missed_an_admission_continues_with_only_the_new_member() -> None:
     cluster = training(2, 3, seed=37)
-    set_pace(cluster, 50_000)  # rounds of 0.2 s: what is missed is kept
+    set_pace(cluster, 50_000)  # rounds of 0.2 s, so the missed entries are still retained
     for one, other in ((0, 1), (1, 0), (2, 1), (1, 2)):
         cluster.block(one, other)
     missed = cluster.status(1).committed + 1
@@ -362,7 +366,7 @@ def test_member_that_missed_an_admission_goes_on_with_who_was_admitted_and_is_al
     wait_until_it_computes(cluster, 2, within_us=5 * SECOND_US)
     assert len(cluster.status(1).members) == 2
     assert cluster.status(2).committed - cluster.status(1).committed <= 8
-    # Only the newcomer is left, which is no member yet as far as host 1 knows.
+    # Only the newcomer remains, and host 1 does not yet know that it is a member.
     cluster.crash(0)
     cluster.unblock(1, 2)
     cluster.unblock(2, 1)
@@ -370,7 +374,7 @@ def test_member_that_missed_an_admission_goes_on_with_who_was_admitted_and_is_al
     cluster.run_until(lambda: cluster.oracle.rounds > reached + 3, within_us=20 * SECOND_US)
 
 
-def test_member_whose_result_nobody_keeps_any_more_gets_a_snapshot() -> None:
+def test_member_gets_snapshot_when_missed_results_are_no_longer_retained() -> None:
     cluster = SimCluster.formed(4, seed=31)
     for host in cluster.hosts:
         host.results_kept, host.unit_us = 2, 1_000
@@ -416,7 +420,7 @@ def test_member_without_the_state_serves_no_snapshot() -> None:
 
 
 @pytest.mark.slow
-def test_member_whose_worker_is_started_again_takes_part_again_and_others_go_on_meanwhile() -> None:
+def test_others_continue_during_worker_restart_and_member_participates_again() -> None:
     cluster = training(3, 3, seed=43)
     before = cluster.status(0).committed
     cluster.hosts[1].crash_worker(job_of(cluster), "signal 9", restart_after_us=3 * SECOND_US)
@@ -435,7 +439,7 @@ def test_member_whose_worker_is_back_before_the_next_round_needs_no_snapshot() -
     assert "state installed" not in events_of(cluster, 1)
 
 
-def test_job_goes_on_without_a_failed_worker_and_fails_when_the_rest_is_no_quorum() -> None:
+def test_job_continues_without_failed_worker_and_fails_without_quorum_of_workers() -> None:
     cluster = training(3, 3, seed=53)
     job = job_of(cluster)
     cluster.hosts[1].kill_worker(job, "ValueError: one")
@@ -452,10 +456,10 @@ def test_job_goes_on_without_a_failed_worker_and_fails_when_the_rest_is_no_quoru
     cluster.run_until(lambda: not any(h.workers for h in cluster.hosts), within_us=SECOND_US)
 
 
-# -- jobs that start without everybody -------------------------------------------------------------
+# -- jobs that start without all members ------------------------------------------------
 
 
-def test_job_starts_without_a_member_that_is_gone_which_catches_up_when_it_is_back() -> None:
+def test_job_starts_without_crashed_member_which_catches_up_after_restart() -> None:
     cluster = SimCluster.formed(4, seed=59)
     cluster.crash(3)
     cluster.run_for(SECOND_US // 10)
@@ -467,7 +471,7 @@ def test_job_starts_without_a_member_that_is_gone_which_catches_up_when_it_is_ba
     wait_until_it_computes(cluster, 3, within_us=5 * SECOND_US)
 
 
-def test_job_starts_without_a_member_that_sleeps_which_catches_up_when_it_wakes() -> None:
+def test_job_starts_without_paused_member_which_catches_up_after_resuming() -> None:
     cluster = SimCluster.formed(4, seed=61)
     set_pace(cluster, 1_000)
     cluster.pause(3, for_us=8 * SECOND_US)

@@ -1,4 +1,4 @@
-"""When a node writes its state to disk, what it writes, and what becomes of a disk that fails."""
+"""The timing and content of checkpoints, and the handling of disk failures."""
 
 import itertools
 
@@ -17,7 +17,7 @@ JOB_US = 60 * SECOND_US
 
 
 class Orders(FaultHooks):
-    """Notes the checkpoints that each host orders, and when."""
+    """Recorder of the checkpoints that each host requests, with their times."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -42,7 +42,7 @@ def rounds_of(checkpoints: list[Checkpoint]) -> list[int]:
 
 
 def trained(hosts: int, *, epochs: int = 3) -> tuple[SimCluster, Orders]:
-    """Return a cluster that has finished a job of four rounds an epoch."""
+    """Return a cluster that has finished a job with four rounds per epoch."""
     cluster = SimCluster.formed(hosts, seed=11)
     orders = Orders(cluster)
     cluster.submit(0, epochs=epochs)
@@ -55,7 +55,7 @@ def trained(hosts: int, *, epochs: int = 3) -> tuple[SimCluster, Orders]:
 
 
 @pytest.mark.parametrize("hosts", [1, 3])
-def test_every_member_writes_each_epoch_once_it_is_scored_and_the_end_of_the_job(
+def test_every_member_writes_checkpoint_after_each_evaluation_and_at_job_end(
     hosts: int,
 ) -> None:
     cluster, orders = trained(hosts)
@@ -72,7 +72,7 @@ def test_every_member_writes_each_epoch_once_it_is_scored_and_the_end_of_the_job
         assert cluster.status(number).checkpoint is not None
 
 
-def test_checkpoint_says_what_follows_from_it() -> None:
+def test_checkpoint_contains_state_digest_and_view_for_next_entry() -> None:
     cluster, orders = trained(2)
     for checkpoint in orders.of(1):
         assert checkpoint.view.entry == checkpoint.index + 1
@@ -80,7 +80,7 @@ def test_checkpoint_says_what_follows_from_it() -> None:
         assert checkpoint.state
 
 
-def test_job_that_is_stopped_in_the_middle_of_an_epoch_is_written_as_it_stands() -> None:
+def test_job_stopped_mid_epoch_is_checkpointed_at_its_last_round() -> None:
     cluster = SimCluster.formed(2, seed=3)
     orders = Orders(cluster)
     job = cluster.submit(0, samples=64_000, epochs=1)
@@ -135,7 +135,7 @@ def notes(host: SimHost, event: str) -> list[effects.Note]:
     return [note for note in host.notes if note.event == event]
 
 
-def test_full_disk_is_told_once_and_its_end_too_and_the_job_goes_on() -> None:
+def test_job_continues_on_full_disk_and_failure_and_recovery_are_reported_once() -> None:
     cluster = SimCluster.formed(2, seed=13)
     full = cluster.hosts[1]
     full.disk.full = True
@@ -164,7 +164,7 @@ def test_full_disk_is_told_once_and_its_end_too_and_the_job_goes_on() -> None:
     assert (status.job, status.round, status.error) == (again, 4, "")
 
 
-def test_last_state_of_a_job_may_be_written_long_after_its_end() -> None:
+def test_final_checkpoint_may_complete_long_after_job_ends() -> None:
     cluster = SimCluster.formed(1, seed=13)
     orders = Orders(cluster)
     (host,) = cluster.hosts
@@ -178,7 +178,7 @@ def test_last_state_of_a_job_may_be_written_long_after_its_end() -> None:
     assert (status.job, status.round, status.error) == (job, 8, "")
 
 
-def test_member_that_goes_on_from_its_own_checkpoint_knows_the_rounds_before_it() -> None:
+def test_member_resuming_from_own_checkpoint_keeps_audit_trail_of_earlier_rounds() -> None:
     cluster = SimCluster.formed(2, seed=11)
     orders = Orders(cluster)
     for host in cluster.hosts:
@@ -186,7 +186,7 @@ def test_member_that_goes_on_from_its_own_checkpoint_knows_the_rounds_before_it(
     cluster.submit(0, epochs=3)
     disk = cluster.hosts[0].disk
     cluster.run_until(lambda: disk.newest_durable_index() is not None, within_us=JOB_US)
-    cluster.crash(0)  # the senior one: the other can go no further
+    cluster.crash(0)  # the oldest member, without which the other has no quorum
     cluster.run_for(SECOND_US)
     cluster.restart(0)
     cluster.run_until(lambda: cluster.job_state(0) == "finished", within_us=2 * JOB_US)

@@ -1,4 +1,4 @@
-"""The last state of a job comes to every member that could compute it, and nothing waits for it."""
+"""Every member that could run a job gets its final state, without blocking other work."""
 
 from collections.abc import Callable
 
@@ -16,11 +16,11 @@ from greedw_p2p.wire.messages import GetSnapshot, Snapshot
 SECOND_US = 1_000_000
 HOSTS = 3
 LAST = HOSTS - 1
-"""The host that misses the end, which does not lead."""
+"""Index of the host that misses the end of the job. It is not the leader."""
 
 
 def training(*, rounds: int, epochs: int = 1, members: int = HOSTS) -> tuple[SimCluster, JobId]:
-    """Return a cluster that trains, of which the first hosts are members."""
+    """Return a training cluster in which the first ``members`` hosts are members."""
     cluster = SimCluster(HOSTS, seed=4)
     cluster.found()
     for number in range(1, members):
@@ -38,7 +38,7 @@ def last_checkpoint(host: SimHost, job: JobId) -> Checkpoint | None:
 
 
 def last_states(cluster: SimCluster, job: JobId) -> list[StateDigest | None]:
-    """Return what each host has on its disk of a job that has ended."""
+    """Return the digest of a job's final state on each host's disk, or None if missing."""
     found = [last_checkpoint(host, job) for host in cluster.hosts]
     return [
         c.state if c and c.entry.job and c.entry.job.phase != "running" else None for c in found
@@ -54,7 +54,7 @@ def notes(host: SimHost, event: str) -> list[effects.Note]:
 
 
 def stands_still(cluster: SimCluster) -> None:
-    """Let one host stand still until the others have ended the job."""
+    """Pause the last host, and run until the others have ended the job."""
     cluster.pause(LAST, 10 * SECOND_US)
     others = [number for number in range(len(cluster.hosts)) if number != LAST]
     cluster.run_until(ends(cluster, *others), within_us=9 * SECOND_US)
@@ -65,8 +65,8 @@ def all_have(cluster: SimCluster, job: JobId) -> Callable[[], bool]:
 
 
 @pytest.mark.parametrize("rounds", [20, 80])
-def test_member_that_stood_still_when_the_job_ended_gets_its_last_state(rounds: int) -> None:
-    """Of the longer job the entries are gone as well."""
+def test_member_that_was_stalled_at_job_end_gets_final_state(rounds: int) -> None:
+    """With the longer job, the missed entries are no longer retained either."""
     cluster, job = training(rounds=rounds)
     stands_still(cluster)
     cluster.run_until(all_have(cluster, job), within_us=20 * SECOND_US)
@@ -85,9 +85,9 @@ def test_member_that_stood_still_when_the_job_ended_gets_its_last_state(rounds: 
     assert host.workers == {}
 
 
-@pytest.mark.parametrize("for_good", [True, False])
-def test_worker_that_fails_at_the_last_state_does_not_keep_its_node_from_the_next_job(
-    for_good: bool,
+@pytest.mark.parametrize("is_permanent", [True, False])
+def test_worker_failure_on_final_state_does_not_block_next_job(
+    is_permanent: bool,
 ) -> None:
     cluster, job = training(rounds=1000)
     host = cluster.hosts[LAST]
@@ -96,7 +96,7 @@ def test_worker_that_fails_at_the_last_state_does_not_keep_its_node_from_the_nex
     cluster.stop_job(0, job)
     cluster.run_until(ends(cluster, LAST), within_us=20 * SECOND_US)
     assert host.workers[job].work.pending_region is not None
-    if for_good:
+    if is_permanent:
         host.kill_worker(job, "it raised")
     else:
         host.crash_worker(job, "it was killed", restart_after_us=60 * SECOND_US)
@@ -106,7 +106,7 @@ def test_worker_that_fails_at_the_last_state_does_not_keep_its_node_from_the_nex
     assert len(notes(host, "last state missing")) == 1
 
 
-def test_newcomer_that_was_still_catching_up_when_the_job_ended_gets_its_last_state() -> None:
+def test_newcomer_still_catching_up_at_job_end_gets_final_state() -> None:
     cluster, job = training(rounds=1000, members=2)
     cluster.hosts[LAST].load_us = 3 * SECOND_US
     cluster.join(LAST)
@@ -117,7 +117,7 @@ def test_newcomer_that_was_still_catching_up_when_the_job_ended_gets_its_last_st
     cluster.run_until(lambda: cluster.are_members(0, 1, 2), within_us=20 * SECOND_US)
 
 
-def test_member_that_restarts_before_the_last_state_has_come_gets_it_in_its_next_life() -> None:
+def test_member_that_restarts_before_receiving_final_state_gets_it_afterward() -> None:
     cluster, job = training(rounds=10, epochs=1000)
     has_checkpoint = lambda: last_checkpoint(cluster.hosts[LAST], job) is not None  # noqa: E731
     cluster.run_until(has_checkpoint, within_us=20 * SECOND_US)
@@ -130,7 +130,7 @@ def test_member_that_restarts_before_the_last_state_has_come_gets_it_in_its_next
     assert len({*last_states(cluster, job)}) == 1
 
 
-def test_member_that_was_down_when_a_job_ended_gets_its_last_state_without_a_checkpoint() -> None:
+def test_member_without_checkpoint_that_was_down_at_job_end_gets_final_state() -> None:
     cluster, job = training(rounds=80)
     cluster.crash(LAST)
     assert last_checkpoint(cluster.hosts[LAST], job) is None
@@ -140,7 +140,7 @@ def test_member_that_was_down_when_a_job_ended_gets_its_last_state_without_a_che
     assert len({*last_states(cluster, job)}) == 1
 
 
-def test_member_that_restarts_shows_the_last_state_that_it_has_and_fetches_nothing() -> None:
+def test_restarted_member_with_final_state_reports_it_and_fetches_nothing() -> None:
     cluster, job = training(rounds=20)
     cluster.run_until(all_have(cluster, job), within_us=20 * SECOND_US)
     cluster.crash(LAST)
@@ -149,7 +149,7 @@ def test_member_that_restarts_shows_the_last_state_that_it_has_and_fetches_nothi
     assert notes(cluster.hosts[LAST], "last state fetched") == []
 
 
-def test_node_that_joins_after_the_end_is_not_sent_the_last_state() -> None:
+def test_node_that_joins_after_job_end_does_not_get_final_state() -> None:
     cluster, job = training(rounds=20, members=2)
     cluster.run_until(ends(cluster, 0, 1), within_us=20 * SECOND_US)
     cluster.join(LAST)
@@ -159,7 +159,7 @@ def test_node_that_joins_after_the_end_is_not_sent_the_last_state() -> None:
     assert notes(cluster.hosts[LAST], "last state missing") == []
 
 
-def test_member_that_was_left_out_or_lost_its_worker_for_good_goes_without() -> None:
+def test_member_with_permanently_failed_worker_does_not_fetch_final_state() -> None:
     cluster, job = training(rounds=60)
     cluster.hosts[LAST].kill_worker(job, "it raised")
     cluster.run_until(ends(cluster, *range(HOSTS)), within_us=20 * SECOND_US)
@@ -168,10 +168,10 @@ def test_member_that_was_left_out_or_lost_its_worker_for_good_goes_without() -> 
     assert notes(cluster.hosts[LAST], "last state missing") == []
 
 
-def test_next_job_does_not_wait_for_the_last_state_of_the_one_before_which_is_told_once() -> None:
+def test_next_job_does_not_wait_for_missing_final_state_which_is_logged_once() -> None:
     cluster, job = training(rounds=20)
     for host in cluster.hosts[:LAST]:
-        host.disk.full = True  # so that nobody can serve the state
+        host.disk.full = True  # so that no member can serve the state
     stands_still(cluster)
     cluster.run_until(ends(cluster, LAST), within_us=20 * SECOND_US)
     cluster.run_for(SECOND_US)
@@ -185,7 +185,7 @@ def test_next_job_does_not_wait_for_the_last_state_of_the_one_before_which_is_to
     assert "another job has begun" in str(told.fields["reason"])
 
 
-def test_last_state_that_nobody_gives_is_told_once_and_taken_from_who_comes_back() -> None:
+def test_unavailable_final_state_is_logged_once_and_fetched_from_returning_member() -> None:
     cluster, job = training(rounds=20)
     cluster.loses = lambda _host, send: isinstance(send.message, Snapshot)
     stands_still(cluster)

@@ -1,4 +1,4 @@
-"""A machine that computes or remembers something wrong: its state is dropped, not its daemon."""
+"""A member with a corrupted replica discards it, and its daemon keeps running."""
 
 import pytest
 
@@ -37,7 +37,7 @@ def leader_of(cluster: SimCluster) -> int:
 @pytest.mark.parametrize("hosts", [3, 5])
 @pytest.mark.parametrize("leads", [True, False])
 @pytest.mark.parametrize("seed", range(2))
-def test_member_whose_state_differs_fetches_the_right_one_and_goes_on(
+def test_member_with_diverged_replica_fetches_correct_state_and_continues(
     hosts: int, seed: int, *, leads: bool
 ) -> None:
     cluster = training(hosts, seed)
@@ -56,7 +56,7 @@ def test_member_whose_state_differs_fetches_the_right_one_and_goes_on(
     assert [cluster.status(n).concerns for n in range(hosts) if n != bad] == [()] * (hosts - 1)
 
 
-def test_job_ends_on_a_member_whose_state_differs_again_and_its_daemon_goes_on() -> None:
+def test_second_divergence_ends_job_on_that_member_but_not_its_daemon() -> None:
     cluster = training(3, seed=3)
     bad = (leader_of(cluster) + 1) % 3
     for times in (1, 2):

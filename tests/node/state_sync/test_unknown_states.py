@@ -1,4 +1,4 @@
-"""Members that do not know the job's state: about to, or never more."""
+"""Voting by members that lack the job's current state, temporarily or permanently."""
 
 import msgspec
 import pytest
@@ -14,7 +14,7 @@ COMPUTED = StateDigest(b"computed here...")
 
 
 def change_after(voter: Voter, committed: Entry, state: StateDigest) -> Accept:
-    """Return a change of the config right after a round, which names a state."""
+    """Return the ACCEPT of a config change that follows a round and names ``state``."""
     entry = msgspec.structs.replace(
         voter.config_entry(),
         index=EntryIndex(committed.index + 1),
@@ -26,7 +26,7 @@ def change_after(voter: Voter, committed: Entry, state: StateDigest) -> Accept:
 
 
 @pytest.mark.parametrize("is_right", [True, False])
-def test_change_is_voted_for_when_the_state_that_it_names_is_known_here(is_right: bool) -> None:
+def test_config_change_gets_vote_once_its_state_digest_matches_local_state(is_right: bool) -> None:
     voter = waiting_voter()
     voter.tell(voter.accept)
     voter.tell(Commit(voter.round))
@@ -36,7 +36,7 @@ def test_change_is_voted_for_when_the_state_that_it_names_is_known_here(is_right
     assert bool(answers(voter.node.handle(applied, voter.now_us), Ack)) == is_right
 
 
-def test_change_is_voted_for_at_once_where_the_worker_is_lost(voter: Voter) -> None:
+def test_config_change_gets_vote_immediately_when_worker_is_lost(voter: Voter) -> None:
     voter.tell(voter.accept)
     voter.tell(Commit(voter.round))
     assert voter.round.job is not None
@@ -46,21 +46,23 @@ def test_change_is_voted_for_at_once_where_the_worker_is_lost(voter: Voter) -> N
     assert answers(told, Ack)
 
 
-def test_of_two_that_cannot_compute_one_gives_the_other_time_for_its_ballot(voter: Voter) -> None:
+def test_member_without_worker_waits_for_higher_ballot_before_retrying_takeover(
+    voter: Voter,
+) -> None:
     job = voter.job_before.spec.id
     voter.node.handle(events.WorkerFailed(job, "worker died: signal 9"), voter.now_us)
     told = pass_time(voter, 2 * SECOND_US)
-    assert answers(told, Prepare), "it takes the place of a leader that cannot compute"
+    assert answers(told, Prepare), "it must try to replace a leader that cannot compute"
     higher = Ballot(7, voter.leader.node)
     told = voter.tell(Prepare(voter.round.index, voter.round.previous, higher))
     told += pass_time(voter, TICK_US)
     assert [p.ballot for p in answers(told, Promise)] == [higher]
     assert not answers(told, Prepare)
-    assert answers(pass_time(voter, 3 * SECOND_US), Prepare), "nothing has come of it"
+    assert answers(pass_time(voter, 3 * SECOND_US), Prepare), "the higher ballot has timed out"
 
 
 def pass_time(voter: Voter, duration_us: int) -> list[effects.Effect]:
-    """Let time pass, while the others say that they are there, and cannot compute."""
+    """Advance time while the other members send heartbeats saying that they cannot compute."""
     told: list[effects.Effect] = []
     for _ in range(duration_us // TICK_US):
         voter.now_us += TICK_US

@@ -9,7 +9,7 @@ def cell(version: int, incarnation: int = 1) -> LinkCell:
     return LinkCell(A, B, Incarnation(incarnation), version, 3, 40)
 
 
-def test_figure_is_as_old_as_its_newest_version() -> None:
+def test_measurement_age_counts_from_first_receipt_of_newest_version() -> None:
     ages = MeasurementAges()
     assert ages.age_us(cell(1), 100) is None
     ages.record_received([cell(1)], 100)
@@ -23,14 +23,14 @@ def test_figure_is_as_old_as_its_newest_version() -> None:
     assert ages.age_us(cell(0, incarnation=2), 650) == 50
 
 
-def test_own_figure_is_as_old_as_its_last_sample() -> None:
+def test_age_of_own_measurement_counts_from_last_sample() -> None:
     ages = MeasurementAges()
     ages.record_received([cell(1)], 100)
     ages.record_sample(A, B, 900)
     assert ages.age_us(cell(1), 1000) == 100
 
 
-def test_figures_of_nodes_that_have_gone_are_forgotten() -> None:
+def test_ages_of_departed_nodes_are_discarded() -> None:
     ages = MeasurementAges()
     ages.record_received([cell(1)], 100)
     ages.record_sample(A, B, 900)

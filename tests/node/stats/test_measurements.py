@@ -1,4 +1,4 @@
-"""What is measured of links while nodes come and go, by the messages of a simulated cluster."""
+"""Link measurement as nodes join and leave, observed in a simulated cluster's messages."""
 
 import pytest
 
@@ -9,13 +9,13 @@ from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.wire.messages import Commit, Gossip, ProbeChunk
 
-pytestmark = pytest.mark.usefixtures("whole_probes")
+pytestmark = pytest.mark.usefixtures("full_size_probes")
 
 SECOND_US = 1_000_000
 
 
 class Overheard(SimCluster):
-    """A cluster that keeps what is told of links, and when probes are sent."""
+    """A cluster that records the nodes named in link gossip, and the time of each probe."""
 
     def __init__(self, hosts: int, seed: int) -> None:
         super().__init__(hosts, seed)
@@ -34,7 +34,7 @@ class Overheard(SimCluster):
 
 
 def formed(hosts: int, seed: int) -> Overheard:
-    """Return a cluster of which all hosts are members, with all links measured."""
+    """Return a cluster in which all hosts are members and all links are measured."""
     cluster = Overheard(hosts, seed)
     cluster.found()
     cluster.run_for(300_000)
@@ -45,7 +45,7 @@ def formed(hosts: int, seed: int) -> Overheard:
     return cluster
 
 
-def test_links_of_a_node_that_left_are_told_no_more() -> None:
+def test_links_of_departed_node_are_dropped_from_gossip() -> None:
     cluster = formed(4, seed=61)
     leaver = cluster.hosts[2].node_id
     assert leaver in cluster.told
@@ -59,7 +59,7 @@ def test_links_of_a_node_that_left_are_told_no_more() -> None:
     assert cluster.told == {host.node_id for n, host in enumerate(cluster.hosts) if n != 2}
 
 
-def test_links_of_a_member_that_lost_its_memory_are_probed_again_from_both_ends() -> None:
+def test_links_of_restarted_member_are_probed_again_from_both_ends() -> None:
     cluster = formed(3, seed=67)
     victim = next(n for n in range(3) if cluster.status(n).name != cluster.status(n).leader)
     cluster.crash(victim)
@@ -81,7 +81,7 @@ def test_no_node_probes_while_it_takes_part_in_an_attempt() -> None:
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
     victim = next(n for n in range(3) if cluster.status(n).name != cluster.status(n).leader)
     others = [n for n in range(3) if n != victim]
-    # A paused host holds the attempt up, and the links to it are those to be measured anew.
+    # A paused host stalls the attempt while the reconnected link needs a new measurement.
     cluster.drop_connection(*others)
     cluster.pause(victim, for_us=3 * SECOND_US)
     before = len(cluster.probes)
@@ -92,7 +92,7 @@ def test_no_node_probes_while_it_takes_part_in_an_attempt() -> None:
     assert len(cluster.probes) > before
 
 
-def test_measurements_are_published_little_by_little_where_an_entry_cannot_carry_all(
+def test_measurements_are_spread_over_entries_when_they_exceed_the_entry_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(proposals, "ENTRY_LINKS_MAX", 3)

@@ -50,17 +50,17 @@ def view(
     return View(EntryIndex(3), members, links, since, (), (), (), traffic, stripes)
 
 
-def test_plan_is_told_with_what_it_was_if_its_form_is_another() -> None:
+def test_plan_change_names_previous_shape_only_if_shape_changed() -> None:
     assert describe_plan_change(view(), view(RING)) == "5 ring stripes (was one tree)"
     assert describe_plan_change(view(RING), view()) == "one tree (was 5 ring stripes)"
     assert describe_plan_change(view(), view((stripe((1, 1, 1, 2, 2)),))) == "one tree"
 
 
-def test_first_tree_is_told_from_its_root() -> None:
+def test_first_tree_is_formatted_from_its_root() -> None:
     assert format_first_tree(view(), name_of) == "attic > lab, pi-1; pi-1 > pi-2, pi-3"
 
 
-def test_reason_is_the_link_in_use_that_moved_most() -> None:
+def test_reason_is_the_used_link_that_changed_most() -> None:
     before = (cell(A, B, 200), cell(A, C, 200), cell(B, D, 200))
     after = (cell(A, B, 150, 2), cell(A, C, 40, 2), cell(B, D, 10, 2))
     reason = plan_change_reason(view(links=before), view(links=after), name_of)
@@ -68,15 +68,15 @@ def test_reason_is_the_link_in_use_that_moved_most() -> None:
     assert "Mbit/s" in reason
 
 
-def test_links_of_every_stripe_count_and_not_the_first_one_s_alone() -> None:
-    before, after = (cell(D, E, 200),), (cell(D, E, 40, 2),)  # no edge of the tree
+def test_links_of_all_stripes_count_as_used() -> None:
+    before, after = (cell(D, E, 200),), (cell(D, E, 40, 2),)  # not an edge of the tree
     unused = plan_change_reason(view(links=before), view(links=after), name_of)
     used = plan_change_reason(view(links=before), view(RING, links=after), name_of)
     assert unused == "measurements of other links"
     assert used.startswith("the link pi-3 - pi-2 ")
 
 
-def test_node_s_own_uplink_is_named_where_that_moved_most() -> None:
+def test_reason_is_a_node_uplink_if_that_changed_most() -> None:
     costs = [code_of_cost(2**20 * 8 * 1000 // mbit) for mbit in (200, 20)]
     own = [LinkCell(D, D, Incarnation(1), 1, -1, costs[0], cost) for cost in costs]
     reason = plan_change_reason(
@@ -87,7 +87,7 @@ def test_node_s_own_uplink_is_named_where_that_moved_most() -> None:
     ), reason
 
 
-def test_figure_that_is_new_counts_less_than_one_that_moved() -> None:
+def test_new_measurement_ranks_below_a_changed_one() -> None:
     before, after = (cell(A, B, 200),), (cell(A, B, 150, 2), cell(A, C, 10))
     reason = plan_change_reason(view(links=before), view(links=after), name_of)
     assert reason.startswith("the link lab - attic ")
@@ -95,7 +95,7 @@ def test_figure_that_is_new_counts_less_than_one_that_moved() -> None:
     assert reason.startswith("the link pi-1 - attic was unknown, is now 9.9 Mbit/s, ")
 
 
-def test_other_members_and_another_job_are_reasons_of_their_own() -> None:
+def test_membership_and_job_changes_have_their_own_reasons() -> None:
     three = view((stripe((0, 0, 0)),), members=(A, B, C))
     assert plan_change_reason(view(), three, name_of) == MEMBERS_CHANGED
     idle = view(traffic=Traffic())
@@ -106,6 +106,6 @@ def test_other_members_and_another_job_are_reasons_of_their_own() -> None:
     )
 
 
-def test_of_many_nodes_the_first_are_named() -> None:
+def test_long_list_of_names_is_truncated() -> None:
     many = [A] * 20
     assert format_names(many, name_of) == ", ".join(["attic"] * 16) + ", and 4 more"

@@ -1,4 +1,4 @@
-"""What is kept of rounds: how long they took at every node, and what their plan promised."""
+"""Stored round measurements: the duration at each node and the plan's prediction."""
 
 import msgspec
 
@@ -42,7 +42,7 @@ def state_of(job: str, next_round: int) -> JobState:
 
 
 class Log:
-    """Entries of a job's rounds and evaluations, as a node that takes part commits them."""
+    """A log of rounds and evaluations, as committed by a participating node."""
 
     def __init__(self) -> None:
         self.kept = Measurements()
@@ -96,15 +96,15 @@ def reports(round_us: int, correct: int = 1) -> tuple[RoundReport, ...]:
     )
 
 
-def test_the_evaluation_after_a_round_completes_what_is_known_of_it() -> None:
+def test_following_evaluation_completes_the_measurements_of_a_round() -> None:
     log = Log()
     log.commit(EntryKind.ROUND, state_of("job-1", 1))
-    assert log.kept.round_us == 5_000, "what this node reports with its next attempt"
-    assert log.rounds() == [], "nobody has told how long it took"
+    assert log.kept.round_us == 5_000, "the time that this node reports with its next attempt"
+    assert log.rounds() == [], "no node has reported the round's duration yet"
     log.commit(EntryKind.EVALUATION, state_of("job-1", 1), reports(5_000))
     (found,) = log.kept.rounds_of(JobId("job-1"), -1, name_of)
     assert (found.number, found.stripes, found.plan) == (0, len(log.plan.stripes), 0)
-    assert found.stripes == 3, "equal nodes: a root for each"
+    assert found.stripes == 3, "with equal nodes, each is the root of a stripe"
     assert found.predicted_s == log.plan.predicted_ns / 1e9
     assert found.bound_s == log.plan.bound_ns / 1e9
     assert found.depth >= 1
@@ -114,7 +114,7 @@ def test_the_evaluation_after_a_round_completes_what_is_known_of_it() -> None:
     assert (last.units, last.correct) == (1, 1)
 
 
-def test_a_round_is_expected_to_take_what_the_evaluation_before_it_took_beside_computing() -> None:
+def test_round_prediction_includes_overhead_measured_in_previous_evaluation() -> None:
     log = Log()
     told = tuple(msgspec.structs.replace(r, compute_us=3_000 + n) for n, r in enumerate(reports(1)))
     for number in (1, 2):
@@ -125,7 +125,7 @@ def test_a_round_is_expected_to_take_what_the_evaluation_before_it_took_beside_c
     assert second.predicted_s == (log.plan.predicted_ns + 6_000_000 - FIXED_NS) / 1e9
 
 
-def test_the_round_after_it_does_not_change_what_was_told() -> None:
+def test_later_round_does_not_overwrite_reported_times() -> None:
     log = Log()
     log.commit(EntryKind.ROUND, state_of("job-1", 1))
     log.commit(EntryKind.EVALUATION, state_of("job-1", 1), reports(5_000))
@@ -134,7 +134,7 @@ def test_the_round_after_it_does_not_change_what_was_told() -> None:
     assert found.nodes["lab-0"].round_s == 0.005
 
 
-def test_a_wrong_result_is_told_by_the_node_that_has_it() -> None:
+def test_wrong_result_is_attributed_to_the_node_that_reported_it() -> None:
     log = Log()
     log.commit(EntryKind.ROUND, state_of("job-1", 1))
     told = (*reports(5_000)[:2], *reports(5_000, correct=0)[2:])
@@ -147,7 +147,7 @@ def test_a_wrong_result_is_told_by_the_node_that_has_it() -> None:
     }
 
 
-def test_a_node_that_took_no_part_in_a_round_reports_no_time_of_it() -> None:
+def test_node_reports_no_time_for_round_without_its_participation() -> None:
     log = Log()
     log.commit(EntryKind.ROUND, state_of("job-1", 1))
     log.commit(EntryKind.ROUND, state_of("job-1", 2), takes_part=False)
@@ -155,7 +155,7 @@ def test_a_node_that_took_no_part_in_a_round_reports_no_time_of_it() -> None:
     told = msgspec.structs.replace(reports(5_000)[1], round_us=0)
     log.commit(EntryKind.ROUND, state_of("job-1", 3), (reports(5_000)[0], told))
     log.commit(EntryKind.EVALUATION, state_of("job-1", 3), (reports(5_000)[0], told))
-    assert log.rounds() == [0, 2], "of the round without this node it has no plan"
+    assert log.rounds() == [0, 2], "this node has no plan for the round that it missed"
     assert list(log.kept.rounds_of(JobId("job-1"), 0, name_of)[0].nodes) == ["lab-0"]
 
 
@@ -191,14 +191,16 @@ def test_only_the_newest_rounds_of_the_newest_jobs_are_kept() -> None:
     assert log.rounds("long", after=ROUNDS_KEPT + 6) == [ROUNDS_KEPT + 7, ROUNDS_KEPT + 8]
 
 
-def test_every_node_of_a_cluster_knows_what_rounds_took_at_each() -> None:
+def test_every_node_knows_the_round_times_of_all_nodes() -> None:
     cluster = SimCluster.formed(3, seed=91)
     job = cluster.submit(0, samples=16 * 10, epochs=1, batch=16)
     began_us = cluster.agenda.now_us
     cluster.run_until(lambda: cluster.jobs(0)[-1].state == "finished", within_us=60 * SECOND_US)
     seconds = (cluster.agenda.now_us - began_us) / 1e6
     told = [host.node.measurements(job, -1) for host in cluster.hosts if host.node is not None]
-    assert [found.number for found in told[0]] == list(range(9)), "of the last one nobody tells"
+    assert [found.number for found in told[0]] == list(range(9)), (
+        "the last round's times are never reported"
+    )
     for found in told[0]:
         assert sorted(found.nodes) == sorted(host.name for host in cluster.hosts)
         assert all(0 < part.round_s < seconds / 5 for part in found.nodes.values())

@@ -1,4 +1,4 @@
-"""What once brought a cluster, a node or a user's request to a halt: an example of each."""
+"""Regression tests for stalls of a cluster, a node or a user's request."""
 
 import pytest
 
@@ -53,7 +53,7 @@ def errors_of(cluster: SimCluster, number: int) -> list[str]:
 
 
 class Losing:
-    """Loses the first messages of a kind between each pair of hosts."""
+    """Message hook that drops the first messages of one type between each pair of hosts."""
 
     def __init__(self, kind: type, count: int = 1) -> None:
         self.kind, self.count = kind, count
@@ -68,7 +68,7 @@ class Losing:
 
 
 class CutAtAccept:
-    """Loses what is on its way down the tree in the moment the first round is proposed."""
+    """Message hook that drops all in-flight bulk data when the first round is proposed."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster, self.is_done = cluster, False
@@ -99,7 +99,7 @@ def test_newcomer_is_not_admitted_by_the_entry_that_starts_a_job(seed: int) -> N
     cluster.run_until(lambda: finished(cluster, 0, 1), within_us=60 * SECOND_US)
 
 
-def test_member_that_missed_more_entries_than_are_kept_takes_part_again() -> None:
+def test_member_that_missed_more_entries_than_are_retained_participates_again() -> None:
     cluster = SimCluster(9, seed=6)
     cluster.found()
     for number in (1, 2):
@@ -121,7 +121,7 @@ def test_member_that_missed_more_entries_than_are_kept_takes_part_again() -> Non
     cluster.run_until(lambda: finished(cluster, 0, 1, 2), within_us=20 * SECOND_US)
 
 
-def test_nodes_that_come_and_go_do_not_fill_gossip_beyond_a_message() -> None:
+def test_node_churn_does_not_grow_gossip_beyond_message_limit() -> None:
     cluster = SimCluster.formed(3, seed=7)
     longest = 0
 
@@ -151,7 +151,7 @@ def test_nodes_that_come_and_go_do_not_fill_gossip_beyond_a_message() -> None:
     assert cluster.are_members(0, 1, 2)
 
 
-# -- lost messages and lost bytes -----------------------------------------------------------------
+# -- lost messages and lost bulk data ---------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", [Start, Accept, Commit, PrepareJob])
@@ -163,7 +163,7 @@ def test_round_ends_though_the_first_messages_of_a_kind_are_lost(kind: type) -> 
 
 
 @pytest.mark.parametrize("pair", [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)])
-def test_broken_attempt_is_replaced_though_the_word_of_it_is_lost(pair: tuple[int, int]) -> None:
+def test_failed_attempt_is_retried_although_failure_report_is_lost(pair: tuple[int, int]) -> None:
     cluster = training(4, seed=17)
     cluster.loses = Losing(AttemptFailureReport)
     cluster.run_for(50_000)
@@ -180,7 +180,7 @@ def test_result_that_got_lost_in_the_tree_is_fetched(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_job_ends_also_where_the_result_of_its_last_round_never_comes(seed: int) -> None:
+def test_job_stops_although_result_of_its_last_round_is_lost(seed: int) -> None:
     cluster = SimCluster.formed(5, seed)
     cut = CutAtAccept(cluster)
     cluster.loses = cut
@@ -200,7 +200,7 @@ def test_job_ends_also_where_the_result_of_its_last_round_never_comes(seed: int)
 
 @pytest.mark.parametrize("hosts", [2, 3, 5])
 @pytest.mark.parametrize("seed", range(4))
-def test_all_that_leave_within_a_tick_get_out(hosts: int, seed: int) -> None:
+def test_all_members_can_leave_within_one_tick(hosts: int, seed: int) -> None:
     cluster = SimCluster.formed(hosts, seed)
     requests: list[tuple[int, int]] = []
     for number in range(hosts):
@@ -211,7 +211,7 @@ def test_all_that_leave_within_a_tick_get_out(hosts: int, seed: int) -> None:
         assert [(r.request, r.error) for r in cluster.hosts[number].replies] == [(request, "")]
 
 
-def test_leave_waits_for_a_round_that_takes_long() -> None:
+def test_leave_waits_for_a_long_round() -> None:
     cluster = SimCluster.formed(3, seed=3)
     for host in cluster.hosts:
         host.unit_us = 5 * SECOND_US
@@ -222,7 +222,7 @@ def test_leave_waits_for_a_round_that_takes_long() -> None:
     assert errors_of(cluster, 2) == [""]
 
 
-def test_leader_that_leaves_stays_until_the_others_know_of_it() -> None:
+def test_leaving_leader_keeps_running_until_others_learn_of_its_removal() -> None:
     cluster = SimCluster.formed(3, seed=3)
     cluster.run_for(8 * SECOND_US)
     leader = leader_of(cluster)
@@ -246,7 +246,7 @@ def test_leave_does_not_wait_for_a_leader_that_is_gone() -> None:
     assert [(r.request, r.error) for r in cluster.hosts[leaver].replies] == [(request, "")]
 
 
-def test_leave_is_given_up_with_the_leaders_name_when_no_quorum_is_left() -> None:
+def test_leave_without_quorum_fails_and_names_the_leader() -> None:
     cluster = SimCluster.formed(3, seed=3)
     cluster.run_for(8 * SECOND_US)
     leader = leader_of(cluster)
@@ -261,7 +261,7 @@ def test_leave_is_given_up_with_the_leaders_name_when_no_quorum_is_left() -> Non
 
 
 @pytest.mark.parametrize("wait_ms", range(12))
-def test_newcomer_that_leaves_at_once_does_not_stay_as_a_dead_member(wait_ms: int) -> None:
+def test_newcomer_that_leaves_immediately_does_not_remain_a_member(wait_ms: int) -> None:
     cluster = SimCluster(3, seed=5)
     cluster.found()
     cluster.join(1)
@@ -277,7 +277,7 @@ def test_newcomer_that_leaves_at_once_does_not_stay_as_a_dead_member(wait_ms: in
 # -- jobs that do not start -----------------------------------------------------------------------
 
 
-def test_stop_waits_for_a_round_that_takes_long() -> None:
+def test_stop_waits_for_a_long_round() -> None:
     cluster = SimCluster.formed(3, seed=3)
     for host in cluster.hosts:
         host.unit_us = 5 * SECOND_US
@@ -289,17 +289,17 @@ def test_stop_waits_for_a_round_that_takes_long() -> None:
     assert cluster.job_state(2) == "stopped"
 
 
-def ask(cluster: SimCluster, wish: str, number: int, victim: int) -> None:
-    if wish == "stop":
+def ask(cluster: SimCluster, action: str, number: int, victim: int) -> None:
+    if action == "stop":
         cluster.stop_job(number, cluster.hosts[number].node.ledger.job.spec.id)
-    elif wish == "leave":
+    elif action == "leave":
         cluster.leave(number)
     else:
         cluster.evict(number, victim)
 
 
 def in_a_long_round() -> tuple[SimCluster, int, list[int]]:
-    """Return five that have just begun a round of 40 s, their leader, and the others."""
+    """Return a cluster of five just after the start of a 40 s round, its leader, and the rest."""
     cluster = SimCluster.formed(5, seed=4)
     for host in cluster.hosts:
         host.unit_us = 10 * SECOND_US
@@ -311,31 +311,33 @@ def in_a_long_round() -> tuple[SimCluster, int, list[int]]:
     return cluster, leader, [number for number in range(5) if number != leader]
 
 
-@pytest.mark.parametrize("wish", ["stop", "leave", "evict"])
+@pytest.mark.parametrize("action", ["stop", "leave", "evict"])
 @pytest.mark.parametrize("leader_dies", [False, True])
-def test_request_waits_for_a_long_round_whoever_ends_it(wish: str, leader_dies: bool) -> None:
+def test_request_waits_for_a_long_round_even_across_a_takeover(
+    action: str, leader_dies: bool
+) -> None:
     cluster, leader, (other, *_, asker) = in_a_long_round()
     victim = leader if leader_dies else other
     cluster.crash(victim)
     cluster.run_for(12 * SECOND_US)
-    ask(cluster, wish, asker, victim)
+    ask(cluster, action, asker, victim)
     asked_us, before = cluster.agenda.now_us, len(errors_of(cluster, asker))
     ledger = cluster.hosts[asker].node.ledger
     rounds = ledger.job.next_round
     cluster.run_until(lambda: errors_of(cluster, asker)[before:], within_us=200 * SECOND_US)
     assert ledger.job.next_round == rounds + 1
     assert errors_of(cluster, asker)[before:] == [""]
-    assert cluster.agenda.now_us - asked_us > 15 * SECOND_US, "or it has not had to wait"
+    assert cluster.agenda.now_us - asked_us > 15 * SECOND_US, "the request did not have to wait"
 
 
-@pytest.mark.parametrize("wish", ["stop", "leave", "evict"])
-def test_request_is_given_up_where_the_leader_lives_and_cannot_be_told(wish: str) -> None:
+@pytest.mark.parametrize("action", ["stop", "leave", "evict"])
+def test_request_fails_when_leader_is_running_but_unreachable(action: str) -> None:
     cluster, leader, (other, *_, asker) = in_a_long_round()
     cluster.crash(other)
     cluster.block(leader, asker)
     cluster.block(asker, leader)
     cluster.run_for(12 * SECOND_US)
-    ask(cluster, wish, asker, other)
+    ask(cluster, action, asker, other)
     cluster.run_until(lambda: any(errors_of(cluster, asker)), within_us=16 * SECOND_US)
 
 
@@ -378,7 +380,7 @@ def test_job_that_is_only_preparing_can_be_stopped(stopper: int) -> None:
     assert all(cluster.jobs(n) == () for n in range(3))
 
 
-def test_declined_job_leaves_no_worker_behind_though_the_word_of_it_is_lost() -> None:
+def test_refused_job_is_unloaded_everywhere_although_declined_message_is_lost() -> None:
     cluster = SimCluster.formed(4, seed=5)
     cluster.hosts[1].refusal = "no data"
     cluster.hosts[1].load_us = SECOND_US
@@ -408,16 +410,16 @@ def test_job_is_refused_when_a_worker_dies_before_the_start(victim: int) -> None
     )
     cluster.run_for(100_000)
     cluster.hosts[victim].kill_worker(job, "worker died: signal 9")
-    # Not at once: the slow one may have something to say, too.
+    # The refusal is delayed briefly, because the slow member may also refuse.
     cluster.run_until(lambda: errors_of(cluster, 0) != [], within_us=3 * SECOND_US)
-    # The one where it was submitted cannot be left out.
+    # The node at which the job was submitted cannot be excluded.
     way_out = f"\nOr train without it: --without host-{victim}" if victim else ""
     why = f"host-{victim} cannot run it: worker died: signal 9"
     assert errors_of(cluster, 0) == [f"{why}{way_out}"]
     assert cluster.oracle.rounds == 0
 
 
-def test_member_that_was_not_asked_until_the_start_catches_up() -> None:
+def test_member_that_missed_job_preparation_catches_up() -> None:
     cluster = SimCluster.formed(3, seed=10)
     cluster.hosts[1].load_us = 20 * SECOND_US
     cluster.submit(0, epochs=50)
@@ -431,7 +433,7 @@ def test_member_that_was_not_asked_until_the_start_catches_up() -> None:
     assert len(set(cluster.jobs(0)[-1].digests.values())) == 1
 
 
-def test_leaver_does_not_wait_for_ever_for_members_that_are_not_heard_any_more() -> None:
+def test_leaving_node_does_not_wait_indefinitely_for_unreachable_members() -> None:
     cluster = SimCluster.formed(3, seed=97)
     cluster.run_for(8 * SECOND_US)
     names = {status.name: number for number, status in enumerate(cluster.statuses())}
@@ -448,7 +450,7 @@ def test_leaver_does_not_wait_for_ever_for_members_that_are_not_heard_any_more()
 
 
 @pytest.mark.slow
-def test_member_that_sleeps_does_not_find_every_entry_of_the_meantime_when_it_wakes_up() -> None:
+def test_entries_are_not_sent_to_a_paused_member_after_it_is_suspected() -> None:
     cluster = training(3, seed=5, epochs=1000)
     sleeper = next(number for number in range(3) if number != leader_of(cluster))
     told: list[int] = []

@@ -1,4 +1,4 @@
-"""A cluster that trains at a fraction of its speed says so, and at whom that lies."""
+"""A cluster that trains far below its expected throughput warns and names the cause."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.network import NetworkOptions
 from greedw_p2p.wire.messages import Accept, Heartbeat
 
-pytestmark = pytest.mark.usefixtures("whole_probes")
+pytestmark = pytest.mark.usefixtures("full_size_probes")
 
 SECOND_US = 1_000_000
 SLOW_LINKS = NetworkOptions(
@@ -35,7 +35,7 @@ def concerns_of(cluster: SimCluster) -> list[tuple[HealthWarning, ...]]:
 
 
 def watched(cluster: SimCluster, seconds: int) -> set[str]:
-    """Let time pass, and return all that any host was concerned about."""
+    """Run for ``seconds``, and return the texts of all health warnings on any host."""
     told: set[str] = set()
     for _ in range(seconds):
         cluster.run_for(SECOND_US)
@@ -44,7 +44,7 @@ def watched(cluster: SimCluster, seconds: int) -> set[str]:
 
 
 @pytest.mark.slow
-def test_nothing_is_wrong_with_slow_links_a_slow_machine_a_newcomer_and_one_that_is_lost() -> None:
+def test_slow_links_slow_machine_join_and_crash_cause_no_warnings() -> None:
     cluster = SimCluster(5, 3, SLOW_LINKS)
     cluster.found()
     for number in (1, 2, 3):
@@ -62,12 +62,12 @@ def test_nothing_is_wrong_with_slow_links_a_slow_machine_a_newcomer_and_one_that
     assert watched(cluster, 40) == set()
 
 
-def test_rounds_that_take_many_times_as_long_as_they_should_are_told_at_every_member() -> None:
+def test_every_member_warns_when_rounds_take_far_longer_than_predicted() -> None:
     cluster = training(3, seed=4, unit_us=10_000)
     proposed: set[tuple[str, str, int]] = set()
 
     def loses_the_first(host: SimHost, send: Send) -> bool:
-        """Let each entry wait until it is proposed once more."""
+        """Drop the first ACCEPT of each entry, so that the leader must resend it."""
         if not isinstance(send.message, Accept) or send.to == host.member.id:
             return False
         key = (host.name, send.to.node, send.message.entry.index)
@@ -88,7 +88,7 @@ def test_rounds_that_take_many_times_as_long_as_they_should_are_told_at_every_me
 
 
 @pytest.mark.slow
-def test_newcomer_for_which_rounds_have_waited_for_a_minute_is_named() -> None:
+def test_warning_names_newcomer_that_has_delayed_rounds_for_a_minute() -> None:
     cluster = SimCluster(4, seed=7)
     cluster.found()
     for number in (1, 2):
@@ -111,7 +111,7 @@ def test_newcomer_for_which_rounds_have_waited_for_a_minute_is_named() -> None:
 
 
 @pytest.mark.slow
-def test_link_that_breaks_again_and_again_is_named_until_it_holds() -> None:
+def test_warning_names_repeatedly_failing_link_until_it_is_stable() -> None:
     cluster = training(3, seed=5)
     for _ in range(10):
         cluster.run_for(5 * SECOND_US)
@@ -124,7 +124,7 @@ def test_link_that_breaks_again_and_again_is_named_until_it_holds() -> None:
     assert concerns_of(cluster) == [(), (), ()]
 
 
-def test_member_that_answers_and_never_says_how_it_is_is_named_by_the_others() -> None:
+def test_warning_names_member_that_responds_but_sends_no_heartbeats() -> None:
     cluster = training(3, seed=6)
     mute = cluster.hosts[1]
     cluster.loses = lambda host, send: host is mute and isinstance(send.message, Heartbeat)
@@ -134,7 +134,7 @@ def test_member_that_answers_and_never_says_how_it_is_is_named_by_the_others() -
         assert any("host-1 answers, but has not said how it is" in text for text in texts)
 
 
-def test_daemon_whose_clock_does_not_tick_says_so_itself() -> None:
+def test_daemon_warns_when_its_own_tick_loop_has_stalled() -> None:
     cluster = training(2, seed=7)
     node = cluster.hosts[1].node
     assert node is not None
@@ -143,7 +143,7 @@ def test_daemon_whose_clock_does_not_tick_says_so_itself() -> None:
     assert concern.advice.startswith("restart greedwd on host-1")
 
 
-def test_member_whose_worker_has_failed_is_told_of_by_itself_the_leader_and_later_all() -> None:
+def test_failed_worker_is_reported_by_its_node_and_the_leader_and_later_by_all() -> None:
     cluster = training(3, seed=8)
     leader = next(n for n in range(3) if cluster.status(0).leader == f"host-{n}")
     idle, third = (n for n in range(3) if n != leader)
