@@ -148,7 +148,7 @@ class ControlClient:
                 connection.connect(f"/proc/self/fd/{directory}/{CONTROL_SOCKET}")
             except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
                 raise DaemonError(
-                    f"no daemon runs on {self._state_dir}",
+                    f"no daemon is running on {self._state_dir}",
                     hint=f"start it: greedwd --state-dir {self._state_dir}",
                     exit_code=Exit.NOT_RUNNING,
                 ) from None
