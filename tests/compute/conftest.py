@@ -25,7 +25,7 @@ def idx_bytes(values: NDArray[np.uint8]) -> bytes:
 
 @dataclass(frozen=True)
 class MnistFolder:
-    """A small data set on disk, in the form that the original files have."""
+    """A small data set on disk in the format of the original MNIST files."""
 
     path: Path
     names: tuple[str, str, str, str]
@@ -42,12 +42,12 @@ class MnistFolder:
 
 
 def nobody(bucket: int) -> None:
-    """Wait for no bucket."""
+    """Ignore a bucket-ready notification."""
     del bucket
 
 
 def new_state(job: Job) -> StateBytes:
-    """Return memory for a state; what is left of it as it was shows as NaN."""
+    """Return a state buffer filled with NaN, so that unwritten elements are visible."""
     state = aligned_floats(job.layout.state_bytes // 4)
     state[...] = np.nan
     return state.view(np.uint8)
@@ -62,7 +62,7 @@ def initial_state(job: Job) -> StateBytes:
 def share(
     job: Job, state: StateBytes, round_number: int, start: int, count: int
 ) -> tuple[Tally, Gradient]:
-    """Compute a share of a round into new memory."""
+    """Compute a share of a round into a new gradient buffer."""
     gradient = aligned_floats(job.layout.gradient.elements)
     gradient[...] = np.nan
     return job.compute(state, round_number, start, count, gradient=gradient, ready=nobody), gradient
@@ -70,13 +70,13 @@ def share(
 
 @pytest.fixture(scope="session", autouse=True)
 def _one_thread() -> Iterator[None]:  # pyright: ignore[reportUnusedFunction]
-    # As in the worker. Threads that spin for work also make a busy host many times slower.
+    # One thread, as in the worker. Spin-waiting threads also slow a busy host severalfold.
     with threadpool_limits(limits=1):
         yield
 
 
 @pytest.fixture
-def make_folder(tmp_path: Path) -> Callable[..., MnistFolder]:
+def make_directory(tmp_path: Path) -> Callable[..., MnistFolder]:
     def make(held_out: str = "t10k", separator: str = "-", suffix: str = "") -> MnistFolder:
         rng = np.random.default_rng(5)
         names = [
@@ -90,9 +90,9 @@ def make_folder(tmp_path: Path) -> Callable[..., MnistFolder]:
         ]
         path = tmp_path / f"{held_out}{separator}{suffix}"
         path.mkdir()
-        folder = MnistFolder(path, (names[0], names[1], names[2], names[3]), tuple(arrays))
-        folder.write()
-        return folder
+        directory = MnistFolder(path, (names[0], names[1], names[2], names[3]), tuple(arrays))
+        directory.write()
+        return directory
 
     return make
 

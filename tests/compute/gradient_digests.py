@@ -1,6 +1,7 @@
-"""Print what test_equal_bits.py compares: of each model a digest of all gradients, and the loss.
+"""Print each model's gradient digest and loss, which test_equal_bits.py compares.
 
-The last step of each is done by every optimizer, unless the script is to print the losses alone.
+The last step of each model is repeated with every optimizer, unless the script is run with the
+argument ``losses``.
 """
 
 import hashlib
@@ -28,7 +29,7 @@ SIZES = TextSettings(vocabulary=50, dimension=30, classes=10, longest=WORDS, tou
 
 
 def texts(rng: np.random.Generator, step: int) -> Texts:
-    """Noise of words; the gradient has a row for each of the vocabulary."""
+    """Return texts of random words. The gradient has one row per vocabulary entry."""
     tokens = rng.integers(1, SIZES.vocabulary, SAMPLES * WORDS, dtype=np.int32)
     firsts = np.arange(0, len(tokens), WORDS, dtype=np.int32)
     keys = sample_keys(1, step, np.arange(SAMPLES))
@@ -36,7 +37,7 @@ def texts(rng: np.random.Generator, step: int) -> Texts:
 
 
 def digests(rules: Iterable[OptimizerKind] = tuple(OptimizerKind)) -> dict[str, object]:
-    """Train a few steps on noise."""
+    """Train each model for a few steps on random data and return its digest and loss."""
     told: dict[str, object] = {"lanes": LANES}
     momentum = Optimizer(OptimizerSettings(), 0.9)
     for kind in training_kinds():

@@ -1,4 +1,4 @@
-"""Loss and gradients are PyTorch's, where that is installed."""
+"""Losses and gradients match PyTorch's. Skipped if PyTorch is not installed."""
 
 import math
 from typing import Any
@@ -35,7 +35,7 @@ def as_torch_has_them(kind: str, vector: Floats) -> list[NDArray[np.float32]]:
         large.b1,
         large.w2.transpose(0, 3, 1, 2),
         large.b2,
-        # Its features are ordered by channel first.
+        # PyTorch orders the features by channel first.
         large.w3.reshape(7, 7, 64, 512).transpose(3, 2, 0, 1).reshape(512, -1),
         large.b3,
         large.w4.T,
@@ -44,7 +44,7 @@ def as_torch_has_them(kind: str, vector: Floats) -> list[NDArray[np.float32]]:
 
 
 @pytest.mark.parametrize("kind", [MNIST_2NN, MNIST_CNN])
-def test_loss_and_gradient_are_pytorchs(kind: str) -> None:
+def test_mnist_loss_and_gradient_match_pytorch(kind: str) -> None:
     rng, model = np.random.default_rng(1), open_model(kind)
     inputs = rng.random((SAMPLES, 784), np.float32)
     labels = rng.integers(0, 10, SAMPLES, dtype=np.uint8)
@@ -70,7 +70,7 @@ def test_loss_and_gradient_are_pytorchs(kind: str) -> None:
         np.testing.assert_allclose(found, expected, rtol=0, atol=5e-6 * scale)
 
 
-def test_loss_and_gradient_of_text_cnn_are_pytorchs() -> None:
+def test_text_cnn_loss_and_gradient_match_pytorch() -> None:
     words, rng = 20, np.random.default_rng(1)
     tokens = rng.integers(1, SETTINGS.touched, SAMPLES * words, dtype=np.int32)
     labels = rng.integers(0, SETTINGS.classes, SAMPLES, dtype=np.uint8)

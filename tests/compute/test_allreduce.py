@@ -37,7 +37,7 @@ def spec_of(payload_bytes: int, units: int = 4, **changes: Any) -> JobSpec:
 
 
 class Replica:
-    """A job with its memory, as a worker holds it."""
+    """A job and its buffers, as held by a worker."""
 
     def __init__(self, spec: JobSpec) -> None:
         self.job = AllReduceJob(spec)
@@ -84,7 +84,7 @@ def mean_of(parts: Sequence[Gradient], units: int) -> Gradient:
     counts=st.lists(st.integers(0, 60), min_size=1, max_size=12),
     order=st.randoms(use_true_random=False),
 )
-def test_any_split_added_in_any_order_is_exact(
+def test_sum_is_exact_for_any_split_and_order(
     payload_bytes: int, counts: list[int], order: Any
 ) -> None:
     counts = [*counts, 1] if not any(counts) else counts
@@ -102,14 +102,14 @@ def test_any_split_added_in_any_order_is_exact(
         assert replica.correct(3) == 3
 
 
-def test_the_most_units_still_add_up_exactly() -> None:
+def test_sum_is_exact_with_maximum_number_of_units() -> None:
     replica = Replica(spec_of(50_000, UNITS_MAX))
     parts = [replica.share(0, unit, 1) for unit in range(UNITS_MAX)]
     replica.take(mean_of(parts[::-1], UNITS_MAX))
     assert replica.correct() == 1
 
 
-def test_a_wrong_bit_anywhere_is_told() -> None:
+def test_flipped_bit_is_detected_at_any_position() -> None:
     replica = Replica(spec_of(40_000))
     right = mean_of([replica.share(0, 0, 4)], 4)
     for place in (0, 1, 4096, 9_999, right.size - 1):
@@ -120,7 +120,7 @@ def test_a_wrong_bit_anywhere_is_told() -> None:
         assert fresh.correct() == 0, place
 
 
-def test_the_result_of_the_round_before_is_wrong() -> None:
+def test_result_of_previous_round_counts_as_wrong() -> None:
     replica = Replica(spec_of(400))
     old = mean_of([replica.share(0, 0, 4)], 4)
     replica.take(old)
@@ -129,29 +129,29 @@ def test_the_result_of_the_round_before_is_wrong() -> None:
     assert replica.correct() == 0
 
 
-def test_a_share_that_stays_is_not_written_anew_but_marked() -> None:
+def test_unchanged_share_only_gets_new_round_markers() -> None:
     replica = Replica(spec_of(100_000))
     replica.share(0, 1, 2)
     replica.own[100] = -1
     assert replica.share(1, 1, 2)[100] == -1, "the round only writes the markers"
-    assert replica.share(1, 1, 3)[100] != -1, "another share is written whole"
+    assert replica.share(1, 1, 3)[100] != -1, "a different share is rewritten completely"
 
 
-def test_a_sum_that_somebody_added_to_is_written_anew() -> None:
+def test_partial_sum_modified_in_place_is_rewritten() -> None:
     replica = Replica(spec_of(100_000))
     alone = replica.share(0, 0, 1)
     replica.own += alone
     assert (replica.share(1, 0, 1)[1:4096] == alone[1:4096]).all()
 
 
-def test_a_result_that_another_process_applied_counts_as_wrong() -> None:
+def test_result_applied_by_another_process_counts_as_wrong() -> None:
     replica = Replica(spec_of(400))
     replica.take(mean_of([replica.share(0, 0, 4)], 4))
     successor = AllReduceJob(spec_of(400))
     assert successor.evaluate(replica.states[0], 0, 1).correct == 0
 
 
-def test_replicas_have_equal_states_whatever_they_computed() -> None:
+def test_replicas_have_equal_states_regardless_of_their_shares() -> None:
     one, other = Replica(spec_of(400)), Replica(spec_of(400))
     result = mean_of([one.share(0, 0, 3), other.share(0, 3, 1)], 4)
     one.take(result)
@@ -160,14 +160,14 @@ def test_replicas_have_equal_states_whatever_they_computed() -> None:
 
 
 @pytest.mark.parametrize("payload_bytes", [4, 5, 63, 64, 65, 6_650_000, 3 * 2**30 + 5])
-def test_any_size_from_a_float_on_has_a_layout_of_whole_floats(payload_bytes: int) -> None:
+def test_layout_rounds_any_payload_size_up_to_whole_floats(payload_bytes: int) -> None:
     layout = layout_of(spec_of(payload_bytes))
     assert payload_bytes <= layout.gradient.nbytes < payload_bytes + 64
     assert layout == allreduce_layout(payload_bytes)
 
 
 @pytest.mark.parametrize("payload_bytes", [0, 3, 2**50])
-def test_sizes_that_no_sum_can_have_are_refused(payload_bytes: int) -> None:
+def test_invalid_payload_sizes_are_rejected(payload_bytes: int) -> None:
     with pytest.raises(JobError, match=f"not {payload_bytes}"):
         layout_of(spec_of(payload_bytes))
 
@@ -175,12 +175,12 @@ def test_sizes_that_no_sum_can_have_are_refused(payload_bytes: int) -> None:
 @pytest.mark.parametrize(
     "change", [{"samples": UNITS_MAX + 1, "batch": UNITS_MAX + 1}, {"batch": 3}]
 )
-def test_units_that_would_not_be_exact_are_refused(change: dict[str, int]) -> None:
-    with pytest.raises(JobError, match="units in each round"):
+def test_unit_counts_that_cannot_be_summed_exactly_are_rejected(change: dict[str, int]) -> None:
+    with pytest.raises(JobError, match="units and sums all of them in each round"):
         open_job(spec_of(400, **change))
 
 
-def test_the_registry_knows_it_as_a_job_that_only_measures() -> None:
+def test_registry_lists_allreduce_as_benchmark() -> None:
     spec = spec_of(400)
     with pytest.raises(JobError, match="no data set"):
         open_data(ALLREDUCE, "")

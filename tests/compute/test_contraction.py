@@ -13,7 +13,7 @@ UNTOUCHED = np.float32(12345)
 
 
 def whole_numbers(rng: np.random.Generator, *shape: int) -> Floats:
-    """Small ones, whose sums are exact in any order."""
+    """Return small integer values, so that sums are exact in any order."""
     return rng.integers(-9, 10, shape).astype(np.float32)
 
 
@@ -22,13 +22,13 @@ def normal(seed: int, *shape: int) -> Floats:
 
 
 def within_more(shape: tuple[int, ...]) -> tuple[Floats, Floats]:
-    """Return an array whose rows have neighbours, and all of the memory."""
+    """Return a view with padding on both sides of each row, and its backing array."""
     memory = np.full((*shape[:-1], shape[-1] + 40), UNTOUCHED, np.float32)
     return memory[..., 3 : 3 + shape[-1]], memory
 
 
 @pytest.mark.parametrize("axis", AXES)
-def test_every_size_gives_the_twins_sums_and_writes_nothing_else(axis: str) -> None:
+def test_every_size_matches_reference_and_writes_nothing_out_of_bounds(axis: str) -> None:
     rng = np.random.default_rng(1)
     for size in range(1, 41):
         images, lines, positions, rows, steps, channels = (USUAL | {axis: size}).values()
@@ -46,7 +46,7 @@ def test_every_size_gives_the_twins_sums_and_writes_nothing_else(axis: str) -> N
 
 @pytest.mark.parametrize("steps", [PANEL_STEPS - 1, PANEL_STEPS, PANEL_STEPS + 1, 500])
 @pytest.mark.parametrize("rows", [1, 3])
-def test_sums_longer_than_a_panel_are_whole(steps: int, rows: int) -> None:
+def test_sums_longer_than_a_panel_match_reference(steps: int, rows: int) -> None:
     rng = np.random.default_rng(steps)
     windows, weights = whole_numbers(rng, 1, 2, 17, rows, steps), whole_numbers(rng, rows, steps, 9)
     out, expected = np.empty((1, 2, 17, 9), np.float32), np.empty((1, 2, 17, 9), np.float32)
@@ -55,7 +55,7 @@ def test_sums_longer_than_a_panel_are_whole(steps: int, rows: int) -> None:
     assert np.array_equal(out, expected)
 
 
-def test_an_elements_bits_do_not_depend_on_what_is_computed_beside_it() -> None:
+def test_element_bits_do_not_depend_on_neighboring_elements() -> None:
     left, right = normal(1, 40, 333), normal(2, 333, 75)
     whole = np.empty((40, 75), np.float32)
     multiply(left, right, whole)
@@ -66,7 +66,7 @@ def test_an_elements_bits_do_not_depend_on_what_is_computed_beside_it() -> None:
             assert alone[0, 0] == whole[row, column]
 
 
-def test_a_sum_in_two_parts_has_the_bits_of_the_whole() -> None:
+def test_sum_accumulated_in_two_parts_is_bit_identical() -> None:
     left, right = normal(1, 10, 300), normal(2, 300, 20)
     whole, parts = np.empty((10, 20), np.float32), np.empty((10, 20), np.float32)
     multiply(left, right, whole)
@@ -75,7 +75,7 @@ def test_a_sum_in_two_parts_has_the_bits_of_the_whole() -> None:
     assert whole.tobytes() == parts.tobytes()
 
 
-def test_products_are_as_near_to_the_truth_as_numpys() -> None:
+def test_product_is_close_to_float64_result() -> None:
     left, right = normal(1, 33, 900), normal(2, 900, 50)
     out = np.empty((33, 50), np.float32)
     multiply(left, right, out)
@@ -83,7 +83,7 @@ def test_products_are_as_near_to_the_truth_as_numpys() -> None:
     np.testing.assert_allclose(out, truth, rtol=0, atol=1e-4)
 
 
-def test_views_need_no_copy() -> None:
+def test_strided_views_are_accepted_without_copying() -> None:
     rng = np.random.default_rng(3)
     image, weights = whole_numbers(rng, 12, 12), whole_numbers(rng, 5, 5, 8)
     windows = sliding_window_view(image, (5, 5), writeable=True)[None]
@@ -98,7 +98,7 @@ def test_views_need_no_copy() -> None:
 
 
 @pytest.mark.parametrize("is_in_weights", [False, True])
-def test_what_is_not_a_number_stays_so_and_spreads_no_further(is_in_weights: bool) -> None:
+def test_nan_propagates_only_to_its_row_or_column(is_in_weights: bool) -> None:
     left, right = normal(1, 20, 30), normal(2, 30, 40)
     (right if is_in_weights else left)[7, 11] = np.nan
     out = np.empty((20, 40), np.float32)
@@ -108,7 +108,7 @@ def test_what_is_not_a_number_stays_so_and_spreads_no_further(is_in_weights: boo
     assert lost.sum() == (20 if is_in_weights else 40)
 
 
-def test_arrays_that_do_not_fit_are_refused() -> None:
+def test_mismatched_arrays_are_rejected() -> None:
     a, b, out = normal(1, 4, 5), normal(2, 5, 6), np.empty((4, 6), np.float32)
     with pytest.raises(AssertionError):
         multiply(a, b[:4], out)

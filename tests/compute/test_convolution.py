@@ -13,15 +13,15 @@ from greedw_p2p.kernels.pooling import ArgmaxIndices
 from greedw_p2p.kernels.sparse_rows import Offsets, add_rows, add_rows_reference
 
 SIZES = [(1, 1, 1, 1, 1), (2, 3, 4, 5, 3), (1, 2, 2, 32, 5), (3, 7, 7, 6, 5)]
-"""Images, height and width after pooling, channels in, rows of the kernel."""
+"""Images, height and width after pooling, input channels, kernel rows."""
 
 
 def whole_numbers(seed: int, *shape: int) -> Floats:
-    """Small ones, whose sums are exact in any order."""
+    """Return small integer values, so that sums are exact in any order."""
     return np.random.default_rng(seed).integers(-9, 10, shape).astype(np.float32)
 
 
-def test_sums_of_rows_of_every_length_and_number_are_the_twins() -> None:
+def test_add_rows_matches_reference_for_every_length_and_count() -> None:
     rng = np.random.default_rng(1)
     source = whole_numbers(2, 1000)
     for size in range(1, 41):
@@ -37,7 +37,7 @@ def test_sums_of_rows_of_every_length_and_number_are_the_twins() -> None:
 def a_layer(
     images: int, height: int, width: int, channels: int, rows: int, out: int = 9
 ) -> tuple[Floats, Floats, ArgmaxIndices, Floats, SparseLists]:
-    """Return input, gradient, winners, weights and scratch memory of a convolution."""
+    """Return a convolution's input, gradient, argmax indices, weights and scratch memory."""
     rng = np.random.default_rng(4)
     bordered = (images, 2 * height + rows - 1, 2 * width + rows - 1, channels)
     winners = rng.integers(0, 5, (images, height, width, out), dtype=np.uint8)
@@ -51,7 +51,7 @@ def a_layer(
 
 
 @pytest.mark.parametrize("sizes", SIZES)
-def test_gradients_of_weights_and_images_are_the_twins(sizes: tuple[int, ...]) -> None:
+def test_weight_and_image_gradients_match_reference(sizes: tuple[int, ...]) -> None:
     images, gradient, winners, weights, lists = a_layer(*sizes)
     found, expected = weights.copy(), weights.copy()
     add_weight_gradient(images, gradient, winners, found, lists)
@@ -63,7 +63,7 @@ def test_gradients_of_weights_and_images_are_the_twins(sizes: tuple[int, ...]) -
     assert np.array_equal(found, expected)
 
 
-def test_a_gradient_that_is_not_a_number_reaches_weights_and_images() -> None:
+def test_nan_gradient_propagates_to_weights_and_images() -> None:
     images, gradient, winners, weights, lists = a_layer(*SIZES[1])
     gradient[0, 1, 1, 3] = np.nan
     winners[0, 1, 1, 3] = 2

@@ -1,4 +1,4 @@
-"""A round that begins on a part of the result before it gives the bits of one that waited."""
+"""A speculative round, started on a partial result, is bit-identical to a normal round."""
 
 from collections.abc import Callable
 
@@ -21,7 +21,7 @@ START, COUNT = 64, 9
 compiles_at_first = settings(deadline=None, max_examples=15)
 
 
-class CalledOff(Exception):  # noqa: N818 - a name for the reader of a test
+class CalledOff(Exception):  # noqa: N818 - a cancellation, not an error
     pass
 
 
@@ -51,7 +51,7 @@ def early_job(kind: str, optimizer: OptimizerKind = OptimizerKind.MOMENTUM) -> S
 
 
 class Round:
-    """A state, the result of round 0, and memory for what comes after it."""
+    """A state, the result of round 0, and a buffer for the next state."""
 
     def __init__(self, job: SpeculativeJob) -> None:
         self.job = job
@@ -70,7 +70,7 @@ class Round:
         return aligned_floats(self.job.layout.gradient.elements)
 
     def expected(self) -> tuple[bytes, bytes, object]:
-        """Apply the whole result, then compute: state, gradient and figures."""
+        """Apply the whole result, then compute. Return the state, gradient and tally."""
         after, gradient = self.empty_state(), self.empty_gradient()
         self.job.apply(self.state, 0, self.result, after)
         partial = self.job.compute(
@@ -102,12 +102,12 @@ def round_(request: pytest.FixtureRequest) -> Round:
 
 @compiles_at_first
 @given(data=st.data())
-def test_a_round_on_buckets_in_any_order_has_the_bits_of_one_that_waited(
+def test_speculative_round_is_bit_identical_for_any_bucket_order(
     round_: Round, data: st.DataObject
 ) -> None:
     buckets = range(len(round_.job.layout.gradient.buckets))
     coming = data.draw(st.permutations(buckets))
-    round_.new_state.view(np.float32)[:] = np.nan  # whoever reads too early finds no number
+    round_.new_state.view(np.float32)[:] = np.nan  # a premature read yields NaN
 
     def needs(bucket: int) -> None:
         while bucket in coming:
@@ -118,14 +118,14 @@ def test_a_round_on_buckets_in_any_order_has_the_bits_of_one_that_waited(
 
 
 @pytest.mark.parametrize("optimizer", list(OptimizerKind))
-def test_all_buckets_are_the_whole_step(optimizer: OptimizerKind) -> None:
+def test_applying_all_buckets_equals_whole_step(optimizer: OptimizerKind) -> None:
     round_ = Round(early_job(MNIST_2NN, optimizer))
     for bucket in reversed(range(len(round_.job.layout.gradient.buckets))):
         round_.apply(bucket)
     assert round_.new_state.tobytes() == round_.expected()[0]
 
 
-def test_a_computation_that_was_called_off_anywhere_changes_nothing_later(round_: Round) -> None:
+def test_computation_canceled_at_any_bucket_does_not_affect_later_ones(round_: Round) -> None:
     expected = round_.expected()
     buckets = len(round_.job.layout.gradient.buckets)
     for bucket in range(buckets):
@@ -145,7 +145,7 @@ def test_a_computation_that_was_called_off_anywhere_changes_nothing_later(round_
         assert round_.found(lambda _bucket: None) == expected
 
 
-def test_jobs_whose_step_needs_the_whole_result_do_not_begin_early() -> None:
+def test_jobs_that_need_whole_result_are_not_speculative() -> None:
     plain = spec_of(MNIST_2NN, OptimizerSettings())
     clipped = spec_of(MNIST_2NN, OptimizerSettings(clip_norm=1.0))
     exact = msgspec.structs.replace(plain, reduction=Reduction.EXACT, micro_batch_size=16)

@@ -31,7 +31,7 @@ def written(tmp_path: Path) -> Path:
     end=st.sampled_from(["\n", "\r\n", "\n\n", "\n# no edge 1 2\n", " \n"]),
     weighted=st.booleans(),
 )
-def test_numbers_are_read_as_python_reads_them(
+def test_numbers_are_parsed_as_python_parses_them(
     edges: list[tuple[int, int, float]], between: str, end: str, weighted: bool
 ) -> None:
     text = end.join(between.join(map(str, edge)) for edge in edges)
@@ -49,7 +49,7 @@ def test_numbers_are_read_as_python_reads_them(
 
 @pytest.mark.parametrize("piece", [1, 7, 4096])
 @pytest.mark.parametrize("compressed", [False, True])
-def test_a_file_is_the_same_in_pieces_of_any_size(
+def test_result_does_not_depend_on_read_size(
     written: Path, monkeypatch: pytest.MonkeyPatch, piece: int, compressed: bool
 ) -> None:
     monkeypatch.setattr(edge_list, "PIECE_BYTES", piece)
@@ -70,33 +70,37 @@ def test_a_file_is_the_same_in_pieces_of_any_size(
         ("1 " + "x" * 100, "'1 " + "x" * 58 + "'"),
     ],
 )
-def test_a_line_that_is_no_edge_is_named(written: Path, wrong: str, shown: str) -> None:
+def test_invalid_edge_line_is_reported(written: Path, wrong: str, shown: str) -> None:
     written.write_text(f"{HEAD}\n1 2\n{wrong}\n3 4\n")
     with pytest.raises(DataSetError) as error:
         read_edge_list(written, weighted=False)
-    assert str(error.value) == f"{written}, line 5 is no edge: {shown}"
+    assert str(error.value) == f"{written}, line 5 is not a valid edge: {shown}"
     assert "FromNodeId" in error.value.hint
 
 
 @pytest.mark.parametrize("weight", ["", "0", "-2", "nan", "inf", "1e", "1e100", "1.2.3", ".", "2x"])
-def test_a_weight_that_is_no_number_above_0_is_named(written: Path, weight: str) -> None:
+def test_weight_that_is_not_a_positive_number_is_reported(written: Path, weight: str) -> None:
     written.write_text(f"1 2 0.5\n1 3 {weight}\n")
-    with pytest.raises(DataSetError, match="line 2 is no edge with a weight"):
+    with pytest.raises(DataSetError, match="line 2 is not a valid edge with a weight"):
         read_edge_list(written, weighted=True)
     assert len(read_edge_list(written, weighted=False).endpoints) == 2
 
 
-def test_a_file_that_was_cut_short_is_told_by_its_head(written: Path) -> None:
+def test_truncated_file_is_detected_from_header(written: Path) -> None:
     written.write_text(f"{HEAD}1 2\n2 3\n")
-    with pytest.raises(DataSetError, match="truncated: it announces 3 edges, and 2 are there"):
+    with pytest.raises(
+        DataSetError, match="truncated: its header declares 3 edges, but it holds only 2"
+    ):
         read_edge_list(written, weighted=False)
 
 
-def test_a_gzip_that_was_cut_short_is_told_with_the_last_line(written: Path) -> None:
+def test_truncated_gzip_is_reported_with_last_line(written: Path) -> None:
     lines = "".join(f"{number} {number * 7919 % 9973}\n" for number in range(50_000))
     content = gzip.compress(lines.encode())
     written.write_bytes(content[: len(content) // 2])
-    with pytest.raises(DataSetError, match=r"graph.txt is truncated.*breaks off after line [\d,]+"):
+    with pytest.raises(
+        DataSetError, match=r"graph.txt is truncated.*stream fails after line [\d,]+"
+    ):
         read_edge_list(written, weighted=False)
     content = content[:-8] + bytes(8)
     written.write_bytes(content)
@@ -104,7 +108,7 @@ def test_a_gzip_that_was_cut_short_is_told_with_the_last_line(written: Path) -> 
         read_edge_list(written, weighted=False)
 
 
-def test_what_is_no_text_missing_or_empty_is_named(written: Path) -> None:
+def test_missing_empty_or_non_text_file_is_reported(written: Path) -> None:
     with pytest.raises(DataSetError, match=r"cannot read .*graph\.txt: No such file") as error:
         read_edge_list(written, weighted=False)
     assert "file exists" in error.value.hint
@@ -114,12 +118,12 @@ def test_what_is_no_text_missing_or_empty_is_named(written: Path) -> None:
     with pytest.raises(DataSetError, match="holds no edges"):
         read_edge_list(written, weighted=False)
     written.write_bytes(b"#" * 70_000)
-    with pytest.raises(DataSetError, match="line 1 does not end"):
+    with pytest.raises(DataSetError, match="line 1 is too long"):
         read_edge_list(written, weighted=False)
 
 
-def test_a_graph_has_the_nodes_that_have_an_edge_whatever_their_numbers(written: Path) -> None:
-    for scale in (1, 10**15):  # a table of places, or a search
+def test_graph_contains_only_nodes_with_edges_for_any_id_range(written: Path) -> None:
+    for scale in (1, 10**15):  # a lookup table, then a search
         written.write_text(f"{7 * scale} {2 * scale}\n{2 * scale} {2 * scale}\n0 {7 * scale}\n")
         graph = load_graph(str(written), weighted=False)
         assert graph.ids.tolist() == [0, 2 * scale, 7 * scale]
@@ -127,7 +131,7 @@ def test_a_graph_has_the_nodes_that_have_an_edge_whatever_their_numbers(written:
         assert graph.sources.tolist() == [1, 2, 0]
 
 
-def test_a_graph_is_the_same_in_any_order_of_its_lines_and_another_one_is_not(
+def test_digest_ignores_line_order_and_distinguishes_graphs(
     written: Path,
 ) -> None:
     def digest(text: str, *, weighted: bool = False) -> bytes:
@@ -141,21 +145,21 @@ def test_a_graph_is_the_same_in_any_order_of_its_lines_and_another_one_is_not(
     assert weighted[0] != weighted[1]
 
 
-def test_embedded_graph_is_whole_and_has_a_name_for_each_node() -> None:
+def test_embedded_graph_is_complete_and_has_a_name_for_each_node() -> None:
     graph, names = load_graph("", weighted=False), read_names("")
     assert (len(graph.ids), len(graph.sources)) == (1699, 9899)
     assert len(names) == 1699
     assert name_of(names, 0) == "__future__"
 
 
-def test_names_that_are_damaged_or_of_another_graph_are_refused(tmp_path: Path) -> None:
+def test_damaged_or_mismatched_name_file_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "names"
     file.write_text("one\ntwo \x85 three\n")
     assert read_names(str(file)) == ("one", "two \x85 three")
     with pytest.raises(DataSetError, match="none for node 2"):
         name_of(read_names(str(file)), 2)
     file.write_bytes(b"one\n\xff")
-    with pytest.raises(DataSetError, match="line 2 is no text"):
+    with pytest.raises(DataSetError, match="line 2 is neither UTF-8"):
         read_names(str(file))
     file.write_bytes(gzip.compress(b"one\n")[:-4])
     with pytest.raises(DataSetError, match="truncated"):

@@ -1,4 +1,4 @@
-"""Exact sums: the same bits from any shares, or an error."""
+"""Exact sums: any split into shares gives identical bits, or the job raises an error."""
 
 import math
 import random
@@ -28,7 +28,7 @@ from greedw_p2p.view import Speed
 from .conftest import initial_state, new_state, share
 
 BATCH = 100
-"""Six whole micro-batches and a smaller one."""
+"""Six full micro-batches and a smaller one."""
 
 
 def spec_of(kind: str = MNIST_2NN, reduction: Reduction = Reduction.EXACT) -> JobSpec:
@@ -59,7 +59,7 @@ def job() -> Job:
 
 
 def shares(rng: random.Random, units: int, nodes: int) -> list[NodeUnits]:
-    """Return who computes what after up to two of the nodes were lost, in any order."""
+    """Return the shuffled work assignment after up to two nodes have failed."""
     lists = [[NodeId(f"{number:032x}") for number in range(nodes)]]
     for _ in range(min(2, nodes - 1)):
         lists.append(rng.sample(lists[-1], len(lists[-1]) - 1))
@@ -70,7 +70,7 @@ def shares(rng: random.Random, units: int, nodes: int) -> list[NodeUnits]:
 
 
 def train(job: Job, spec: JobSpec, rounds: int, nodes: int) -> tuple[bytes, list[float]]:
-    """Return the last state and all losses, with other shares in every round."""
+    """Return the final state and all losses, using different shares in every round."""
     rng = random.Random(nodes)  # noqa: S311 - seeded, not secret
     state, other, losses = initial_state(job), new_state(job), list[float]()
     for round_number in range(rounds):
@@ -88,7 +88,7 @@ def train(job: Job, spec: JobSpec, rounds: int, nodes: int) -> tuple[bytes, list
 
 
 @pytest.mark.parametrize("kind", training_kinds())
-def test_any_number_of_nodes_comes_to_the_same_state_and_losses_whoever_is_lost(kind: str) -> None:
+def test_state_and_losses_do_not_depend_on_node_count_or_failures(kind: str) -> None:
     spec = spec_of(kind)
     job = open_job(spec)
     alone = train(job, spec, 4, 1)
@@ -99,7 +99,7 @@ def test_any_number_of_nodes_comes_to_the_same_state_and_losses_whoever_is_lost(
 
 @settings(deadline=None, max_examples=30)
 @given(seed=st.integers(0, 2**32), nodes=st.integers(1, 9), round_number=st.integers(0, 159))
-def test_shares_of_any_round_add_up_to_its_very_sum(
+def test_shares_of_any_round_add_up_to_its_exact_sum(
     job: Job, seed: int, nodes: int, round_number: int
 ) -> None:
     state, first = initial_state(job), spec_of().batch_range(round_number)[0]
@@ -114,7 +114,7 @@ def test_shares_of_any_round_add_up_to_its_very_sum(
     assert sum(partial.correct for partial, _ in parts) == whole.correct
 
 
-def test_the_exact_mean_is_that_of_floats_but_for_their_rounding(job: Job) -> None:
+def test_exact_mean_matches_float32_mean_up_to_rounding(job: Job) -> None:
     floats = open_job(spec_of(reduction=Reduction.FLOAT32))
     state = initial_state(job)
     _, gradient = share(floats, state, 0, 0, BATCH)
@@ -133,7 +133,7 @@ def test_evaluations_of_whole_micro_batches_add_up_to_the_same_loss(job: Job) ->
 
 
 @pytest.mark.parametrize("count", [0, 5, 40])
-def test_buckets_are_announced_once_in_order_when_they_are_final(job: Job, count: int) -> None:
+def test_buckets_are_announced_once_in_order_when_final(job: Job, count: int) -> None:
     layout = job.layout.gradient
     gradient = aligned_floats(layout.elements)
     seen: list[tuple[int, bytes]] = []
@@ -147,13 +147,13 @@ def test_buckets_are_announced_once_in_order_when_they_are_final(job: Job, count
     assert b"".join(content for _, content in seen) == gradient.tobytes()
 
 
-def test_a_round_has_as_many_bits_as_its_own_micro_batches_leave() -> None:
+def test_fraction_bits_depend_on_micro_batches_per_round() -> None:
     spec = spec_of()
     for batch, bits in ((1, 42), (16, 42), (17, 41), (100, 39), (8000, 33), (2**31 - 1, 33)):
         assert fraction_bits(msgspec.structs.replace(spec, batch=batch)) == bits
 
 
-def test_nothing_compiles_after_warming(job: Job) -> None:
+def test_nothing_compiles_after_warm_up(job: Job) -> None:
     job.warm()
     compiled = count_kernels()
     state, after = initial_state(job), new_state(job)
@@ -163,28 +163,28 @@ def test_nothing_compiles_after_warming(job: Job) -> None:
     assert count_kernels() == compiled
 
 
-def test_the_sum_takes_twice_the_bytes_and_the_state_stays(job: Job) -> None:
+def test_exact_sum_doubles_gradient_size_but_not_state_size(job: Job) -> None:
     exact, floats = layout_of(spec_of()), layout_of(spec_of(reduction=Reduction.FLOAT32))
     assert exact == job.layout
     assert exact.gradient.nbytes == 2 * floats.gradient.nbytes
     assert exact.state_bytes == floats.state_bytes
 
 
-def test_a_gradient_beyond_the_range_is_an_error_that_names_bucket_and_round(job: Job) -> None:
+def test_out_of_range_gradient_error_names_bucket_and_round(job: Job) -> None:
     state = initial_state(job)
     state.view(np.float32)[...] *= 1000
     with pytest.raises(JobError, match="in round 3 the gradient of bucket 0 is not finite, or bey"):
         share(job, state, 2, 2 * BATCH, 20)
 
 
-def test_a_loss_that_is_not_a_number_is_told_as_such(job: Job) -> None:
+def test_nan_loss_is_reported_as_nan(job: Job) -> None:
     state = initial_state(job)
     state.view(np.float32)[...] = np.nan
     assert math.isnan(share(job, state, 0, 0, 40)[0].loss_sum)
     assert math.isnan(job.evaluate(state, 0, 40).loss_sum)
 
 
-def test_a_sum_that_no_worker_can_have_made_is_not_applied(job: Job) -> None:
+def test_overflowed_sum_is_not_applied(job: Job) -> None:
     total = np.zeros(job.layout.gradient.elements // 2, np.int64)
     total[77] = OVERFLOWED
     with pytest.raises(JobError, match="the sum of round 6 is out of range"):
@@ -195,9 +195,7 @@ SPECIAL = [0.0, -0.0, 0.5, 1.5, -2.5, 1e-45, 3e38, -3e38, math.inf, -math.inf, m
 
 
 @pytest.mark.parametrize("adds", [False, True])
-def test_rounding_to_fixed_point_is_equal_to_numpy_and_tells_what_does_not_fit(
-    *, adds: bool
-) -> None:
+def test_fixed_point_rounding_matches_numpy_and_reports_overflow(*, adds: bool) -> None:
     rng = np.random.default_rng(2)
     for size in (*range(40), 5000):
         values = rng.standard_normal(size, np.float32) * np.float32(2) ** rng.integers(-60, 9, size)
@@ -213,7 +211,7 @@ def test_rounding_to_fixed_point_is_equal_to_numpy_and_tells_what_does_not_fit(
             assert total.tobytes() == expected.tobytes()
 
 
-def test_means_are_equal_to_numpy_and_tell_a_sum_out_of_range() -> None:
+def test_fixed_point_mean_matches_numpy_and_reports_out_of_range_sum() -> None:
     rng = np.random.default_rng(3)
     limit = np.int64(2**62)
     for size in (*range(40), 5000):

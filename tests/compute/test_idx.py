@@ -25,7 +25,7 @@ def encoded(values: NDArray[np.uint8]) -> bytes:
 
 @reuses_the_folder
 @given(values=byte_arrays, is_compressed=st.booleans())
-def test_reading_yields_what_was_written(
+def test_read_returns_written_array(
     tmp_path: Path, values: NDArray[np.uint8], is_compressed: bool
 ) -> None:
     file = tmp_path / "content"
@@ -37,7 +37,7 @@ def test_reading_yields_what_was_written(
 
 @reuses_the_folder
 @given(values=byte_arrays, is_compressed=st.booleans(), data=st.data())
-def test_a_truncated_file_is_refused_by_name_wherever_it_is_cut(
+def test_file_truncated_at_any_position_is_rejected_by_name(
     tmp_path: Path, values: NDArray[np.uint8], is_compressed: bool, data: st.DataObject
 ) -> None:
     whole = gzip.compress(encoded(values)) if is_compressed else encoded(values)
@@ -49,7 +49,7 @@ def test_a_truncated_file_is_refused_by_name_wherever_it_is_cut(
 
 @reuses_the_folder
 @given(garbage=st.binary(max_size=200), is_marked_as_gzip=st.booleans())
-def test_garbage_is_refused_or_read_but_nothing_else_happens(
+def test_garbage_is_read_or_raises_only_data_set_error(
     tmp_path: Path, garbage: bytes, is_marked_as_gzip: bool
 ) -> None:
     file = tmp_path / "garbage"
@@ -58,30 +58,30 @@ def test_garbage_is_refused_or_read_but_nothing_else_happens(
         assert read_idx(file, 1).nbytes <= len(garbage) * 1032
 
 
-def test_a_file_of_another_kind_is_told_by_its_magic_number(tmp_path: Path) -> None:
+def test_wrong_magic_number_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "labels"
     file.write_bytes(encoded(np.zeros((2, 3, 4), np.uint8)))
     with pytest.raises(DataSetError, match=r"starts with 0x00000803.* 0x00000801"):
         read_idx(file, 1)
 
 
-def test_a_text_is_called_one(tmp_path: Path) -> None:
+def test_text_file_is_reported_as_text(tmp_path: Path) -> None:
     file = tmp_path / "texts.csv"
     file.write_text("a\ntable,of\ntexts\n")
-    with pytest.raises(DataSetError, match="it is a text"):
+    with pytest.raises(DataSetError, match="it contains text"):
         read_idx(file, 1)
 
 
-def test_a_file_that_goes_on_after_its_content_is_refused(tmp_path: Path) -> None:
+def test_file_with_trailing_data_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "long"
     file.write_bytes(encoded(np.zeros(5, np.uint8)) + b"x")
-    with pytest.raises(DataSetError, match="goes on after the 5 bytes"):
+    with pytest.raises(DataSetError, match="extra data after the 5 declared bytes"):
         read_idx(file, 1)
 
 
 @pytest.mark.parametrize("sizes", [(2**32 - 1,), (2**32 - 1, 2**32 - 1, 2**32 - 1), (900 * MIB,)])
 @pytest.mark.parametrize("is_compressed", [False, True])
-def test_a_lying_header_allocates_nothing(
+def test_oversized_header_causes_no_allocation(
     tmp_path: Path, sizes: tuple[int, ...], is_compressed: bool
 ) -> None:
     content = bytes((0, 0, 8, len(sizes))) + b"".join(size.to_bytes(4, "big") for size in sizes)
@@ -89,14 +89,14 @@ def test_a_lying_header_allocates_nothing(
     file.write_bytes(gzip.compress(content) if is_compressed else content)
     tracemalloc.start()
     try:
-        with pytest.raises(DataSetError, match=r"announces \d+ bytes"):
+        with pytest.raises(DataSetError, match=r"declares \d+ bytes"):
             read_idx(file, len(sizes))
         assert tracemalloc.get_traced_memory()[1] < MIB
     finally:
         tracemalloc.stop()
 
 
-def test_a_gzip_bomb_is_expanded_no_further_than_its_header_says(tmp_path: Path) -> None:
+def test_gzip_bomb_is_expanded_only_to_declared_size(tmp_path: Path) -> None:
     file = tmp_path / "bomb"
     with gzip.open(file, "wb") as bomb:
         bomb.write(encoded(np.zeros(10, np.uint8)))
@@ -104,14 +104,14 @@ def test_a_gzip_bomb_is_expanded_no_further_than_its_header_says(tmp_path: Path)
             bomb.write(bytes(MIB))
     tracemalloc.start()
     try:
-        with pytest.raises(DataSetError, match="goes on after the 10 bytes"):
+        with pytest.raises(DataSetError, match="extra data after the 10 declared bytes"):
             read_idx(file, 1)
         assert tracemalloc.get_traced_memory()[1] < 4 * MIB
     finally:
         tracemalloc.stop()
 
 
-def test_content_over_the_limit_is_refused_although_the_file_is_large_enough(
+def test_content_over_limit_is_rejected_even_if_file_is_large_enough(
     tmp_path: Path,
 ) -> None:
     file = tmp_path / "huge"
@@ -123,6 +123,6 @@ def test_content_over_the_limit_is_refused_although_the_file_is_large_enough(
         read_idx(file, 1)
 
 
-def test_a_missing_file_is_named_with_the_reason(tmp_path: Path) -> None:
+def test_missing_file_is_reported_with_reason(tmp_path: Path) -> None:
     with pytest.raises(DataSetError, match="nowhere: No such file"):
         read_idx(tmp_path / "nowhere", 1)

@@ -1,4 +1,4 @@
-"""Compiled code that is kept: whatever becomes of the files, kernels compute the same."""
+"""The kernel cache: kernels compute the same results whatever happens to its files."""
 
 import fcntl
 import logging
@@ -26,22 +26,22 @@ def _double(values: Any) -> Any:
 
 
 def is_found(values: Any = FLOATS) -> bool:
-    """Double as a new process would, and tell whether that found compiled code."""
+    """Compile and run a kernel as a new process would. Return whether the cache was hit."""
     dispatcher: Any = compiled(_double)
     assert dispatcher(values) == values[0] * 2
     return bool(dispatcher.stats.cache_hits)
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def cache_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "kept"))
-    monkeypatch.setenv("GREEDW_KERNEL_DIR", "")  # and as it was afterwards
+    monkeypatch.setenv("GREEDW_KERNEL_DIR", "")  # also restores the variable afterward
     cache._warn_once.cache_clear()
     return tmp_path / "kept"
 
 
-def only_file(folder: Path) -> Path:
-    (file,) = folder.iterdir()
+def only_file(cache_dir: Path) -> Path:
+    (file,) = cache_dir.iterdir()
     return file
 
 
@@ -49,10 +49,10 @@ def altered(content: bytes, place: int) -> bytes:
     return content[:place] + bytes([content[place] ^ 1]) + content[place + 1 :]
 
 
-def test_what_was_compiled_once_is_found_afterwards_for_the_same_types(folder: Path) -> None:
+def test_compiled_kernel_is_cached_per_type_signature(cache_dir: Path) -> None:
     assert [is_found(), is_found()] == [False, True]
     assert [is_found(INTEGERS), is_found(INTEGERS), is_found()] == [False, True, True]
-    assert len(list(folder.iterdir())) == 2
+    assert len(list(cache_dir.iterdir())) == 2
 
 
 @pytest.mark.parametrize(
@@ -67,68 +67,68 @@ def test_what_was_compiled_once_is_found_afterwards_for_the_same_types(folder: P
         lambda content: content + b"\0",
     ],
 )
-def test_damaged_file_is_compiled_anew_and_replaced(
-    folder: Path, damage: Callable[[bytes], bytes]
+def test_damaged_file_is_recompiled_and_replaced(
+    cache_dir: Path, damage: Callable[[bytes], bytes]
 ) -> None:
     is_found()
-    whole = only_file(folder).read_bytes()
-    only_file(folder).write_bytes(damage(whole))
+    whole = only_file(cache_dir).read_bytes()
+    only_file(cache_dir).write_bytes(damage(whole))
     assert [is_found(), is_found()] == [False, True]
 
 
-def test_something_else_in_the_place_of_a_file_stops_nobody(folder: Path) -> None:
+def test_directory_in_place_of_cache_file_is_tolerated(cache_dir: Path) -> None:
     is_found()
-    file = only_file(folder)
+    file = only_file(cache_dir)
     file.unlink()
     file.mkdir()
     assert not is_found()
-    assert list(folder.iterdir()) == [file], "a part of a file was left"
+    assert list(cache_dir.iterdir()) == [file], "a partial file was left behind"
 
 
-def test_code_for_other_types_is_never_taken_whatever_the_files_are_called(folder: Path) -> None:
+def test_code_for_other_types_is_not_loaded_from_swapped_files(cache_dir: Path) -> None:
     is_found()
-    first = only_file(folder)
+    first = only_file(cache_dir)
     is_found(INTEGERS)
-    (second,) = set(folder.iterdir()) - {first}
-    first.rename(folder / "aside")
+    (second,) = set(cache_dir.iterdir()) - {first}
+    first.rename(cache_dir / "aside")
     second.rename(first)
-    (folder / "aside").rename(second)
+    (cache_dir / "aside").rename(second)
     assert [is_found(), is_found(INTEGERS)] == [False, False]
 
 
-def test_code_from_other_sources_or_versions_is_not_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_code_from_another_toolchain_version_is_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     is_found()
     monkeypatch.setattr(cache, "_toolchain", lambda: b"another version")
     assert not is_found()
 
 
-def test_code_that_another_user_has_written_is_not_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_code_written_by_another_user_is_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     is_found()
     monkeypatch.setattr(cache_dirs, "_TRUSTED_OWNERS", {os.geteuid() + 1})
     assert not is_found()
 
 
-def test_folder_that_is_deleted_meanwhile_is_made_again(folder: Path) -> None:
+def test_deleted_cache_directory_is_recreated(cache_dir: Path) -> None:
     is_found()
-    shutil.rmtree(folder)
+    shutil.rmtree(cache_dir)
     assert [is_found(), is_found()] == [False, True]
 
 
 TWO = """
 import sys
 import numpy as np
-from greedw_p2p.kernels.compiled import tally
+from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.kernels.relu import relu_backward
 
 sys.stdin.readline()
 ones = np.ones((2, 2), np.float32)
 relu_backward(ones.copy(), ones, ones[0].copy())
-print(tally().compiled, tally().loaded, ones.sum())
+print(count_kernels().compiled, count_kernels().loaded, ones.sum())
 """
 
 
 @pytest.mark.slow
-def test_two_processes_that_need_the_same_code_compile_it_once(folder: Path) -> None:
+def test_two_processes_compile_shared_kernel_once(cache_dir: Path) -> None:
     piped: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     both = [subprocess.Popen([sys.executable, "-P", "-c", TWO], **piped) for _ in range(2)]
     for process in both:
@@ -136,16 +136,16 @@ def test_two_processes_that_need_the_same_code_compile_it_once(folder: Path) -> 
         process.stdin.write("\n")
         process.stdin.flush()
     told = [process.communicate(timeout=100)[0].split() for process in both]
-    # numba counts a version as compiled or loaded by what it was given in the end.
+    # numba counts a version as compiled or loaded by how it finally obtained the code.
     assert sorted(told) == [["0", "1", "4.0"], ["1", "0", "4.0"]]
-    assert len(list(folder.iterdir())) == 1
+    assert len(list(cache_dir.iterdir())) == 1
 
 
-def test_process_that_was_stopped_while_it_compiled_is_not_waited_for_forever(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_wait_for_compile_lock_of_stopped_process_times_out(
+    cache_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder.mkdir()
-    descriptor = os.open(folder, os.O_RDONLY)
+    cache_dir.mkdir()
+    descriptor = os.open(cache_dir, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         monkeypatch.setattr(cache._compile_lock, "_wait_left_s", 0.1)
@@ -156,7 +156,7 @@ def test_process_that_was_stopped_while_it_compiled_is_not_waited_for_forever(
 
 @pytest.fixture
 def full_disk() -> Iterator[None]:
-    """Let no file grow beyond a page, which fails in the middle of a write as a full disk does."""
+    """Limit files to one page, so that a write fails midway as on a full disk."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (4096, before[1]))
     yield
@@ -164,21 +164,23 @@ def full_disk() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("full_disk")
-def test_full_disk_costs_a_compilation_and_one_warning(
-    folder: Path, caplog: pytest.LogCaptureFixture
+def test_full_disk_causes_recompilation_and_one_warning(
+    cache_dir: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
         assert [is_found(), is_found(), is_found(INTEGERS)] == [False] * 3
     (record,) = caplog.records
-    assert f"cannot be kept, each start compiles them anew: {folder}" in record.getMessage()
-    assert list(folder.iterdir()) == [], "a part of a file was left"
+    assert (
+        f"cannot be cached, so every start compiles them again: {cache_dir}" in record.getMessage()
+    )
+    assert list(cache_dir.iterdir()) == [], "a partial file was left behind"
     assert cache_dirs.writable_directory() is None
 
 
-def test_folder_that_cannot_be_made_is_replaced_by_the_last_resort(
-    folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+def test_fallback_directory_is_used_if_cache_directory_cannot_be_created(
+    cache_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    folder.write_text("no folder")
+    cache_dir.write_text("a file")
     assert not is_found()
     assert len(caplog.records) == 1
     cache_dirs.set_fallback_directory(tmp_path / "state" / "kernels")
@@ -186,7 +188,7 @@ def test_folder_that_cannot_be_made_is_replaced_by_the_last_resort(
     assert [is_found(), is_found()] == [False, True]
 
 
-def test_nothing_is_written_into_the_working_directory_where_there_is_no_home(
+def test_working_directory_is_not_used_as_cache_without_home(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("NUMBA_CACHE_DIR")

@@ -28,7 +28,7 @@ def normal(seed: int, *shape: int) -> Floats:
 
 
 def same_bits(left: Floats, right: Floats) -> bool:
-    # NaNs are equal here: which of two NaNs an operation passes on is the compiler's choice.
+    # All NaNs count as equal: the compiler chooses which of two NaNs an operation propagates.
     return np.array_equal(left, right, equal_nan=True) and bool(
         np.array_equal(np.signbit(left[~np.isnan(left)]), np.signbit(right[~np.isnan(right)]))
     )
@@ -36,7 +36,7 @@ def same_bits(left: Floats, right: Floats) -> bool:
 
 @compiles_at_first
 @given(data=st.data(), shape=st.tuples(rows, columns))
-def test_add_bias_relu_has_its_twins_bits_for_any_floats(
+def test_add_bias_relu_is_bit_identical_to_reference_for_any_floats(
     data: st.DataObject, shape: tuple[int, int]
 ) -> None:
     any_floats = st.floats(width=32)
@@ -51,7 +51,7 @@ def test_add_bias_relu_has_its_twins_bits_for_any_floats(
 
 @compiles_at_first
 @given(seed=seeds, n=rows, m=columns)
-def test_relu_backward_has_its_twins_bits(seed: int, n: int, m: int) -> None:
+def test_relu_backward_is_bit_identical_to_reference(seed: int, n: int, m: int) -> None:
     gradient, activation, total = normal(seed, n, m), normal(seed + 1, n, m), normal(seed + 2, m)
     expected, expected_total = gradient.copy(), total.copy()
     relu_backward_reference(expected, activation, expected_total)
@@ -62,7 +62,7 @@ def test_relu_backward_has_its_twins_bits(seed: int, n: int, m: int) -> None:
 
 @compiles_at_first
 @given(seed=seeds, n=rows, classes=st.integers(2, 20), scale=st.sampled_from([0.1, 1, 30]))
-def test_softmax_agrees_with_its_twin(seed: int, n: int, classes: int, scale: float) -> None:
+def test_softmax_matches_reference(seed: int, n: int, classes: int, scale: float) -> None:
     logits, bias = normal(seed, n, classes) * np.float32(scale), normal(seed + 1, classes)
     labels = np.random.default_rng(seed).integers(0, classes, n, dtype=np.uint8)
     total, expected, expected_total = np.zeros_like(bias), logits.copy(), np.zeros_like(bias)
@@ -77,7 +77,7 @@ def test_softmax_agrees_with_its_twin(seed: int, n: int, classes: int, scale: fl
 @pytest.mark.parametrize("kernel", [softmax_cross_entropy, softmax_cross_entropy_reference])
 @pytest.mark.parametrize("place", range(10))
 @pytest.mark.parametrize("value", [np.nan, np.inf])
-def test_softmax_passes_on_what_is_not_a_number_wherever_it_stands(
+def test_softmax_propagates_non_finite_logit_at_any_position(
     kernel: Callable[..., tuple[float, int]], place: int, value: float
 ) -> None:
     logits, bias = normal(1, 3, 10), np.zeros(10, np.float32)
@@ -92,7 +92,7 @@ def test_softmax_passes_on_what_is_not_a_number_wherever_it_stands(
 
 
 @pytest.mark.parametrize("kernel", [softmax_cross_entropy, softmax_cross_entropy_reference])
-def test_softmax_counts_the_first_of_equal_logits_as_the_answer(
+def test_softmax_predicts_first_of_equal_logits(
     kernel: Callable[..., tuple[float, int]],
 ) -> None:
     logits, zeros = np.zeros((3, 4), np.float32), np.zeros(4, np.float32)
@@ -115,7 +115,7 @@ def test_softmax_does_not_overflow_with_the_largest_logits(
 
 @compiles_at_first
 @given(seed=seeds, n=rows, pixels=columns)
-def test_gather_has_its_twins_bits(seed: int, n: int, pixels: int) -> None:
+def test_gather_is_bit_identical_to_reference(seed: int, n: int, pixels: int) -> None:
     rng = np.random.default_rng(seed)
     images = rng.integers(0, 256, (50, pixels), dtype=np.uint8)
     labels = rng.integers(0, 10, 50, dtype=np.uint8)
@@ -128,7 +128,7 @@ def test_gather_has_its_twins_bits(seed: int, n: int, pixels: int) -> None:
     assert targets.tobytes() == expected_targets.tobytes()
 
 
-def test_gather_maps_black_to_zero_and_white_to_one_and_grey_to_the_nearest_float() -> None:
+def test_gather_scales_pixels_to_nearest_float_between_zero_and_one() -> None:
     images = np.arange(256, dtype=np.uint8).reshape(1, 256)
     inputs, target = aligned_floats(1, 256), np.zeros(1, np.uint8)
     gather(images, np.array([7], np.uint8), np.zeros(1, np.int64), inputs, target)

@@ -1,4 +1,4 @@
-"""Local steps: what a node adds to a round, whatever befalls its walk."""
+"""Local SGD: a node's contribution to a round, also if its trajectory is split or lost."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -38,7 +38,7 @@ def opened(spec: JobSpec) -> LocalSgdJob:
 def walk(
     job: LocalSgdJob, state: StateBytes, round_number: int, *runs: tuple[int, int]
 ) -> Gradient:
-    """Return the sum over a new share that is computed in these runs."""
+    """Start a new share, compute it in the given runs, and return its partial sum."""
     job.begin_share(sum(count for _, count in runs), lambda: None)
     return sum_of(job, state, round_number, *runs)
 
@@ -56,11 +56,11 @@ def assert_near(found: Gradient, expected: Gradient) -> None:
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-6 * np.abs(expected).max())
 
 
-def test_a_share_in_three_computations_has_the_sum_of_one() -> None:
+def test_share_split_into_three_computations_has_same_sum() -> None:
     spec = spec_of()
     whole, parts = opened(spec), opened(spec)
     state = initial_state(whole)
-    for round_number in range(2):  # with an optimizer that remembers steps, too
+    for round_number in range(2):  # the second round starts with optimizer state
         start = spec.batch_range(round_number)[0]
         expected = walk(whole, state, round_number, (start, 5 * STEP))
         cut = (start, STEP), (start + STEP, 3 * STEP), (start + 4 * STEP, STEP)
@@ -68,7 +68,7 @@ def test_a_share_in_three_computations_has_the_sum_of_one() -> None:
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adam"])
-def test_a_walk_ends_where_a_lone_node_would_after_rounds_of_one_step(optimizer: str) -> None:
+def test_trajectory_matches_single_node_training_with_one_step_per_round(optimizer: str) -> None:
     spec = spec_of(optimizer=optimizer, learning_rate=0.01, members=1)
     job, alone = opened(spec), open_job(inner_spec(spec))
     state = initial_state(job)
@@ -84,17 +84,17 @@ def test_a_walk_ends_where_a_lone_node_would_after_rounds_of_one_step(optimizer:
     assert_near(walk(job, state, 0, (0, 3 * STEP)), 3 * STEP * (agreed - reached))
 
 
-def test_a_worker_that_has_lost_its_walk_adds_another_one_from_the_agreed_parameters() -> None:
+def test_replacement_worker_starts_new_trajectory_from_agreed_parameters() -> None:
     spec = spec_of()
     first, second, alone = opened(spec), opened(spec), opened(spec)
     state = initial_state(first)
     before = walk(first, state, 0, (0, 2 * STEP))
-    after = walk(second, state, 0, (2 * STEP, STEP))  # the worker in its place adds to that
+    after = walk(second, state, 0, (2 * STEP, STEP))  # the replacement worker adds to the sum
     more = walk(alone, state, 0, (2 * STEP, STEP))
     assert_near(before + after, before + more)
 
 
-def test_who_has_computed_nothing_but_to_be_timed_begins_as_a_joiner_does() -> None:
+def test_calibrated_worker_starts_like_a_joining_one() -> None:
     spec = spec_of()
     timed, joiner = opened(spec), opened(spec)
     state, zeros = initial_state(timed), new_state(timed)
@@ -108,9 +108,7 @@ def test_who_has_computed_nothing_but_to_be_timed_begins_as_a_joiner_does() -> N
 @pytest.mark.parametrize(
     ("optimizer", "times"), [("adam", 2), ("adamw", 2), ("sgd", 1), ("momentum", 1)]
 )
-def test_steps_of_adam_are_longer_by_the_root_of_how_many_take_them(
-    optimizer: str, times: int
-) -> None:
+def test_adam_step_size_scales_with_square_root_of_member_count(optimizer: str, times: int) -> None:
     told = {"optimizer": optimizer, "weight_decay": 0, "local_steps": 1}
     lone, of_four = (opened(spec_of(**told, members=members)) for members in (1, 4))
     state = initial_state(lone)
@@ -119,7 +117,7 @@ def test_steps_of_adam_are_longer_by_the_root_of_how_many_take_them(
     np.testing.assert_allclose(walk(of_four, state, 0, (0, STEP)), expected, rtol=0, atol=limit)
 
 
-def test_longer_steps_do_not_pull_parameters_more_towards_zero() -> None:
+def test_scaled_step_size_does_not_increase_weight_decay() -> None:
     told = {"optimizer": "adamw", "local_steps": 1, "learning_rate": 0.01, "members": 4}
     pulled, free = (opened(spec_of(**told, weight_decay=decay)) for decay in (0.5, 0))
     state = initial_state(pulled)
@@ -128,7 +126,7 @@ def test_longer_steps_do_not_pull_parameters_more_towards_zero() -> None:
     np.testing.assert_allclose(more, expected, rtol=0, atol=1e-6)
 
 
-def test_ways_are_weighted_by_their_samples_and_all_go_on_from_the_mean() -> None:
+def test_parameter_deltas_are_weighted_by_samples_and_mean_is_applied() -> None:
     spec = spec_of()
     near, far = opened(spec), opened(spec)
     state, after = initial_state(near), new_state(near)
@@ -140,9 +138,9 @@ def test_ways_are_weighted_by_their_samples_and_all_go_on_from_the_mean() -> Non
     assert_near(state.view(np.float32) - after.view(np.float32), mean)
 
 
-def test_the_learning_rate_grows_within_a_round_with_the_part_of_the_share_that_is_done() -> None:
-    """Four steps of a warm-up of one round: 1/4, 2/4, 3/4 and all of the rate."""
-    usual = spec_of(optimizer="sgd", learning_rate=1e-4)  # so short that no step changes the next
+def test_learning_rate_warms_up_within_round_with_share_progress() -> None:
+    """Four steps in a one-round warm-up use 1/4, 2/4, 3/4 and 4/4 of the learning rate."""
+    usual = spec_of(optimizer="sgd", learning_rate=1e-4)  # tiny, so steps are independent
     warming = msgspec.structs.replace(usual, schedule=ScheduleSettings(warmup_rounds=1))
     state = initial_state(opened(usual))
     runs = [(step * STEP, STEP) for step in range(4)]
@@ -152,7 +150,7 @@ def test_the_learning_rate_grows_within_a_round_with_the_part_of_the_share_that_
     np.testing.assert_allclose(found, expected, rtol=0, atol=5e-3 * np.abs(expected).max())
 
 
-def test_the_rate_of_a_cosine_falls_from_step_to_step_to_the_end_of_the_job() -> None:
+def test_cosine_learning_rate_decreases_every_step_until_job_ends() -> None:
     spec = msgspec.structs.replace(
         spec_of(optimizer="sgd", learning_rate=0.1), schedule=ScheduleSettings(ScheduleKind.COSINE)
     )
@@ -170,7 +168,7 @@ def test_the_rate_of_a_cosine_falls_from_step_to_step_to_the_end_of_the_job() ->
     assert lengths[3] < lengths[0] / 4
 
 
-def test_each_step_is_told_of_and_buckets_when_all_are_final() -> None:
+def test_each_step_is_reported_and_buckets_are_announced_after_last_step() -> None:
     job = opened(spec_of())
     state, told = initial_state(job), list[int | str]()
     job.begin_share(3 * STEP, lambda: told.append("step"))
@@ -183,7 +181,7 @@ def test_each_step_is_told_of_and_buckets_when_all_are_final() -> None:
     assert not zeros[np.isfinite(zeros)].any()
 
 
-def test_a_node_that_can_take_no_step_at_all_counts_all_its_samples_as_skipped() -> None:
+def test_all_samples_count_as_skipped_if_no_step_succeeds() -> None:
     job = opened(spec_of(optimizer="sgd", learning_rate=1e5))
     state = initial_state(job)
     state.view(np.float32)[...] *= 1e30
@@ -201,7 +199,7 @@ def test_held_out_samples_are_scored_with_the_agreed_parameters() -> None:
     assert job.evaluate(state, 10, 100) == alone.evaluate(same, 10, 100)
 
 
-def test_nothing_compiles_after_warming() -> None:
+def test_nothing_compiles_after_warm_up() -> None:
     spec = spec_of()
     job = opened(spec)
     job.warm()
@@ -212,23 +210,23 @@ def test_nothing_compiles_after_warming() -> None:
     assert count_kernels() == compiled
 
 
-def test_the_log_knows_the_same_sizes_and_a_state_has_the_parameters_alone() -> None:
+def test_layout_matches_spec_and_state_holds_only_parameters() -> None:
     spec = spec_of(optimizer="adam")
     job = opened(spec)
     assert layout_of(spec) == job.layout
     assert job.layout.state_bytes == job.layout.gradient.nbytes
 
 
-def test_there_are_no_local_steps_with_exact_sums_whoever_asks() -> None:
-    with pytest.raises(JobError, match="no local steps with exact sums"):
+def test_open_job_rejects_local_steps_with_exact_sums() -> None:
+    with pytest.raises(JobError, match="local steps are not supported with exact sums"):
         open_job(msgspec.structs.replace(spec_of(), reduction=Reduction.EXACT))
 
 
-# -- how well it learns ----------------------------------------------------------------------------
+# -- convergence -----------------------------------------------------------------------------------
 
 
 def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
-    """Return the loss at the end of a job that nodes of these speeds compute."""
+    """Return the final held-out loss of a job trained by nodes with the given speeds."""
     jobs = [open_job(spec) for _ in speeds]
     job = jobs[0]
     state, other = initial_state(job), new_state(job)
@@ -255,7 +253,7 @@ def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
 
 
 @pytest.mark.slow
-def test_unequal_nodes_with_local_steps_learn_as_well_from_the_same_samples() -> None:
+def test_local_sgd_on_unequal_nodes_converges_as_well_on_same_samples() -> None:
     plain, local = list[float](), list[float]()
     for seed in (1, 2, 3):
         told = {"optimizer": "adamw", "epochs": 3, "seed": seed}

@@ -30,7 +30,7 @@ SAMPLES_MAX = 64
 def batch(seed: int, samples: int) -> tuple[Floats, Labels]:
     rng = np.random.default_rng(seed)
     inputs = aligned_floats(samples, 784)
-    # Digits are mostly black, so are these.
+    # Mostly black, like real digits.
     inputs[...] = rng.random((samples, 784)) * (rng.random((samples, 784)) < 0.2)
     return inputs, rng.integers(0, 10, samples, dtype=np.uint8)
 
@@ -52,7 +52,7 @@ def doubles_of(arrays: Mnist2nnArrays) -> dict[str, Doubles]:
 def reference(
     arrays: dict[str, Doubles], inputs: NDArray[Any], labels: Labels
 ) -> tuple[float, int, dict[str, Doubles]]:
-    """The model in float64, as a textbook has it: summed loss, correct answers, gradients."""
+    """Run a textbook float64 model. Return summed loss, correct count and gradients."""
     x = inputs.astype(np.float64)
     hidden1 = np.maximum(x @ arrays["w1"] + arrays["b1"], 0)
     hidden2 = np.maximum(hidden1 @ arrays["w2"] + arrays["b2"], 0)
@@ -76,12 +76,12 @@ def reference(
     return -float(log_probability[rows, labels].sum()), correct, gradients
 
 
-def test_the_reference_gradient_is_the_slope_of_its_loss() -> None:
+def test_reference_gradient_matches_finite_differences() -> None:
     inputs, labels = batch(3, 8)
     arrays = doubles_of(arrays_of(random_parameters(3)))
     _, _, gradients = reference(arrays, inputs, labels)
     rng = np.random.default_rng(4)
-    # Small, so that no unit crosses the kink of ReLU on the way.
+    # Small enough that no unit crosses the kink of ReLU.
     step = 1e-7
     for name in NAMES:
         # A random direction per array tests all its elements in two evaluations.
@@ -94,7 +94,7 @@ def test_the_reference_gradient_is_the_slope_of_its_loss() -> None:
 
 
 @pytest.mark.parametrize("samples", [*range(1, 41), SAMPLES_MAX])
-def test_loss_and_gradient_are_those_of_the_reference_at_every_batch_size(samples: int) -> None:
+def test_loss_and_gradient_match_reference_at_every_batch_size(samples: int) -> None:
     inputs, labels = batch(samples, samples)
     parameters, gradient = random_parameters(samples), aligned_floats(ELEMENTS)
     gradient[...] = np.nan
@@ -108,7 +108,7 @@ def test_loss_and_gradient_are_those_of_the_reference_at_every_batch_size(sample
         np.testing.assert_allclose(found, expected[name], rtol=0, atol=5e-6 * scale, err_msg=name)
 
 
-def test_scratch_left_by_a_larger_batch_changes_nothing() -> None:
+def test_scratch_memory_from_larger_batch_does_not_affect_result() -> None:
     model, parameters = Mnist2NN(SAMPLES_MAX), random_parameters(1)
     first, second = aligned_floats(ELEMENTS), aligned_floats(ELEMENTS)
     small = batch(2, 5)
@@ -118,7 +118,7 @@ def test_scratch_left_by_a_larger_batch_changes_nothing() -> None:
     assert first.tobytes() == second.tobytes()
 
 
-def test_accumulating_adds_to_what_is_there() -> None:
+def test_accumulate_adds_to_existing_gradient() -> None:
     model, parameters = Mnist2NN(SAMPLES_MAX), random_parameters(1)
     parts, total = [aligned_floats(ELEMENTS) for _ in range(2)], aligned_floats(ELEMENTS)
     batches = batch(2, 30), batch(3, 11)
@@ -135,7 +135,7 @@ def test_accumulating_adds_to_what_is_there() -> None:
 
 
 @pytest.mark.parametrize("accumulate", [False, True])
-def test_buckets_are_announced_in_order_and_are_final_then(accumulate: bool) -> None:
+def test_buckets_are_announced_in_order_when_final(accumulate: bool) -> None:
     model, parameters, gradient = Mnist2NN(32), random_parameters(1), aligned_floats(ELEMENTS)
     model.gradient(parameters, *batch(1, 32), gradient, ready=nobody)
     offsets = [sum(BUCKETS[:bucket]) for bucket in range(len(BUCKETS) + 1)]
@@ -150,7 +150,7 @@ def test_buckets_are_announced_in_order_and_are_final_then(accumulate: bool) -> 
     assert b"".join(content for _, content in seen) == gradient.tobytes()
 
 
-def test_the_layout_holds_every_parameter_once_on_cache_lines_of_its_own() -> None:
+def test_layout_holds_every_parameter_once_in_cache_aligned_arrays() -> None:
     vector = aligned_floats(ELEMENTS)
     vector[...] = 0
     arrays = arrays_of(vector)
@@ -177,7 +177,7 @@ def test_padding_is_zero_in_parameters_and_gradients() -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_parameter_that_is_not_a_number_shows_in_loss_and_gradient(name: str) -> None:
+def test_nan_parameter_propagates_to_loss_and_gradient(name: str) -> None:
     parameters, gradient = random_parameters(1), aligned_floats(ELEMENTS)
     inputs, labels = batch(1, 8)
     inputs[:, 0] = 1
@@ -185,12 +185,12 @@ def test_a_parameter_that_is_not_a_number_shows_in_loss_and_gradient(name: str) 
     score = Mnist2NN(8).gradient(parameters, inputs, labels, gradient, ready=nobody)
     assert np.isnan(score.loss_sum)
     assert score.correct == 0
-    # Backward goes through the layers above: all of their gradients are lost, and say so.
+    # The backward pass goes through the upper layers, so all their gradients contain NaN.
     assert np.isnan(arrays_of(gradient).w3).any()
     assert np.isnan(arrays_of(gradient).b1).any()
 
 
-def test_scoring_gives_the_figures_of_the_gradient_and_writes_no_parameter() -> None:
+def test_score_matches_gradient_pass_and_leaves_parameters_unchanged() -> None:
     model, parameters, gradient = Mnist2NN(16), random_parameters(1), aligned_floats(ELEMENTS)
     before = parameters.tobytes()
     samples = batch(1, 16)
@@ -200,7 +200,7 @@ def test_scoring_gives_the_figures_of_the_gradient_and_writes_no_parameter() -> 
     assert parameters.tobytes() == before
 
 
-def test_initial_parameters_follow_the_seed_and_keep_to_their_bound() -> None:
+def test_initial_parameters_depend_on_seed_and_stay_within_bound() -> None:
     first, again, other = (aligned_floats(ELEMENTS) for _ in range(3))
     model = Mnist2NN(1)
     for seed, parameters in ((5, first), (5, again), (6, other)):

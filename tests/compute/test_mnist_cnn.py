@@ -51,7 +51,7 @@ def bordered(images: Doubles) -> Doubles:
 
 
 def layer_of(images: Doubles, weights: Doubles, bias: Doubles) -> tuple[Doubles, Doubles]:
-    """Convolution, ReLU and pooling; also a mask, shape as before pooling, of who won."""
+    """Apply convolution, ReLU and pooling. Also return the unpooled mask of the maxima."""
     windows = sliding_window_view(bordered(images), (5, 5), axis=(1, 2))
     values = np.maximum(np.einsum("nyxiab,oabi->nyxo", windows, weights, optimize=True) + bias, 0)
     count, height, width, channels = values.shape
@@ -64,11 +64,11 @@ def layer_of(images: Doubles, weights: Doubles, bias: Doubles) -> tuple[Doubles,
 def layer_gradients(
     images: Doubles, weights: Doubles, won: Doubles, gradient: Doubles
 ) -> tuple[Doubles, Doubles, Doubles]:
-    """Gradients of the weights, the bias and the images."""
+    """Return the gradients of the weights, the bias and the images."""
     spread = gradient.repeat(2, axis=1).repeat(2, axis=2) * won
     windows = sliding_window_view(bordered(images), (5, 5), axis=(1, 2))
     of_weights = np.einsum("nyxiab,nyxo->oabi", windows, spread, optimize=True)
-    # The gradient of a convolution's input is a convolution with the kernel turned around.
+    # The gradient of a convolution's input is a convolution with the flipped kernel.
     windows = sliding_window_view(bordered(spread), (5, 5), axis=(1, 2))
     of_images = np.einsum("nyxoab,oabi->nyxi", windows, weights[:, ::-1, ::-1], optimize=True)
     return of_weights, spread.sum(axis=(0, 1, 2)), of_images
@@ -81,7 +81,7 @@ def doubles_of(vector: Floats) -> dict[str, Doubles]:
 def reference(
     arrays: dict[str, Doubles], inputs: NDArray[Any], labels: Labels
 ) -> tuple[float, dict[str, Doubles]]:
-    """The model in float64, as a textbook has it: summed loss and gradients."""
+    """Run a textbook float64 model. Return the summed loss and the gradients."""
     images = inputs.astype(np.float64).reshape(-1, 28, 28, 1)
     w1 = arrays["w1"].transpose(2, 0, 1)[..., None]
     pooled1, won1 = layer_of(images, w1, arrays["b1"])
@@ -109,12 +109,12 @@ def reference(
     }
 
 
-def test_the_reference_gradient_is_the_slope_of_its_loss(parameters: Floats) -> None:
+def test_reference_gradient_matches_finite_differences(parameters: Floats) -> None:
     inputs, labels = batch(3, 2)
     arrays = doubles_of(parameters)
     _, gradients = reference(arrays, inputs, labels)
     rng = np.random.default_rng(4)
-    step = 1e-7  # so small that no maximum and no unit changes on the way
+    step = 1e-7  # small enough that no argmax changes and no ReLU switches
     for name in NAMES:
         # A random direction per array tests all its elements in two evaluations.
         direction = rng.standard_normal(arrays[name].shape)
@@ -125,7 +125,7 @@ def test_the_reference_gradient_is_the_slope_of_its_loss(parameters: Floats) -> 
 
 
 @pytest.mark.parametrize("samples", range(1, SAMPLES_MAX + 1))
-def test_loss_and_gradient_are_those_of_the_reference(
+def test_loss_and_gradient_match_reference(
     model: MnistCnn, parameters: Floats, samples: int
 ) -> None:
     inputs, labels = batch(samples, samples)
@@ -140,7 +140,7 @@ def test_loss_and_gradient_are_those_of_the_reference(
         np.testing.assert_allclose(found, expected[name], rtol=0, atol=5e-6 * scale, err_msg=name)
 
 
-def test_accumulating_adds_to_what_is_there(model: MnistCnn, parameters: Floats) -> None:
+def test_accumulate_adds_to_existing_gradient(model: MnistCnn, parameters: Floats) -> None:
     parts, total = [aligned_floats(ELEMENTS) for _ in range(2)], aligned_floats(ELEMENTS)
     batches = batch(2, 7), batch(3, 2)
     for part, samples in zip(parts, batches, strict=True):
@@ -154,11 +154,11 @@ def test_accumulating_adds_to_what_is_there(model: MnistCnn, parameters: Floats)
 
 
 @pytest.mark.parametrize("accumulate", [False, True])
-@pytest.mark.parametrize("begins_early", [False, True])
-def test_buckets_are_announced_in_order_and_are_final_then(
-    parameters: Floats, accumulate: bool, begins_early: bool
+@pytest.mark.parametrize("speculative", [False, True])
+def test_buckets_are_announced_in_order_when_final(
+    parameters: Floats, accumulate: bool, speculative: bool
 ) -> None:
-    model = MnistCnn(5, speculative=begins_early)
+    model = MnistCnn(5, speculative=speculative)
     gradient = aligned_floats(ELEMENTS)
     gradient[...] = 0
     offsets = [sum(BUCKETS[:bucket]) for bucket in range(len(BUCKETS) + 1)]
@@ -168,7 +168,7 @@ def test_buckets_are_announced_in_order_and_are_final_then(
         seen.append((bucket, gradient[offsets[bucket] : offsets[bucket + 1]].tobytes()))
 
     model.gradient(parameters, *batch(2, 5), gradient, ready=ready, accumulate=accumulate)
-    order = SPECULATIVE_ORDER if begins_early else tuple(range(len(BUCKETS)))
+    order = SPECULATIVE_ORDER if speculative else tuple(range(len(BUCKETS)))
     assert tuple(bucket for bucket, _ in seen) == order
     assert b"".join(content for _, content in sorted(seen)) == gradient.tobytes()
     same = aligned_floats(ELEMENTS)
@@ -176,7 +176,7 @@ def test_buckets_are_announced_in_order_and_are_final_then(
     assert (same == gradient).all()
 
 
-def test_the_layout_holds_1663370_parameters_on_cache_lines_of_their_own() -> None:
+def test_layout_holds_1663370_parameters_in_cache_aligned_arrays() -> None:
     vector = aligned_floats(ELEMENTS)
     vector[...] = 0
     for name in NAMES:
@@ -199,7 +199,7 @@ def test_padding_is_zero_in_parameters_and_gradients(model: MnistCnn, parameters
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_parameter_that_is_not_a_number_shows_in_loss_and_gradient(
+def test_nan_parameter_propagates_to_loss_and_gradient(
     model: MnistCnn, parameters: Floats, name: str
 ) -> None:
     lost, gradient = parameters.copy(), aligned_floats(ELEMENTS)
@@ -210,7 +210,7 @@ def test_a_parameter_that_is_not_a_number_shows_in_loss_and_gradient(
     assert np.isnan(arrays_of(gradient).b4).any()
 
 
-def test_scoring_gives_the_figures_of_the_gradient(model: MnistCnn, parameters: Floats) -> None:
+def test_score_matches_gradient_pass(model: MnistCnn, parameters: Floats) -> None:
     samples, gradient = batch(1, 6), aligned_floats(ELEMENTS)
     trained = model.gradient(parameters, *samples, gradient, ready=nobody)
     assert model.score(parameters, *samples) == trained

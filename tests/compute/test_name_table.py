@@ -12,7 +12,7 @@ NAMES = st.one_of(st.text("ab", min_size=1, max_size=9), st.text(min_size=1, max
     edges=st.lists(st.tuples(NAMES, NAMES), max_size=30),
     more=st.integers(0, 3000),
 )
-def test_names_are_numbered_in_the_order_in_which_they_come(
+def test_names_are_numbered_in_order_of_first_appearance(
     edges: list[tuple[str, str]], more: int
 ) -> None:
     known: dict[bytes, int] = {}

@@ -33,7 +33,7 @@ def begun(optimizer: Optimizer, parameters: Floats) -> Floats:
 
 
 def same_bits(left: Floats, right: Floats) -> bool:
-    # Which of two NaNs an operation passes on is the compiler's choice.
+    # The compiler chooses which of two NaNs an operation propagates.
     both = np.isnan(left) & np.isnan(right)
     return bool((both | (left.view(np.uint32) == right.view(np.uint32))).all())
 
@@ -43,7 +43,7 @@ def same_bits(left: Floats, right: Floats) -> bool:
 
 @compiles_at_first
 @given(data=st.data(), rate=positive, scale=positive, decay=st.just(0.0) | positive)
-def test_sgd_kernels_have_their_twins_bits_for_any_numbers(
+def test_sgd_kernels_are_bit_identical_to_reference_for_any_values(
     data: st.DataObject, rate: float, scale: float, decay: float
 ) -> None:
     gradient = data.draw(hnp.arrays(np.float32, 37, elements=floats32))
@@ -65,7 +65,7 @@ def test_sgd_kernels_have_their_twins_bits_for_any_numbers(
 
 @compiles_at_first
 @given(data=st.data(), number=st.integers(1, 10**6), rate=positive, decay=st.just(0.0) | positive)
-def test_adam_has_its_twins_bits_for_any_numbers(
+def test_adam_is_bit_identical_to_reference_for_any_values(
     data: st.DataObject, number: int, rate: float, decay: float
 ) -> None:
     gradient = data.draw(hnp.arrays(np.float32, 37, elements=floats32))
@@ -80,7 +80,7 @@ def test_adam_has_its_twins_bits_for_any_numbers(
 
 
 @pytest.mark.parametrize("n", [1, 15, 16, 17, 1000])
-def test_kernels_have_their_twins_bits_at_every_length(n: int) -> None:
+def test_kernels_are_bit_identical_to_reference_at_every_length(n: int) -> None:
     state, gradient = np.abs(normal(n, 3, n)), normal(n + 1, n)
     found, expected = np.empty_like(state), np.empty_like(state)
     numbers = np.float32(0.1), np.float32(0.9), np.float32(0.5), np.float32(0.01)
@@ -94,7 +94,7 @@ def test_kernels_have_their_twins_bits_at_every_length(n: int) -> None:
 
 
 def test_sgd_momentum_does_not_fuse_product_and_sum() -> None:
-    # (1 + 2^-12)^2 needs 25 bits: rounded before the sum it loses its last term, fused it does not.
+    # (1 + 2^-12)^2 needs 25 bits. Rounding before the sum drops its last term; an FMA keeps it.
     factor, one, zero = np.float32(1 + 2**-12), np.float32(1), np.float32(0)
     state = np.full((2, 64), factor, np.float32)
     new_state = np.empty_like(state)
@@ -106,7 +106,7 @@ def test_sgd_momentum_does_not_fuse_product_and_sum() -> None:
 # -- optimizers ------------------------------------------------------------------------------------
 
 
-def test_three_steps_of_momentum_give_what_the_formula_gives_by_hand() -> None:
+def test_three_momentum_steps_match_hand_calculation() -> None:
     optimizer = Optimizer(OptimizerSettings(), momentum=0.25)
     state, new_state = np.array([[1], [0]], np.float32), np.empty((2, 1), np.float32)
     history: list[list[float]] = []
@@ -121,7 +121,7 @@ def test_three_steps_of_momentum_give_what_the_formula_gives_by_hand() -> None:
 def formula(
     settings: OptimizerSettings, momentum: float, rates: list[float], gradients: list[Floats]
 ) -> NDArray[np.float64]:
-    """The parameters after some steps from zero, in float64, straight from the papers."""
+    """Return the parameters after steps from zero, using the papers' formulas in float64."""
     p = np.zeros(len(gradients[0]))
     v, m, s = np.zeros_like(p), np.zeros_like(p), np.zeros_like(p)
     kind, decay, b1, b2 = settings.kind, settings.weight_decay, settings.beta1, settings.beta2
@@ -158,7 +158,7 @@ def test_many_steps_stay_close_to_the_formula_in_float64(kind: OptimizerKind, de
 
 
 @kinds
-def test_a_step_leaves_its_inputs_as_they_were(kind: OptimizerKind) -> None:
+def test_step_does_not_modify_its_inputs(kind: OptimizerKind) -> None:
     optimizer, gradient = Optimizer(OptimizerSettings(kind), 0.9), normal(2, 50)
     state = begun(optimizer, normal(1, 50))
     before = state.tobytes(), gradient.tobytes()
@@ -166,7 +166,7 @@ def test_a_step_leaves_its_inputs_as_they_were(kind: OptimizerKind) -> None:
     assert (state.tobytes(), gradient.tobytes()) == before
 
 
-def test_a_step_in_place_is_refused() -> None:
+def test_in_place_step_is_rejected() -> None:
     state = normal(1, 2, 50)
     with pytest.raises(AssertionError):
         Optimizer(OptimizerSettings(), 0.9).apply(state, normal(2, 50), state, Step(1, 0.1))
@@ -184,7 +184,7 @@ def test_padding_of_zeros_stays_zero(kind: OptimizerKind) -> None:
 
 
 @given(base=st.floats(0, 1), exponent=st.integers(0, 2000))
-def test_power_is_that_of_the_c_library_within_its_bound(base: float, exponent: int) -> None:
+def test_power_matches_libm_within_error_bound(base: float, exponent: int) -> None:
     bound = (exponent + 1) * 2**-52
     assert math.isclose(power(base, exponent), base**exponent, rel_tol=bound, abs_tol=1e-300)
 
@@ -196,7 +196,7 @@ def test_power_is_that_of_the_c_library_within_its_bound(base: float, exponent: 
     cuts=st.lists(st.integers(0, 100), max_size=6),
     shuffle=st.randoms(use_true_random=False),
 )
-def test_parts_of_a_step_in_any_order_are_the_whole_steps_bits(
+def test_partial_steps_in_any_order_are_bit_identical_to_whole_step(
     kind: OptimizerKind, decay: float, cuts: list[int], shuffle: random.Random
 ) -> None:
     optimizer = Optimizer(OptimizerSettings(kind, weight_decay=decay), 0.9)
@@ -209,10 +209,10 @@ def test_parts_of_a_step_in_any_order_are_the_whole_steps_bits(
     for span in spans:
         others = np.ones(100, bool)
         others[span] = False
-        missing = np.where(others, np.float32(np.nan), gradient)  # not there yet
+        missing = np.where(others, np.float32(np.nan), gradient)  # not yet received
         optimizer.apply_part(state, missing, parts, step, span)
     assert parts.tobytes() == whole.tobytes()
 
 
-def test_a_step_that_clips_has_no_parts() -> None:
+def test_optimizer_with_clipping_is_not_elementwise() -> None:
     assert not Optimizer(OptimizerSettings(clip_norm=1.0)).is_elementwise

@@ -1,4 +1,4 @@
-"""Sums in 8 bits: jobs of every kind learn as with float32, and can still begin rounds early."""
+"""Int8-quantized sums: every job kind converges as with float32 and can still speculate."""
 
 import math
 from collections.abc import Callable
@@ -24,7 +24,7 @@ from .conftest import initial_state, new_state, share
 NODES = 3
 BATCH = 64
 RATES = {MNIST_2NN: 0.01, MNIST_CNN: 0.03, TEXT_CNN: 0.003}
-"""With larger ones, the loss differs by some percent after any change, were it of the last bit."""
+"""With larger learning rates, even a last-bit change moves the loss by several percent."""
 
 
 def spec_of(kind: str, reduction: Reduction = Reduction.INT8) -> JobSpec:
@@ -49,7 +49,7 @@ def spec_of(kind: str, reduction: Reduction = Reduction.INT8) -> JobSpec:
 
 
 def mean_of(job: Job, parts: list[Gradient], samples: int) -> Gradient:
-    """Return what a chain of nodes makes of their sums: each adds its own, and rounds."""
+    """Return the mean as a chain of nodes reduces it: each adds its sum and requantizes."""
     is_packed = job.layout.gradient.kind.value == "lines"
     add = quantization.sum_quantized_slots if is_packed else summation.sum_slots
     total = parts[-1]
@@ -77,20 +77,20 @@ def held_out_loss(spec: JobSpec, rounds: int) -> float:
 
 
 @pytest.mark.parametrize(("kind", "rounds"), [(MNIST_2NN, 60), (TEXT_CNN, 40)])
-def test_the_loss_after_the_same_samples_is_that_of_floats_to_half_a_percent(
+def test_loss_after_same_samples_is_within_half_a_percent_of_float32(
     kind: str, rounds: int
 ) -> None:
     packed, floats = (
         held_out_loss(spec_of(kind, reduction), rounds)
         for reduction in (Reduction.INT8, Reduction.FLOAT32)
     )
-    assert floats < 2, "it learns"
+    assert floats < 2, "the model learns"
     assert packed == pytest.approx(floats, rel=0.005)
     assert packed != floats
 
 
 @pytest.mark.parametrize("kind", [MNIST_2NN, MNIST_CNN])
-def test_a_round_that_begins_on_a_part_of_a_result_has_the_bits_of_one_that_waited(
+def test_speculative_round_is_bit_identical_to_normal_round(
     kind: str,
 ) -> None:
     job = open_job(spec_of(kind))
@@ -114,7 +114,7 @@ def test_a_round_that_begins_on_a_part_of_a_result_has_the_bits_of_one_that_wait
     assert (found, gradient.tobytes()) == (expected[0], expected[1].tobytes())
 
 
-def test_a_job_whose_step_needs_the_whole_result_does_not_begin_early() -> None:
+def test_job_that_needs_whole_result_is_not_speculative() -> None:
     clipped = msgspec.structs.replace(
         spec_of(MNIST_2NN), optimizer=OptimizerSettings(clip_norm=1.0)
     )
@@ -122,7 +122,7 @@ def test_a_job_whose_step_needs_the_whole_result_does_not_begin_early() -> None:
 
 
 @pytest.mark.parametrize("kind", [MNIST_2NN, MNIST_CNN, TEXT_CNN])
-def test_a_sum_takes_a_quarter_of_the_bytes_and_the_state_stays(kind: str) -> None:
+def test_quantization_cuts_gradient_size_to_a_quarter_and_keeps_state_size(kind: str) -> None:
     packed, floats = layout_of(spec_of(kind)), layout_of(spec_of(kind, Reduction.FLOAT32))
     assert 3.7 < floats.gradient.nbytes / packed.gradient.nbytes <= 3.75
     assert packed.state_bytes == floats.state_bytes
@@ -130,7 +130,7 @@ def test_a_sum_takes_a_quarter_of_the_bytes_and_the_state_stays(kind: str) -> No
     assert packed == open_job(spec_of(kind)).layout
 
 
-def test_a_gradient_that_is_not_finite_is_told_as_with_floats() -> None:
+def test_non_finite_gradient_is_reported_as_with_float32() -> None:
     job = open_job(spec_of(MNIST_2NN))
     state = initial_state(job)
     state.view(np.float32)[...] = np.nan
@@ -140,7 +140,7 @@ def test_a_gradient_that_is_not_finite_is_told_as_with_floats() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 9])
-def test_buckets_are_told_once_in_order_when_they_are_final(count: int) -> None:
+def test_buckets_are_announced_once_in_order_when_final(count: int) -> None:
     job = open_job(spec_of(MNIST_CNN))
     layout = job.layout.gradient
     gradient, seen = aligned_floats(layout.elements), dict[int, bytes]()
@@ -154,7 +154,7 @@ def test_buckets_are_told_once_in_order_when_they_are_final(count: int) -> None:
     assert b"".join(seen[bucket] for bucket in sorted(seen)) == gradient.tobytes()
 
 
-def test_nothing_compiles_after_warming() -> None:
+def test_nothing_compiles_after_warm_up() -> None:
     job = open_job(spec_of(MNIST_2NN))
     job.warm()
     before = count_kernels()
@@ -163,7 +163,7 @@ def test_nothing_compiles_after_warming() -> None:
     assert count_kernels() == before
 
 
-def test_whole_numbers_are_not_rounded() -> None:
+def test_quantization_is_rejected_for_integer_sums() -> None:
     facts = open_data(PAGERANK, "")
     ranking = msgspec.structs.replace(
         spec_of(MNIST_2NN),
@@ -176,5 +176,5 @@ def test_whole_numbers_are_not_rounded() -> None:
     )
     for function in (layout_of, open_job):
         refused: Callable[[JobSpec], object] = function
-        with pytest.raises(JobError, match="sums whole numbers"):
+        with pytest.raises(JobError, match="sums integers"):
             refused(ranking)

@@ -39,7 +39,7 @@ EDGES = st.lists(
 
 @settings(deadline=None, max_examples=300)
 @given(pairs=st.lists(st.tuples(AMOUNTS, AMOUNTS), min_size=1, max_size=8))
-def test_parts_are_exact_to_the_last_digit(pairs: list[tuple[int, int]]) -> None:
+def test_fixed_point_products_are_exact(pairs: list[tuple[int, int]]) -> None:
     amounts, fractions = np.array(pairs, np.int64).T.copy()
     found = np.empty(len(pairs), np.int64)
     kernels.fixed_products(amounts, fractions, found)
@@ -48,7 +48,7 @@ def test_parts_are_exact_to_the_last_digit(pairs: list[tuple[int, int]]) -> None
 
 @settings(deadline=None, max_examples=60)
 @given(seed=st.integers(0, 2**32), first=st.integers(0, 40), count=st.integers(0, 40))
-def test_kernels_do_what_their_references_say(seed: int, first: int, count: int) -> None:
+def test_kernels_match_reference(seed: int, first: int, count: int) -> None:
     rng = np.random.default_rng(seed)
     edges, nodes = 60, 12
     sources = rng.integers(0, nodes, edges, dtype=np.uint32)
@@ -83,7 +83,7 @@ def spec_of(path: str, **options: Any) -> JobSpec:
 
 
 class Replica:
-    """A job with its memory, as a worker holds it."""
+    """A job and its buffers, as held by a worker."""
 
     def __init__(self, spec: JobSpec) -> None:
         self.job = open_job(spec)
@@ -96,7 +96,7 @@ class Replica:
         return aligned_floats(self.job.layout.state_bytes // 4).view(np.uint8)
 
     def share(self, start: int, count: int) -> tuple[Gradient, float]:
-        """Return what some of the blocks add, and what they say of the loss."""
+        """Return the partial sum and the loss of a range of blocks."""
         own, ready = aligned_floats(self.job.layout.gradient.elements), list[int]()
         own[...] = np.nan
         partial = self.job.compute(
@@ -107,7 +107,7 @@ class Replica:
         return own, partial.loss_sum
 
     def round(self, cuts: list[int]) -> float:
-        """Do a round in the shares between the cuts, added from the last one on."""
+        """Run a round with shares split at ``cuts``, summed in reverse order."""
         bounds = [0, *sorted(cut % (self.units + 1) for cut in cuts), self.units]
         shares = [self.share(start, stop - start) for start, stop in itertools.pairwise(bounds)]
         total = sum(share.view(np.int64) for share, _ in reversed(shares))
@@ -121,7 +121,7 @@ class Replica:
 
 
 def dense_ranks(edges: Edges, damping: float, rounds: int, *, weighted: bool) -> Any:
-    """Return the ranks by plain matrix products, in the order of the nodes' numbers."""
+    """Return the ranks computed by dense matrix products, ordered by node ID."""
     nodes = sorted({node for source, target, _ in edges for node in (source, target)})
     moves = np.zeros((len(nodes), len(nodes)))
     for source, target, weight in edges:
@@ -142,7 +142,7 @@ def dense_ranks(edges: Edges, damping: float, rounds: int, *, weighted: bool) ->
     damping=st.sampled_from([0.0, 0.5, 0.85, 0.99]),
     weighted=st.booleans(),
 )
-def test_any_graph_has_the_ranks_of_matrix_products_whoever_computes_what(
+def test_ranks_match_dense_computation_for_any_graph_and_split(
     tmp_path_factory: pytest.TempPathFactory,
     edges: Edges,
     cuts: list[int],
@@ -163,7 +163,7 @@ def test_any_graph_has_the_ranks_of_matrix_products_whoever_computes_what(
     np.testing.assert_allclose(found, wanted, rtol=0, atol=1e-14)
 
 
-def test_the_loss_of_a_round_is_what_the_round_before_has_changed() -> None:
+def test_round_loss_is_rank_change_of_previous_round() -> None:
     replica = Replica(spec_of(""))
     assert replica.round([3]) == 2.0
     before = replica.ranks().copy()
@@ -172,7 +172,7 @@ def test_the_loss_of_a_round_is_what_the_round_before_has_changed() -> None:
     assert replica.round([7]) == pytest.approx(change, rel=1e-12)
 
 
-def test_a_large_graph_is_summed_in_buckets_that_are_final_one_by_one(
+def test_large_graph_is_summed_in_buckets_finalized_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(job_module, "BUCKET_RANKS_MIN", 16)
@@ -191,22 +191,22 @@ def test_a_large_graph_is_summed_in_buckets_that_are_final_one_by_one(
 
 
 @pytest.mark.parametrize("nodes", [1, 8, 9, 32_768, 32_769, 10**6, 10**9 + 1])
-def test_buckets_hold_all_ranks_and_are_not_too_many(nodes: int) -> None:
+def test_buckets_hold_all_ranks_and_their_count_is_bounded(nodes: int) -> None:
     layout = pagerank_layout(nodes)
     assert 0 <= layout.gradient.elements - 2 * nodes < 16
     assert len(layout.gradient.buckets) <= 256
     assert layout.state_bytes >= 2 * 8 * nodes + 8
 
 
-def test_a_round_that_would_leave_edges_out_is_refused() -> None:
+def test_spec_that_omits_edges_or_has_invalid_payload_size_is_rejected() -> None:
     spec = spec_of("")
     with pytest.raises(JobError, match="takes all 10 blocks of edges, not 3"):
         open_job(msgspec.structs.replace(spec, batch=3))
-    with pytest.raises(JobError, match="12 bytes are not the ranks"):
+    with pytest.raises(JobError, match="12 bytes is not a valid size for the ranks"):
         layout_of(msgspec.structs.replace(spec, payload_bytes=12))
 
 
-def test_another_graph_than_the_jobs_is_refused_in_words_of_graphs(tmp_path: Path) -> None:
+def test_different_graph_is_rejected_with_node_and_block_counts(tmp_path: Path) -> None:
     file = tmp_path / "edges"
     file.write_text("1 2\n2 3\n")
     spec = spec_of(str(file))
@@ -217,11 +217,11 @@ def test_another_graph_than_the_jobs_is_refused_in_words_of_graphs(tmp_path: Pat
     assert "every node" in error.value.hint
 
 
-def test_every_member_counts_an_undirected_graph_both_ways(tmp_path: Path) -> None:
+def test_every_member_counts_undirected_edges_in_both_directions(tmp_path: Path) -> None:
     file = tmp_path / "edges"
     file.write_text("1 2\n1 3\n1 4\n")
     spec = spec_of(str(file), undirected=True)
-    replica = Replica(spec)  # of a member that knows the spec alone
+    replica = Replica(spec)  # on a member that has only the spec
     for _ in range(60):
         replica.round([])
     hub, *others = replica.ranks() / FIXED_ONE
@@ -231,7 +231,7 @@ def test_every_member_counts_an_undirected_graph_both_ways(tmp_path: Path) -> No
         open_job(msgspec.structs.replace(spec, undirected=False))
 
 
-def test_converged_ranks_are_those_that_a_round_does_not_change() -> None:
+def test_converged_ranks_are_a_fixed_point() -> None:
     replica, graph = Replica(spec_of("")), load_graph("", weighted=False)
     while replica.round([]) > 1e-12:
         pass

@@ -30,7 +30,7 @@ def vector_of(elements: int) -> Vector:
 
 @settings(deadline=None)
 @given(elements=SIZES, factor=FACTORS, rounds=st.tuples(ROUNDS, ROUNDS))
-def test_the_compiled_kernels_write_what_the_plain_ones_do(
+def test_compiled_kernels_match_reference(
     elements: int, factor: np.float32, rounds: tuple[int, int]
 ) -> None:
     mine, plain = vector_of(elements), vector_of(elements)
@@ -41,12 +41,14 @@ def test_the_compiled_kernels_write_what_the_plain_ones_do(
     mark_reference(plain, elements, factor, rounds[1])
     assert mine.tobytes() == plain.tobytes()
     fill_reference(plain, elements, factor, rounds[1])
-    assert mine.tobytes() == plain.tobytes(), "marking a round makes it that of the round"
+    assert mine.tobytes() == plain.tobytes(), (
+        "updating the markers equals a full fill for that round"
+    )
 
 
 @settings(deadline=None)
 @given(data=st.data(), elements=SIZES, round_number=ROUNDS, bad=st.sampled_from([0.5, np.nan, 0.0]))
-def test_the_first_wrong_element_is_found_wherever_it_is(
+def test_first_mismatch_is_found_at_any_position(
     data: st.DataObject, elements: int, round_number: int, bad: float
 ) -> None:
     vector = vector_of(elements)
@@ -63,19 +65,19 @@ def test_the_first_wrong_element_is_found_wherever_it_is(
 
 
 @pytest.mark.parametrize("chunk", [ROW, 2 * ROW, 64 * ROW // 4])
-def test_a_chunk_in_the_place_of_another_or_of_the_round_before_is_wrong(chunk: int) -> None:
+def test_misplaced_or_stale_chunk_differs_from_pattern(chunk: int) -> None:
     elements = 64 * ROW + 16
     vector, before = vector_of(elements), vector_of(elements)
     fill(vector, elements, np.float32(1), 5)
     fill(before, elements, np.float32(1), 4)
-    # Chunks of a stripe begin anywhere, at a multiple of 16.
+    # A chunk of a stripe can start at any multiple of 16.
     for start in range(16, elements - chunk, 3 * chunk + 16):
         piece = slice(start, start + chunk)
         assert (vector[piece] != before[piece]).any()
         assert (vector[piece] != pattern_reference(elements, 5)[:chunk]).any()
 
 
-def test_numbers_are_whole_and_small() -> None:
+def test_pattern_values_are_small_integers() -> None:
     numbers = pattern_reference(10 * ROW, 3)
     assert numbers.min() == 1
     assert numbers.max() == pattern.PERIOD

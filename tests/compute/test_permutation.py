@@ -21,7 +21,7 @@ def test_the_order_differs_from_epoch_to_epoch_and_from_seed_to_seed(seed: int, 
     assert order != epoch_permutation(seed + 1, epoch, 50).tolist()
 
 
-def test_the_order_is_the_one_that_every_version_and_host_must_have() -> None:
+def test_order_is_stable_across_versions_and_hosts() -> None:
     assert epoch_permutation(0, 0, 10).tolist() == [0, 7, 8, 2, 5, 9, 4, 6, 3, 1]
     assert epoch_permutation(2**62 - 1, 3, 8).tolist() == [2, 0, 5, 1, 7, 4, 6, 3]
     weights = np.arange(1, 60_001, dtype=np.int64)
@@ -49,14 +49,14 @@ def test_the_order_follows_splitmix64_as_published() -> None:
 
 
 @pytest.mark.parametrize("samples", [1, 2, 3, 16, 17, 1000, 4097])
-def test_an_order_that_is_computed_in_parts_has_each_sample_once(samples: int) -> None:
+def test_order_computed_in_parts_contains_each_sample_once(samples: int) -> None:
     parts = [range(first, min(first + 7, samples)) for first in range(0, samples, 7)]
     order = np.concatenate([permuted(3, 1, samples, part) for part in parts])
     assert sorted(order) == list(range(samples))
     assert np.array_equal(order, permuted(3, 1, samples, range(samples)))
 
 
-def test_an_order_that_is_computed_in_parts_is_shuffled_by_seed_and_epoch() -> None:
+def test_order_computed_in_parts_is_shuffled_by_seed_and_epoch() -> None:
     orders = [permuted(seed, epoch, 5000, range(5000)) for seed, epoch in ((1, 0), (1, 1), (2, 0))]
     correlations = np.corrcoef([np.arange(5000), np.roll(orders[0], 1), *orders])
     assert np.abs(correlations - np.eye(5)).max() < 0.05

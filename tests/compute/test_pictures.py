@@ -1,4 +1,4 @@
-"""Pictures as people have them become digits as a model knows them."""
+"""Conversion of users' pictures to the digit format that the models expect."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -30,7 +30,7 @@ def on_nothing(grey: int) -> Image.Image:
 
 
 def photographed() -> Image.Image:
-    """Small on a page, pale and noisy, with light that falls off to one side."""
+    """Return a small, pale, noisy digit on a page with uneven lighting."""
     page = np.zeros((480, 640), np.float32)
     page[200:400, 50:250] = LARGE
     light = np.linspace(1, 0.75, 640) * np.linspace(1, 0.9, 480)[:, None]
@@ -51,7 +51,7 @@ def photographed() -> Image.Image:
         ("photo.jpg", photographed, (SCALED, "inverted", "contrast raised")),
     ],
 )  # fmt: skip
-def test_picture_of_any_size_and_colour_becomes_the_digit_that_is_on_it(
+def test_picture_of_any_size_and_color_is_converted_to_its_digit(
     tmp_path: Path, name: str, draw: Callable[[], Image.Image], changes: tuple[str, ...]
 ) -> None:
     draw().save(tmp_path / name)
@@ -71,7 +71,7 @@ def test_picture_of_the_right_size_keeps_every_pixel(tmp_path: Path) -> None:
         assert found.changes == changes
 
 
-def test_what_is_no_picture_is_told_from_a_damaged_an_empty_and_a_misnamed_one(
+def test_non_picture_is_distinguished_from_damaged_blank_and_misnamed_pictures(
     tmp_path: Path,
 ) -> None:
     file = tmp_path / "it"
@@ -81,13 +81,17 @@ def test_what_is_no_picture_is_told_from_a_damaged_an_empty_and_a_misnamed_one(
     Image.fromarray(LARGE).save(tmp_path / "cut.bmp")
     (tmp_path / "cut.bmp").write_bytes((tmp_path / "cut.bmp").read_bytes()[:3000])
     (tmp_path / "page.png").write_text("<!DOCTYPE html>")
-    wrong = {"blank.png": "shows nothing", "cut.bmp": "truncated", "page.png": "no picture"}
+    wrong = {
+        "blank.png": "is blank",
+        "cut.bmp": "truncated",
+        "page.png": "not a format that greedw can read",
+    }
     for name, says in wrong.items():
         with pytest.raises(DataSetError, match=rf"{name}.* {says}"):
             read_picture(tmp_path / name)
 
 
-def test_pictures_of_a_folder_come_in_the_order_that_people_number_them(tmp_path: Path) -> None:
+def test_pictures_in_directory_are_listed_in_natural_order(tmp_path: Path) -> None:
     for name in ("10.png", "2.PNG", "b1.jpg", ".hidden.png", "Thumbs.db", "notes.txt"):
         (tmp_path / name).touch()
     assert [path.name for path in pictures_in(tmp_path)] == ["2.PNG", "10.png", "b1.jpg"]

@@ -19,7 +19,7 @@ def normal(seed: int, *shape: int) -> Floats:
 
 
 def pooled(values: Floats, bias: Floats, border: int) -> list[tuple[Floats, ArgmaxIndices]]:
-    """What the compiled kernel and its twin make of the values."""
+    """Return the outputs of the compiled kernel and of its reference implementation."""
     images, height, width, channels = values.shape
     results: list[tuple[Floats, ArgmaxIndices]] = []
     for kernel in (pool, pool_reference):
@@ -33,11 +33,13 @@ def pooled(values: Floats, bias: Floats, border: int) -> list[tuple[Floats, Argm
 
 @pytest.mark.parametrize("border", [0, 2])
 @pytest.mark.parametrize("channels", [1, 7, 32, 40])
-def test_pooling_there_and_back_has_its_twins_bits(border: int, channels: int) -> None:
+def test_pooling_forward_and_backward_are_bit_identical_to_reference(
+    border: int, channels: int
+) -> None:
     values, bias = normal(1, 3, 6, 8, channels), normal(2, channels)
-    # Equal values, of which the first must win.
+    # Create ties: the first of equal values must be selected.
     values[0] = np.round(values[0])
-    values[1] -= 9  # where ReLU leaves nothing
+    values[1] -= 9  # ReLU zeroes this image
     (out, winners), (expected, expected_winners) = pooled(values, bias, border)
     assert out.tobytes() == expected.tobytes()
     assert winners.tobytes() == expected_winners.tobytes()
@@ -56,7 +58,7 @@ def test_pooling_there_and_back_has_its_twins_bits(border: int, channels: int) -
 
 
 @pytest.mark.parametrize("place", range(4))
-def test_what_is_not_a_number_wins_wherever_it_stands(place: int) -> None:
+def test_nan_is_selected_as_maximum_at_any_position(place: int) -> None:
     values = normal(1, 1, 2, 2, 40)
     values[0, place // 2, place % 2, 5] = np.nan
     for out, winners in pooled(values, np.zeros(40, np.float32), 0):
@@ -64,7 +66,7 @@ def test_what_is_not_a_number_wins_wherever_it_stands(place: int) -> None:
         assert winners[0, 0, 0, 5] == place
 
 
-def test_a_bias_that_is_not_a_number_leaves_nobody_dead() -> None:
+def test_nan_bias_leaves_no_unit_inactive() -> None:
     for out, winners in pooled(normal(1, 1, 4, 4, 3), np.full(3, np.nan, np.float32), 0):
         assert np.isnan(out).all()
         assert (winners != INACTIVE).all()

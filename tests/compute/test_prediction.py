@@ -1,4 +1,4 @@
-"""A model of digits says of images what its job would count."""
+"""Predictions of a digit model match the evaluation of its job."""
 
 from collections.abc import Callable
 from importlib import resources
@@ -19,9 +19,9 @@ def test_digits_are_classified_as_the_job_scores_them(make_spec: Callable[..., J
     job = open_job(spec)
     state = aligned_floats(job.layout.state_bytes // 4).view(np.uint8)
     job.initial_state(state)
-    folder = Path(str(resources.files("greedw_p2p.data") / "mnist10k"))
+    directory = Path(str(resources.files("greedw_p2p.data") / "mnist10k"))
     images, labels = (
-        str(folder / f"t2k-{what}-ubyte.gz") for what in ("images-idx3", "labels-idx1")
+        str(directory / f"t2k-{what}-ubyte.gz") for what in ("images-idx3", "labels-idx1")
     )
     answers = list(predict(spec, bytearray(state.data), images, labels))
     right = sum(answer.label == answer.true_label for answer in answers)

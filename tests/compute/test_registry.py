@@ -27,7 +27,7 @@ from .conftest import MnistFolder
 MakeSpec = Callable[..., JobSpec]
 
 
-def test_every_kind_that_trains_has_defaults() -> None:
+def test_every_training_kind_has_defaults() -> None:
     assert training_kinds() == (MNIST_2NN, MNIST_CNN, TEXT_CNN) == tuple(DEFAULTS)
     assert job_kinds() == (
         ALLREDUCE,
@@ -39,7 +39,7 @@ def test_every_kind_that_trains_has_defaults() -> None:
     )
 
 
-def test_an_unknown_kind_is_refused_by_name_with_what_there_is(make_spec: MakeSpec) -> None:
+def test_unknown_kind_is_rejected_with_list_of_known_kinds(make_spec: MakeSpec) -> None:
     spec = msgspec.structs.replace(make_spec(), kind="mnist-3nn")
     calls: list[Callable[[], Any]] = [
         lambda: layout_of(spec),
@@ -53,9 +53,7 @@ def test_an_unknown_kind_is_refused_by_name_with_what_there_is(make_spec: MakeSp
 
 
 @pytest.mark.parametrize(("kind", "parameters"), [(MNIST_2NN, 199_210), (MNIST_CNN, 1_663_370)])
-def test_the_layout_is_that_of_the_job_that_is_opened(
-    make_spec: MakeSpec, kind: str, parameters: int
-) -> None:
+def test_layout_of_spec_matches_opened_job(make_spec: MakeSpec, kind: str, parameters: int) -> None:
     spec = msgspec.structs.replace(make_spec(), kind=kind)
     layout = layout_of(spec)
     assert layout == open_job(spec).layout
@@ -68,20 +66,20 @@ def test_the_layout_needs_no_data(make_spec: MakeSpec) -> None:
     assert layout_of(spec) == layout_of(make_spec())
 
 
-def test_the_facts_of_a_folder_are_what_a_job_on_it_needs(
-    make_folder: Callable[..., MnistFolder], make_spec: MakeSpec
+def test_facts_of_data_directory_suffice_to_open_job(
+    make_directory: Callable[..., MnistFolder], make_spec: MakeSpec
 ) -> None:
-    folder = str(make_folder().path)
-    facts = open_data(MNIST_2NN, folder)
+    directory = str(make_directory().path)
+    facts = open_data(MNIST_2NN, directory)
     assert (facts.samples, facts.held_out) == (7, 3)
-    job = open_job(make_spec(data_dir=folder))
+    job = open_job(make_spec(data_dir=directory))
     assert job.layout == layout_of(make_spec())
 
 
 @pytest.mark.parametrize(
     "change", [{"data_digest": ContentDigest(b"x" * 16)}, {"samples": 7999}, {"held_out": 1}]
 )
-def test_other_data_than_the_jobs_is_refused_with_both_digests(
+def test_mismatched_data_is_rejected_with_both_digests(
     make_spec: MakeSpec, change: dict[str, Any]
 ) -> None:
     spec = msgspec.structs.replace(make_spec(), **change)
@@ -93,14 +91,14 @@ def test_other_data_than_the_jobs_is_refused_with_both_digests(
     assert error.value.hint
 
 
-def test_other_data_in_a_folder_is_refused_by_the_folders_name(
-    make_folder: Callable[..., MnistFolder], make_spec: MakeSpec
+def test_mismatched_data_is_rejected_with_directory_name(
+    make_directory: Callable[..., MnistFolder], make_spec: MakeSpec
 ) -> None:
-    folder = make_folder()
-    spec = make_spec(data_dir=str(folder.path))
-    folder.arrays[0][0, 0, 0] ^= 1
-    folder.write()
-    with pytest.raises(DataSetError, match=str(folder.path)):
+    directory = make_directory()
+    spec = make_spec(data_dir=str(directory.path))
+    directory.arrays[0][0, 0, 0] ^= 1
+    directory.write()
+    with pytest.raises(DataSetError, match=str(directory.path)):
         open_job(spec)
 
 

@@ -37,7 +37,7 @@ def normal(seed: int, n: int) -> Floats:
 
 
 @given(x=st.floats(0, 1))
-def test_half_cosine_is_the_cosine_within_the_last_places(x: float) -> None:
+def test_half_cosine_matches_cosine_up_to_rounding(x: float) -> None:
     assert math.isclose(half_cosine(x), (1 + math.cos(math.pi * x)) / 2, rel_tol=0, abs_tol=4e-16)
 
 
@@ -45,12 +45,12 @@ def test_half_cosine_is_exact_at_its_ends() -> None:
     assert [half_cosine(x) for x in (0.0, 1.0)] == [1, 0]
 
 
-def test_the_rate_is_constant_to_the_last_bit_unless_a_schedule_is_given() -> None:
+def test_learning_rate_is_exactly_constant_without_schedule() -> None:
     assert set(factors(ScheduleSettings())) == {1.0}
 
 
 @pytest.mark.parametrize("kind", list(ScheduleKind))
-def test_warming_up_ends_with_the_whole_rate(kind: ScheduleKind) -> None:
+def test_warm_up_ends_at_full_learning_rate(kind: ScheduleKind) -> None:
     found = factors(ScheduleSettings(kind, 10, step_rounds=50))
     assert found[:10] == [number / 10 for number in range(1, 11)]
     assert found[10] == 1
@@ -62,7 +62,7 @@ def test_steps_are_counted_from_the_first_round() -> None:
 
 
 @given(warmup=st.integers(0, ROUNDS - 1))
-def test_a_cosine_falls_in_every_round_and_never_to_nothing(warmup: int) -> None:
+def test_cosine_schedule_decreases_every_round_and_stays_positive(warmup: int) -> None:
     found = factors(ScheduleSettings(ScheduleKind.COSINE, warmup))[warmup:]
     assert found == sorted(found, reverse=True)
     assert len(set(found)) == len(found)
@@ -70,7 +70,7 @@ def test_a_cosine_falls_in_every_round_and_never_to_nothing(warmup: int) -> None
     assert found[-1] > 0
 
 
-def test_a_job_takes_the_rate_of_the_round(make_spec: Callable[..., JobSpec]) -> None:
+def test_job_applies_scheduled_learning_rate(make_spec: Callable[..., JobSpec]) -> None:
     schedule = ScheduleSettings(ScheduleKind.STEP, step_rounds=10, step_factor=0.5)
     usual = OptimizerSettings(OptimizerKind.SGD)
     spec = msgspec.structs.replace(make_spec(), optimizer=usual, schedule=schedule)
@@ -93,21 +93,21 @@ def test_a_job_takes_the_rate_of_the_round(make_spec: Callable[..., JobSpec]) ->
         np.float32, st.integers(0, 9).map(lambda n: 16 * n), elements=st.floats(width=32)
     )
 )
-def test_square_sum_has_its_twins_bits_for_any_floats(vector: Floats) -> None:
+def test_square_sum_is_bit_identical_to_reference_for_any_floats(vector: Floats) -> None:
     with np.errstate(all="ignore"):
         expected = square_sum_reference(vector)
     found = square_sum(vector)
     assert found == expected or (math.isnan(found) and math.isnan(expected))
 
 
-def test_norm_is_the_euclidean_one() -> None:
+def test_norm_is_euclidean() -> None:
     vector = normal(3, 160_000)
     expected = math.sqrt(math.fsum(float(value) ** 2 for value in vector))
     assert math.isclose(norm(vector), expected, rel_tol=1e-14)
 
 
 @pytest.mark.parametrize("kind", list(OptimizerKind))
-def test_a_gradient_beyond_the_limit_counts_as_one_of_that_norm(kind: OptimizerKind) -> None:
+def test_gradient_above_clip_norm_is_scaled_to_that_norm(kind: OptimizerKind) -> None:
     gradient = np.full(64, 3, np.float32)  # its norm is 24
     quarter = np.full(64, 0.75, np.float32)
     states: list[Floats] = []
@@ -119,7 +119,7 @@ def test_a_gradient_beyond_the_limit_counts_as_one_of_that_norm(kind: OptimizerK
     assert states[0].tobytes() == states[1].tobytes() == states[2].tobytes()
 
 
-def test_a_gradient_that_is_not_finite_is_not_hidden_by_clipping() -> None:
+def test_clipping_does_not_hide_non_finite_gradient() -> None:
     gradient = np.ones(16, np.float32)
     gradient[3] = np.nan
     assert clip_factor(gradient, 0.5) == 1

@@ -1,4 +1,4 @@
-"""Products that pass over zeros come to the very numbers of those that do not."""
+"""Products that skip zeros are bit-identical to dense products."""
 
 import numpy as np
 import pytest
@@ -14,7 +14,7 @@ from greedw_p2p.kernels.sparse_inputs import (
     multiply_sparse,
 )
 
-pytestmark = pytest.mark.skipif(not LANES, reason="this processor cannot fuse operations")
+pytestmark = pytest.mark.skipif(not LANES, reason="this processor has no fused multiply-add")
 
 
 def drawn(*shape, filled=1.0):
@@ -25,7 +25,7 @@ def drawn(*shape, filled=1.0):
 @pytest.mark.parametrize("filled", [0.0, 0.05, 0.3, 1.0])
 @pytest.mark.parametrize("adds", [False, True])
 @pytest.mark.parametrize("is_transposed", [False, True])
-def test_product_has_the_bits_of_the_full_one_and_stays_in_its_place(filled, adds, is_transposed):
+def test_sparse_product_is_bit_identical_to_dense_and_stays_in_bounds(filled, adds, is_transposed):
     left = drawn(23, 7, filled=filled).T if is_transposed else drawn(7, 23, filled=filled)
     for columns in (*range(1, 240), 512):
         right, inside = drawn(23, columns + 3)[:, 3:], np.s_[1:-1, 20:-20]
@@ -38,7 +38,7 @@ def test_product_has_the_bits_of_the_full_one_and_stays_in_its_place(filled, add
 @pytest.mark.parametrize("adds", [False, True])
 @pytest.mark.parametrize("steps", [47, 48, 49, 100, 391])
 @pytest.mark.parametrize("order", "CF")
-def test_product_of_several_panels_has_the_bits_of_the_full_one(adds, steps, order):
+def test_sparse_product_over_several_panels_is_bit_identical_to_dense(adds, steps, order):
     columns = PANEL_BYTES // (4 * 48)
     left, right = drawn(41, steps, filled=0.3).copy(order), drawn(steps, columns)
     left[0], left[1, :48], left[2, 48:] = 0, 0, 0
@@ -48,7 +48,7 @@ def test_product_of_several_panels_has_the_bits_of_the_full_one(adds, steps, ord
     assert found.tobytes() == wanted.tobytes()
 
 
-def test_each_pattern_of_eight_inputs_is_listed_in_order():
+def test_every_zero_pattern_of_eight_inputs_is_indexed_in_order():
     is_filled = np.arange(256)[:, None] >> np.arange(8) & 1
     left, found = drawn(256, 8) * is_filled.astype("f4"), np.ones((256, 8), "f4")
     multiply_sparse(left, np.eye(8, dtype="f4"), found)
@@ -56,7 +56,7 @@ def test_each_pattern_of_eight_inputs_is_listed_in_order():
 
 
 @pytest.mark.parametrize("place", [4, 10])
-def test_input_that_is_no_number_is_not_taken_for_zero(place):
+def test_nan_input_is_not_treated_as_zero(place):
     left, out = np.zeros((2, 11), "f4"), np.ones((2, 9), "f4")
     left[1, place] = np.nan
     multiply_sparse(left, drawn(11, 9), out)
@@ -64,14 +64,14 @@ def test_input_that_is_no_number_is_not_taken_for_zero(place):
     assert np.isnan(out[1]).all()
 
 
-def test_only_what_is_mostly_zero_is_sparse():
+def test_only_mostly_zero_input_is_sparse():
     assert is_sparse(drawn(3, 784, filled=0.2))
     assert not is_sparse(drawn(30, 784, filled=0.5))
 
 
 @pytest.mark.parametrize("filled", [0.0, 0.3, 1.0])
 @pytest.mark.parametrize(("rows", "inputs", "channels"), [(5, 32, 64), (3, 2, 11)])
-def test_convolution_has_the_bits_of_the_full_one(filled, rows, inputs, channels):
+def test_sparse_convolution_is_bit_identical_to_dense(filled, rows, inputs, channels):
     images = drawn(2, 3 + rows, 5 + rows, inputs, filled=filled)
     weights = drawn(rows, rows * inputs, channels)
     found, wanted, plain = np.ones((3, 2, 4, 6, channels), "f4")

@@ -1,4 +1,4 @@
-"""Threads that compute together: what a team does, and that nobody sees how large it is."""
+"""The thread pool: task execution, and results that do not depend on the thread count."""
 
 import os
 import threading
@@ -14,7 +14,7 @@ from greedw_p2p.jobs import pagerank
 from greedw_p2p.jobs.kinds import training_kinds
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
-from greedw_p2p.kernels import thread_pool as team_module
+from greedw_p2p.kernels import thread_pool as pool_module
 from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool, split_guided, split_range
 
@@ -26,15 +26,15 @@ LIMIT_S = 30
 
 
 @pytest.fixture(scope="module")
-def team() -> ThreadPool:
+def pool() -> ThreadPool:
     return ThreadPool(3)
 
 
 @pytest.fixture
 def use_threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[int], None]]:
-    """Let what is made from now on compute with so many threads, however little there is to do."""
-    monkeypatch.setattr(team_module, "PRODUCTS_MIN", 1)
-    monkeypatch.setattr(team_module, "BYTES_MIN", 64)
+    """Yield a function that sets the thread count of new jobs, even for tiny workloads."""
+    monkeypatch.setattr(pool_module, "PRODUCTS_MIN", 1)
+    monkeypatch.setattr(pool_module, "BYTES_MIN", 64)
     monkeypatch.setattr(pagerank, "_EDGES_PER_THREAD_MIN", 1)
 
     def use(threads: int) -> None:
@@ -44,97 +44,95 @@ def use_threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[int], Non
     PROCESS_DEFAULTS.thread_pool = ThreadPool()
 
 
-def test_each_task_is_done_once_and_told_in_order_by_the_caller(team: ThreadPool) -> None:
+def test_each_task_runs_once_and_is_reported_in_order_on_calling_thread(pool: ThreadPool) -> None:
     for count in (0, 1, 2, 50):
-        done, told = list[int](), list[tuple[int, int]]()
-        team.run(
+        done, reported = list[int](), list[tuple[int, int]]()
+        pool.run(
             count,
-            lambda _, number: done.append(number),  # noqa: B023 - it ends before the next count
-            lambda number: told.append((number, threading.get_ident())),  # noqa: B023
+            lambda _, number: done.append(number),  # noqa: B023 - finishes before the next iteration
+            lambda number: reported.append((number, threading.get_ident())),  # noqa: B023
         )
         assert sorted(done) == list(range(count))
-        assert told == [(number, threading.get_ident()) for number in range(count)]
+        assert reported == [(number, threading.get_ident()) for number in range(count)]
 
 
-def test_tasks_run_at_the_same_time_each_thread_by_its_own_number(team: ThreadPool) -> None:
+def test_tasks_run_concurrently_with_distinct_thread_indices(pool: ThreadPool) -> None:
     together = threading.Barrier(3, timeout=LIMIT_S)
-    who: list[int] = []
+    threads: list[int] = []
 
     def task(thread: int, _: int) -> None:
         together.wait()
-        who.append(thread)
+        threads.append(thread)
 
-    team.run(3, task)
-    assert sorted(who) == [0, 1, 2]
-
-
-def test_no_more_threads_are_woken_than_wanted(team: ThreadPool) -> None:
-    who = set[int]()
-    team.run(200, lambda thread, _: who.add(thread), threads_max=1)
-    assert who == {0}
+    pool.run(3, task)
+    assert sorted(threads) == [0, 1, 2]
 
 
-@pytest.mark.parametrize("place", ["caller", "other", "told"])
-def test_what_is_raised_anywhere_is_raised_when_nobody_works_any_more(
-    team: ThreadPool, place: str
-) -> None:
+def test_no_more_threads_are_woken_than_requested(pool: ThreadPool) -> None:
+    threads = set[int]()
+    pool.run(200, lambda thread, _: threads.add(thread), threads_max=1)
+    assert threads == {0}
+
+
+@pytest.mark.parametrize("place", ["caller", "other", "callback"])
+def test_exception_is_reraised_after_all_threads_have_stopped(pool: ThreadPool, place: str) -> None:
     together, working, began = threading.Barrier(3, timeout=LIMIT_S), set[int](), list[int]()
 
-    def task(who: int, number: int) -> None:
+    def task(thread: int, number: int) -> None:
         began.append(number)
-        working.add(who)
+        working.add(thread)
         if number < 3:
             together.wait()
-        if number < 3 and who == {"caller": 0, "other": 1}.get(place):
-            working.discard(who)
+        if number < 3 and thread == {"caller": 0, "other": 1}.get(place):
+            working.discard(thread)
             raise ValueError(place)
         np.ones(300_000).sum()
-        working.discard(who)
+        working.discard(thread)
 
-    def told(_: int) -> None:
-        if place == "told":
+    def on_done(_: int) -> None:
+        if place == "callback":
             raise ValueError(place)
 
     with pytest.raises(ValueError, match=place):
-        team.run(100_000, task, told)
+        pool.run(100_000, task, on_done)
     assert not working
     assert len(began) < 100_000
     again = list[int]()
-    team.run(9, lambda _, number: again.append(number))
+    pool.run(9, lambda _, number: again.append(number))
     assert sorted(again) == list(range(9))
 
 
-def test_a_task_may_have_tasks_which_its_thread_does_alone(team: ThreadPool) -> None:
+def test_nested_run_completes_its_tasks(pool: ThreadPool) -> None:
     inner: list[int] = []
 
-    def told(_: int) -> None:
-        team.run(4, lambda who, _: inner.append(who))
+    def on_done(_: int) -> None:
+        pool.run(4, lambda thread, _: inner.append(thread))
 
-    team.run(6, lambda _who, _number: None, told)
+    pool.run(6, lambda _thread, _number: None, on_done)
     assert len(inner) == 24
 
 
-def test_what_others_wait_for_a_core_counts_while_they_have_tasks() -> None:
+def test_run_queue_wait_of_pool_threads_is_counted_during_tasks() -> None:
     together = threading.Barrier(2, timeout=LIMIT_S)
-    team = ThreadPool(
+    pool = ThreadPool(
         2, make_wait_clock=lambda: iter(range(0, 99, 7)).__next__
-    )  # each look is 7 ns later
+    )  # each reading is 7 ns later
     for phases in (1, 2, 3):
-        team.run(2, lambda _who, _number: together.wait())
-        assert team.waited_ns == [0, 7 * phases]
+        pool.run(2, lambda _thread, _number: together.wait())
+        assert pool.waited_ns == [0, 7 * phases]
 
 
-def test_a_copy_of_the_process_computes_as_well(team: ThreadPool) -> None:
-    team.run(6, lambda _who, _number: None)
+def test_pool_works_in_forked_process(pool: ThreadPool) -> None:
+    pool.run(6, lambda _thread, _number: None)
     copy = os.fork()
     if not copy:
         done = list[int]()
-        team.run(6, lambda _, number: done.append(number))
+        pool.run(6, lambda _, number: done.append(number))
         os._exit(len(done))
     assert os.waitstatus_to_exitcode(os.waitpid(copy, 0)[1]) == 6
 
 
-def test_slices_are_equal_and_whole_units_without_gaps() -> None:
+def test_split_range_gives_equal_aligned_slices_without_gaps() -> None:
     assert split_range(10, 3) == [slice(0, 3), slice(3, 6), slice(6, 10)]
     assert split_range(100, 3, 32) == [slice(0, 32), slice(32, 64), slice(64, 100)]
     assert split_range(5, 8, 4) == [slice(0, 4), slice(4, 5)]
@@ -142,7 +140,7 @@ def test_slices_are_equal_and_whole_units_without_gaps() -> None:
 
 
 @pytest.mark.parametrize("threads", [1, *OTHERS])
-def test_tapering_tasks_cover_all_in_order_and_never_grow(threads: int) -> None:
+def test_guided_split_covers_range_in_order_with_non_increasing_sizes(threads: int) -> None:
     for count in range(100):
         parts = split_guided(count, threads, 4)
         assert [n for part in parts for n in range(count)[part]] == list(range(count))
@@ -152,7 +150,7 @@ def test_tapering_tasks_cover_all_in_order_and_never_grow(threads: int) -> None:
 
 
 def figures_of(spec: JobSpec, count: int) -> tuple[object, ...]:
-    """Do a round and an evaluation; return all that comes of them."""
+    """Run one round and an evaluation, and return all their outputs."""
     job = open_job(spec)
     state, after = initial_state(job), new_state(job)
     told, gradient = share(job, state, 0, 0, count)
@@ -162,7 +160,7 @@ def figures_of(spec: JobSpec, count: int) -> tuple[object, ...]:
 
 @pytest.mark.parametrize("kind", training_kinds())
 @pytest.mark.parametrize("reduction", [Reduction.FLOAT32, Reduction.EXACT])
-def test_a_training_has_the_same_bits_and_kernels_with_any_number_of_threads(
+def test_training_has_same_bits_and_kernels_with_any_thread_count(
     use_threads: Callable[[int], None], kind: str, reduction: Reduction
 ) -> None:
     order = JobRequest(kind=kind, batch=SAMPLES, reduction=reduction)
@@ -171,7 +169,7 @@ def test_a_training_has_the_same_bits_and_kernels_with_any_number_of_threads(
     for threads in OTHERS:
         use_threads(threads)
         assert figures_of(spec, SAMPLES) == alone, f"{threads} threads"
-    assert count_kernels() == kernels, "one was compiled in the middle of a round"
+    assert count_kernels() == kernels, "a kernel was compiled in the middle of a round"
 
 
 @pytest.mark.parametrize("weighted", [False, True])
@@ -183,7 +181,7 @@ def test_ranks_are_the_same_with_any_number_of_threads(
 ) -> None:
     monkeypatch.setattr(pagerank, "BUCKET_RANKS_MIN", 128)
     rng = np.random.default_rng(1)
-    # Most edges lead to few nodes.
+    # Most edges point to a few nodes.
     edges = np.minimum(rng.zipf(1.3, (9000, 2)), 999)
     path = tmp_path / "edges"
     path.write_text("\n".join(f"{a} {b} {1 + a % 3}" for a, b in edges.tolist()))

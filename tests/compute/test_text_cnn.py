@@ -14,7 +14,7 @@ from .text_reference import SETTINGS, batch, gradient_arrays, named, parameters,
 LENGTHS = [7, 1, 30, 12, 3]
 
 
-def test_the_reference_gradient_is_the_slope_of_its_loss() -> None:
+def test_reference_gradient_matches_finite_differences() -> None:
     texts, labels, _ = batch(1, LENGTHS)
     arrays = {name: array.astype(np.float64) for name, array in named(parameters(1)).items()}
     _, gradients = reference(arrays, texts, labels)
@@ -33,7 +33,7 @@ def test_the_reference_gradient_is_the_slope_of_its_loss() -> None:
 
 @pytest.mark.parametrize("dimension", [4, 12, 100])
 @pytest.mark.parametrize("lengths", [[1], LENGTHS, [30] * 20])
-def test_loss_and_gradient_are_those_of_the_reference(lengths: list[int], dimension: int) -> None:
+def test_loss_and_gradient_match_reference(lengths: list[int], dimension: int) -> None:
     settings = msgspec.structs.replace(SETTINGS, dimension=dimension)
     texts, labels, touched = batch(len(lengths), lengths, settings)
     weights, model = parameters(4, settings), TextCnn(settings, 20)
@@ -49,7 +49,7 @@ def test_loss_and_gradient_are_those_of_the_reference(lengths: list[int], dimens
         np.testing.assert_allclose(found, expected[name], rtol=0, atol=5e-6 * scale, err_msg=name)
 
 
-def test_what_others_are_in_the_batch_changes_nothing_of_a_texts_share() -> None:
+def test_gradient_of_text_does_not_depend_on_rest_of_batch() -> None:
     texts, labels, _ = batch(1, LENGTHS)
     model, weights = TextCnn(SETTINGS, 8), parameters(1)
     whole, total, part = (aligned_floats(sum(model.buckets)) for _ in range(3))
@@ -65,7 +65,7 @@ def test_what_others_are_in_the_batch_changes_nothing_of_a_texts_share() -> None
     np.testing.assert_allclose(total, whole, rtol=0, atol=3e-6 * float(np.abs(whole).max()))
 
 
-def test_accumulating_adds_to_what_is_there() -> None:
+def test_accumulate_adds_to_existing_gradient() -> None:
     model, weights = TextCnn(SETTINGS, 8), parameters(1)
     first, second, total = (aligned_floats(sum(model.buckets)) for _ in range(3))
     (texts, labels, _), (others, their_labels, _) = batch(1, LENGTHS), batch(2, [9, 9])
@@ -77,7 +77,7 @@ def test_accumulating_adds_to_what_is_there() -> None:
 
 
 @pytest.mark.parametrize("touched", [0, SETTINGS.touched])
-def test_buckets_are_announced_in_order_and_are_final_then(touched: int) -> None:
+def test_buckets_are_announced_in_order_when_final(touched: int) -> None:
     settings = msgspec.structs.replace(SETTINGS, touched=touched)
     texts, labels, _ = batch(1, LENGTHS, settings)
     model = TextCnn(settings, 8)
@@ -93,7 +93,7 @@ def test_buckets_are_announced_in_order_and_are_final_then(touched: int) -> None
     assert b"".join(seen) == gradient.tobytes()
 
 
-def test_scoring_drops_nothing() -> None:
+def test_scoring_applies_no_dropout() -> None:
     texts, labels, _ = batch(1, LENGTHS)
     model, weights = TextCnn(SETTINGS, 8), parameters(1)
     without_keys = Texts(texts.tokens, texts.spans, texts.rows[:0], texts.keys[:0])
@@ -106,7 +106,7 @@ def test_scoring_drops_nothing() -> None:
 
 
 @pytest.mark.parametrize("name", ["w", "b", "w5", "b5", "w3", "b3", "embedding"])
-def test_a_parameter_that_is_not_a_number_shows_in_the_loss(name: str) -> None:
+def test_nan_parameter_propagates_to_loss(name: str) -> None:
     texts, labels, touched = batch(1, [30] * 8)
     weights, model = parameters(1), TextCnn(SETTINGS, 8)
     array = named(weights)[name]
@@ -120,7 +120,7 @@ def test_a_parameter_that_is_not_a_number_shows_in_the_loss(name: str) -> None:
     assert np.isnan(gradient_arrays(gradient)["w"]).any()
 
 
-def test_only_weights_of_classes_with_a_long_vector_are_scaled() -> None:
+def test_only_class_weights_above_max_norm_are_rescaled() -> None:
     weights, model = parameters(1), TextCnn(SETTINGS, 8)
     matrix = named(weights)["w"]
     matrix[:, 1] *= 100
@@ -132,7 +132,7 @@ def test_only_weights_of_classes_with_a_long_vector_are_scaled() -> None:
     assert (matrix[:, is_short] == named(before)["w"][:, is_short]).all()
 
 
-def test_initial_parameters_have_no_row_for_padding_and_take_given_vectors() -> None:
+def test_initial_parameters_zero_padding_row_and_use_given_embeddings() -> None:
     def begin(embedding: Floats) -> None:
         embedding[:3] = 7
 

@@ -1,4 +1,4 @@
-"""A job on texts: what its rounds touch, and what becomes of the rest."""
+"""Text jobs: a round updates the embedding rows of its words and leaves the other rows."""
 
 import tracemalloc
 from collections.abc import Callable
@@ -32,7 +32,7 @@ EPOCHS, BATCH, SEED = 3, 16, 5
 
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """Texts whose class is one of their words."""
+    """Write texts that contain their class label as a word, and return the file's path."""
     rng, path = np.random.default_rng(1), tmp_path_factory.mktemp("texts") / "texts.tsv"
     words = [f"word{number}" for number in range(300)]
     lines: list[str] = []
@@ -65,9 +65,9 @@ def embedding_of(spec: JobSpec, state: StateBytes) -> Floats:
     return part.view(np.float32).reshape(array.shape)
 
 
-def test_any_partition_of_a_round_has_the_rounds_sum(make_spec: Callable[..., JobSpec]) -> None:
+def test_any_partition_of_round_has_same_sum(make_spec: Callable[..., JobSpec]) -> None:
     spec = make_spec()
-    # A job for each node: they share no scratch memory.
+    # One job per node, so that the nodes share no scratch memory.
     job, other = open_job(spec), open_job(spec)
     state = initial_state(job)
     for round_number in (0, 7, spec.rounds - 1):
@@ -82,7 +82,7 @@ def test_any_partition_of_a_round_has_the_rounds_sum(make_spec: Callable[..., Jo
 
 
 @pytest.mark.parametrize("optimizer", list(OptimizerKind))
-def test_a_step_is_the_optimizers_on_touched_rows_and_leaves_the_others(
+def test_step_applies_optimizer_to_touched_rows_only(
     make_spec: Callable[..., JobSpec], data: str, optimizer: OptimizerKind
 ) -> None:
     spec, train = make_spec(optimizer), load_texts(data).train
@@ -123,7 +123,7 @@ def trained(job: Job, spec: JobSpec) -> StateBytes:
 
 @pytest.mark.parametrize("reduction", list(Reduction))
 @pytest.mark.parametrize("optimizer", [OptimizerKind.SGD, OptimizerKind.ADAMW])
-def test_a_state_that_is_written_in_place_has_the_same_bits(
+def test_in_place_update_is_bit_identical(
     make_spec: Callable[..., JobSpec], optimizer: OptimizerKind, reduction: Reduction
 ) -> None:
     spec = msgspec.structs.replace(make_spec(optimizer), reduction=reduction)
@@ -139,7 +139,7 @@ def test_a_state_that_is_written_in_place_has_the_same_bits(
         assert state.tobytes() == copy.tobytes()
 
 
-def test_a_job_learns_which_word_tells_the_class_and_knows_it_in_new_texts(
+def test_job_learns_class_word_and_recognizes_it_in_new_texts(
     make_spec: Callable[..., JobSpec], data: str, tmp_path: Path
 ) -> None:
     spec = make_spec()
@@ -158,7 +158,7 @@ def test_a_job_learns_which_word_tells_the_class_and_knows_it_in_new_texts(
     assert len(answers) == 200
     assert all(answer.label == answer.true_label for answer in answers)
     new.write_text("blue\tword1\npink\tword2", encoding="utf-8")
-    with pytest.raises(DataSetError, match="line 2: there is no label 'pink'"):
+    with pytest.raises(DataSetError, match="line 2: unknown label 'pink'"):
         list(predict(spec, kept, str(new), ""))
 
 
@@ -177,14 +177,14 @@ def test_a_round_allocates_nothing_large(make_spec: Callable[..., JobSpec]) -> N
         tracemalloc.stop()
 
 
-def test_the_rows_of_a_gradient_are_as_many_as_the_fullest_round_touches(
+def test_gradient_has_as_many_rows_as_any_round_touches_at_most(
     make_spec: Callable[..., JobSpec], data: str
 ) -> None:
     spec, texts = make_spec(), load_texts(data)
     assert spec.text is not None
     assert spec.text.touched == max_touched_rows(texts.train, SEED, BATCH, EPOCHS)
     assert BATCH < spec.text.touched < texts.tokens / 2
-    # Counting would take longer than the job: then a bound that no round can exceed.
+    # If counting would take longer than the job, an upper bound is used instead.
     assert max_touched_rows(texts.train, SEED, BATCH, 10**7) >= spec.text.touched
     assert layout_of(spec).gradient.buckets[-1] >= spec.text.touched * 100
     less = msgspec.structs.replace(spec.text, touched=BATCH)
@@ -193,7 +193,7 @@ def test_the_rows_of_a_gradient_are_as_many_as_the_fullest_round_touches(
         share(job, initial_state(job), 0, 0, 1)
 
 
-def test_given_vectors_begin_a_job_and_stay_if_it_is_static(
+def test_given_embeddings_initialize_job_and_stay_fixed_if_static(
     make_spec: Callable[..., JobSpec], data: str, tmp_path: Path
 ) -> None:
     vectors = tmp_path / "vectors.txt"
@@ -207,14 +207,14 @@ def test_given_vectors_begin_a_job_and_stay_if_it_is_static(
     job.apply(state, 0, gradient, after)
     assert (embedding_of(spec, after) == embedding_of(spec, state)).all()
     assert (after != state).any()
-    # Others take the founder's bytes, and need no file.
+    # Other nodes receive the founder's state and do not need the file.
     vectors.unlink()
     assert open_job(spec).layout == job.layout
     with pytest.raises(DataSetError, match=r"vectors.txt: No such file"):
         job.initial_state(state)
 
 
-def test_other_texts_are_refused(make_spec: Callable[..., JobSpec], tmp_path: Path) -> None:
+def test_mismatched_texts_are_rejected(make_spec: Callable[..., JobSpec], tmp_path: Path) -> None:
     other = tmp_path / "other.tsv"
     other.write_text("a\tb c\nb\tc d\n" * 9, encoding="utf-8")
     with pytest.raises(DataSetError, match=r"other.tsv is not the job's"):

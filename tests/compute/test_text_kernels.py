@@ -1,4 +1,4 @@
-"""Compiled kernels of texts beside their plain versions."""
+"""Compiled text kernels compared with their reference implementations."""
 
 import numpy as np
 import pytest
@@ -43,7 +43,7 @@ from greedw_p2p.kernels.time_pooling import (
     seed=st.integers(0, 99),
 )
 @settings(deadline=None, max_examples=40)
-def test_texts_are_packed_and_counted_as_by_the_plain_versions(
+def test_packing_and_distinct_word_count_match_reference(
     lengths: list[int], border: int, batch: int, seed: int
 ) -> None:
     rng = np.random.default_rng(seed)
@@ -64,7 +64,7 @@ def test_texts_are_packed_and_counted_as_by_the_plain_versions(
     )
 
 
-def test_rows_of_words_are_found_and_missing_ones_counted_as_by_the_plain_version() -> None:
+def test_row_lookup_and_missing_word_count_match_reference() -> None:
     row_of = np.array([NO_INDEX, 2, NO_INDEX, 0], np.int32)
     tokens = np.array([PADDING, 3, 1, 2, PADDING, 2], np.int32)
     found, expected = np.empty((2, 6), np.int32)
@@ -73,7 +73,7 @@ def test_rows_of_words_are_found_and_missing_ones_counted_as_by_the_plain_versio
 
 
 @pytest.mark.parametrize("units", [1, 63, 64, 65, 300])
-def test_dropout_has_the_bits_of_the_plain_version_and_drops_half(units: int) -> None:
+def test_dropout_is_bit_identical_to_reference_and_drops_half(units: int) -> None:
     found, expected = np.ones((2, 500, units), np.float32)
     keys = sample_keys(7, 3, np.arange(500))
     drop_half(found, keys)
@@ -83,7 +83,7 @@ def test_dropout_has_the_bits_of_the_plain_version_and_drops_half(units: int) ->
     assert abs(float(found.mean()) - 1) < 4 / (500 * units) ** 0.5
 
 
-def test_what_is_dropped_depends_on_seed_round_and_sample_alone() -> None:
+def test_dropout_mask_depends_only_on_seed_round_and_sample() -> None:
     samples = np.array([5, 9, 2])
     keys = sample_keys(1, 2, samples)
     assert (sample_keys(1, 2, samples[::-1]) == keys[::-1]).all()
@@ -93,11 +93,11 @@ def test_what_is_dropped_depends_on_seed_round_and_sample_alone() -> None:
         sample_keys(1, 2, samples + 1),
     ]
     assert len({int(key) for part in (keys, *others) for key in part}) == 12
-    # For ever: jobs that are resumed after an update go on with the same masks.
+    # This value must never change: jobs resumed after an upgrade must use the same masks.
     assert int(sample_keys(1, 2, np.array([3]))[0]) == 15020427595393229491
 
 
-def test_rows_are_taken_and_added_to_as_by_the_plain_versions() -> None:
+def test_row_gather_and_scatter_add_match_reference() -> None:
     rng = np.random.default_rng(1)
     table, numbers = rng.random((9, 5), np.float32), rng.integers(-1, 9, 40, dtype=np.int32)
     values = np.zeros((2, 40, 5), np.float32)
@@ -112,7 +112,7 @@ def test_rows_are_taken_and_added_to_as_by_the_plain_versions() -> None:
     assert (numbers == NO_INDEX).any()
 
 
-def test_long_columns_are_scaled_as_by_the_plain_version() -> None:
+def test_column_norm_limit_matches_reference() -> None:
     found = np.random.default_rng(1).standard_normal((30, 7)).astype(np.float32)
     expected = found.copy()
     limit_columns(found, 5.5)
@@ -121,12 +121,12 @@ def test_long_columns_are_scaled_as_by_the_plain_version() -> None:
 
 
 @pytest.mark.parametrize("dimension", [3, 100])
-def test_pooling_and_its_backward_are_those_of_the_plain_versions(dimension: int) -> None:
+def test_pooling_forward_and_backward_match_reference(dimension: int) -> None:
     rng, width, filters = np.random.default_rng(2), 3, 20
     spans = Spans(np.array([4, 9, 20], np.int32), np.array([12, 20, 31], np.int32))
     values = rng.standard_normal((27, filters)).astype(np.float32)
     values[7, 3] = np.nan
-    values[8:10] = values[7]  # equals: the first one counts
+    values[8:10] = values[7]  # a tie: the first value is selected
     bias = rng.standard_normal(filters).astype(np.float32) - 1
     pooled, places = np.zeros((2, 3, filters), np.float32), np.zeros((2, 3, filters), np.int32)
     ends = spans.firsts, spans.stops

@@ -34,7 +34,7 @@ def write(tmp_path: Path) -> Callable[..., str]:
         ("\t \u00a0", ""),
     ],
 )
-def test_words_are_split_as_by_hand(text: str, words: str) -> None:
+def test_text_is_split_into_expected_words(text: str, words: str) -> None:
     assert words_of(text) == words.split()
 
 
@@ -49,11 +49,11 @@ def test_the_embedded_definitions_are_complete_and_a_tenth_is_held_out() -> None
     assert len(texts.classes) == 10
     assert np.bincount(texts.held_out.labels).min() > 90
     assert texts.train.tokens.max() == texts.tokens - 1
-    # The digest that all nodes must come to, whatever their version of Python.
+    # All nodes must compute this digest, regardless of their Python version.
     assert texts.digest.hex() == "2a6b9496d2da5533004311c5c5d9c2b4"
 
 
-def test_a_file_may_name_its_columns_and_be_compressed(write: Callable[..., str]) -> None:
+def test_file_may_have_header_row_and_be_compressed(write: Callable[..., str]) -> None:
     plain = load_texts(write("\n".join(LINES)))
     named = ["text\tscore\tlabel", *("\t".join((t, "1", la)) for la, t in map(split, LINES))]
     packed = load_texts(write(gzip.compress("\r\n".join(named).encode()), "named.tsv"))
@@ -66,7 +66,7 @@ def split(line: str) -> tuple[str, str]:
     return label, text
 
 
-def test_a_folder_has_the_two_parts(write: Callable[..., str]) -> None:
+def test_directory_provides_training_and_held_out_splits(write: Callable[..., str]) -> None:
     write("\n".join(LINES), "train.tsv")
     held_out = write("good\tfilm unheard\nbad\t" + "is " * (TEXT_WORDS_MAX + 9), "test.tsv")
     texts = load_texts(str(Path(held_out).parent))
@@ -79,28 +79,32 @@ def test_a_folder_has_the_two_parts(write: Callable[..., str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("lines", "told"),
+    ("lines", "message"),
     [
         (["good film"], "line 41: it has 1 column, not 2: 'good film'"),
         (["good\ta\tb"], "line 41: it has 3 columns, not 2"),
         (["\tfilm"], "line 41: its label is empty"),
     ],
 )
-def test_a_malformed_line_is_named(write: Callable[..., str], lines: list[str], told: str) -> None:
-    with pytest.raises(DataSetError, match=f"texts.tsv, {told}") as refused:
+def test_malformed_line_is_reported(
+    write: Callable[..., str], lines: list[str], message: str
+) -> None:
+    with pytest.raises(DataSetError, match=f"texts.tsv, {message}") as refused:
         load_texts(write("\n".join(LINES + lines)))
     assert "tab" in refused.value.hint
 
 
-def test_files_that_cannot_be_read_are_named_with_the_line(write: Callable[..., str]) -> None:
-    with pytest.raises(DataSetError, match=r"texts.tsv, line 3 is no text in UTF-8"):
+def test_unreadable_file_is_reported_with_line_number(write: Callable[..., str]) -> None:
+    with pytest.raises(
+        DataSetError, match=r"texts.tsv, line 3 is neither UTF-8 nor Windows-1252 text"
+    ):
         load_texts(write(b"a\tb\nb\tc\n\x81\xfe\t\n"))
     truncated = gzip.compress("\n".join(LINES * 99).encode())[:-20]
     with pytest.raises(DataSetError, match=r"texts.tsv is truncated .* after line \d+"):
         load_texts(write(truncated))
     with pytest.raises(DataSetError, match="1 different label to"):
         load_texts(write("\n".join(f"a\t{text}" for text in "xyz")))
-    with pytest.raises(DataSetError, match="there is no /nowhere"):
+    with pytest.raises(DataSetError, match="/nowhere does not exist"):
         load_texts("/nowhere")
     with pytest.raises(DataSetError, match=r"has no train.tsv"):
         load_texts(str(Path(write("a\tb")).parent))
@@ -118,16 +122,16 @@ def test_vectors_are_read_for_the_words_of_the_vocabulary(
 
 
 @pytest.mark.parametrize(
-    ("line", "told"),
+    ("line", "message"),
     [
         ("film 1", "has 1 numbers, not 2"),
-        ("film 1 x", "'x' is no number"),
+        ("film 1 x", "'x' is not a number"),
         ("film 1 nan", "not finite"),
     ],
 )
-def test_a_malformed_vector_is_named(write: Callable[..., str], line: str, told: str) -> None:
+def test_malformed_vector_is_reported(write: Callable[..., str], line: str, message: str) -> None:
     path = write(f"is 1 2\n{line}\n")
-    with pytest.raises(DataSetError, match=f"line 2: .*{told}"):
+    with pytest.raises(DataSetError, match=f"line 2: .*{message}"):
         read_embeddings(path, ("is", "film"), np.zeros((4, 2), np.float32))
     with pytest.raises(DataSetError, match=r"line 1: vectors must have"):
         dimension_of(write("\n"))

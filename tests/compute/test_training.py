@@ -26,7 +26,7 @@ MakeSpec = Callable[..., JobSpec]
 
 
 def train(job: Job, spec: JobSpec, rounds: int) -> tuple[StateBytes, list[float]]:
-    """The states a single node goes through, as the root's division and the flip make them."""
+    """Train as one node, averaging like the root. Return the final state and the losses."""
     state, other, losses = initial_state(job), new_state(job), list[float]()
     for round_number in range(rounds):
         start, stop = spec.batch_range(round_number)
@@ -69,9 +69,7 @@ def test_defaults_reach_a_good_accuracy_on_the_held_out_digits(make_spec: MakeSp
     deadline=None, max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(cuts=st.lists(st.integers(0, 300), max_size=6), round_number=st.integers(0, 52))
-def test_any_partition_of_a_round_has_the_rounds_sum(
-    job: Job, cuts: list[int], round_number: int
-) -> None:
+def test_any_partition_of_round_has_same_sum(job: Job, cuts: list[int], round_number: int) -> None:
     spec, state = spec_of_module(), initial_state(job)
     start, stop = spec.batch_range(round_number)
     whole, expected = share(job, state, round_number, start, stop - start)
@@ -86,7 +84,7 @@ def test_any_partition_of_a_round_has_the_rounds_sum(
     assert math.isclose(loss_sum, whole.loss_sum, rel_tol=1e-6)
 
 
-def test_an_epoch_consumes_every_sample_once_in_an_order_of_its_own(job: Job) -> None:
+def test_each_epoch_uses_every_sample_once_in_different_order(job: Job) -> None:
     spec, state = spec_of_module(), initial_state(job)
     by_epoch: list[list[float]] = []
     for epoch in range(2):
@@ -98,7 +96,7 @@ def test_an_epoch_consumes_every_sample_once_in_an_order_of_its_own(job: Job) ->
                 for round_number, (start, stop) in zip(rounds, ranges, strict=True)
             ]
         )
-    # The state is the same, so both epochs come to the loss of the whole set, round by round not.
+    # The state is fixed, so both epochs have the same total loss but different per-round losses.
     assert math.isclose(sum(by_epoch[0]), sum(by_epoch[1]), rel_tol=1e-6)
     assert not math.isclose(by_epoch[0][0], by_epoch[1][0], rel_tol=1e-6)
 
@@ -116,7 +114,7 @@ def test_a_share_larger_than_a_block_is_the_sum_of_its_parts(job: Job) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 64, BLOCK_SAMPLES, BLOCK_SAMPLES + 1, 3000])
-def test_every_bucket_is_announced_once_in_order_when_it_is_final(job: Job, count: int) -> None:
+def test_every_bucket_is_announced_once_in_order_when_final(job: Job, count: int) -> None:
     state, layout = initial_state(job), job.layout.gradient
     gradient = aligned_floats(layout.elements)
     gradient[...] = np.nan
@@ -131,7 +129,7 @@ def test_every_bucket_is_announced_once_in_order_when_it_is_final(job: Job, coun
     assert b"".join(content for _, content in seen) == gradient.tobytes()
 
 
-def test_no_samples_give_zeros(job: Job) -> None:
+def test_empty_share_gives_zeros(job: Job) -> None:
     partial, gradient = share(job, initial_state(job), 0, 0, 0)
     assert partial == Tally(0, 0.0, 0)
     assert not gradient.any()
@@ -149,14 +147,14 @@ def test_evaluation_in_any_parts_scores_every_held_out_sample_once(job: Job) -> 
     assert math.isclose(loss_sum, whole.loss_sum, rel_tol=1e-6)
 
 
-def test_the_same_rounds_give_the_same_bits_in_another_instance_of_the_job(job: Job) -> None:
+def test_same_rounds_are_bit_identical_in_another_job_instance(job: Job) -> None:
     spec = spec_of_module()
     first, _ = train(job, spec, 5)
     second, _ = train(open_job(spec), spec, 5)
     assert first.tobytes() == second.tobytes()
 
 
-def test_apply_is_momentum_on_parameters_and_velocity(job: Job) -> None:
+def test_apply_updates_parameters_and_velocity_with_momentum(job: Job) -> None:
     spec = spec_of_module()
     before, _ = train(job, spec, 3)
     result = np.random.default_rng(1).standard_normal(ELEMENTS, dtype=np.float32)
@@ -169,7 +167,7 @@ def test_apply_is_momentum_on_parameters_and_velocity(job: Job) -> None:
     assert before.tobytes() == untouched
 
 
-def test_a_result_that_is_not_a_number_shows_in_the_next_loss(job: Job) -> None:
+def test_nan_result_propagates_to_next_loss(job: Job) -> None:
     state, after = initial_state(job), new_state(job)
     result = np.full(ELEMENTS, np.nan, np.float32)
     job.apply(state, 0, result, after)
@@ -188,14 +186,14 @@ def test_an_earlier_round_can_be_computed_again(job: Job) -> None:
     assert first[1].tobytes() == again[1].tobytes()
 
 
-def test_the_founders_state_has_no_velocity(job: Job) -> None:
+def test_initial_state_has_zero_velocity(job: Job) -> None:
     parameters, velocity = initial_state(job).view(np.float32).reshape(2, -1)
     assert parameters.any()
     assert not velocity.any()
 
 
 @pytest.mark.parametrize("kind", training_kinds())
-def test_nothing_compiles_after_warming(make_spec: MakeSpec, kind: str) -> None:
+def test_nothing_compiles_after_warm_up(make_spec: MakeSpec, kind: str) -> None:
     spec = make_spec(batch=BLOCK_SAMPLES + 8)
     facts = open_data(kind, "", TextUse(spec.epochs, spec.batch, spec.seed))
     job = open_job(

@@ -1,4 +1,4 @@
-"""Transposed copies have the very bits, whatever the shape, and stay in their place."""
+"""Transposed copies are bit-exact for any shape and write nothing out of bounds."""
 
 from itertools import product
 
@@ -9,10 +9,10 @@ from greedw_p2p.kernels.transposition import transpose
 SIDES = (1, 2, 7, 8, 9, 15, 16, 17, 24, 33, 100)
 
 
-def test_copy_has_the_bits_of_numpy_s_and_nothing_around_it_is_written():
+def test_transpose_is_bit_identical_to_numpy_and_stays_in_bounds():
     random = np.random.default_rng(1)
     for rows, columns in product(SIDES, SIDES):
-        # Any bits: NaN with a payload and negative zeros among them.
+        # Arbitrary bit patterns, including NaNs with payloads and negative zeros.
         bits = random.integers(0, 2**32, (rows + 2, columns + 5), np.uint32)
         source = bits.view(np.float32)[1:-1, 2:-3]
         found, wanted = np.ones((2, columns + 2, rows + 18), np.float32)

@@ -1,4 +1,4 @@
-"""TextCNN in float64, text by text, as a textbook has it; and batches to try it on."""
+"""A textbook float64 TextCNN that processes one text at a time, and test batches for it."""
 
 from typing import Any
 
@@ -41,7 +41,7 @@ def parameters(seed: int, settings: TextSettings = SETTINGS) -> Floats:
 def batch(
     seed: int, lengths: list[int], settings: TextSettings = SETTINGS
 ) -> tuple[Texts, Labels, NDArray[np.int64]]:
-    """Return texts of these lengths, their labels, and the tokens that rows of a gradient have."""
+    """Return texts of the given lengths, their labels, and the token of each gradient row."""
     rng = np.random.default_rng(seed)
     touched = np.sort(
         rng.choice(np.arange(1, settings.vocabulary), max(settings.touched, 1), replace=False)
@@ -68,7 +68,7 @@ def batch(
 def reference(
     arrays: dict[str, NDArray[Any]], texts: Texts, labels: Labels
 ) -> tuple[float, dict[str, Doubles]]:
-    """Return the summed loss and the gradients, that of the embedding with all its rows."""
+    """Return the summed loss and the gradients. The embedding gradient has all rows."""
     weights = {name: array.astype(np.float64) for name, array in arrays.items()}
     gradients = {name: np.zeros_like(array) for name, array in weights.items()}
     kept = np.ones((len(labels), HIDDEN), np.float32)

@@ -1,4 +1,4 @@
-"""Workers that end with the test, and a job in this process whose requests are handled at once."""
+"""Fixtures: workers that stop with the test, and an in-process job with synchronous requests."""
 
 import asyncio
 import os
@@ -47,7 +47,7 @@ ReportT = TypeVar("ReportT")
 
 
 class Recorder:
-    """A WorkerListener that keeps what it is told, and lets a test wait for it."""
+    """A WorkerListener that records its callbacks and lets a test wait for them."""
 
     def __init__(self) -> None:
         self.reports: list[Report] = []
@@ -94,14 +94,14 @@ def only(reports: list[Report], kind: type[ReportT]) -> list[ReportT]:
 
 
 def share(*runs: tuple[int, int], index: int = 7, round_number: int = 1, **changes: Any) -> Compute:
-    """Ask for the gradient of some samples."""
+    """Return a request to compute the gradient of the given sample ranges."""
     ranges = tuple(UnitRun(*run) for run in runs)
     asked = {"extends": False} | changes
     return Compute(EntryIndex(index), BALLOT, round_number, ranges, **asked)
 
 
 class Handled:
-    """A job in this process, whose requests are handled when they are asked."""
+    """A job that runs in the test process and handles requests synchronously."""
 
     def __init__(self, spec: JobSpec) -> None:
         self.spec = spec
@@ -115,7 +115,7 @@ class Handled:
         (self._told,) = self.ask(DigestState())
 
     def ask(self, *requests: Request) -> list[Report]:
-        """Handle requests that came one after the other, and return what was reported."""
+        """Queue the requests, handle them in order, and return the reports."""
         for request in requests:
             self._ours.send(encode(request))
         while (request := self.runner.inbox.poll()) is not None:
@@ -127,7 +127,7 @@ class Handled:
         return reports
 
     def begin_anew(self) -> StateBytes:
-        """Bring the job back to its first state, in the first copy; return it."""
+        """Reset the job to its initial state, in the first state copy, and return that state."""
         self.memory.states[0][:] = self._first
         self.memory.states[1][:] = 0
         if self.ask(DigestState()) != [self._told]:
@@ -144,7 +144,7 @@ class Handled:
 
 @pytest.fixture(scope="module")
 def opened(spec: JobSpec) -> Iterator[Handled]:
-    with threadpool_limits(1):  # the runner limits them for good
+    with threadpool_limits(1):  # the runner never restores the limit
         handled = Handled(spec)
         yield handled
         handled.close()
@@ -156,7 +156,7 @@ StartWorker = Callable[..., AbstractAsyncContextManager[tuple[Worker, Recorder]]
 
 @pytest.fixture(params=["uvloop", "asyncio"])
 def run_loop(request: pytest.FixtureRequest) -> RunLoop:
-    """Run a coroutine as the daemon does, and on the loop that the standard library has."""
+    """Run a coroutine on uvloop, as the daemon does, or on the standard asyncio loop."""
     factory = uvloop.new_event_loop if request.param == "uvloop" else asyncio.new_event_loop
 
     def run(main: Coroutine[Any, Any, None]) -> None:
@@ -219,6 +219,6 @@ def buckets_of(reports: list[Report]) -> list[int]:
 
 
 def freeze(worker: Worker) -> None:
-    """Make a worker react to nothing; only SIGKILL can end it then."""
+    """Suspend a worker with SIGSTOP, after which only SIGKILL can terminate it."""
     os.kill(worker.pid, signal.SIGSTOP)
     os.waitid(os.P_PID, worker.pid, os.WSTOPPED | os.WNOWAIT)

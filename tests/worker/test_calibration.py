@@ -1,4 +1,4 @@
-"""What a computation costs before its first sample, from times that a test makes up."""
+"""Estimation of a computation's fixed cost from synthetic timings."""
 
 from collections.abc import Callable
 
@@ -19,7 +19,7 @@ from greedw_p2p.jobs.cost import JobCost
 
 
 def _times(fixed_ns: int, unit_ns: int, sizes: list[int]) -> Callable[[int], int]:
-    """Return a clock of computations that cost exactly this, and note what is asked."""
+    """Return a timing function with exactly these costs that records the requested sizes."""
 
     def time_of(count: int) -> int:
         sizes.append(count)
@@ -29,13 +29,13 @@ def _times(fixed_ns: int, unit_ns: int, sizes: list[int]) -> Callable[[int], int
 
 
 @pytest.mark.parametrize(("fixed_ns", "units"), [(0, 0), (6_000, 1), (150_000, 25), (600_000, 100)])
-def test_fixed_cost_is_found_in_units_of_a_sample(fixed_ns: int, units: float) -> None:
+def test_fixed_cost_is_measured_in_sample_units(fixed_ns: int, units: float) -> None:
     cost = fit_cost(_times(fixed_ns, 6_000, []), 256)
     assert cost.fixed_units == pytest.approx(units, abs=1e-6)
     assert cost.duration_ns(40) == pytest.approx(fixed_ns + 40 * 6_000)
 
 
-def test_delays_of_all_but_one_pass_change_nothing() -> None:
+def test_delays_in_all_but_one_pass_do_not_affect_estimate() -> None:
     passes: dict[int, int] = {}
 
     def time_of(count: int) -> int:
@@ -46,11 +46,11 @@ def test_delays_of_all_but_one_pass_change_nothing() -> None:
     assert fit_cost(time_of, 256).fixed_units == pytest.approx(25)
 
 
-def test_a_host_that_is_faster_for_a_moment_is_no_host_with_a_fixed_cost() -> None:
+def test_brief_speedup_is_not_mistaken_for_fixed_cost() -> None:
     timed = iter(range(100))
 
     def time_of(count: int) -> int:
-        return count * (6_000 if next(timed) == 15 else 10_000)  # the largest in one pass
+        return count * (6_000 if next(timed) == 15 else 10_000)  # the largest size, in one pass
 
     assert fit_cost(time_of, 256).fixed_units == 0
 
@@ -64,21 +64,21 @@ def test_no_more_samples_are_timed_than_a_round_has() -> None:
         assert len(sizes) == 4 * PASSES_MAX
 
 
-def test_whole_grains_are_timed_where_shares_consist_of_them() -> None:
+def test_only_whole_micro_batches_are_timed() -> None:
     sizes: list[int] = []
     fit_cost(_times(1_000, 10, sizes), 100, 16)
     assert sorted(set(sizes)) == [16, 48, 96]
 
 
-def test_too_small_a_round_counts_as_without_fixed_cost() -> None:
+def test_too_small_round_has_no_fixed_cost() -> None:
     for samples in (1, 2, 3):
         sizes: list[int] = []
         assert fit_cost(_times(1_000_000, 10, sizes), samples) == JobCost()
         assert sizes == []
 
 
-def test_large_computations_that_cannot_be_timed_often_are_left_out() -> None:
-    """A busy host delays the first ones by far more than a few samples cost."""
+def test_large_sizes_that_cannot_be_timed_repeatedly_are_excluded() -> None:
+    """A busy host delays the first passes by far more than the cost of a few samples."""
     passes: dict[int, int] = {}
 
     def time_of(count: int) -> int:
@@ -89,24 +89,24 @@ def test_large_computations_that_cannot_be_timed_often_are_left_out() -> None:
     assert {size for size, times in passes.items() if times > 1} == {16, 32}
 
 
-def test_slow_computations_are_timed_twice_only() -> None:
+def test_slow_computations_are_timed_only_twice() -> None:
     sizes: list[int] = []
     assert fit_cost(_times(0, BUDGET_NS, sizes), 256).fixed_units == 0
     assert sizes == [16, 32]
 
 
-def test_fixed_cost_is_bounded_where_more_samples_cost_nothing() -> None:
+def test_fixed_cost_is_bounded_if_additional_samples_are_free() -> None:
     cost = fit_cost(_times(1_000_000, 0, []), 256)
     assert cost.fixed_units == pytest.approx(SAMPLES_MAX)
     assert cost.duration_ns(64) == pytest.approx(1_000_000, rel=0.05)
     assert fit_cost(_times(1_000_000, 1, []), 64).fixed_units == pytest.approx(64)
 
 
-def test_times_that_grow_faster_than_the_samples_have_no_negative_fixed_cost() -> None:
+def test_superlinear_timings_give_no_negative_fixed_cost() -> None:
     assert fit_cost(lambda count: count * count, 256).fixed_units == 0
 
 
-def test_a_share_in_the_middle_of_which_the_host_became_slower_says_nothing() -> None:
+def test_share_during_which_host_slowed_down_is_ignored() -> None:
     cost = FixedCost(2)
     for count, unit_us in (
         (375, 6_000),
@@ -121,7 +121,7 @@ def test_a_share_in_the_middle_of_which_the_host_became_slower_says_nothing() ->
 
 @pytest.mark.parametrize("timed", [0.0, 30.0, 128.0])
 @pytest.mark.parametrize("fixed_ms", [0, 100, 1_000])
-def test_wrong_fixed_cost_is_put_right_by_the_first_shares_of_other_sizes(
+def test_wrong_fixed_cost_is_corrected_by_first_shares_of_different_sizes(
     timed: float, fixed_ms: int
 ) -> None:
     cost = FixedCost(timed)
@@ -131,7 +131,7 @@ def test_wrong_fixed_cost_is_put_right_by_the_first_shares_of_other_sizes(
     assert cost.fixed_us_of(1_000 * (fixed_ms + 1_000), 10) == pytest.approx(1_000 * fixed_ms)
 
 
-def test_host_that_becomes_slower_does_not_change_what_is_fixed() -> None:
+def test_host_slowdown_does_not_change_fixed_cost() -> None:
     cost = FixedCost()
     for count in (40, 4):
         cost.record_share(count, 500 + 100 * count)
@@ -140,14 +140,14 @@ def test_host_that_becomes_slower_does_not_change_what_is_fixed() -> None:
     assert cost.units == pytest.approx(5)
 
 
-def test_shares_of_much_the_same_size_tell_nothing_of_what_is_fixed() -> None:
+def test_shares_of_similar_size_do_not_change_fixed_cost() -> None:
     cost = FixedCost(7)
     for count, compute_us in ((30, 3_100), (40, 3_900), (35, 3_800), (36, 3_300)):
         cost.record_share(count, compute_us)
     assert cost.units == 7
 
 
-def test_applying_costs_what_it_did_lately_and_more_on_a_host_that_is_slower() -> None:
+def test_apply_estimate_follows_recent_timings_and_scales_with_host_speed() -> None:
     cost = FixedCost(0, 4.0)
     assert cost.estimate_apply_us(1_000) == 4_000
     for apply_us in (2_000, 90_000, 2_000, 2_000):  # one was delayed
@@ -156,14 +156,14 @@ def test_applying_costs_what_it_did_lately_and_more_on_a_host_that_is_slower() -
     assert cost.estimate_apply_us(4_000) == 8_000
 
 
-def test_nothing_is_said_of_applying_before_it_was_timed() -> None:
+def test_apply_estimate_is_zero_without_valid_timing() -> None:
     cost = FixedCost()
     cost.record_apply(0, 1_000)
     cost.record_apply(1_000, 0)
     assert cost.estimate_apply_us(1_000) == 0
 
 
-def test_a_result_is_applied_until_the_least_time_is_known_or_took_long() -> None:
+def test_apply_is_timed_until_minimum_is_known_or_budget_is_spent() -> None:
     for times, least in (([9, 5, 7, 6, 8, 1], 5), ([APPLY_BUDGET_NS, 1], APPLY_BUDGET_NS)):
         assert measure_apply_ns(iter(times).__next__) == least
 
@@ -172,7 +172,7 @@ def test_a_result_is_applied_until_the_least_time_is_known_or_took_long() -> Non
     shares=st.lists(st.tuples(st.integers(0, 10_000), st.integers(0, 10**9)), max_size=30),
     timed=st.floats(0, SAMPLES_MAX),
 )
-def test_fixed_cost_stays_within_bounds_whatever_shares_take(
+def test_fixed_cost_stays_within_bounds_for_any_timings(
     shares: list[tuple[int, int]], timed: float
 ) -> None:
     cost = FixedCost(timed)

@@ -1,4 +1,4 @@
-"""Whether a process waits for a core: real processes, bound to one."""
+"""Run-queue wait, measured on real processes that are pinned to one core."""
 
 import os
 import subprocess
@@ -15,7 +15,7 @@ def spinning(core: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen([sys.executable, "-c", SPINS, str(core)])
 
 
-def test_two_that_share_a_core_are_crowded_and_a_process_that_sleeps_is_not() -> None:
+def test_processes_sharing_a_core_are_contended_and_sleeping_process_is_not() -> None:
     core = min(os.sched_getaffinity(0))
     first, second = spinning(core), spinning(core)
     sleeper = subprocess.Popen(["sleep", "60"])
@@ -28,9 +28,9 @@ def test_two_that_share_a_core_are_crowded_and_a_process_that_sleeps_is_not() ->
                 time.sleep(0.1)
         in_a_lab = CpuContention(first.pid, lambda: 100.0)
         time.sleep(0.3)
-        assert not in_a_lab.is_contended(), "its work takes a hundred times longer anyway"
+        assert not in_a_lab.is_contended(), "the lab slows its work a hundredfold anyway"
         crowding = CpuContention(sleeper.pid)
-        crowding.is_contended()  # its start may have been
+        crowding.is_contended()  # its startup may have been contended
         assert not crowding.is_contended()
     finally:
         for process in (first, second, sleeper):
@@ -38,19 +38,19 @@ def test_two_that_share_a_core_are_crowded_and_a_process_that_sleeps_is_not() ->
             process.wait()
 
 
-def test_a_process_that_has_ended_is_not_crowded() -> None:
+def test_exited_process_is_not_contended() -> None:
     process = subprocess.Popen(["true"])
     process.wait()
     assert not CpuContention(process.pid).is_contended()
 
 
-def test_a_thread_knows_how_long_it_waited_for_a_core_and_what_it_slept_is_none_of_it() -> None:
+def test_thread_run_queue_wait_excludes_sleep_time() -> None:
     core = min(os.sched_getaffinity(0))
     rival = spinning(core)
     worked: list[tuple[int, int]] = []
 
     def work() -> None:
-        os.sched_setaffinity(0, {core})  # this thread alone
+        os.sched_setaffinity(0, {core})  # pins only this thread
         waits, uncounted = RunQueueWait(), RunQueueWait(is_counted=False)
         time.sleep(0.2)
         began_ns, before_ns = time.perf_counter_ns(), waits.total_ns()
@@ -75,7 +75,7 @@ def test_a_thread_knows_how_long_it_waited_for_a_core_and_what_it_slept_is_none_
     assert abs(accounted_ns - passed_ns) < passed_ns // 5
 
 
-def test_threads_that_compute_together_have_waited_the_mean_of_what_each_has() -> None:
+def test_run_queue_wait_of_thread_pool_is_mean_over_threads() -> None:
     alone, together = RunQueueWait(), RunQueueWait([0, 3_000_000_000, 6_000_000_000])
     before_ns = alone.total_ns()
     found_ns = together.total_ns()

@@ -1,4 +1,4 @@
-"""A worker that begins a round before it is asked to: what it serves, and what calls it off."""
+"""Speculative rounds in the worker: which requests reuse them and which cancel them."""
 
 import numpy as np
 import pytest
@@ -34,7 +34,7 @@ SAMPLES = UnitRun(64, 40)
 
 
 class Reference:
-    """What comes out when everything waits for everything."""
+    """The expected results, computed sequentially without speculation."""
 
     def __init__(self, spec: JobSpec) -> None:
         self.job: Job = open_job(spec)
@@ -68,7 +68,7 @@ def digest_of(state: StateBytes) -> bytes:
 
 
 def begin(opened: Handled, *asked: Request, arrived: tuple[int, ...]) -> list[Report]:
-    """Begin round 1 on a result of round 0 that is coming in; then all this is asked."""
+    """Start round 1 on a partially received result of round 0, then send the requests."""
     opened.begin_anew()
     for seed in (RESULT, OTHER_RESULT):
         result = opened.memory.results[seed]
@@ -77,17 +77,19 @@ def begin(opened: Handled, *asked: Request, arrived: tuple[int, ...]) -> list[Re
 
 
 COMMITTED: tuple[Request, ...] = (Apply(ENTRY, 0, RESULT, 1), Flip(ENTRY))
-"""What follows if the result becomes the entry."""
+"""The requests that follow if the result is committed."""
 
 
-@pytest.mark.parametrize("coming", [(0, 1, 2, 3, 4, 5), (5, 4, 3, 2, 1, 0), (3, 0, 5, 1, 4, 2)])
-@pytest.mark.parametrize("already", [0, 2, 6])
-def test_a_round_begun_early_has_the_bits_of_one_that_waited(
-    opened: Handled, reference: Reference, coming: tuple[int, ...], already: int
+@pytest.mark.parametrize(
+    "arrival_order", [(0, 1, 2, 3, 4, 5), (5, 4, 3, 2, 1, 0), (3, 0, 5, 1, 4, 2)]
+)
+@pytest.mark.parametrize("arrived_count", [0, 2, 6])
+def test_speculative_round_is_bit_identical_to_normal_round(
+    opened: Handled, reference: Reference, arrival_order: tuple[int, ...], arrived_count: int
 ) -> None:
-    arriving = [BucketArrived(1, bucket) for bucket in coming[already:]]
+    arriving = [BucketArrived(1, bucket) for bucket in arrival_order[arrived_count:]]
     asked = share((SAMPLES.start, SAMPLES.units), own_vector=1)
-    reports = begin(opened, *arriving, *COMMITTED, asked, arrived=coming[:already])
+    reports = begin(opened, *arriving, *COMMITTED, asked, arrived=arrival_order[:arrived_count])
     state = reference.after(opened.memory.results[RESULT])
     assert only(reports, Applied) == [Applied(ENTRY, digest_of(state))]
     assert opened.ask(DigestState()) == [StateDigested(digest_of(state))]
@@ -100,14 +102,16 @@ def test_a_round_begun_early_has_the_bits_of_one_that_waited(
     assert [early.is_kept for early in only(reports, SpeculationReport)] == [True]
 
 
-def test_nothing_is_reported_before_it_is_asked_for(opened: Handled, reference: Reference) -> None:
-    # The first question is answered when the round is computed, or has been called off for it.
+def test_speculative_result_is_not_reported_before_it_is_requested(
+    opened: Handled, reference: Reference
+) -> None:
+    # The first request is answered once the speculative round has finished or been canceled.
     reports = begin(opened, DigestState(), arrived=tuple(range(reference.buckets)))
     assert [type(report) for report in reports] == [SpeculationReport, StateDigested]
     assert reports[1] == StateDigested(digest_of(reference.before))
 
 
-def test_a_larger_share_gets_what_is_missing_of_it(opened: Handled, reference: Reference) -> None:
+def test_larger_share_computes_only_missing_samples(opened: Handled, reference: Reference) -> None:
     whole = tuple(range(reference.buckets))
     reports = begin(opened, *COMMITTED, share((64, 50), (120, 4), own_vector=1), arrived=whole)
     state = reference.after(opened.memory.results[RESULT])
@@ -120,7 +124,9 @@ def test_a_larger_share_gets_what_is_missing_of_it(opened: Handled, reference: R
     assert only(reports, SpeculationReport)[0].is_kept
 
 
-def test_others_may_take_what_was_not_begun_early(opened: Handled, reference: Reference) -> None:
+def test_samples_outside_speculative_round_are_computed_in_stealable_blocks(
+    opened: Handled, reference: Reference
+) -> None:
     cut = ShareBlocks(5, 8, 8)
     asked = share((64, 64), own_vector=1, blocks=cut)
     reports = begin(opened, *COMMITTED, asked, arrived=tuple(range(reference.buckets)))
@@ -137,7 +143,7 @@ CASES: dict[str, tuple[tuple[Request, ...], int | None, tuple[int, int], int]] =
     "another share": ((*COMMITTED, share((70, 40), own_vector=1)), RESULT, (70, 40), 1),
     "a smaller share": ((*COMMITTED, share((64, 39), own_vector=1)), RESULT, (64, 39), 1),
     # The result was not finite: the next round starts from the state before it.
-    "the round is passed over": ((share((64, 40), own_vector=1),), None, (64, 40), 1),
+    "the round is skipped": ((share((64, 40), own_vector=1),), None, (64, 40), 1),
     "another result": (
         (Apply(OTHER_ENTRY, 0, OTHER_RESULT), Flip(OTHER_ENTRY), share((64, 40), own_vector=1)),
         OTHER_RESULT,
@@ -146,12 +152,12 @@ CASES: dict[str, tuple[tuple[Request, ...], int | None, tuple[int, int], int]] =
     ),
     "another vector": ((*COMMITTED, share((64, 40), own_vector=0)), RESULT, (64, 40), 0),
 }
-"""What is asked, which result is applied then, and what is to be in which vector."""
+"""Per case: the requests, the applied result, the expected samples and their sum vector."""
 
 
 @pytest.mark.parametrize("arrived", [0, 4, 6], ids=["waits", "waits for some", "computes"])
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
-def test_what_is_asked_instead_is_done_as_ever(
+def test_mismatched_request_discards_speculation_and_is_served_normally(
     opened: Handled,
     reference: Reference,
     case: tuple[tuple[Request, ...], int | None, tuple[int, int], int],
@@ -168,9 +174,7 @@ def test_what_is_asked_instead_is_done_as_ever(
     assert opened.ask(DigestState()) == [StateDigested(digest_of(state))]
 
 
-def test_a_result_that_is_the_same_twice_is_applied_twice(
-    opened: Handled, reference: Reference
-) -> None:
+def test_same_result_in_two_entries_is_applied_twice(opened: Handled, reference: Reference) -> None:
     again = Apply(OTHER_ENTRY, 1, RESULT, 1)
     reports = begin(opened, *COMMITTED, again, arrived=tuple(range(reference.buckets)))
     once = reference.after(opened.memory.results[RESULT])

@@ -1,4 +1,4 @@
-"""What the settings give to a worker."""
+"""Worker resources derived from the settings."""
 
 import os
 from pathlib import Path
@@ -14,7 +14,7 @@ from greedw_p2p.errors import ConfigError
 UNTOLD = {"GREEDW_CONFIG": os.devnull, "GREEDW_STATE_DIR": "/nowhere"}
 
 
-def test_a_job_gets_the_cores_that_are_there_until_told_otherwise() -> None:
+def test_job_uses_available_cores_unless_configured() -> None:
     settings = parse_settings([], UNTOLD)
     loaders = max(processors() // 2, 2)
     assert settings.worker_resources == WorkerResources(loaders=loaders, device="auto", python=None)
@@ -39,7 +39,7 @@ def test_a_job_gets_the_cores_that_are_there_until_told_otherwise() -> None:
         (64, 1, "800000", 7),
     ],
 )
-def test_usual_threads_are_the_cores_within_the_quota_of_which_a_larger_machine_keeps_one(
+def test_default_threads_follow_cores_and_quota_and_leave_one_core_on_larger_machines(
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
     processors: int,
@@ -49,15 +49,17 @@ def test_usual_threads_are_the_cores_within_the_quota_of_which_a_larger_machine_
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(processors)))
     for number in range(processors):
-        folder = tmp_path / f"cpu{number}" / "topology"
-        folder.mkdir(parents=True)
-        (folder / "thread_siblings_list").write_text(f"{number % (processors // per_core)},...\n")
+        directory = tmp_path / f"cpu{number}" / "topology"
+        directory.mkdir(parents=True)
+        (directory / "thread_siblings_list").write_text(
+            f"{number % (processors // per_core)},...\n"
+        )
     (tmp_path / "own").write_text("0::/\n")
     (tmp_path / "cpu.max").write_text(f"{quota} 100000\n")
     assert default_threads(tmp_path, tmp_path / "own", tmp_path) == threads
 
 
-def test_threads_of_a_worker_wait_patiently_unless_its_user_says_otherwise(
+def test_openmp_wait_policy_is_passive_unless_user_sets_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
@@ -67,7 +69,7 @@ def test_threads_of_a_worker_wait_patiently_unless_its_user_says_otherwise(
     assert worker_environment(2)["OMP_WAIT_POLICY"] == "ACTIVE"
 
 
-def test_interpreter_is_found_from_the_file_that_names_it_and_a_link_stays_one(
+def test_interpreter_path_is_relative_to_config_file_and_not_resolved(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "greedw.toml").write_text('python = "env/bin/python"\ndevice = "cuda:1"')
@@ -77,13 +79,13 @@ def test_interpreter_is_found_from_the_file_that_names_it_and_a_link_stays_one(
 
 
 @pytest.mark.parametrize("device", ["gpu", "cuda:", "cuda:x", "CPU ", "meta"])
-def test_a_device_that_is_none_is_refused_with_those_that_are(device: str) -> None:
-    with pytest.raises(ConfigError, match=r"--device .* is no device") as caught:
+def test_invalid_device_is_rejected_with_valid_examples(device: str) -> None:
+    with pytest.raises(ConfigError, match=r"--device .* is not a valid device") as caught:
         parse_settings(["--device", device], UNTOLD)
     assert "cuda:0" in caught.value.hint
 
 
-def test_limits_of_a_container_or_service_count_as_those_of_the_machine(tmp_path: Path) -> None:
+def test_cgroup_v2_limits_restrict_processors_and_free_memory(tmp_path: Path) -> None:
     own, service = tmp_path / "own", tmp_path / "groups" / "system" / "greedwd"
     own.write_text("1:name=old:/elsewhere\n0::/system/greedwd\n")
     service.mkdir(parents=True)
@@ -98,7 +100,7 @@ def test_limits_of_a_container_or_service_count_as_those_of_the_machine(tmp_path
     assert free_bytes(tmp_path / "groups", own) == 800
 
 
-def test_quotas_of_control_groups_of_the_first_version_count_as_well(tmp_path: Path) -> None:
+def test_cgroup_v1_quota_restricts_processors(tmp_path: Path) -> None:
     own, service = tmp_path / "own", tmp_path / "groups" / "cpu" / "greedwd"
     own.write_text("3:memory:/elsewhere\n1:cpu,cpuacct:/greedwd\n0::/\n")
     service.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""A worker that trains alone: what it hands over, when it goes on, and what calls it off."""
+"""Solo training in the worker: segment results, training ahead, and cancellation."""
 
 import dataclasses
 import math
@@ -47,8 +47,8 @@ ENTRY = EntryId(b"1" * 16)
 
 
 @pytest.fixture(scope="module")
-def alone(spec: JobSpec) -> Iterator[Handled]:
-    """A job of six rounds whose accuracy is measured after four of them, and at the end."""
+def solo(spec: JobSpec) -> Iterator[Handled]:
+    """Yield a job of six rounds that is evaluated after round four and at the end."""
     with threadpool_limits(1):
         handled = Handled(msgspec.structs.replace(spec, batch=1400, evaluate_rounds=4))
         yield handled
@@ -56,7 +56,7 @@ def alone(spec: JobSpec) -> Iterator[Handled]:
 
 
 def train(opened: Handled, request: TrainSegment | None = None) -> list[Report]:
-    """Ask for a stretch, if one is given, and go on until there is nothing to be done."""
+    """Request the segment, if one is given, and step the worker until it is idle."""
     reports = opened.ask(request) if request is not None else []
     while opened.runner.has_solo_work:
         opened.runner.step_solo()
@@ -64,7 +64,7 @@ def train(opened: Handled, request: TrainSegment | None = None) -> list[Report]:
 
 
 def after(spec: JobSpec, state: StateBytes, first: int, stop: int) -> StateBytes:
-    """Return the state after rounds that a plain loop trains."""
+    """Return the state after a plain training loop has run the given rounds."""
     job = open_job(spec)
     here, there = (aligned_floats(state.size // 4).view(np.uint8) for _ in range(2))
     here[:] = state
@@ -77,25 +77,25 @@ def after(spec: JobSpec, state: StateBytes, first: int, stop: int) -> StateBytes
     return here
 
 
-def test_a_stretch_has_the_bits_of_a_plain_loop_and_all_evaluations(
-    alone: Handled,
+def test_segment_is_bit_identical_to_plain_loop_and_has_all_evaluations(
+    solo: Handled,
 ) -> None:
-    first = alone.begin_anew()
-    (told,) = only(train(alone, TrainSegment(1, 0, 0, LONG_US, REGION)), SegmentTrained)
-    expected = after(alone.spec, first, 0, 6)
+    first = solo.begin_anew()
+    (told,) = only(train(solo, TrainSegment(1, 0, 0, LONG_US, REGION)), SegmentTrained)
+    expected = after(solo.spec, first, 0, 6)
     assert told.rounds == 6
     assert np.float32(told.last_loss).tobytes() == told.losses[-4:]
-    assert told.tally.samples == alone.spec.samples
+    assert told.tally.samples == solo.spec.samples
     assert [found.rounds_done for found in told.evaluations] == [4, 6]
-    assert [found.tally.samples for found in told.evaluations] == [alone.spec.held_out] * 2
-    assert alone.memory.state_results[REGION].tobytes() == expected.tobytes()
+    assert [found.tally.samples for found in told.evaluations] == [solo.spec.held_out] * 2
+    assert solo.memory.state_results[REGION].tobytes() == expected.tobytes()
     assert told.result == content_digest(expected.data)
-    reports = alone.ask(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY), DigestState())
+    reports = solo.ask(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY), DigestState())
     assert only(reports, Applied) == [Applied(ENTRY, state_digest(expected.data))]
     assert only(reports, StateDigested) == [StateDigested(state_digest(expected.data))]
 
 
-def test_a_stretch_that_is_written_in_place_leaves_the_committed_state(tmp_path: Path) -> None:
+def test_segment_trained_in_place_keeps_committed_state(tmp_path: Path) -> None:
     path = tmp_path / "texts.tsv"
     path.write_text("".join(f"{n % 2}\tword{n % 7} word{n % 31}\n" for n in range(100)))
     order = JobRequest(TEXT_CNN, str(path), epochs=2, batch=16, seed=5)
@@ -109,28 +109,28 @@ def test_a_stretch_that_is_written_in_place_leaves_the_committed_state(tmp_path:
         assert digests == [StateDigested(state_digest(first.data))]
 
 
-def test_the_next_stretch_goes_on_from_what_was_trained_ahead(alone: Handled) -> None:
-    first = alone.begin_anew()
-    train(alone, TrainSegment(1, 0, 0, 0, REGION))  # one round, and ahead to the end
-    alone.ask(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY))
-    alone.memory.sums[0][:] = np.nan  # nothing is computed again
-    reports = alone.ask(TrainSegment(2, 1, 1, LONG_US, REGION + 1))
+def test_next_segment_continues_from_rounds_trained_ahead(solo: Handled) -> None:
+    first = solo.begin_anew()
+    train(solo, TrainSegment(1, 0, 0, 0, REGION))  # one round, then ahead to the end
+    solo.ask(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY))
+    solo.memory.sums[0][:] = np.nan  # nothing is computed again
+    reports = solo.ask(TrainSegment(2, 1, 1, LONG_US, REGION + 1))
     assert not reports
-    alone.runner.step_solo()
-    (told,) = alone.ask()
+    solo.runner.step_solo()
+    (told,) = solo.ask()
     assert isinstance(told, SegmentTrained)
     assert told.rounds == 5
-    expected = after(alone.spec, first, 0, 6)
-    assert alone.memory.state_results[REGION + 1].tobytes() == expected.tobytes()
+    expected = after(solo.spec, first, 0, 6)
+    assert solo.memory.state_results[REGION + 1].tobytes() == expected.tobytes()
 
 
-def test_the_end_is_told_once_with_the_rounds_of_a_stretch_that_may_not_be_chosen_yet(
-    alone: Handled,
+def test_job_end_is_reported_once_and_includes_uncommitted_segment(
+    solo: Handled,
 ) -> None:
-    alone.begin_anew()
-    reports = train(alone, TrainSegment(1, 0, 0, 0, REGION))  # one round, and ahead to the end
-    alone.ask(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY))
-    reports += train(alone, TrainSegment(2, 1, 1, LONG_US, REGION + 1))
+    solo.begin_anew()
+    reports = train(solo, TrainSegment(1, 0, 0, 0, REGION))  # one round, then ahead to the end
+    solo.ask(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY))
+    reports += train(solo, TrainSegment(2, 1, 1, LONG_US, REGION + 1))
     (end,), (first, last) = only(reports, SoloJobFinished), only(reports, SegmentTrained)
     assert (end.job.phase, end.job.next_round, end.job.loss) == (
         JobPhase.FINISHED,
@@ -140,7 +140,7 @@ def test_the_end_is_told_once_with_the_rounds_of_a_stretch_that_may_not_be_chose
     assert (end.losses, end.evaluations) == (first.losses + last.losses, last.evaluations)
 
 
-def test_the_last_state_of_a_job_comes_to_the_daemon(spec: JobSpec, run_loop, start_worker):
+def test_final_state_reaches_daemon(spec: JobSpec, run_loop, start_worker):
     short = msgspec.structs.replace(spec, batch=1400, epochs=9, target_accuracy=0.01)
 
     async def main() -> None:
@@ -150,82 +150,84 @@ def test_the_last_state_of_a_job_comes_to_the_daemon(spec: JobSpec, run_loop, st
             worker.send(TrainSegment(1, 0, 0, LONG_US, REGION))
             await recorder.until(lambda: recorder.ends)
             ((end, state),) = recorder.ends
-            assert end.job.next_round == short.rounds_per_epoch, "it has reached its target"
+            assert end.job.next_round == short.rounds_per_epoch, (
+                "the job reached its target accuracy"
+            )
             assert state == after(short, first, 0, end.job.next_round).tobytes()
 
     run_loop(main())
 
 
-def test_a_stretch_that_is_to_end_now_loses_no_round(alone: Handled) -> None:
-    first = alone.begin_anew()
-    alone.ask(TrainSegment(1, 0, 0, LONG_US, REGION))
-    alone.runner.step_solo()
-    alone.runner.step_solo()
-    alone.ask(FinishSegment())
-    (told,) = only(train(alone), SegmentTrained)
-    assert told.result == content_digest(after(alone.spec, first, 0, 2).data)
-    assert not alone.ask(FinishSegment()), "it may come too late"
+def test_segment_finished_on_request_loses_no_round(solo: Handled) -> None:
+    first = solo.begin_anew()
+    solo.ask(TrainSegment(1, 0, 0, LONG_US, REGION))
+    solo.runner.step_solo()
+    solo.runner.step_solo()
+    solo.ask(FinishSegment())
+    (told,) = only(train(solo), SegmentTrained)
+    assert told.result == content_digest(after(solo.spec, first, 0, 2).data)
+    assert not solo.ask(FinishSegment()), "a late request is ignored"
 
 
-def test_a_worker_that_trains_ahead_stops_when_nobody_will_want_it(alone: Handled) -> None:
-    alone.begin_anew()
-    alone.ask(TrainSegment(1, 0, 0, 0, REGION))
-    alone.runner.step_solo()  # a round
-    alone.runner.step_solo()  # it hands over
-    assert alone.runner.has_solo_work
-    alone.ask(CancelComputation())
-    assert not alone.runner.has_solo_work
+def test_cancellation_stops_training_ahead(solo: Handled) -> None:
+    solo.begin_anew()
+    solo.ask(TrainSegment(1, 0, 0, 0, REGION))
+    solo.runner.step_solo()  # trains one round
+    solo.runner.step_solo()  # reports the segment
+    assert solo.runner.has_solo_work
+    solo.ask(CancelComputation())
+    assert not solo.runner.has_solo_work
 
 
-def test_nothing_is_handed_over_just_before_the_last_state() -> None:
-    """Rounds of 10 ms, and others that take a second to fetch a state."""
+def test_no_state_is_transferred_shortly_before_final_state() -> None:
+    """Rounds take 10 ms, and the other members need one second to fetch a state."""
     assert job_ends_soon(200, 2_000_000, 99, 2_000_000)
     assert not job_ends_soon(200, 2_000_000, 101, 2_000_000)
     assert not job_ends_soon(1, 10_000, 1, 0)
 
 
 @pytest.mark.parametrize("follows", [(0, 1), (7, 1), (1, 2)])
-def test_a_stretch_that_follows_something_else_begins_at_the_committed_state(
-    alone: Handled, follows: tuple[int, int]
+def test_segment_that_does_not_follow_previous_one_starts_from_committed_state(
+    solo: Handled, follows: tuple[int, int]
 ) -> None:
-    first = alone.begin_anew()
-    train(alone, TrainSegment(1, 0, 0, 0, REGION))
+    first = solo.begin_anew()
+    train(solo, TrainSegment(1, 0, 0, 0, REGION))
     ticket, round_number = follows
-    (told,) = only(train(alone, TrainSegment(2, ticket, round_number, 0, REGION)), SegmentTrained)
+    (told,) = only(train(solo, TrainSegment(2, ticket, round_number, 0, REGION)), SegmentTrained)
     assert told.rounds >= 1
     stop = round_number + told.rounds
-    expected = after(alone.spec, first, round_number, stop)
-    assert alone.memory.state_results[REGION].tobytes() == expected.tobytes()
+    expected = after(solo.spec, first, round_number, stop)
+    assert solo.memory.state_results[REGION].tobytes() == expected.tobytes()
 
 
 @pytest.mark.parametrize("asked", [CancelComputation(), DigestState(), share((0, 8))])
-def test_whatever_is_asked_meanwhile_calls_it_off_and_is_answered_after_it(
-    alone: Handled, asked: CancelComputation | DigestState
+def test_other_request_cancels_segment_and_is_answered_afterward(
+    solo: Handled, asked: CancelComputation | DigestState
 ) -> None:
-    alone.begin_anew()
-    alone.ask(TrainSegment(1, 0, 0, LONG_US, REGION))
-    alone.runner.step_solo()
-    first, *rest = [r for r in alone.ask(asked) if not isinstance(r, StageReached)]
+    solo.begin_anew()
+    solo.ask(TrainSegment(1, 0, 0, LONG_US, REGION))
+    solo.runner.step_solo()
+    first, *rest = [r for r in solo.ask(asked) if not isinstance(r, StageReached)]
     assert first == SegmentTrained(0, msgspec.structs.replace(first.tally), NO_CONTENT, 0, 0)
     assert first.tally.samples == 0
     assert math.isfinite(first.tally.loss_sum)
     assert bool(rest) == (asked != CancelComputation())
-    assert not alone.runner.has_solo_work
+    assert not solo.runner.has_solo_work
 
 
-def test_a_round_that_is_not_finite_ends_the_stretch_before_it_and_is_none_by_itself(
-    alone: Handled,
+def test_non_finite_first_round_gives_empty_segment(
+    solo: Handled,
 ) -> None:
-    alone.begin_anew()
-    alone.memory.states[0].view(np.float32)[:] = np.nan
-    (told,) = only(train(alone, TrainSegment(1, 0, 0, LONG_US, REGION)), SegmentTrained)
+    solo.begin_anew()
+    solo.memory.states[0].view(np.float32)[:] = np.nan
+    (told,) = only(train(solo, TrainSegment(1, 0, 0, LONG_US, REGION)), SegmentTrained)
     assert told.rounds == 0
     assert math.isnan(told.tally.loss_sum)
     assert told.result == NO_CONTENT
 
 
 class Amended:
-    """A job whose tallies are changed; the round is None for held-out samples."""
+    """A job wrapper that modifies tallies. The round is None for held-out samples."""
 
     def __init__(self, job: Job, amend: Callable[[int | None, Tally], Tally]) -> None:
         self._job, self._amend = job, amend
@@ -238,14 +240,14 @@ class Amended:
         return self._amend(None, self._job.evaluate(state, start, count))
 
 
-def test_stretches_report_weights_skipped_held_out_samples_and_an_exception(alone: Handled) -> None:
+def test_segments_report_weights_skipped_held_out_samples_and_exception(solo: Handled) -> None:
     def amend(number: int | None, tally: Tally) -> Tally:
         if number == 5:
             return Tally(tally.samples, math.nan, 0, fault="sample 3: OSError: \udcff")
         return Tally(tally.samples, 12.0, 0, weight=4.0, skipped=int(number is None))
 
-    state, reports = alone.begin_anew(), list[Report]()
-    opened = alone.runner._require_share_work().opened
+    state, reports = solo.begin_anew(), list[Report]()
+    opened = solo.runner._require_share_work().opened
     opened = dataclasses.replace(opened, job=cast("Job", Amended(opened.job, amend)))
     lone = SoloTrainer(opened, reports.append, lambda *_: None, state, 0)
     for request in (TrainSegment(1, 0, 0, LONG_US, REGION), TrainSegment(2, 1, 5, LONG_US, REGION)):

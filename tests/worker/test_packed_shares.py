@@ -1,4 +1,4 @@
-"""Shares whose sums have 8 bits: parts that come one after the other are added as floats."""
+"""Shares with int8-quantized sums: successive parts are added as floats."""
 
 import math
 
@@ -22,7 +22,7 @@ def numbers_of(packed: Floats) -> Floats:
     return found.reshape(-1, 60)
 
 
-def test_a_share_of_pieces_and_extensions_is_the_whole_rounds_sum_to_within_a_step_of_each(
+def test_extended_share_matches_round_sum_within_one_quantization_step_per_part(
     spec: JobSpec,
 ) -> None:
     packed = msgspec.structs.replace(spec, reduction=Reduction.INT8)
@@ -39,7 +39,7 @@ def test_a_share_of_pieces_and_extensions_is_the_whole_rounds_sum_to_within_a_st
     assert (errors <= 6 * most / 127).all()
 
 
-def test_loss_is_no_number_where_a_part_is_not_finite(spec: JobSpec) -> None:
+def test_loss_is_nan_if_a_part_is_not_finite(spec: JobSpec) -> None:
     with threadpool_limits(1):
         handled = Handled(msgspec.structs.replace(spec, reduction=Reduction.INT8))
         (finite,) = only(handled.ask(share((64, 20))), Computed)

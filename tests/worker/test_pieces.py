@@ -1,4 +1,4 @@
-"""The pieces of a share that changes while it is computed, from both ends of the board."""
+"""Work stealing within a share, seen from the daemon's and the worker's side of the board."""
 
 import socket
 from collections.abc import Callable, Iterator
@@ -60,7 +60,7 @@ def samples_of(piece: Piece) -> range:
     return range(piece.samples.start, piece.samples.start + piece.samples.units)
 
 
-def test_ranges_of_a_share_that_stays_are_pieces_of_which_one_is_the_last() -> None:
+def test_fixed_share_yields_its_ranges_with_last_one_marked() -> None:
     ranges = [UnitRun(3, 4), UnitRun(9, 1)]
     assert list(whole_pieces(ranges)) == [Piece(ranges[0], False), Piece(ranges[1], True)]
     assert list(whole_pieces([])) == [Piece(UnitRun(0, 0), True)]
@@ -75,7 +75,7 @@ def test_ranges_of_a_share_that_stays_are_pieces_of_which_one_is_the_last() -> N
         st.tuples(st.sampled_from(["cede", "hold", "add", "release"]), st.integers(1, 9))
     ),
 )
-def test_what_is_computed_is_what_the_share_has_in_the_end_each_sample_once(
+def test_each_sample_of_final_share_is_computed_exactly_once(
     memory: JobMemory,
     units: int,
     block: int,
@@ -106,7 +106,7 @@ def test_what_is_computed_is_what_the_share_has_in_the_end_each_sample_once(
                 share.release()
         progress = share.progress()
         if not calls or (progress is not None and not progress.left):
-            share.release()  # or the worker would wait for ever
+            share.release()  # otherwise the worker would wait forever
     held = [s for run in share.runs for s in range(run.start, run.start + run.units)]
     assert computed == held
     assert not set(computed) & set(ceded)
@@ -114,7 +114,7 @@ def test_what_is_computed_is_what_the_share_has_in_the_end_each_sample_once(
     assert share.cede(1) is None
 
 
-def test_a_share_that_was_begun_early_shows_at_once_how_long_that_took(memory: JobMemory) -> None:
+def test_speculative_work_is_included_in_progress_immediately(memory: JobMemory) -> None:
     share = SharedMemoryShare(memory, next(TICKETS), FIRST, 1, [UnitRun(0, 40)])
     ranges = [UnitRun(FIRST + 10, 30)]
     cut = ShareBlocks(share.ticket, 8, 8)
@@ -134,13 +134,13 @@ def test_a_share_that_was_begun_early_shows_at_once_how_long_that_took(memory: J
     )
 
 
-def test_a_share_of_which_nothing_is_left_cedes_nothing_and_another_one_is_not_touched(
+def test_exhausted_share_cedes_nothing_and_does_not_affect_next_share(
     memory: JobMemory,
 ) -> None:
     old, worker = opened(memory, 0, 4, block=2, last=3)
     pieces = worker.pieces()
     next(pieces)
-    assert old.progress() is None  # there are no more than the last block is to have
+    assert old.progress() is None  # the remaining samples all belong to the last block
     assert old.cede(1) is None
     new, _ = opened(memory, 8, 4)
     assert old.cede(1) is None
@@ -149,7 +149,7 @@ def test_a_share_of_which_nothing_is_left_cedes_nothing_and_another_one_is_not_t
 
 
 class Meddling:
-    """A job during whose computations something happens to the share."""
+    """A job wrapper that runs one callback before each computation, to modify the share."""
 
     def __init__(self, job: Job, calls: list[Callable[[], object]]) -> None:
         self._job = job
@@ -171,7 +171,7 @@ class Meddling:
         return self._job.compute(state, round_number, start, count, gradient=gradient, ready=ready)
 
 
-def test_sums_that_are_exact_have_the_same_bits_whoever_takes_what_in_the_middle(
+def test_exact_sums_are_bit_identical_despite_work_stealing(
     spec: JobSpec,
 ) -> None:
     spec = msgspec.structs.replace(spec, reduction=Reduction.EXACT, micro_batch_size=16, batch=256)

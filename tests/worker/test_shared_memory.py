@@ -47,20 +47,20 @@ def test_regions_start_on_pages_and_do_not_overlap(layout: JobLayout) -> None:
     ("mib", "results"),
     [(0, 8), (1, 8), (32, 8), (33, 7), (64, 4), (65, 3), (256, 3), (1000, 3)],
 )
-def test_as_many_results_are_kept_as_fit_but_never_too_few(mib: int, results: int) -> None:
+def test_result_count_fits_memory_budget_but_has_a_minimum(mib: int, results: int) -> None:
     layout = JobLayout(BucketLayout((mib * MIB // 4,) if mib else ()), mib * MIB)
     assert result_count(layout) == results
     assert result_count(replace(layout, reserves_state_results=True)) == max(results, 4)
 
 
-def test_legend_stands_behind_all_regions(descriptor: int) -> None:
+def test_model_labels_are_stored_after_all_regions(descriptor: int) -> None:
     memory = SharedMemory.allocate(descriptor, LAYOUT, "\u00e9t\u00e9" * 5000)
     memory.board[:] = -1
     assert read_model_labels(descriptor, LAYOUT) == "\u00e9t\u00e9" * 5000
     assert len(SharedMemory(descriptor, LAYOUT).results) == len(memory.results)
 
 
-def test_a_result_has_room_for_a_state_that_one_node_trains_alone(descriptor: int) -> None:
+def test_result_region_has_room_for_solo_state(descriptor: int) -> None:
     layout = JobLayout(BucketLayout((16,)), state_bytes=10_000)
     memory = SharedMemory.allocate(descriptor, layout)
     for number, state in enumerate(memory.state_results):
@@ -72,7 +72,7 @@ def test_a_result_has_room_for_a_state_that_one_node_trains_alone(descriptor: in
     assert replace(large, reserves_state_results=True).result_bytes == 65 * MIB
 
 
-def test_what_one_side_writes_the_other_reads_region_by_region(descriptor: int) -> None:
+def test_writes_to_each_region_are_visible_to_other_side(descriptor: int) -> None:
     ours = SharedMemory.allocate(descriptor, LAYOUT)
     theirs = SharedMemory(descriptor, LAYOUT)
     ours.sums[0][:] = 1.5
@@ -109,14 +109,17 @@ def test_neither_side_can_resize_allocated_memory(descriptor: int, size: int) ->
 
 @pytest.fixture
 def size_limit() -> Iterator[Callable[[int], None]]:
-    """Limit the size of files. Also a seat belt: a huge reservation that went through would have
-    the kernel kill processes of the whole host."""
+    """Yield a function that limits the file size.
+
+    The limit is also a safeguard: if a huge reservation succeeded, the kernel would kill processes
+    anywhere on the host.
+    """
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     yield lambda size: resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
     resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-def test_more_memory_than_the_host_has_is_a_job_error_that_names_both_sizes(
+def test_exceeding_host_memory_raises_job_error_with_both_sizes(
     descriptor: int, size_limit: Callable[[int], None]
 ) -> None:
     size_limit(64 * MIB)
@@ -127,7 +130,7 @@ def test_more_memory_than_the_host_has_is_a_job_error_that_names_both_sizes(
         SharedMemory.allocate(descriptor, layout)
 
 
-def test_a_reservation_that_the_kernel_refuses_is_a_job_error(
+def test_reservation_refused_by_kernel_raises_job_error(
     descriptor: int, size_limit: Callable[[int], None]
 ) -> None:
     size_limit(MIB)
@@ -136,7 +139,7 @@ def test_a_reservation_that_the_kernel_refuses_is_a_job_error(
         SharedMemory.allocate(descriptor, layout)
 
 
-def test_no_page_of_the_memory_is_mapped_at_its_first_use_after_it_was_touched(
+def test_prefault_avoids_page_faults_on_first_use(
     descriptor: int,
 ) -> None:
     layout = JobLayout(BucketLayout((1 << 20,)), state_bytes=0)
@@ -144,11 +147,11 @@ def test_no_page_of_the_memory_is_mapped_at_its_first_use_after_it_was_touched(
     pages = layout.gradient.nbytes // REGION_ALIGNMENT
     faults: list[int] = []
     for touches in (False, True):
-        memory = SharedMemory(descriptor, layout)  # another process would have its own, too
+        memory = SharedMemory(descriptor, layout)  # a new mapping, as in another process
         if touches:
             memory.prefault()
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
         memory.results[-1][:] = 1.0
         faults.append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
-    assert faults[0] >= pages // 16  # the kernel may map some neighbours at once
+    assert faults[0] >= pages // 16  # the kernel may map neighboring pages in one fault
     assert faults[1] < faults[0] // 4

@@ -1,4 +1,4 @@
-"""greedw under a Python that was built against an old glibc, whose standard library lacks calls."""
+"""greedw on a Python built against an old glibc, whose standard library lacks newer calls."""
 
 import os
 import select
@@ -30,12 +30,12 @@ for module, beginnings in {
         if name.startswith(beginnings):
             delattr(module, name)
 """
-"""As a module that Python loads at its start, before anything of greedw."""
+"""Source of a ``sitecustomize`` module, which Python loads before any of greedw."""
 
 
 @pytest.fixture
 def old_python(tmp_path: Path) -> dict[str, str]:
-    """Return the environment in which Python knows no newer names."""
+    """Return environment variables that make Python lack the newer calls and constants."""
     (tmp_path / "sitecustomize.py").write_text(OLD_PYTHON)
     environment = {"PYTHONPATH": str(tmp_path)}
     code = "import os, fcntl; print(hasattr(os, 'memfd_create') or hasattr(fcntl, 'F_ADD_SEALS'))"
@@ -43,12 +43,12 @@ def old_python(tmp_path: Path) -> dict[str, str]:
         [sys.executable, "-P", "-c", code],
         env=os.environ | environment, capture_output=True, text=True, check=True,
     )  # fmt: skip
-    assert told.stdout == "False\n", "the names are still there"
+    assert told.stdout == "False\n", "the newer names were not removed"
     return environment
 
 
 @pytest.mark.slow
-def test_a_node_trains_under_a_python_without_the_newer_calls(old_python: dict[str, str]) -> None:
+def test_node_trains_on_python_without_newer_calls(old_python: dict[str, str]) -> None:
     with LocalCluster(["old"], environment=old_python) as cluster:
         cluster.start()
         cluster.form()
@@ -66,14 +66,14 @@ def test_a_node_trains_under_a_python_without_the_newer_calls(old_python: dict[s
         assert (job["state"], job["reason"]) == ("finished", "")
 
 
-@pytest.fixture(params=["of the standard library", "of greedw"])
-def _both_ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    if request.param == "of greedw":
+@pytest.fixture(params=["standard library", "greedw fallback"])
+def _both_implementations(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "greedw fallback":
         monkeypatch.delattr(os, "memfd_create")
         monkeypatch.delattr(os, "pidfd_open")
 
 
-@pytest.mark.usefixtures("_both_ways")
+@pytest.mark.usefixtures("_both_implementations")
 def test_pidfd_becomes_readable_when_the_process_ends() -> None:
     with subprocess.Popen(["sleep", "60"]) as process:
         descriptor = system_calls.pidfd_open(process.pid)
@@ -85,7 +85,7 @@ def test_pidfd_becomes_readable_when_the_process_ends() -> None:
             os.close(descriptor)
 
 
-@pytest.mark.usefixtures("_both_ways")
+@pytest.mark.usefixtures("_both_implementations")
 @pytest.mark.parametrize(
     ("call", "error"),
     [
@@ -93,15 +93,13 @@ def test_pidfd_becomes_readable_when_the_process_ends() -> None:
         (lambda: system_calls.memfd_create("greedw", 1 << 20), OSError),
     ],
 )
-def test_call_that_fails_raises_what_the_kernel_says(
-    call: Callable[[], int], error: type[OSError]
-) -> None:
+def test_failed_call_raises_kernel_error(call: Callable[[], int], error: type[OSError]) -> None:
     with pytest.raises(error) as caught:
         call()
     assert caught.value.strerror
 
 
-def test_call_that_a_processor_has_no_number_for_is_an_error_and_no_other_call(
+def test_unknown_syscall_number_for_architecture_raises_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delattr(os, "memfd_create")

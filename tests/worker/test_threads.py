@@ -1,4 +1,4 @@
-"""One number says how many threads a job computes with, and shows in no result."""
+"""One setting controls a job's thread count, and results do not depend on it."""
 
 import json
 import os
@@ -24,7 +24,7 @@ from threadpoolctl import threadpool_info
 from greedw_daemon.worker.main import JobRunner
 from greedw_daemon.worker.messages import decode_request
 from greedw_daemon.worker.shared_memory import create_memory
-from greedw_p2p.kernels.thread_pool import HERE
+from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS
 
 def pools():
     return [pool["num_threads"] for pool in threadpool_info()]
@@ -32,16 +32,16 @@ def pools():
 ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 loaded = pools()
 JobRunner(create_memory(), theirs, int(sys.argv[1])).handle(decode_request(sys.stdin.buffer.read()))
-print(json.dumps([loaded, pools(), HERE.team.threads]))
+print(json.dumps([loaded, pools(), PROCESS_DEFAULTS.thread_pool.threads]))
 """
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("threads", [1, 2])
-def test_own_kernels_have_the_threads_and_libraries_one_for_each_that_calls_them(
+def test_kernels_use_configured_threads_and_libraries_are_single_threaded(
     spec: JobSpec, threads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("OPENBLAS_NUM_THREADS", "3")  # the user's, for other programs
+    monkeypatch.setenv("OPENBLAS_NUM_THREADS", "3")  # the user's setting for other programs
     told = subprocess.run(
         [sys.executable, "-c", POOLS, str(threads)],
         input=encode(OpenJob(spec, initialise=False)),
@@ -57,7 +57,7 @@ def test_own_kernels_have_the_threads_and_libraries_one_for_each_that_calls_them
 
 
 @pytest.mark.slow
-def test_gradient_has_the_same_bits_with_any_number_of_threads(
+def test_gradient_is_bit_identical_with_any_thread_count(
     start_worker: "StartWorker", spec: JobSpec
 ) -> None:
     gradients: list[bytes] = []
@@ -75,7 +75,7 @@ def test_gradient_has_the_same_bits_with_any_number_of_threads(
     assert gradients[1:] == gradients[:1] * 2
 
 
-def test_a_worker_that_may_take_several_cores_gives_way_to_others(
+def test_multithreaded_worker_runs_at_lower_priority(
     start_worker: "StartWorker",
 ) -> None:
     own = os.getpriority(os.PRIO_PROCESS, 0)

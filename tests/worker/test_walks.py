@@ -1,4 +1,4 @@
-"""How a worker computes shares of a job whose nodes take steps of their own."""
+"""How a worker computes the shares of a local SGD job."""
 
 from collections.abc import Iterator
 
@@ -30,7 +30,7 @@ ENTRY = EntryId(b"1" * 16)
 
 @pytest.fixture(scope="module")
 def spec() -> JobSpec:
-    """Return a job whose steps leave nothing behind that the next share would begin with."""
+    """Return a job with a stateless optimizer, so that shares are independent."""
     order = {"kind": "mnist-2nn", "batch": STEP, "local_steps": 4, "members": 2, "epochs": 1}
     order |= {"optimizer": "sgd", "learning_rate": 0.1}
     return JobRequest.parse(order).spec(JOB, open_data("mnist-2nn", ""))
@@ -38,7 +38,7 @@ def spec() -> JobSpec:
 
 @pytest.fixture(scope="module")
 def whole(opened: Handled) -> Iterator[Gradient]:
-    """Return the sum over a share that is computed at once."""
+    """Yield the sum of a share that is computed in one piece."""
     with threadpool_limits(1):
         opened.begin_anew()
         opened.ask(share(WHOLE, round_number=0))
@@ -49,9 +49,7 @@ def assert_near(found: Gradient, expected: Gradient) -> None:
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-6 * np.abs(expected).max())
 
 
-def test_blocks_ranges_and_later_additions_are_parts_of_one_walk(
-    opened: Handled, whole: Gradient
-) -> None:
+def test_blocks_ranges_and_extensions_form_one_trajectory(opened: Handled, whole: Gradient) -> None:
     half = 4 * STEP
     for requests in (
         [share(WHOLE, round_number=0, blocks=ShareBlocks(1, 3 * STEP, STEP))],
@@ -63,15 +61,13 @@ def test_blocks_ranges_and_later_additions_are_parts_of_one_walk(
         assert_near(opened.memory.sums[0], whole)
 
 
-def test_a_share_that_is_computed_anew_begins_at_the_agreed_parameters(
-    opened: Handled, whole: Gradient
-) -> None:
+def test_recomputed_share_starts_from_agreed_parameters(opened: Handled, whole: Gradient) -> None:
     opened.begin_anew()
     opened.ask(share((8 * STEP, 2 * STEP), round_number=0), share(WHOLE, round_number=0))
     assert_near(opened.memory.sums[0], whole)
 
 
-def test_a_host_that_gives_half_of_its_speed_rests_between_the_steps_of_a_long_share(
+def test_throttled_worker_sleeps_between_steps_of_long_share(
     opened: Handled,
 ) -> None:
     opened.begin_anew()
@@ -80,7 +76,7 @@ def test_a_host_that_gives_half_of_its_speed_rests_between_the_steps_of_a_long_s
     reports = opened.ask(share(run, round_number=0, allowed_percent=20))
     (polite,) = only(reports, Computed)
     assert only(reports, StageReached)
-    assert polite.compute_us < 3 * free.compute_us  # rests are no work
+    assert polite.compute_us < 3 * free.compute_us  # duty-cycle sleep is not compute time
 
 
 @pytest.mark.parametrize(
@@ -91,7 +87,7 @@ def test_a_host_that_gives_half_of_its_speed_rests_between_the_steps_of_a_long_s
     ],
     ids=["another-share", "a-commit"],
 )
-def test_a_long_share_that_nobody_wants_any_more_is_given_up_after_a_step(
+def test_canceled_long_share_is_abandoned_after_a_step(
     opened: Handled, later: list[Request]
 ) -> None:
     opened.begin_anew()
@@ -101,7 +97,7 @@ def test_a_long_share_that_nobody_wants_any_more_is_given_up_after_a_step(
     assert [one.samples for one in others] == [WHOLE[1]] * (len(later) == 2)
 
 
-def test_a_share_goes_on_while_more_is_to_be_added_to_it(opened: Handled, whole: Gradient) -> None:
+def test_pending_extension_does_not_cancel_share(opened: Handled, whole: Gradient) -> None:
     opened.begin_anew()
     half = 4 * STEP
     opened.ask(share((0, half), round_number=0), share((half, half), round_number=0, extends=True))

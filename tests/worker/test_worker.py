@@ -1,4 +1,4 @@
-"""What a worker computes, and whose memory holds it."""
+"""The worker's computations and the shared memory that holds their results."""
 
 import asyncio
 import math
@@ -43,7 +43,7 @@ FIRST, SECOND = EntryId(b"1" * 16), EntryId(b"2" * 16)
 
 @pytest.fixture(scope="module")
 def job(spec: JobSpec) -> Iterator[Job]:
-    # A BLAS of several threads sums in another order than the worker's one.
+    # A multithreaded BLAS sums in a different order than the worker's single-threaded one.
     with threadpool_limits(1):
         yield open_job(spec)
 
@@ -70,17 +70,17 @@ def tally_of(computed: Computed) -> Tally:
 
 
 def sum_of(job: Job, state: StateBytes, ranges: list[tuple[int, int]]) -> Gradient:
-    """The gradients of several runs of round 1, added in their order."""
+    """Return the sum of the gradients of several ranges of round 1, added in order."""
     first, *others = (gradient_of(job, state, 1, *run)[0] for run in ranges)
     for gradient in others:
         first += gradient
     return first
 
 
-# -- a job that is open ---------------------------------------------------------------------------
+# -- an open job -----------------------------------------------------------------------------------
 
 
-def test_gradient_in_shared_memory_is_the_one_computed_in_process(
+def test_gradient_in_shared_memory_matches_in_process_computation(
     opened: Handled, job: Job
 ) -> None:
     state = opened.begin_anew()
@@ -93,7 +93,7 @@ def test_gradient_in_shared_memory_is_the_one_computed_in_process(
     assert buckets_of(reports) == list(range(len(job.layout.gradient.buckets)))
 
 
-def test_the_time_for_applying_a_result_is_told_once_with_the_share_after_it(
+def test_apply_time_is_reported_once_with_next_share(
     opened: Handled,
 ) -> None:
     opened.begin_anew()
@@ -110,7 +110,7 @@ def test_the_time_for_applying_a_result_is_told_once_with_the_share_after_it(
     assert told == [False, False, True, False]
 
 
-def test_a_share_of_several_runs_is_their_sum_in_order_with_each_bucket_told_once(
+def test_share_of_several_ranges_is_summed_in_order_and_reports_each_bucket_once(
     opened: Handled, job: Job
 ) -> None:
     ranges = [(100, 5), (64, 20), (130, 1)]
@@ -121,7 +121,7 @@ def test_a_share_of_several_runs_is_their_sum_in_order_with_each_bucket_told_onc
     assert buckets_of(reports) == list(range(len(job.layout.gradient.buckets)))
 
 
-def test_an_extension_is_added_to_what_is_there_and_its_figures_are_its_own(
+def test_extension_adds_to_existing_sum_and_reports_only_its_own_tally(
     opened: Handled, job: Job
 ) -> None:
     held, more = [(64, 20)], [(100, 5), (110, 2)]
@@ -133,7 +133,7 @@ def test_an_extension_is_added_to_what_is_there_and_its_figures_are_its_own(
     assert buckets_of(reports) == list(range(len(job.layout.gradient.buckets)))
 
 
-def test_loss_is_no_number_where_the_gradients_are_not_finite(opened: Handled) -> None:
+def test_loss_is_nan_if_gradients_are_not_finite(opened: Handled) -> None:
     opened.begin_anew()
     (finite,) = only(opened.ask(share((64, 20))), Computed)
     opened.memory.sums[0][5] = np.inf
@@ -142,7 +142,7 @@ def test_loss_is_no_number_where_the_gradients_are_not_finite(opened: Handled) -
     assert math.isnan(infinite.loss_sum)
 
 
-def test_a_share_of_no_samples_gives_zeros_and_all_buckets(opened: Handled) -> None:
+def test_empty_share_gives_zeros_and_all_buckets(opened: Handled) -> None:
     opened.begin_anew()
     reports = opened.ask(share())
     assert not opened.memory.sums[0].any()
@@ -150,9 +150,7 @@ def test_a_share_of_no_samples_gives_zeros_and_all_buckets(opened: Handled) -> N
     assert len(buckets_of(reports)) == len(opened.memory.layout.gradient.buckets)
 
 
-def test_an_evaluation_scores_held_out_samples_adds_their_figures_and_readies_no_bucket(
-    opened: Handled, job: Job
-) -> None:
+def test_evaluation_sums_held_out_tallies_and_reports_no_bucket(opened: Handled, job: Job) -> None:
     state = opened.begin_anew()
     runs = UnitRun(0, 30), UnitRun(50, 7)
     reports = opened.ask(Evaluate(EntryIndex(2), BALLOT, runs))
@@ -161,7 +159,7 @@ def test_an_evaluation_scores_held_out_samples_adds_their_figures_and_readies_no
     assert buckets_of(reports) == []
 
 
-def test_state_after_two_applied_entries_is_the_one_computed_in_process(
+def test_state_after_two_applied_entries_matches_in_process_computation(
     opened: Handled, job: Job
 ) -> None:
     state, memory = opened.begin_anew(), opened.memory
@@ -179,7 +177,7 @@ def test_state_after_two_applied_entries_is_the_one_computed_in_process(
         state = after
 
 
-def test_a_state_that_was_written_into_the_other_copy_is_adopted(opened: Handled, job: Job) -> None:
+def test_state_written_into_other_copy_is_adopted(opened: Handled, job: Job) -> None:
     state = opened.begin_anew()
     state[:4] = 1
     opened.memory.states[1][:] = state
@@ -190,7 +188,7 @@ def test_a_state_that_was_written_into_the_other_copy_is_adopted(opened: Handled
     assert opened.ask(Apply(FIRST, 0, 3)) == [Applied(FIRST, digest_of(after))]
 
 
-def test_worker_flips_to_no_entry_twice_and_to_none_that_is_not_applied(opened: Handled) -> None:
+def test_flip_to_unapplied_or_already_flipped_entry_raises(opened: Handled) -> None:
     opened.begin_anew()
     opened.memory.results[0][:] = 0
     with pytest.raises(RuntimeError, match="the other copy holds nothing"):
@@ -203,7 +201,7 @@ def test_worker_flips_to_no_entry_twice_and_to_none_that_is_not_applied(opened: 
         opened.ask(Flip(FIRST))
 
 
-def test_exact_shares_and_extensions_are_the_whole_rounds_sum_in_any_order(spec: JobSpec) -> None:
+def test_exact_shares_and_extensions_equal_round_sum_in_any_order(spec: JobSpec) -> None:
     exact = msgspec.structs.replace(spec, reduction=Reduction.EXACT, micro_batch_size=8)
     with threadpool_limits(1):
         job, handled = open_job(exact), Handled(exact)
@@ -218,7 +216,7 @@ def test_exact_shares_and_extensions_are_the_whole_rounds_sum_in_any_order(spec:
         handled.close()
 
 
-def test_an_undivided_gradient_is_told_of_when_all_of_it_is_computed(spec: JobSpec) -> None:
+def test_unstreamed_gradient_is_reported_once_when_complete(spec: JobSpec) -> None:
     with threadpool_limits(1):
         handled = Handled(msgspec.structs.replace(spec, streams_buckets=False))
         reports = handled.ask(share((0, 32), (32, 32)))
@@ -226,10 +224,10 @@ def test_an_undivided_gradient_is_told_of_when_all_of_it_is_computed(spec: JobSp
         handled.close()
 
 
-# -- before that ----------------------------------------------------------------------------------
+# -- opening a job ---------------------------------------------------------------------------------
 
 
-def test_worker_tells_which_data_it_has_and_comes_to_readiness_in_stages(
+def test_worker_reports_its_data_and_startup_stages(
     start_worker: "StartWorker", spec: JobSpec, job: Job
 ) -> None:
     async def main() -> None:
@@ -248,7 +246,7 @@ def test_worker_tells_which_data_it_has_and_comes_to_readiness_in_stages(
             assert digest == digest_of(expected)
             worker.send(share((64, 40)))
             await recorder.until(lambda: recorder.computed)
-            # Part of the time is the gradient's size, whatever the share; none of it is negative.
+            # Part of the time depends only on the gradient's size. Both parts are positive.
             compute_us = recorder.computed[0].compute_us
             assert 0 < worker.memory.fixed_cost.fixed_us_of(compute_us, 40) < compute_us
 
@@ -256,7 +254,7 @@ def test_worker_tells_which_data_it_has_and_comes_to_readiness_in_stages(
 
 
 @pytest.mark.usefixtures("fork_workers")
-def test_data_that_is_missing_or_not_what_the_spec_names_is_an_error_and_the_worker_goes_on(
+def test_missing_or_mismatched_data_raises_and_worker_continues(
     start_worker: "StartWorker", tmp_path: Path, spec: JobSpec
 ) -> None:
     async def main() -> None:
@@ -276,14 +274,14 @@ def test_data_that_is_missing_or_not_what_the_spec_names_is_an_error_and_the_wor
 
 
 @pytest.mark.usefixtures("fork_workers")
-def test_an_answer_goes_to_its_own_request_after_one_was_cancelled(
+def test_reply_matches_its_request_after_another_was_canceled(
     start_worker: "StartWorker",
 ) -> None:
     async def main() -> None:
         async with start_worker() as (worker, _), asyncio.timeout(60):
             given_up = asyncio.ensure_future(worker.probe_data("mnist-2nn", "/nowhere"))
             kept = asyncio.ensure_future(worker.probe_data("mnist-2nn", ""))
-            await asyncio.sleep(0)  # both have asked, none has its answer
+            await asyncio.sleep(0)  # both requests are sent and unanswered
             given_up.cancel()
             assert await kept == open_data("mnist-2nn", "")
             assert given_up.cancelled()
@@ -291,7 +289,7 @@ def test_an_answer_goes_to_its_own_request_after_one_was_cancelled(
     uvloop.run(main())
 
 
-def test_nothing_is_done_for_a_job_that_is_not_open() -> None:
+def test_request_without_open_job_raises() -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs, pytest.raises(RuntimeError, match="no job is open"):
         JobRunner(-1, theirs).handle(Apply(FIRST, 0, 0))

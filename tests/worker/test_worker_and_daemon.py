@@ -1,4 +1,4 @@
-"""That a daemon goes on whatever its worker does, and that no worker goes on without its daemon."""
+"""The daemon keeps running whatever its worker does, and no worker outlives its daemon."""
 
 import asyncio
 import os
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .conftest import RunLoop, StartWorker
 
 LOST_S = 2.0
-"""Within which nothing may be left of a worker whose daemon was killed."""
+"""Time within which a worker must exit after its daemon was killed."""
 
 
 def environment_of(pid: int) -> dict[str, str]:
@@ -46,12 +46,12 @@ async def lags_until(done: Callable[[], object], tick_s: float = 0.01) -> list[f
     return lags
 
 
-# -- its daemon goes on --------------------------------------------------------------------------
+# -- the daemon keeps running ----------------------------------------------------------------------
 
 
 def assert_heartbeats_went_on(lags: list[float], ticks_min: int) -> None:
     late = sorted(lags)[int(0.95 * len(lags))]
-    # The most of the ticks, not all: other processes on the host take their share of it too.
+    # Check the 95th percentile, not every tick: other processes compete for the CPU.
     assert len(lags) >= ticks_min
     assert late < 0.05, f"heartbeats came late: {late:.3f} s"
     assert max(lags) < 1.0
@@ -59,7 +59,7 @@ def assert_heartbeats_went_on(lags: list[float], ticks_min: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_workers")
-def test_heartbeats_go_on_while_a_worker_holds_its_interpreter(
+def test_heartbeats_continue_while_worker_holds_its_gil(
     start_worker: "StartWorker",
     run_loop: "RunLoop",
     spec: JobSpec,
@@ -79,7 +79,7 @@ def test_heartbeats_go_on_while_a_worker_holds_its_interpreter(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_workers")
-def test_heartbeats_go_on_while_a_worker_is_stopped_and_it_goes_on_afterwards(
+def test_heartbeats_continue_while_worker_is_suspended_and_worker_resumes(
     start_worker: "StartWorker", run_loop: "RunLoop", spec: JobSpec
 ) -> None:
     async def main() -> None:
@@ -100,7 +100,7 @@ def test_heartbeats_go_on_while_a_worker_is_stopped_and_it_goes_on_afterwards(
 
 
 @pytest.mark.slow
-def test_heartbeats_go_on_while_a_worker_compiles(
+def test_heartbeats_continue_while_worker_compiles(
     start_worker: "StartWorker", spec: JobSpec, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     keep_most_kernels(tmp_path)
@@ -116,7 +116,7 @@ def test_heartbeats_go_on_while_a_worker_compiles(
     uvloop.run(main())
 
 
-def test_worker_outlives_the_signals_that_ask_its_daemon_to_end(
+def test_worker_ignores_shutdown_signals_meant_for_daemon(
     start_worker: "StartWorker",
 ) -> None:
     async def main() -> None:
@@ -130,7 +130,7 @@ def test_worker_outlives_the_signals_that_ask_its_daemon_to_end(
     uvloop.run(main())
 
 
-def test_worker_takes_no_module_from_the_daemons_directory_and_no_systemd_socket(
+def test_worker_inherits_no_modules_from_working_directory_and_no_systemd_socket(
     start_worker: "StartWorker", monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (tmp_path / "msgspec.py").write_text("raise SystemExit('the wrong module')")
@@ -145,7 +145,7 @@ def test_worker_takes_no_module_from_the_daemons_directory_and_no_systemd_socket
     uvloop.run(main())
 
 
-# -- its daemon dies -----------------------------------------------------------------------------
+# -- the daemon dies -------------------------------------------------------------------------------
 
 DAEMON = """
 import asyncio, sys
@@ -159,11 +159,11 @@ from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.executor.requests import BucketReady, Compute
 
 class Printer:
-    def heard(self, report):
+    def on_report(self, report):
         if isinstance(report, BucketReady):
             print("computing", flush=True)
-    def said(self, text): pass
-    def ended(self, reason, *, has_raised): print("ended", reason, flush=True)
+    def on_output(self, text): pass
+    def on_exit(self, reason, *, has_raised): print("ended", reason, flush=True)
 
 async def main(computes):
     worker = await Worker.start(JobId("job-1"), Printer(), JobMemory())
@@ -174,7 +174,7 @@ async def main(computes):
         spec = JobSpec(JobId("job-1"), "mnist-2nn", "", *sizes, 1, 64, 0.1, 0.9, 3)
         await worker.prepare(spec, initialise=True)
         where = EntryIndex(0), Ballot(0, NodeId("0" * 32)), 0
-        worker.ask(Compute(*where, (UnitRun(0, 64),), extends=False))
+        worker.send(Compute(*where, (UnitRun(0, 64),), extends=False))
     else:
         print("idle", flush=True)
     await asyncio.Event().wait()
@@ -183,7 +183,7 @@ uvloop.run(main(sys.argv[1] == "computes"))
 """
 
 
-@pytest.mark.parametrize("does", ["idles", "computes", "reacts to nothing"])
+@pytest.mark.parametrize("does", ["idles", "computes", "is suspended"])
 def test_no_worker_outlives_a_killed_daemon(does: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(FAULT_VARIABLE, "hang:60")  # a long computation
     program = [sys.executable, "-c", DAEMON, does]
@@ -195,11 +195,11 @@ def test_no_worker_outlives_a_killed_daemon(does: str, monkeypatch: pytest.Monke
             assert daemon.stdout.readline().strip() == (
                 "computing" if does == "computes" else "idle"
             )
-            if does == "reacts to nothing":
+            if does == "is suspended":
                 os.kill(pid, signal.SIGSTOP)
             daemon.kill()
             poller = select.poll()
             poller.register(worker, select.POLLIN)
-            assert poller.poll(LOST_S * 1000), f"the worker lived {LOST_S} s after its daemon"
+            assert poller.poll(LOST_S * 1000), f"the worker outlived its daemon by {LOST_S} s"
         finally:
             os.close(worker)

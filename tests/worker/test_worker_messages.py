@@ -47,23 +47,23 @@ REPORTS: list[messages.Report] = [
 
 
 @pytest.mark.parametrize("request_", REQUESTS, ids=lambda r: type(r).__name__)
-def test_request_survives_the_socket(request_: messages.Request) -> None:
+def test_request_round_trips(request_: messages.Request) -> None:
     assert messages.decode_request(messages.encode(request_)) == request_
 
 
 @pytest.mark.parametrize("report", REPORTS, ids=lambda r: type(r).__name__)
-def test_report_survives_the_socket(report: messages.Report) -> None:
+def test_report_round_trips(report: messages.Report) -> None:
     assert messages.decode_report(messages.encode(report)) == report
 
 
-def test_a_loss_that_is_no_number_survives_the_socket() -> None:
+def test_nan_loss_round_trips() -> None:
     report = messages.Computed(EntryIndex(1), BALLOT, 4, math.nan, 1, 1234)
     again = messages.decode_report(messages.encode(report))
     assert isinstance(again, messages.Computed)
     assert math.isnan(again.loss_sum)
 
 
-def test_a_request_is_no_report_and_the_other_way_round() -> None:
+def test_request_does_not_decode_as_report_and_vice_versa() -> None:
     with pytest.raises(MalformedMessageError):
         messages.decode_report(messages.encode(REQUESTS[3]))
     with pytest.raises(MalformedMessageError):
@@ -71,19 +71,19 @@ def test_a_request_is_no_report_and_the_other_way_round() -> None:
 
 
 @given(garbage=st.binary(max_size=256))
-def test_garbage_raises_a_peer_error_or_nothing(garbage: bytes) -> None:
+def test_garbage_decodes_or_raises_malformed_message_error(garbage: bytes) -> None:
     for decode in (messages.decode_request, messages.decode_report):
         with contextlib.suppress(MalformedMessageError):
             decode(garbage)
 
 
 @given(text=st.text(st.characters(), max_size=50), copies=st.integers(1, 200))
-def test_a_clipped_text_fits_into_a_failure_whatever_is_in_it(text: str, copies: int) -> None:
+def test_any_truncated_text_fits_into_failure_report(text: str, copies: int) -> None:
     clipped = messages.truncate_text(text * copies)
     assert len(clipped) <= TEXT_CHARS_MAX
     report = messages.Failed(clipped, clipped)
     assert messages.decode_report(messages.encode(report)) == report
 
 
-def test_clipping_keeps_the_end_of_a_text() -> None:
+def test_truncation_keeps_end_of_text() -> None:
     assert messages.truncate_text("x" * TEXT_CHARS_MAX + "the cause").endswith("the cause")

@@ -1,6 +1,7 @@
-"""How a worker ends, by its own fault or not, and that its daemon goes on.
+"""Worker failures and shutdown, and that the daemon survives them.
 
-Those that compute are forked: to start one costs a second. The others show that one starts.
+Most tests that compute use forked workers, because a normal start takes a second. The other tests
+cover the normal start.
 """
 
 import asyncio
@@ -44,11 +45,11 @@ if TYPE_CHECKING:
 
 
 ALONE = "GREEDW_TEST_ALONE"
-"""Set in a process that runs a single test."""
+"""Environment variable that marks a subprocess that runs a single test."""
 
 
 def open_descriptors() -> set[str]:
-    # Listing the directory needs a descriptor of its own, which is gone when it is read.
+    # Listing the directory uses a descriptor that is closed before its link can be read.
     found: set[str] = set()
     for entry in os.listdir("/proc/self/fd"):
         try:
@@ -61,7 +62,7 @@ def open_descriptors() -> set[str]:
 @contextmanager
 def descriptors_left(spare: int) -> Generator[None, None, None]:
     """Let this process open no more than ``spare`` descriptors."""
-    # Or what earlier tests have left behind makes room meanwhile.
+    # Otherwise leftovers of earlier tests could free descriptors during the test.
     for thread in threading.enumerate():
         if thread.name == "touch memory":
             thread.join(10)
@@ -87,12 +88,12 @@ def descriptors_left(spare: int) -> Generator[None, None, None]:
 
 
 def has_children() -> bool:
-    """Tell whether a worker is left, beside what serves this process from one test to the next."""
+    """Return whether a child process remains, ignoring the resource tracker and fork server."""
     commands = (" ".join(child.cmdline()) for child in psutil.Process().children())
     return any(not re.search("resource_tracker|fork_server", command) for command in commands)
 
 
-# -- it fails ------------------------------------------------------------------------------------
+# -- the worker fails ------------------------------------------------------------------------------
 
 
 def test_killed_worker_is_reported_once_with_the_signal(
@@ -127,7 +128,7 @@ def test_crash_in_native_code_is_reported_with_its_stack(start_worker: "StartWor
 
 
 @pytest.mark.usefixtures("fork_workers")
-def test_exception_in_a_job_is_reported_with_type_text_and_place(
+def test_exception_in_job_is_reported_with_type_message_and_location(
     start_worker: "StartWorker", spec: JobSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(FAULT_VARIABLE, "raise:1")
@@ -149,7 +150,7 @@ def test_exception_in_a_job_is_reported_with_type_text_and_place(
 
 
 @pytest.mark.usefixtures("fork_workers")
-def test_end_without_a_word_is_reported_with_status_and_last_lines(
+def test_silent_exit_is_reported_with_status_and_last_output(
     start_worker: "StartWorker", spec: JobSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(FAULT_VARIABLE, "exit:0")
@@ -162,12 +163,12 @@ def test_end_without_a_word_is_reported_with_status_and_last_lines(
         (reason,) = recorder.losses
         how, last = reason.splitlines()
         assert how == f"worker of job job-1 ended with exit status {FAULT_EXIT_CODE}"
-        assert last == f"{FAULT_VARIABLE} asked for the end in round 0"
+        assert last == f"{FAULT_VARIABLE} asked for an exit in round 0"
 
     uvloop.run(main())
 
 
-def test_death_during_a_request_is_raised_there_and_nowhere_else(
+def test_death_during_request_is_raised_only_to_its_caller(
     start_worker: "StartWorker", run_loop: "RunLoop", spec: JobSpec
 ) -> None:
     async def main() -> None:
@@ -182,7 +183,7 @@ def test_death_during_a_request_is_raised_there_and_nowhere_else(
     run_loop(main())
 
 
-def test_python_that_does_not_come_up_is_a_worker_error_with_its_last_lines(
+def test_interpreter_startup_failure_raises_worker_error_with_last_output(
     start_worker: "StartWorker", run_loop: "RunLoop", monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONHOME", "/nowhere")
@@ -198,7 +199,7 @@ def test_python_that_does_not_come_up_is_a_worker_error_with_its_last_lines(
 
 
 @pytest.mark.usefixtures("fork_workers")
-def test_worker_that_takes_no_requests_any_more_is_killed_and_reported(
+def test_worker_that_stops_reading_requests_is_killed_and_reported(
     start_worker: "StartWorker", spec: JobSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(FAULT_VARIABLE, "hang:60")
@@ -209,15 +210,17 @@ def test_worker_that_takes_no_requests_any_more_is_killed_and_reported(
             for number in range(10_000):
                 compute(worker, number % 100)
             await recorder.until(lambda: recorder.losses)
-        assert recorder.losses == ["worker of job job-1 was killed: it takes no more requests"]
+        assert recorder.losses == ["worker of job job-1 was killed: it stopped reading requests"]
 
     uvloop.run(main())
 
 
-def test_no_descriptors_left_is_a_worker_error_and_leaks_none(start_worker: "StartWorker") -> None:
+def test_descriptor_exhaustion_raises_worker_error_and_leaks_none(
+    start_worker: "StartWorker",
+) -> None:
     if ALONE not in os.environ:
-        # What earlier tests have left behind would make room at any moment.
-        name = f"{__file__}::test_no_descriptors_left_is_a_worker_error_and_leaks_none"
+        # Use a new process: leftovers of earlier tests could free descriptors at any time.
+        name = f"{__file__}::test_descriptor_exhaustion_raises_worker_error_and_leaks_none"
         ours = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
         command = [sys.executable, "-m", "pytest", "-q", "-n", "0", name]
         done = subprocess.run(
@@ -237,21 +240,27 @@ def test_no_descriptors_left_is_a_worker_error_and_leaks_none(start_worker: "Sta
         for spare in range(7):  # each of the first steps fails once
             with (
                 descriptors_left(spare),
-                pytest.raises(WorkerError, match=r"cannot be (made|started): Too many open files"),
+                pytest.raises(
+                    WorkerError,
+                    match=(
+                        r"(cannot create the job's shared memory|cannot be started): Too many "
+                        r"open files"
+                    ),
+                ),
             ):
                 async with start_worker():
                     pass
-            # What earlier tests have left behind may go meanwhile.
+            # Descriptors left by earlier tests may be closed in the meantime.
             assert not open_descriptors() - before
         assert not has_children()
 
     uvloop.run(main())
 
 
-def test_a_flood_on_stderr_neither_blocks_the_worker_nor_is_kept_whole(
+def test_flood_on_stderr_does_not_block_worker_and_is_truncated(
     start_worker: "StartWorker", monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Hundreds of KiB, several times what a pipe holds: without a reader it would never come up.
+    # Hundreds of KiB, several times a pipe's capacity: without a reader, startup would block.
     monkeypatch.setenv("PYTHONVERBOSE", "1")
 
     async def main() -> None:
@@ -267,7 +276,7 @@ def test_a_flood_on_stderr_neither_blocks_the_worker_nor_is_kept_whole(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_workers")
-def test_another_process_goes_on_in_the_memory_of_a_dead_one(
+def test_replacement_worker_resumes_in_shared_memory_of_dead_one(
     start_worker: "StartWorker", run_loop: "RunLoop", spec: JobSpec
 ) -> None:
     entry = EntryId(b"1" * 16)
@@ -306,7 +315,9 @@ def test_another_process_goes_on_in_the_memory_of_a_dead_one(
     run_loop(main())
 
 
-def test_worker_that_is_ended_is_reported_with_the_reason(start_worker: "StartWorker") -> None:
+def test_killed_unresponsive_worker_is_reported_with_given_reason(
+    start_worker: "StartWorker",
+) -> None:
     async def main() -> None:
         async with start_worker() as (worker, recorder):
             freeze(worker)
@@ -318,7 +329,7 @@ def test_worker_that_is_ended_is_reported_with_the_reason(start_worker: "StartWo
     uvloop.run(main())
 
 
-# -- its daemon ends it --------------------------------------------------------------------------
+# -- the daemon stops the worker -------------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("fork_workers")
@@ -343,7 +354,7 @@ def test_stop_leaves_no_process_no_descriptor_and_reports_no_failure(
 
 
 @pytest.mark.usefixtures("fork_workers")
-def test_stop_ends_a_worker_at_once_in_the_middle_of_its_computation(
+def test_stop_terminates_computing_worker_immediately(
     start_worker: "StartWorker", spec: JobSpec
 ) -> None:
     async def main() -> None:
@@ -361,7 +372,7 @@ def test_stop_ends_a_worker_at_once_in_the_middle_of_its_computation(
     uvloop.run(main())
 
 
-def test_stop_ends_a_worker_that_reacts_to_nothing(start_worker: "StartWorker") -> None:
+def test_stop_terminates_suspended_worker(start_worker: "StartWorker") -> None:
     async def main() -> None:
         async with start_worker() as (worker, recorder):
             freeze(worker)
@@ -372,7 +383,7 @@ def test_stop_ends_a_worker_that_reacts_to_nothing(start_worker: "StartWorker") 
     uvloop.run(main())
 
 
-def test_stop_that_is_cancelled_kills_and_reaps_the_worker(
+def test_canceled_stop_kills_and_reaps_worker(
     start_worker: "StartWorker", run_loop: "RunLoop"
 ) -> None:
     async def main() -> None:
@@ -387,7 +398,7 @@ def test_stop_that_is_cancelled_kills_and_reaps_the_worker(
     run_loop(main())
 
 
-def test_a_request_that_is_awaited_when_the_worker_is_stopped_raises(
+def test_pending_request_raises_when_worker_is_stopped(
     start_worker: "StartWorker", spec: JobSpec
 ) -> None:
     async def main() -> None:
@@ -401,7 +412,7 @@ def test_a_request_that_is_awaited_when_the_worker_is_stopped_raises(
     uvloop.run(main())
 
 
-def test_kill_needs_no_loop(recorder: "Recorder", run_loop: "RunLoop") -> None:
+def test_kill_needs_no_event_loop(recorder: "Recorder", run_loop: "RunLoop") -> None:
     workers: list[Worker] = []
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""Workers of programs in another environment of this machine, which must have the same greedw."""
+"""Program workers in another Python environment, which must contain the same greedw."""
 
 import shutil
 import sys
@@ -23,8 +23,8 @@ from tests.worker.conftest import JOB
 if TYPE_CHECKING:
     from tests.worker.conftest import Recorder
 
-LIBRARIES = [Path(folder) for folder in sys.path if folder.endswith("-packages")]
-"""Where this environment has what greedw needs."""
+LIBRARIES = [Path(directory) for directory in sys.path if directory.endswith("-packages")]
+"""Directories of this environment that contain greedw's dependencies."""
 
 PACKAGES = [Path(package.__file__ or "").parent for package in (greedw_p2p, greedw_daemon)]
 
@@ -33,19 +33,19 @@ MakePython = Callable[..., Path]
 
 @pytest.fixture
 def make_python(tmp_path: Path) -> MakePython:
-    """Make a virtual environment that has the modules in some folders; return its interpreter."""
+    """Return a factory for interpreters of virtual environments that import given directories."""
 
-    def make(*folders: Path) -> Path:
+    def make(*directories: Path) -> Path:
         venv.create(tmp_path / "env", symlinks=True)
         (packages,) = (tmp_path / "env").glob("lib/python*/site-packages")
-        (packages / "found.pth").write_text("\n".join(map(str, folders)))
+        (packages / "found.pth").write_text("\n".join(map(str, directories)))
         return tmp_path / "env" / "bin" / "python"
 
     return make
 
 
 def start_in(python: Path, recorder: "Recorder") -> str:
-    """Start a worker there and end it; return the interpreter that it was started with."""
+    """Start and stop a worker with ``python``. Return the interpreter on its command line."""
     found: list[str] = []
 
     async def main() -> None:
@@ -63,20 +63,20 @@ def start_in(python: Path, recorder: "Recorder") -> str:
     return found[0]
 
 
-def test_worker_runs_in_another_environment_that_has_the_same_greedw(
+def test_worker_runs_in_another_environment_with_same_greedw(
     make_python: MakePython, recorder: "Recorder"
 ) -> None:
     python = make_python(*(package.parent for package in PACKAGES), *LIBRARIES)
     assert start_in(python, recorder) == str(python)
 
 
-def test_environment_without_greedw_is_refused_with_the_line_that_installs_it(
+def test_environment_without_greedw_is_rejected_with_install_command(
     make_python: MakePython, recorder: "Recorder", tmp_path: Path
 ) -> None:
     needed = tmp_path / "needed"
     needed.mkdir()
-    for found in (path for folder in LIBRARIES for path in folder.iterdir()):
-        place = needed / found.name  # the first folder that has a name counts
+    for found in (path for directory in LIBRARIES for path in directory.iterdir()):
+        place = needed / found.name  # the first directory with this name wins
         if not found.name.startswith(("greedw", "__")) and not place.exists():
             place.symlink_to(found)
     python = make_python(needed)
@@ -85,7 +85,7 @@ def test_environment_without_greedw_is_refused_with_the_line_that_installs_it(
     assert f": pip --python {python} install " in caught.value.hint
 
 
-def test_environment_with_another_greedw_is_refused_and_both_are_named(
+def test_environment_with_different_greedw_is_rejected_with_both_versions(
     make_python: MakePython, recorder: "Recorder", tmp_path: Path
 ) -> None:
     for package in PACKAGES:
@@ -99,9 +99,9 @@ def test_environment_with_another_greedw_is_refused_and_both_are_named(
     assert caught.value.hint
 
 
-def test_interpreter_that_is_not_there_is_refused_by_name(
-    recorder: "Recorder", tmp_path: Path
-) -> None:
+def test_missing_interpreter_is_rejected_by_name(recorder: "Recorder", tmp_path: Path) -> None:
     missing = tmp_path / "python"
-    with pytest.raises(DataSetError, match=f"{missing}, where .* cannot be run: No such file"):
+    with pytest.raises(
+        DataSetError, match=f"{missing}, the interpreter .* cannot be run: No such file"
+    ):
         start_in(missing, recorder)

@@ -1,4 +1,4 @@
-"""What users' programs print reaches the daemon's log, but cannot flood it."""
+"""The output of users' programs reaches the daemon's log but cannot flood it."""
 
 import structlog
 
@@ -6,7 +6,7 @@ from greedw_daemon.worker.hosting.output import LINE_BYTES_MAX, LINES_MAX, Worke
 from greedw_p2p.ids import JobId
 
 
-def test_lines_are_logged_whole_and_an_endless_one_is_cut() -> None:
+def test_lines_are_logged_whole_and_overlong_line_is_truncated() -> None:
     with structlog.testing.capture_logs() as logged:
         output = WorkerOutput(JobId("tiny-1"))
         for part in (b"epoch 1\nlo", b"ss 0.5\n\n", b"x" * 2 * LINE_BYTES_MAX, b"y\nthe end"):
@@ -16,7 +16,7 @@ def test_lines_are_logged_whole_and_an_endless_one_is_cut() -> None:
     assert texts == ["epoch 1", "loss 0.5", "x" * LINE_BYTES_MAX, "the end"]
 
 
-def test_lines_without_end_are_counted() -> None:
+def test_lines_over_rate_limit_are_only_counted() -> None:
     now_s = 0.0
     with structlog.testing.capture_logs() as logged:
         said: list[str] = []

@@ -1,4 +1,4 @@
-"""Samples that are read ahead in other processes: the same ones, whatever becomes of a loader."""
+"""Prefetching in loader processes yields the same samples even if a loader fails."""
 
 import os
 import signal
@@ -16,14 +16,14 @@ from greedw_daemon.worker.programs.loader_pool import LoaderPool
 from greedw_p2p.programs.reading import MicroBatch, Read
 
 SLOW_S = 0.002
-"""To read a micro-batch: enough for loaders to pay."""
+"""Time to read one micro-batch, long enough that loaders are worthwhile."""
 
 MakeLoaders = Callable[..., LoaderPool]
 
 
 @pytest.fixture
 def make_loaders() -> Iterator[MakeLoaders]:
-    """Make loaders that end with the test."""
+    """Yield a factory for loader pools that are closed after the test."""
     made: list[LoaderPool] = []
 
     def make(read: Read, most: int = 1) -> LoaderPool:
@@ -43,13 +43,13 @@ def parts(first: int, count: int = 4) -> list[MicroBatch]:
 
 
 def slowly(part: MicroBatch) -> tuple[int, int]:
-    """Return which one it is, and who has read it."""
+    """Return the micro-batch's start and the reader's process ID, after a delay."""
     time.sleep(SLOW_S)
     return part.start, os.getpid()
 
 
 def read_by_loaders(made: LoaderPool, rounds: int = 2) -> set[int]:
-    """Read rounds until loaders read all of one; return their process ids."""
+    """Read until loaders have served ``rounds`` whole rounds. Return their process IDs."""
     for number in range(100):
         readers = {pid for _, pid in made.batches(parts(4 * number), parts(4 * number + 4))}
         if os.getpid() not in readers:
@@ -59,21 +59,21 @@ def read_by_loaders(made: LoaderPool, rounds: int = 2) -> set[int]:
     raise AssertionError("the worker still reads samples itself")
 
 
-def test_loaders_read_what_comes_next_and_batches_come_in_order(make_loaders: MakeLoaders) -> None:
+def test_loaders_prefetch_next_round_and_batches_arrive_in_order(make_loaders: MakeLoaders) -> None:
     made = make_loaders(slowly, 2)
     assert read_by_loaders(made)
-    for first in (400, 404, 300, 304):  # the third is not what was expected
+    for first in (400, 404, 300, 304):  # the third round differs from the prefetched one
         found = [place for place, _ in made.batches(parts(first), parts(first + 4))]
         assert found == list(range(first, first + 4))
 
 
-def test_samples_that_are_quickly_read_have_no_loader(make_loaders: MakeLoaders) -> None:
+def test_no_loader_is_started_for_fast_reads(make_loaders: MakeLoaders) -> None:
     made = make_loaders(lambda part: (part.start, os.getpid()))
     for first in range(0, 40, 4):
         assert [pid for _, pid in made.batches(parts(first), parts(first + 4))] == [os.getpid()] * 4
 
 
-def test_error_of_a_sample_is_raised_in_the_worker_and_loaders_go_on(
+def test_sample_error_is_raised_in_worker_and_loaders_continue(
     make_loaders: MakeLoaders,
 ) -> None:
     def read(part: MicroBatch) -> tuple[int, int]:
@@ -91,7 +91,7 @@ def test_error_of_a_sample_is_raised_in_the_worker_and_loaders_go_on(
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["dies", "hangs"])
-def test_worker_reads_itself_what_a_loader_owes_that_dies_or_hangs(
+def test_worker_reads_pending_batches_of_dead_or_hung_loader(
     make_loaders: MakeLoaders,
     number: signal.Signals,
     monkeypatch: pytest.MonkeyPatch,
@@ -104,10 +104,10 @@ def test_worker_reads_itself_what_a_loader_owes_that_dies_or_hangs(
     found = list(made.batches(parts(1000, 40), ()))
     assert [place for place, _ in found] == list(range(1000, 1040))
     assert found[-1][1] == os.getpid()
-    assert "a loader is given up" in capfd.readouterr().err
+    assert "stopped a loader" in capfd.readouterr().err
 
 
-def test_what_cannot_be_sent_is_read_by_the_worker_from_then_on(make_loaders: MakeLoaders) -> None:
+def test_unpicklable_batches_make_worker_read_samples_itself(make_loaders: MakeLoaders) -> None:
     def read(part: MicroBatch) -> tuple[int, Any]:
         time.sleep(SLOW_S)
         return part.start, lambda: part
@@ -120,7 +120,7 @@ def test_what_cannot_be_sent_is_read_by_the_worker_from_then_on(make_loaders: Ma
     assert not made._loaders
 
 
-def test_loaders_have_their_own_place_in_a_file_that_was_open_before(
+def test_loaders_have_own_offset_in_inherited_file(
     make_loaders: MakeLoaders, tmp_path: Path
 ) -> None:
     path = tmp_path / "numbers"
@@ -129,7 +129,7 @@ def test_loaders_have_their_own_place_in_a_file_that_was_open_before(
 
         def read(part: MicroBatch) -> tuple[int, int]:
             file.seek(8 * part.start)
-            time.sleep(SLOW_S)  # for others to move the place meanwhile
+            time.sleep(SLOW_S)  # gives other readers time to move the offset
             return int(np.frombuffer(file.read(8), np.int64)[0]), os.getpid()
 
         made = make_loaders(read, 2)
@@ -139,7 +139,7 @@ def test_loaders_have_their_own_place_in_a_file_that_was_open_before(
         assert made._loaders
 
 
-def test_a_batch_comes_as_it_was_made() -> None:
+def test_batch_survives_transfer_unchanged() -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     images = torch.randn(4, 3, 5, 5)
     batch = {
@@ -163,5 +163,5 @@ def test_a_batch_comes_as_it_was_made() -> None:
     assert found["parameter"].requires_grad
     for one, other in zip(found["arrays"], batch["arrays"], strict=True):
         assert np.array_equal(one, other)
-    found["plain"].add_(1)  # as a program may do with its batch
+    found["plain"].add_(1)  # a program may modify its batch in place
     assert not torch.equal(found["plain"], images)
