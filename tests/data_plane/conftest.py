@@ -1,4 +1,4 @@
-"""Data planes over real sockets: a cluster of them, and one with a raw connection to it."""
+"""Data planes on real sockets: a cluster of them, and a single one with a scripted peer."""
 
 import asyncio
 import contextlib
@@ -47,7 +47,7 @@ def member(number: int) -> MemberId:
 
 
 class Greeting(asyncio.BufferedProtocol):
-    """Reads exactly as many bytes as a greeting has, pauses, and hands the transport over."""
+    """Protocol that reads exactly ``nbytes``, pauses, and passes the transport on."""
 
     def __init__(self, nbytes: int, greeted: Callable[[asyncio.Transport, bytes], None]) -> None:
         self._view = memoryview(bytearray(nbytes))
@@ -69,7 +69,7 @@ class Greeting(asyncio.BufferedProtocol):
 
 
 Trees = tuple[int, dict[int, int], dict[int, int]]
-"""A stripe: its weight, and each node's parent in the tree up and in the tree down."""
+"""A stripe: its weight, and each node's parent in the reduce and in the broadcast tree."""
 
 
 def parent_in(tree: dict[int, int], number: int) -> NodeId | None:
@@ -91,7 +91,7 @@ class Host:
         self.result: Vector = np.zeros(LAYOUT.elements, np.float32)
         self.dials = 0
         self.blocked: set[NodeId] = set()
-        """Nodes that do not answer its dialling."""
+        """Nodes that this host cannot connect to."""
 
         self.on_bucket: Callable[[int], None] | None = None
         self.accepted: list[asyncio.Transport] = []
@@ -115,7 +115,7 @@ class Host:
         self.plane.begin(order, AttemptMemory(self.own, self.result), self.on_bucket)
 
     def compute(self, *, buckets: int | None = None) -> None:
-        """Declare the first buckets ready, or all of them and the figures."""
+        """Mark the first ``buckets`` buckets as ready, or else all of them and the metrics."""
         order = self.order
         for bucket in order.layout.send_order[:buckets]:
             self.plane.own_bucket_ready(order.index, order.ballot, bucket)
@@ -172,7 +172,7 @@ class Host:
 
 
 class Cluster:
-    """Hosts 0..n-1 and their orders; host 0 is the root unless ``parents`` says otherwise."""
+    """Hosts 0..n-1 and their attempt specs. Host 0 is the root unless it is given a parent."""
 
     def __init__(self, count: int) -> None:
         self.hosts = [Host(number, self) for number in range(count)]
@@ -194,7 +194,7 @@ class Cluster:
     def orders(
         self, parents: dict[int, int], *, index: int = 1, ballot: int = 0, **changes: Any
     ) -> dict[int, AttemptSpec]:
-        """Return the order of every node in ``parents`` (node to parent) and of the root."""
+        """Return each node's spec for one tree, given as a map from node to parent."""
         return self.striped([(1, parents, parents)], index=index, ballot=ballot, **changes)
 
     def striped(
@@ -206,7 +206,7 @@ class Cluster:
         layout: BucketLayout = LAYOUT,
         **changes: Any,
     ) -> dict[int, AttemptSpec]:
-        """Return every node's order for stripes along trees of their own, up and down."""
+        """Return each node's spec for stripes that have their own reduce and broadcast trees."""
         _, first, _ = stripes[0]
         numbers = sorted(set(first) | set(first.values()) or {0})
         common: dict[str, Any] = {
@@ -254,7 +254,7 @@ class Cluster:
             self.hosts[number].compute()
 
     def expected(self, orders: dict[int, AttemptSpec]) -> Vector:
-        """Return the sum of these very trees by numpy, each stripe divided once."""
+        """Return the expected mean, summed by numpy in the order of each stripe's tree."""
         layout = next(iter(orders.values())).layout
         result = np.zeros(layout.elements, np.float32)
         for place, stripe in enumerate(next(iter(orders.values())).stripes):
@@ -274,7 +274,7 @@ class Cluster:
         return next(n for n, order in orders.items() if order.stripes[place].is_root)
 
     async def check_result(self, orders: dict[int, AttemptSpec]) -> None:
-        """Wait for the end on every node, and compare bytes and digests."""
+        """Wait until every node has finished, and compare bytes and digests."""
         expected = self.expected(orders).tobytes()
         digest = content_digest(memoryview(expected))
         for number, order in orders.items():
@@ -286,7 +286,7 @@ class Cluster:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Let the loop run until something holds; ``run`` bounds the wait."""
+    """Yield to the event loop until ``condition`` holds. ``run`` bounds the wait."""
     while True:
         if condition():
             return
@@ -294,7 +294,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:
-    """Run a test in its own loop, with a limit on all its waits together."""
+    """Run a test in its own event loop, with an overall timeout."""
     uvloop.run(asyncio.wait_for(test, WAIT_S))
 
 
@@ -312,7 +312,7 @@ def random_tree(count: int) -> dict[int, int]:
 
 
 async def stalled(host: Host) -> None:
-    """Wait until a node has done all it can before the others go on."""
+    """Wait until a node can make no more progress without the other nodes."""
     phase, rounds = host.plane.phase(), 0
     while rounds < 20:
         await asyncio.sleep(0)
@@ -320,7 +320,7 @@ async def stalled(host: Host) -> None:
         phase = host.plane.phase()
 
 
-# -- one data plane, and a peer that is forged byte by byte ------------------------------------
+# -- one data plane with a scripted peer -----------------------------------------------------------
 
 ME = MemberId(NodeId("0" * 32), Incarnation(1))
 PEER = MemberId(NodeId("f" * 32), Incarnation(1))
@@ -342,7 +342,7 @@ def chunk(
     value: float = 1.0,
     kind: type[PartChunk | ResultChunk] = PartChunk,
 ) -> bytes:
-    """A chunk's frame, whole."""
+    """Return the complete frame of a chunk."""
     bucket, number = CHUNKS[place]
     body = np.full(nbytes // 4 + 1, value, np.float32).tobytes()[:nbytes]
     return encode(kind(*key, bucket, number), body) + body
@@ -354,7 +354,7 @@ def result_chunk(
     key: tuple[LineageId, EntryIndex, Ballot, int] = KEY,
     value: float = 1.0,
 ) -> bytes:
-    """A chunk of the result, whole."""
+    """Return the complete frame of a result chunk."""
     return chunk(place, key=key, value=value, kind=ResultChunk)
 
 
@@ -364,7 +364,7 @@ def part_summary(member: MemberId = PEER, start: int = 1, units: int = 1) -> byt
 
 
 def raw_order(*, is_root: bool, layout: BucketLayout = RAW_LAYOUT, **changes: Any) -> AttemptSpec:
-    """Return the order of a node with one neighbour, in one stripe."""
+    """Return the attempt spec of a node with one neighbor and one stripe."""
     parent, children = (None, (PEER.node,)) if is_root else (PEER.node, ())
     whole = StripeSpec(
         number=0,
@@ -394,7 +394,7 @@ def raw_order(*, is_root: bool, layout: BucketLayout = RAW_LAYOUT, **changes: An
 
 
 class Raw:
-    """One end of a connection whose other end the data plane has."""
+    """A scripted peer that exchanges raw bytes with a real data plane."""
 
     def __init__(self) -> None:
         self.events: asyncio.Queue[AttemptFinished | AttemptBroken] = asyncio.Queue()
@@ -455,7 +455,7 @@ class Raw:
         await self.rest()
 
     async def rest(self) -> bytes:
-        """Read what comes until the data plane has dropped the connection."""
+        """Return all bytes received until the data plane drops the connection."""
         received = bytearray()
         with contextlib.suppress(ConnectionError):
             while piece := await self.reader.read(65_536):
@@ -476,9 +476,9 @@ class Raw:
 
     async def _dial(self, node: NodeId, tree: int) -> asyncio.Transport:
         if node != PEER.node:
-            await asyncio.Event().wait()  # nobody answers there
+            await asyncio.Event().wait()  # other nodes never answer
         await self.connect()
-        raise ConnectionRefusedError("the data plane has just adopted one")
+        raise ConnectionRefusedError("the data plane has just adopted a connection")
 
 
 def run_raw(test: Callable[[Raw], Awaitable[None]]) -> None:

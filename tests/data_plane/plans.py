@@ -1,4 +1,4 @@
-"""Plans of several stripes, each a weight and two trees."""
+"""All-reduce plans. Each stripe has a weight, a reduce tree and a broadcast tree."""
 
 import numpy as np
 
@@ -6,7 +6,7 @@ from .conftest import Trees, chain, random_tree, star
 
 
 def ring(count: int) -> list[Trees]:
-    """N stripes; all that is summed or spread goes from a node to the next."""
+    """Return ``count`` stripes in which every node sends only to the next node."""
     return [
         (
             1,
@@ -18,18 +18,18 @@ def ring(count: int) -> list[Trees]:
 
 
 def sharded_star(count: int) -> list[Trees]:
-    """Each node is the root of a star of its own."""
+    """Return one star per node, rooted at that node."""
     stars = [{n: root for n in range(count) if n != root} for root in range(count)]
     return [(1, tree, tree) for tree in stars]
 
 
 def two_ways(count: int) -> list[Trees]:
-    """One stripe, a star up and a chain down."""
+    """Return one stripe that reduces along a star and broadcasts along a chain."""
     return [(1, star(count), chain(count))]
 
 
 def unequal(count: int) -> list[Trees]:
-    """Three stripes of other sizes: a chain up and a star down, a random tree, and the reverse."""
+    """Return three stripes of unequal weight that combine a chain, a star and a random tree."""
     tree = random_tree(count)
     return [(5, chain(count), star(count)), (1, tree, tree), (9, star(count), tree)]
 
@@ -38,7 +38,7 @@ PLANS = [ring, sharded_star, two_ways, unequal]
 
 
 def edges(stripes: list[Trees]) -> int:
-    """Return the number of pairs of neighbours, of every stripe."""
+    """Return the number of neighbor pairs, summed over all stripes."""
     return sum(
         len({frozenset(edge) for tree in (up, down) for edge in tree.items()})
         for _, up, down in stripes
@@ -46,7 +46,7 @@ def edges(stripes: list[Trees]) -> int:
 
 
 def random_stripes(rng: np.random.Generator, count: int) -> list[Trees]:
-    """Return up to four stripes along trees over nodes in any order, rooted anywhere."""
+    """Return up to four stripes with random trees and random roots."""
 
     def tree(places: list[int]) -> dict[int, int]:
         return {places[at]: places[int(rng.integers(at))] for at in range(1, len(places))}
@@ -64,5 +64,5 @@ def random_stripes(rng: np.random.Generator, count: int) -> list[Trees]:
 
 
 def random_chunk_bytes(rng: np.random.Generator) -> int:
-    """Return the size of chunks; seldom the least, of which a round has thousands."""
+    """Return a random chunk size. The smallest is rare: it needs thousands of chunks a round."""
     return int(rng.choice([64, 1000, 4096, 65_536], p=[0.1, 0.3, 0.3, 0.3]))

@@ -1,4 +1,4 @@
-"""Buckets of a result are told of one by one, each when nobody writes it any more."""
+"""Each bucket of a result is reported as soon as its bytes are final."""
 
 from collections.abc import Callable
 from functools import partial
@@ -11,7 +11,7 @@ from .plans import PLANS
 
 @pytest.mark.parametrize("count", [1, 2, 5])
 @pytest.mark.parametrize("plan", PLANS)
-def test_each_bucket_is_told_of_once_on_every_node_and_has_its_last_bytes_then(
+def test_each_bucket_is_reported_once_on_every_node_with_its_final_bytes(
     plan: Callable[[int], list[Trees]], count: int
 ) -> None:
     async def scenario() -> None:

@@ -56,7 +56,7 @@ ORDER = AttemptSpec(
     number=numbers,
     elements=numbers,
 )
-def test_head_of_a_chunk_is_the_codec_s_for_numbers_of_every_length(
+def test_precomputed_chunk_header_matches_the_codec_for_integers_of_any_size(
     indices: list[int], ballot: int, stripe: int, bucket: int, number: int, elements: int
 ) -> None:
     elements %= 1 << 16
@@ -70,7 +70,7 @@ def test_head_of_a_chunk_is_the_codec_s_for_numbers_of_every_length(
         assert frames.results == [encode(ResultChunk(*named), body)]
 
 
-def test_summary_of_the_largest_cluster_with_all_it_may_carry_fits_into_a_header() -> None:
+def test_largest_possible_summary_fits_in_a_header() -> None:
     everybody = tuple(member(number) for number in range(MEMBERS_MAX))
     frames = StripeFrames(replace(ORDER, participants=everybody), STRIPE, ChunkHeads(()))
     most = 2**62 - 1
@@ -104,7 +104,7 @@ def test_summary_of_the_largest_cluster_with_all_it_may_carry_fits_into_a_header
     assert len(encode(summary)) <= BULK_HEADER_BYTES_MAX
 
 
-def test_what_does_not_come_from_a_participant_is_not_carried() -> None:
+def test_reports_from_non_participants_are_dropped() -> None:
     frames = StripeFrames(ORDER, STRIPE, ChunkHeads(()))
     stranger = member(7).node
     frames.add_reports(

@@ -1,4 +1,4 @@
-"""What a peer must not send to a data plane, and what comes of it."""
+"""How a data plane handles protocol violations by a peer."""
 
 import asyncio
 
@@ -41,7 +41,7 @@ WRONG_LENGTHS = {
 
 
 @pytest.mark.parametrize("sent", WRONG_LENGTHS.values(), ids=WRONG_LENGTHS)
-def test_a_body_of_another_length_than_the_plan_says_is_refused_and_the_link_dropped(
+def test_body_of_wrong_length_is_rejected_and_the_link_is_dropped(
     sent: bytes,
 ) -> None:
     async def test(raw: Raw) -> None:
@@ -65,9 +65,9 @@ FAULTS: dict[str, tuple[bytes, str]] = {
     "no header": (pack_prefix(65, 0, 0), "MalformedMessageError"),
     "an unknown kind": (pack_prefix(200, 1, 0) + b"\x90", "MalformedMessageError: kind 200"),
     "a control message": (pack_prefix(16, 1, 0) + b"\x90", "MalformedMessageError: a Heartbeat"),
-    "a header that is none": (pack_prefix(65, 2, 0) + b"\xc1\xc1", "MalformedMessageError"),
+    "an invalid header": (pack_prefix(65, 2, 0) + b"\xc1\xc1", "MalformedMessageError"),
     "a skipped chunk": (chunk(1), "MalformedMessageError: chunk 1 of bucket 0 came"),
-    "a repeated chunk": (chunk(0) + chunk(0), "chunk 1 of bucket 0 was due"),
+    "a repeated chunk": (chunk(0) + chunk(0), "expected chunk 1 of bucket 0"),
     "an early summary": (chunk(0) + part_summary(), "5 chunks missing"),
     "a second opening": (OPEN, "opened the same stream twice"),
     "a chunk after the last": (
@@ -76,7 +76,7 @@ FAULTS: dict[str, tuple[bytes, str]] = {
     ),
     "another stripe": (
         chunk(0, key=(LINEAGE, EntryIndex(5), FIRST, 1)),
-        "a frame of stripe 1 came on a connection for stripe 0",
+        "a frame of stripe 1 arrived on a connection for stripe 0",
     ),
     "a chunk of a result": (
         result_chunk(0),
@@ -95,7 +95,7 @@ FAULTS: dict[str, tuple[bytes, str]] = {
 
 
 @pytest.mark.parametrize(("sent", "reason"), FAULTS.values(), ids=FAULTS)
-def test_what_the_protocol_forbids_is_named_and_the_link_dropped(sent: bytes, reason: str) -> None:
+def test_protocol_violation_is_reported_and_the_link_is_dropped(sent: bytes, reason: str) -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         raw.begin(raw_order(is_root=True))
@@ -135,7 +135,7 @@ def test_peer_has_one_connection_for_a_stripe_however_many_it_opens() -> None:
     run_raw(test)
 
 
-def test_a_chunk_before_the_stream_was_opened_drops_the_link_and_the_child_may_come_again() -> None:
+def test_chunk_before_stream_open_drops_the_link_and_the_child_can_reconnect() -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         raw.begin(raw_order(is_root=True))
@@ -154,10 +154,10 @@ def test_a_chunk_before_the_stream_was_opened_drops_the_link_and_the_child_may_c
         (part_summary(start=0), PEER, "the units overlap at 0"),
         (part_summary(units=2), ME, "3 units were summed, the round has 2"),
         (part_summary(member=ME), PEER, "is in the sum twice"),
-        (part_summary(member=MemberId(PEER.node, Incarnation(2))), PEER, "takes no part"),
+        (part_summary(member=MemberId(PEER.node, Incarnation(2))), PEER, "is not a participant"),
     ],
 )
-def test_root_refuses_sums_that_are_not_the_round_and_keeps_the_link(
+def test_root_rejects_invalid_contributions_and_keeps_the_link(
     summary: bytes, peer: MemberId, reason: str
 ) -> None:
     async def test(raw: Raw) -> None:
@@ -175,14 +175,14 @@ def test_root_refuses_sums_that_are_not_the_round_and_keeps_the_link(
     run_raw(test)
 
 
-def test_a_summary_that_comes_twice_is_refused() -> None:
+def test_duplicate_summary_is_rejected() -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         own = np.ones(RAW_LAYOUT.elements, np.float32)
         raw.plane.begin(raw_order(is_root=True), AttemptMemory(own, raw.result))
         for bucket in range(2):
             raw.plane.own_bucket_ready(EntryIndex(5), FIRST, bucket)
-        raw.writer.write(GOOD_WAY_UP + part_summary())  # this node has not told its own figures
+        raw.writer.write(GOOD_WAY_UP + part_summary())  # this node has not reported its metrics
         event = await raw.broken()
         assert event.reason == "MalformedMessageError: a summary came twice"
 

@@ -1,4 +1,4 @@
-"""A connection on which a peer sends both its sums and the result, as in a ring."""
+"""A connection on which a peer sends both partial sums and the result, as in a ring."""
 
 import asyncio
 from dataclasses import replace
@@ -12,20 +12,23 @@ from .conftest import OPEN, PEER, Raw, chunk, raw_order, result_chunk, run_raw, 
 
 THIRD = NodeId("8" * 32)
 TURNS = [0, 1, 2, -1, -2, 3, -3, 4, -4, 5]
-"""Chunks of sums, and with a minus those of results, after the first of each."""
+"""Chunk order on the wire: partial sums, and result chunks as negative numbers.
+
+The test inserts result chunk 0 after the first entry.
+"""
 
 
 def both_ways() -> AttemptSpec:
-    """Return an order where the peer sends sums, and the result that it makes of all too."""
+    """Return a spec in which the peer is both a reduce child and the broadcast parent."""
     order = raw_order(is_root=True)
-    # This node sums for a third one, whom nobody can reach here.
+    # The reduce parent is a third node, which is unreachable in this test.
     others = (*order.participants, MemberId(THIRD, Incarnation(1)))
     stripe = replace(order.stripes[0], up_parent=THIRD, down_parent=PEER.node, down_children=())
     return replace(order, stripes=(stripe,), participants=others)
 
 
 @pytest.mark.parametrize("step", [1, 33, 100_000])
-def test_sums_and_results_come_by_turns_on_one_connection(step: int) -> None:
+def test_partial_sums_and_results_are_interleaved_on_one_connection(step: int) -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         raw.begin(both_ways())
@@ -34,7 +37,7 @@ def test_sums_and_results_come_by_turns_on_one_connection(step: int) -> None:
         for at in range(0, len(stream), step):
             raw.writer.write(stream[at : at + step])
             await asyncio.sleep(0)
-        # Of the last chunk there is no result yet, but the sum.
+        # The last chunk holds the partial sum, because its result has not arrived.
         await until(lambda: bool((raw.result[1280:] == 4.0).all()))
         assert (raw.result[:1280] == 9.0).all()
 
@@ -44,12 +47,12 @@ def test_sums_and_results_come_by_turns_on_one_connection(step: int) -> None:
 @pytest.mark.parametrize(
     ("sent", "reason"),
     [
-        (chunk(0) + result_chunk(1), "chunk 1 of bucket 0 of the result came, chunk 0"),
+        (chunk(0) + result_chunk(1), "chunk 1 of bucket 0 of the result came, expected chunk 0"),
         (result_chunk(0), "came before it was summed here"),
-        (chunk(0) + chunk(0), "chunk 0 of bucket 0 came, chunk 1 of bucket 0 was due"),
+        (chunk(0) + chunk(0), "chunk 0 of bucket 0 came, expected chunk 1 of bucket 0"),
     ],
 )
-def test_each_of_two_sequences_on_one_connection_is_held_to_its_order(
+def test_chunk_order_is_enforced_for_both_streams_on_one_connection(
     sent: bytes, reason: str
 ) -> None:
     async def test(raw: Raw) -> None:

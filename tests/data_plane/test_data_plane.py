@@ -47,12 +47,12 @@ def test_result_is_the_numpy_sum_of_the_tree_on_every_node(
                 await cluster.check_result(orders)
             assert sum(host.dials for host in cluster.hosts) == count - 1
             for host, own in zip(cluster.hosts, before, strict=True):
-                assert host.own.tobytes() == own.tobytes(), "own sums are needed again"
+                assert host.own.tobytes() == own.tobytes(), "a retry needs the local sums"
 
     run(scenario())
 
 
-def test_root_learns_who_took_part_with_figures_reports_and_links() -> None:
+def test_root_collects_contributions_metrics_reports_and_links() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
             orders = cluster.orders(chain(4))
@@ -72,7 +72,7 @@ def test_root_learns_who_took_part_with_figures_reports_and_links() -> None:
     run(scenario())
 
 
-def test_an_empty_layout_carries_only_figures() -> None:
+def test_empty_layout_carries_only_metrics() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
             untouched = cluster.hosts[2].result.copy()
@@ -89,7 +89,7 @@ def test_an_empty_layout_carries_only_figures() -> None:
 
 
 @pytest.mark.parametrize("late", [0, 1, 2])
-def test_a_node_that_begins_late_finds_what_was_sent_before(late: int) -> None:
+def test_node_that_starts_late_receives_data_sent_earlier(late: int) -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
             cluster.begin(first := cluster.orders(chain(4)))
@@ -100,7 +100,7 @@ def test_a_node_that_begins_late_finds_what_was_sent_before(late: int) -> None:
             for number in early:
                 cluster.hosts[number].begin(orders[number])
             cluster.compute(early)
-            # What the late one still runs is nothing: streams of entry 2 wait unread meanwhile.
+            # The late node runs no attempt, so the streams of entry 2 wait unread.
             assert cluster.hosts[late].plane.phase() == "idle"
             await asyncio.wait([asyncio.create_task(stalled(cluster.hosts[late - 1 or 2]))])
             cluster.hosts[late].begin(orders[late])
@@ -110,7 +110,7 @@ def test_a_node_that_begins_late_finds_what_was_sent_before(late: int) -> None:
     run(scenario())
 
 
-def test_a_bucket_travels_before_the_next_one_is_ready() -> None:
+def test_bucket_is_sent_before_the_next_one_is_ready() -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
             orders = cluster.orders(star(2))
@@ -127,7 +127,7 @@ def test_a_bucket_travels_before_the_next_one_is_ready() -> None:
     run(scenario())
 
 
-def test_the_direction_of_an_edge_may_turn_on_the_same_connection() -> None:
+def test_edge_can_reverse_direction_on_the_same_connection() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             for index, parents in enumerate([{1: 0, 2: 1}, {0: 1, 1: 2}, {0: 1, 2: 1}], start=1):
@@ -140,7 +140,7 @@ def test_the_direction_of_an_edge_may_turn_on_the_same_connection() -> None:
     run(scenario())
 
 
-def test_a_lower_ballot_is_replaced_in_the_middle_and_its_leftovers_are_skipped() -> None:
+def test_higher_ballot_replaces_a_running_attempt_and_stale_frames_are_skipped() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
             for index in range(1, 6):
@@ -196,12 +196,12 @@ def test_cancel_of_another_attempt_changes_nothing() -> None:
         (0, "broadcast: waiting for chunk 2 of lab-0"),
     ],
 )
-def test_a_neighbour_that_dies_in_the_middle_is_named_with_the_phase(
+def test_neighbor_that_dies_during_an_attempt_is_reported_with_the_phase(
     killed: int, phase: str
 ) -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            # Small first buckets: everybody has two chunks of the result before the death.
+            # The first buckets are small, so all nodes have two result chunks before the failure.
             layout = BucketLayout((16, 16, 4096))
             orders = cluster.orders(chain(3), layout=layout, window_chunks=3)
             cluster.begin(orders)
@@ -233,7 +233,7 @@ def test_a_connection_lost_between_attempts_is_dialled_again() -> None:
     run(scenario())
 
 
-def test_a_connection_lost_before_the_parent_began_is_replaced_and_everything_sent_again() -> None:
+def test_connection_lost_before_the_parent_starts_is_replaced_and_all_data_is_resent() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             orders = cluster.orders(chain(3))
@@ -272,7 +272,7 @@ def test_a_parent_that_cannot_be_reached_breaks_the_attempt_within_the_deadline(
 
 
 @pytest.mark.parametrize("field", ["view_digest", "plan_digest"])
-def test_another_view_or_plan_is_found_at_both_ends_and_the_connection_survives(
+def test_view_or_plan_mismatch_is_detected_at_both_ends_and_the_connection_survives(
     field: str,
 ) -> None:
     async def scenario() -> None:
@@ -296,7 +296,7 @@ def test_another_view_or_plan_is_found_at_both_ends_and_the_connection_survives(
     run(scenario())
 
 
-def test_a_child_that_is_none_by_the_plan_is_refused_by_name() -> None:
+def test_stream_from_a_node_that_is_not_a_child_is_rejected_by_name() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             orders = cluster.orders({1: 0, 2: 0})
@@ -305,12 +305,12 @@ def test_a_child_that_is_none_by_the_plan_is_refused_by_name() -> None:
             cluster.hosts[2].begin(astray[2])
             event = await cluster.hosts[1].broken()
             assert event.peer == node_id(2)
-            assert "lab-2 opened a stream, but is no child" in event.reason
+            assert "lab-2 opened a stream, but is not a child" in event.reason
 
     run(scenario())
 
 
-def test_a_new_lineage_waits_for_those_behind_and_skips_what_is_left_of_the_old_one() -> None:
+def test_new_lineage_waits_for_lagging_nodes_and_skips_frames_of_the_old_lineage() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             old = cluster.orders(chain(3), index=9)
@@ -329,7 +329,7 @@ def test_a_new_lineage_waits_for_those_behind_and_skips_what_is_left_of_the_old_
     run(scenario())
 
 
-def test_figures_of_the_last_attempt_are_kept() -> None:
+def test_metrics_of_the_last_attempt_are_kept() -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
             orders = cluster.orders(star(2))
@@ -346,7 +346,7 @@ def test_figures_of_the_last_attempt_are_kept() -> None:
     run(scenario())
 
 
-def test_many_rounds_over_random_trees_and_pieces_all_end_with_the_right_bytes() -> None:
+def test_random_trees_and_chunk_sizes_give_the_correct_result() -> None:
     async def scenario() -> None:
         rng = np.random.default_rng(5)
         async with Cluster(5) as cluster:
@@ -370,7 +370,7 @@ def test_many_rounds_over_random_trees_and_pieces_all_end_with_the_right_bytes()
     run(scenario())
 
 
-def test_root_of_the_largest_star_goes_on_with_all_children_that_have_waited() -> None:
+def test_root_of_the_largest_star_resumes_all_paused_children() -> None:
     async def test() -> None:
         async with Cluster(MEMBERS_MAX) as cluster:
             sizes = {"window_chunks": 64, "chunk_bytes": 1024, "send_buffer_bytes": 0}

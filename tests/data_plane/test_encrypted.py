@@ -1,4 +1,4 @@
-"""Connections over TLS: frames that wait for it, and a socket that is lost unannounced."""
+"""TLS connections: backpressure, and sockets that close before the protocol is notified."""
 
 import asyncio
 import ssl
@@ -16,7 +16,7 @@ from .conftest import PEER, Raw, run_raw, until
 
 
 async def connect(raw: Raw, contexts: TlsContexts) -> tuple[asyncio.Transport, Any]:
-    """Let the data plane have a connection over TLS; return both its ends."""
+    """Let the data plane adopt a TLS connection, and return both of its ends."""
     loop = asyncio.get_running_loop()
     accepted: asyncio.Future[Any] = loop.create_future()
 
@@ -45,9 +45,9 @@ def contexts(tmp_path_factory: pytest.TempPathFactory) -> TlsContexts:
     return found
 
 
-@pytest.mark.parametrize("meets", ["tick", "loss of the peer", "sampling", "second connection"])
-def test_whatever_meets_a_tls_connection_without_its_socket_drops_it_and_goes_on(
-    contexts: TlsContexts, meets: str
+@pytest.mark.parametrize("operation", ["tick", "loss of the peer", "sampling", "second connection"])
+def test_tls_connection_without_a_socket_is_dropped_without_an_error_by_any_operation(
+    contexts: TlsContexts, operation: str
 ):
     async def test(raw: Raw):
         told: list[dict[str, Any]] = []
@@ -56,8 +56,10 @@ def test_whatever_meets_a_tls_connection_without_its_socket_drops_it_and_goes_on
         (link,) = raw.plane.flows()
         theirs.abort()
         await until(lambda: transport.get_extra_info("socket") is None)
-        assert raw.plane._all_links == (link,), "it was told already: no such moment any more?"
-        match meets:
+        assert raw.plane._all_links == (link,), (
+            "the link was already notified: is this race still possible?"
+        )
+        match operation:
             case "tick":
                 raw.plane.tick(monotonic_us())
             case "loss of the peer":
@@ -76,7 +78,7 @@ def test_whatever_meets_a_tls_connection_without_its_socket_drops_it_and_goes_on
     run_raw(test)
 
 
-def test_a_connection_that_was_lost_during_its_handshake_is_none(contexts: TlsContexts):
+def test_connection_lost_during_its_handshake_is_not_adopted(contexts: TlsContexts):
     async def test(raw: Raw):
         transport, theirs = await connect(raw, contexts)
         theirs.abort()
@@ -90,7 +92,7 @@ def test_a_connection_that_was_lost_during_its_handshake_is_none(contexts: TlsCo
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_tls_is_given_frames_as_it_gets_rid_of_them_and_all_arrive_in_order(contexts, closes):
+def test_frames_are_passed_to_tls_with_backpressure_and_arrive_in_order(contexts, closes):
     size = 256 * 1024
     frames = [(b"head %d" % number, bytes([number]) * size) for number in range(100)]
     whole, came = b"".join(map(b"".join, frames)), bytearray()

@@ -1,4 +1,4 @@
-"""Attempts given up while a peer does not read, and connections on which nothing arrives."""
+"""Attempts aborted while a peer does not read, and stalled connections."""
 
 import time
 from functools import partial
@@ -32,11 +32,11 @@ from .conftest import (
 )
 
 BIG = BucketLayout((1 << 20,) * 4)
-"""More than the buffers of a connection on loopback hold."""
+"""A layout larger than the socket buffers of a loopback connection."""
 
 
 async def fill_up(raw: Raw, order: AttemptSpec) -> Vector:
-    """Begin an attempt whose chunks a peer does not read, until they wait in this process."""
+    """Start an attempt whose chunks the peer does not read, so that they queue locally."""
     own = np.full(order.layout.elements, 3.0, np.float32)
     raw.plane.begin(order, AttemptMemory(own, np.zeros(order.layout.elements, np.float32)))
     for bucket in range(len(order.layout.buckets)):
@@ -55,14 +55,14 @@ def leaf_order(**changes: Any) -> AttemptSpec:
     return raw_order(is_root=False, **(big | changes))
 
 
-def test_what_an_attempt_that_was_given_up_left_to_send_is_never_sent() -> None:
+def test_queued_chunks_of_an_aborted_attempt_are_never_sent() -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         own = await fill_up(raw, leaf_order())
         began = time.monotonic()
         raw.plane.cancel(EntryIndex(5), FIRST)
         assert time.monotonic() - began < 0.5
-        own[:] = 4.0  # the next attempt computes
+        own[:] = 4.0  # the next attempt overwrites the buffer
         received = await raw.rest()
         assert KIB < len(received) < BIG.nbytes
         assert np.float32(4.0).tobytes() * 8 not in received
@@ -71,7 +71,7 @@ def test_what_an_attempt_that_was_given_up_left_to_send_is_never_sent() -> None:
     run_raw(test)
 
 
-def test_no_sum_of_an_attempt_leaves_a_process_that_stood_still_meanwhile(
+def test_process_that_was_stalled_sends_no_partial_sums_of_the_old_attempt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test(raw: Raw) -> None:
@@ -98,7 +98,7 @@ def test_no_sum_of_an_attempt_leaves_a_process_that_stood_still_meanwhile(
     run_raw(test)
 
 
-def test_neighbours_of_a_node_that_stood_still_wait_for_nothing_from_it(
+def test_node_that_was_stalled_closes_its_connections_so_that_neighbors_do_not_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test(raw: Raw) -> None:
@@ -111,13 +111,13 @@ def test_neighbours_of_a_node_that_stood_still_wait_for_nothing_from_it(
         monkeypatch.setattr(plane_module, "boot_time_s", lambda: later_s)
         raw.plane.tick(10_000_000)
         assert raw.plane.phase() == "idle"
-        assert raw.events.empty()  # the node knows that it stood still
+        assert raw.events.empty()  # the node detects its own stall
         await raw.end_of_file()
 
     run_raw(test)
 
 
-def test_a_new_attempt_takes_a_new_connection_to_a_parent_that_stopped_reading() -> None:
+def test_new_attempt_opens_a_new_connection_to_a_parent_that_stopped_reading() -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         await fill_up(raw, leaf_order())
@@ -131,7 +131,7 @@ def test_a_new_attempt_takes_a_new_connection_to_a_parent_that_stopped_reading()
     run_raw(test)
 
 
-def test_a_connection_on_which_nothing_arrives_is_cut_when_no_attempt_needs_it() -> None:
+def test_stalled_connection_is_closed_when_no_attempt_needs_it() -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         raw.begin(raw_order(is_root=True, layout=BIG, chunk_bytes=262_144, window_chunks=1000))
@@ -141,7 +141,9 @@ def test_a_connection_on_which_nothing_arrives_is_cut_when_no_attempt_needs_it()
             for number in range(16):
                 raw.writer.write(encode(PartChunk(*KEY, bucket, number), body) + body)
         raw.writer.write(part_summary())
-        assert isinstance(await raw.events.get(), AttemptFinished)  # the peer reads no result
+        assert isinstance(
+            await raw.events.get(), AttemptFinished
+        )  # the peer does not read the result
         raw.plane.tick(0)
         raw.plane.tick(STALL_TIMEOUT_US - 1)
         assert not raw.adopted.is_closing()
@@ -153,7 +155,7 @@ def test_a_connection_on_which_nothing_arrives_is_cut_when_no_attempt_needs_it()
     run_raw(test)
 
 
-def test_a_connection_that_delivers_a_little_stays() -> None:
+def test_slow_connection_that_makes_progress_stays_open() -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         order = leaf_order()
@@ -169,7 +171,7 @@ def test_a_connection_that_delivers_a_little_stays() -> None:
     run_raw(test)
 
 
-def test_an_attempt_without_this_node_s_own_share_breaks_on_this_node() -> None:
+def test_failure_of_the_local_share_breaks_only_the_matching_attempt() -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         raw.begin(raw_order(is_root=True))

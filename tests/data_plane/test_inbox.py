@@ -1,4 +1,4 @@
-"""A link takes the same frames out of a stream, however that was cut on its way."""
+"""A link parses the same frames from a stream, regardless of how it is segmented."""
 
 from dataclasses import dataclass
 from itertools import cycle
@@ -24,7 +24,7 @@ class Sent:
 
 
 class Reader:
-    """Owns a link, answers for each frame as its ``Sent`` says, and stands for the transport."""
+    """Fake owner and transport of a link. It handles each frame as its ``Sent`` specifies."""
 
     def __init__(self, frames: list[Sent]) -> None:
         dice = np.random.default_rng(1)
@@ -48,7 +48,7 @@ class Reader:
         while stream:
             room = self.link.get_buffer(-1)
             count = min(len(room), len(stream), next(cuts))
-            assert count, "a transport cannot do with an empty buffer"
+            assert count, "a transport needs a non-empty buffer"
             room[:count], stream = stream[:count], stream[count:]
             self.link.buffer_updated(count)
             while self.is_held:
@@ -99,7 +99,7 @@ FRAMES = st.builds(Sent, HEADERS, BODIES, holds=HOLDS, is_skipped=st.booleans())
 
 @given(st.lists(FRAMES, max_size=8), st.lists(st.integers(1, 60) | NEAR_THE_INBOX, max_size=5))
 @example([Sent(20, 30, is_due=True, holds=1), Sent(5, 0), Sent(0, 0, is_skipped=True)], [1] * 99)
-def test_frames_come_whole_and_in_order_however_the_stream_is_cut(
+def test_frames_arrive_complete_and_in_order_for_any_segmentation(
     frames: list[Sent], sizes: list[int]
 ) -> None:
     reader = Reader(frames)
@@ -111,7 +111,7 @@ def test_frames_come_whole_and_in_order_however_the_stream_is_cut(
 
 
 @given(BODIES.filter(bool), st.floats(0, 1, exclude_max=True))
-def test_a_place_that_is_forgotten_gets_no_further_byte(body_bytes: int, part: float) -> None:
+def test_cancelled_receive_writes_no_more_bytes_to_its_buffer(body_bytes: int, part: float) -> None:
     reader = Reader([Sent(20, body_bytes, is_due=True), Sent(20, 8)])
     come = int(part * body_bytes)
     at = len(reader.heads[0]) + come
@@ -123,14 +123,14 @@ def test_a_place_that_is_forgotten_gets_no_further_byte(body_bytes: int, part: f
     assert reader.taken == [(False, reader.bodies[1])]
 
 
-def test_small_frames_that_have_come_together_are_read_at_once() -> None:
+def test_small_frames_that_arrive_together_need_only_one_read() -> None:
     reader = Reader([Sent(80, 0), Sent(80, 16_384, is_due=True), Sent(200, 0)])
     reader.link.get_buffer(-1)[: len(reader.stream)] = reader.stream
     reader.link.buffer_updated(len(reader.stream))
     assert [body for _, body in reader.taken] == reader.bodies
 
 
-def test_the_rest_of_a_long_body_is_read_straight_into_its_place() -> None:
+def test_rest_of_a_long_body_is_read_directly_into_its_destination() -> None:
     reader = Reader([Sent(80, 8 * INBOX_BYTES, is_due=True)])
     reader.deliver(reader.stream[:INBOX_BYTES], [INBOX_BYTES])
     assert reader.link.get_buffer(-1).obj is reader.place.obj

@@ -1,4 +1,4 @@
-"""All-reduces whose numbers have 8 bits: one result on every node, whatever trees and chunks."""
+"""Int8 all-reduces give the same result on every node, for any trees and chunk size."""
 
 from collections.abc import Callable
 
@@ -13,14 +13,14 @@ from .plans import PLANS
 
 NODES = 4
 DIVISOR = 7
-"""Of the cluster's orders."""
+"""The divisor in the cluster's attempt specs."""
 
 NUMBERS = 60 * LAYOUT.elements // 16
 PACKED = BucketLayout(LAYOUT.buckets, ElementKind.INT8_BLOCKS, LAYOUT.order)
 
 
 def results(plan: Callable[[int], list[Trees]], parts: list[Vector], **sizes: int) -> Vector:
-    """Return what the nodes make of their parts, all the same."""
+    """All-reduce ``parts`` and return the result, which must be identical on all nodes."""
     found: list[bytes] = []
 
     async def scenario() -> None:
@@ -40,7 +40,7 @@ def results(plan: Callable[[int], list[Trees]], parts: list[Vector], **sizes: in
 
 
 @pytest.mark.parametrize("plan", PLANS)
-def test_the_result_is_the_mean_to_within_a_step_for_each_hop(
+def test_result_is_the_mean_within_one_quantization_step_per_hop(
     plan: Callable[[int], list[Trees]],
 ) -> None:
     rng = np.random.default_rng(5)
@@ -55,7 +55,7 @@ def test_the_result_is_the_mean_to_within_a_step_for_each_hop(
     assert packed.tobytes() == results(plan, parts, chunk_bytes=192, window_chunks=2).tobytes()
 
 
-def test_a_number_that_is_not_finite_anywhere_shows_in_its_line_everywhere() -> None:
+def test_non_finite_value_makes_only_its_quantization_block_nan() -> None:
     parts = [np.ones(NUMBERS, np.float32) for _ in range(NODES)]
     parts[2][61] = np.inf
     mean = np.empty(NUMBERS, np.float32)

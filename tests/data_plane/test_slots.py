@@ -1,4 +1,4 @@
-"""Memory for chunks that wait to be summed, and chunks kept between attempts."""
+"""Receive slots for chunks that await summation, and their reuse between attempts."""
 
 from collections.abc import Callable
 from typing import Any
@@ -22,7 +22,7 @@ from .plans import ring, sharded_star
 
 @pytest.mark.parametrize("count", [2, 8, 40])
 @pytest.mark.parametrize("plan", [ring, sharded_star])
-def test_memory_for_chunks_that_wait_is_bounded_for_all_stripes_together(
+def test_receive_slot_memory_is_bounded_across_all_stripes(
     plan: Callable[[int], list[Trees]], count: int
 ) -> None:
     cluster = Cluster(2)
@@ -40,7 +40,7 @@ def test_memory_for_chunks_that_wait_is_bounded_for_all_stripes_together(
             assert slots.nbytes < 32 * MIB
 
 
-def test_slots_and_chunks_are_kept_while_the_plan_stays_and_slots_while_they_suffice() -> None:
+def test_chunks_are_reused_for_the_same_plan_and_slots_while_they_are_large_enough() -> None:
     cluster = Cluster(2)
 
     def order(**changes: Any) -> AttemptSpec:

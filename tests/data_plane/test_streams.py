@@ -1,4 +1,4 @@
-"""What a data plane reads and writes on one connection, byte by byte."""
+"""The exact bytes that a data plane reads and writes on one connection."""
 
 import asyncio
 import tracemalloc
@@ -42,7 +42,7 @@ from .conftest import (
 
 
 @pytest.mark.parametrize("step", [1, 7, 500, 100_000])
-def test_frames_are_taken_however_the_stream_is_cut(step: int) -> None:
+def test_frames_are_parsed_for_any_segmentation_of_the_stream(step: int) -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         raw.begin(raw_order(is_root=True))
@@ -73,7 +73,9 @@ def test_frames_are_taken_however_the_stream_is_cut(step: int) -> None:
         encode(ResultSummary(*OLDER, WRONG, Tally(1, 0.5, 1))),
     ],
 )
-def test_leftovers_of_an_older_attempt_are_skipped_whatever_they_hold(leftover: bytes) -> None:
+def test_stale_frames_of_an_older_attempt_are_skipped_regardless_of_content(
+    leftover: bytes,
+) -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         raw.begin(raw_order(is_root=True))
@@ -86,7 +88,7 @@ def test_leftovers_of_an_older_attempt_are_skipped_whatever_they_hold(leftover: 
 
 
 @pytest.mark.parametrize("step", [1, 50, 100_000])
-def test_leftovers_shorter_than_the_head_that_is_due_are_skipped_and_nothing_after_them_is_lost(
+def test_stale_frames_shorter_than_the_expected_header_are_skipped_without_data_loss(
     step: int,
 ) -> None:
     late = EntryIndex(2**40)
@@ -111,7 +113,7 @@ def test_leftovers_shorter_than_the_head_that_is_due_are_skipped_and_nothing_aft
     run_raw(test)
 
 
-def test_a_closed_data_plane_takes_neither_attempts_nor_connections() -> None:
+def test_closed_data_plane_accepts_neither_attempts_nor_connections() -> None:
     async def test(raw: Raw) -> None:
         await raw.plane.close()
         await raw.connect()
@@ -123,7 +125,7 @@ def test_a_closed_data_plane_takes_neither_attempts_nor_connections() -> None:
 
 
 async def answer_as_parent(raw: Raw, *, digest: ContentDigest) -> None:
-    """Take everything a leaf sends, and answer with a result of zeros."""
+    """Read everything that a leaf sends, and answer with a result of zeros."""
     assert isinstance((await raw.read_frame())[0], StreamOpen)
     raw.writer.write(OPEN)
     for place in range(6):
@@ -154,7 +156,7 @@ def test_a_leaf_adopts_the_connection_that_its_parent_opened() -> None:
     run_raw(test)
 
 
-def test_a_result_with_another_digest_than_the_root_named_breaks_and_names_the_link() -> None:
+def test_result_digest_mismatch_breaks_the_attempt_and_names_the_link() -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         raw.begin(raw_order(is_root=False))
@@ -167,7 +169,7 @@ def test_a_result_with_another_digest_than_the_root_named_breaks_and_names_the_l
     run_raw(test)
 
 
-def test_a_result_that_comes_before_it_can_is_refused() -> None:
+def test_result_that_arrives_before_the_local_sum_is_rejected() -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         raw.begin(raw_order(is_root=False, window_chunks=2))
@@ -185,7 +187,7 @@ def test_a_result_that_comes_before_it_can_is_refused() -> None:
     run_raw(test)
 
 
-def test_a_body_that_is_coming_in_when_its_attempt_is_replaced_never_reaches_the_result() -> None:
+def test_partly_received_body_of_a_replaced_attempt_never_reaches_the_result() -> None:
     async def test(raw: Raw) -> None:
         await raw.connect()
         raw.begin(raw_order(is_root=False))
@@ -229,7 +231,7 @@ def test_a_child_with_full_slots_is_not_read_and_memory_stays_bounded() -> None:
         held = tracemalloc.get_traced_memory()[0]
         tracemalloc.stop()
         queued = raw.writer.transport.get_write_buffer_size()
-        assert RECEIVE_SLOTS <= sent < chunks, "the child was read on and on"
+        assert RECEIVE_SLOTS <= sent < chunks, "backpressure must stop the child"
         assert held - queued < MIB
         assert raw.plane.phase() == "compute: waiting for chunk 0 of this node"
         raw.plane.own_bucket_ready(EntryIndex(5), FIRST, 0)

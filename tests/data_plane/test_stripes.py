@@ -1,4 +1,4 @@
-"""Attempts of several stripes, along trees up and down that differ."""
+"""Attempts with several stripes, whose reduce and broadcast trees differ."""
 
 import asyncio
 from collections.abc import Callable
@@ -33,12 +33,12 @@ from .conftest import (
 from .plans import PLANS, edges, random_chunk_bytes, random_stripes, ring, sharded_star, unequal
 
 DEEP = BucketLayout((262_144,))
-"""More than the windows and buffers of a few small chunks hold."""
+"""A layout larger than the windows and buffers of a few small chunks."""
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
 @pytest.mark.parametrize("plan", PLANS)
-def test_result_is_the_numpy_sum_of_each_stripe_s_tree_on_every_node(
+def test_result_is_the_numpy_sum_along_each_stripes_tree_on_every_node(
     plan: Callable[[int], list[Trees]], count: int
 ) -> None:
     async def scenario() -> None:
@@ -51,19 +51,19 @@ def test_result_is_the_numpy_sum_of_each_stripe_s_tree_on_every_node(
                 await cluster.check_result(orders)
             assert sum(host.dials for host in cluster.hosts) == edges(plan(count))
             for host, own in zip(cluster.hosts, before, strict=True):
-                assert host.own.tobytes() == own.tobytes(), "own sums are needed again"
+                assert host.own.tobytes() == own.tobytes(), "a retry needs the local sums"
 
     run(scenario())
 
 
 @pytest.mark.parametrize("plan", PLANS)
-def test_integers_are_summed_as_they_are_to_the_same_bytes_by_any_plan(
+def test_integer_sums_are_bit_identical_for_any_plan(
     plan: Callable[[int], list[Trees]],
 ) -> None:
     layout = BucketLayout(LAYOUT.buckets, ElementKind.INT64)
     rng = np.random.default_rng(5)
     parts = rng.integers(-(2**61), 2**61, (4, layout.elements // 2))
-    parts[:, 17] = 2**62  # more than fits
+    parts[:, 17] = 2**62  # the sum overflows
     expected = parts.sum(axis=0)
     expected[17] = OVERFLOWED
 
@@ -82,7 +82,7 @@ def test_integers_are_summed_as_they_are_to_the_same_bytes_by_any_plan(
     run(scenario())
 
 
-def test_the_leader_learns_of_reports_once_and_every_node_of_the_same_figures() -> None:
+def test_leader_receives_reports_once_and_all_nodes_receive_the_same_outcome() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
             orders = cluster.striped(ring(4))
@@ -99,7 +99,7 @@ def test_the_leader_learns_of_reports_once_and_every_node_of_the_same_figures() 
     run(scenario())
 
 
-def test_an_empty_layout_carries_only_figures_by_the_first_stripe() -> None:
+def test_empty_layout_carries_only_metrics_on_the_first_stripe() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
             orders = cluster.striped(ring(4), layout=BucketLayout(()))
@@ -118,7 +118,7 @@ def test_an_empty_layout_carries_only_figures_by_the_first_stripe() -> None:
     "buckets", [(16,), (16, 16, 32), (48, 16, 1600), (16, 4096 + 16, 64)], ids=str
 )
 @pytest.mark.parametrize("chunk_bytes", [64, 100, 65_536])
-def test_buckets_too_small_for_every_stripe_and_sizes_that_do_not_divide(
+def test_result_is_correct_for_tiny_buckets_and_sizes_that_do_not_divide_evenly(
     buckets: tuple[int, ...], chunk_bytes: int
 ) -> None:
     async def scenario() -> None:
@@ -136,7 +136,7 @@ def test_buckets_too_small_for_every_stripe_and_sizes_that_do_not_divide(
 
 @pytest.mark.parametrize("late", [0, 1, 2, 3])
 @pytest.mark.parametrize("plan", [ring, unequal])
-def test_a_node_that_begins_late_finds_what_was_sent_before(
+def test_node_that_starts_late_receives_data_sent_earlier(
     plan: Callable[[int], list[Trees]], late: int
 ) -> None:
     async def scenario() -> None:
@@ -157,10 +157,10 @@ def test_a_node_that_begins_late_finds_what_was_sent_before(
     run(scenario())
 
 
-def test_a_child_of_the_tree_down_that_connects_when_all_is_summed_gets_the_whole_result() -> None:
+def test_broadcast_child_that_connects_after_the_reduction_gets_the_whole_result() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            # Node 2 sums at node 0 and has the result from node 1, to whom its way is blocked.
+            # Node 2 reduces to node 0 and gets the result from node 1, which it cannot reach yet.
             orders = cluster.striped([(1, {1: 0, 2: 0}, {1: 0, 2: 1})], window_chunks=100)
             cluster.begin({number: orders[number] for number in (0, 1)})
             cluster.hosts[2].blocked.add(node_id(1))
@@ -170,7 +170,7 @@ def test_a_child_of_the_tree_down_that_connects_when_all_is_summed_gets_the_whol
             await until(
                 lambda: cluster.hosts[1].plane.phase() == "broadcast: waiting for lab-2 to connect"
             )
-            assert cluster.hosts[1].events.empty(), "it still has to send the result on"
+            assert cluster.hosts[1].events.empty(), "node 1 still has to forward the result"
             cluster.hosts[2].blocked.clear()
             for number in (1, 2):
                 assert (await cluster.hosts[number].finished()).digest == root.digest
@@ -180,10 +180,10 @@ def test_a_child_of_the_tree_down_that_connects_when_all_is_summed_gets_the_whol
     run(scenario())
 
 
-def test_a_stripe_ends_while_another_one_waits() -> None:
+def test_attempt_finishes_only_when_all_stripes_have_finished() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            # Stripe 1 goes from nodes 1 and 2 to node 0 and back, and waits for node 2.
+            # Both stripes reduce to node 0 and wait for the second bucket of node 2.
             layout = BucketLayout((32, 32))
             orders = cluster.striped(
                 [(1, star(3), star(3)), (1, chain(3), chain(3))], layout=layout
@@ -202,7 +202,7 @@ def test_a_stripe_ends_while_another_one_waits() -> None:
 
 
 def links_of(host: Host) -> dict[tuple[NodeId, int], Any]:
-    """Return a node's bulk connections by peer and stripe: nothing public tells them apart."""
+    """Return a node's bulk connections by peer and stripe, which no public API exposes."""
     plane: Any = host.plane
     links: dict[tuple[NodeId, int], Any] = plane._links
     return links
@@ -214,7 +214,7 @@ def link_between(host: Host, peer: NodeId, stripe: int) -> Any:
 
 
 @pytest.mark.parametrize("stripe", [0, 1, 3])
-def test_a_link_of_any_stripe_that_is_lost_in_the_middle_ends_the_attempt_at_both_ends(
+def test_losing_a_link_of_any_stripe_breaks_the_attempt_at_both_ends(
     stripe: int,
 ) -> None:
     async def scenario() -> None:
@@ -222,7 +222,7 @@ def test_a_link_of_any_stripe_that_is_lost_in_the_middle_ends_the_attempt_at_bot
             orders = cluster.striped(ring(4), layout=BucketLayout((64, 4096)))
             cluster.begin(orders)
             for host in cluster.hosts:
-                host.compute(buckets=1)  # some results are here
+                host.compute(buckets=1)  # part of the result arrives
             for host in cluster.hosts:
                 await stalled(host)
             sender = cluster.hosts[(stripe + 1) % 4]
@@ -232,7 +232,8 @@ def test_a_link_of_any_stripe_that_is_lost_in_the_middle_ends_the_attempt_at_bot
                 event = await host.broken()
                 assert event.peer == node_id(other.number)
                 assert host.plane.phase() == "idle"
-            # The others learn it from the agreement, and the next attempt dials that link again.
+            # The other nodes learn of the failure through consensus. The next attempt redials the
+            # link.
             dials = sum(host.dials for host in cluster.hosts)
             again = cluster.striped(ring(4), index=1, ballot=1)
             cluster.begin(again)
@@ -244,7 +245,7 @@ def test_a_link_of_any_stripe_that_is_lost_in_the_middle_ends_the_attempt_at_bot
 
 
 @pytest.mark.parametrize("stripe", [0, 2])
-def test_a_link_lost_before_the_parent_began_is_replaced_and_everything_sent_again(
+def test_link_lost_before_the_parent_starts_is_replaced_and_all_data_is_resent(
     stripe: int,
 ) -> None:
     async def scenario() -> None:
@@ -253,7 +254,7 @@ def test_a_link_lost_before_the_parent_began_is_replaced_and_everything_sent_aga
             for number in (1, 0):
                 cluster.hosts[number].begin(orders[number])
                 cluster.hosts[number].compute()
-            # In stripe 0 node 1 sends to node 2, in stripe 2 node 0 does so by way of node 1.
+            # In stripe 0, node 1 sends to node 2. In stripe 2, node 0 sends to node 2 via node 1.
             await until(lambda: (node_id(2), stripe) in links_of(cluster.hosts[1]))
             await stalled(cluster.hosts[1])
             accepted = len(cluster.hosts[2].accepted)
@@ -276,7 +277,7 @@ def test_a_second_connection_supersedes_those_of_its_own_stripe_only() -> None:
             host = cluster.hosts[2]
             before = {key: links[0] for key, links in links_of(host).items()}
             lost = node_id(1), 0
-            # The other end forgets the connection without a word, as after a loss of power.
+            # The other end loses the connection without closing it, as after a power failure.
             links_of(cluster.hosts[1]).pop((node_id(2), 0))
             again = cluster.striped(ring(3), index=2)
             cluster.begin(again)
@@ -291,7 +292,7 @@ def test_a_second_connection_supersedes_those_of_its_own_stripe_only() -> None:
 
 @pytest.mark.parametrize("first", PLANS)
 @pytest.mark.parametrize("second", PLANS)
-def test_a_lower_ballot_is_replaced_in_the_middle_by_a_plan_of_other_stripes(
+def test_higher_ballot_with_different_stripes_replaces_a_running_attempt(
     first: Callable[[int], list[Trees]], second: Callable[[int], list[Trees]]
 ) -> None:
     async def scenario() -> None:
@@ -333,13 +334,13 @@ def test_the_next_attempt_works_on_the_same_connections_after_a_cancel() -> None
 
 
 @pytest.mark.parametrize("stripe", [0, 2])
-def test_the_root_of_every_stripe_checks_that_the_units_are_those_of_the_round(
+def test_root_of_every_stripe_checks_the_number_of_work_units(
     stripe: int,
 ) -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             orders = cluster.striped(sharded_star(3))
-            # The root of one stripe knows of a unit more: what all computed is not enough for it.
+            # The root of one stripe expects one more work unit than the nodes compute.
             orders[stripe] = replace(orders[stripe], total_units=4)
             cluster.begin(orders)
             cluster.compute(orders)
@@ -350,7 +351,7 @@ def test_the_root_of_every_stripe_checks_that_the_units_are_those_of_the_round(
     run(scenario())
 
 
-def test_a_plan_of_other_stripes_is_found_by_both_ends_of_a_stripe_that_both_have() -> None:
+def test_plan_mismatch_is_detected_at_both_ends_of_a_common_stripe() -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
             cluster.hosts[0].begin(cluster.striped(sharded_star(2))[0])
@@ -363,7 +364,7 @@ def test_a_plan_of_other_stripes_is_found_by_both_ends_of_a_stripe_that_both_hav
     run(scenario())
 
 
-def test_a_stream_for_a_stripe_that_this_plan_does_not_have_is_another_plan() -> None:
+def test_stream_for_an_unknown_stripe_is_reported_as_a_plan_mismatch() -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
             stripes = [(1, star(2), star(2)), (1, {0: 1}, {0: 1})]
@@ -376,7 +377,7 @@ def test_a_stream_for_a_stripe_that_this_plan_does_not_have_is_another_plan() ->
     run(scenario())
 
 
-def test_a_ring_ends_whatever_waits_for_room_before_results_on_the_same_connection() -> None:
+def test_ring_does_not_deadlock_when_blocked_sums_precede_results_on_a_connection() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             for window in (1, 3, RECEIVE_SLOTS + 3):
@@ -396,7 +397,7 @@ def test_a_ring_ends_whatever_waits_for_room_before_results_on_the_same_connecti
 
 
 @pytest.mark.slow
-def test_many_rounds_over_random_stripes_and_pieces_all_end_with_the_right_bytes() -> None:
+def test_random_stripes_and_chunk_sizes_give_the_correct_result() -> None:
     async def scenario() -> None:
         rng = np.random.default_rng(7)
         async with Cluster(5) as cluster:
@@ -418,7 +419,7 @@ def test_many_rounds_over_random_stripes_and_pieces_all_end_with_the_right_bytes
     run(scenario())
 
 
-def test_figures_of_the_last_attempt_are_those_of_all_stripes() -> None:
+def test_metrics_of_the_last_attempt_cover_all_stripes() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
             for index in (1, 2):
@@ -429,7 +430,7 @@ def test_figures_of_the_last_attempt_are_those_of_all_stripes() -> None:
             for host in cluster.hosts:
                 plane = host.plane
                 assert 0 <= plane.last_wait_us() <= plane.last_transfer_us()
-                # 2 (N - 1) / N of the vector, and heads.
+                # 2 (N - 1) / N of the vector, plus headers.
                 assert 1.5 * LAYOUT.nbytes < plane.sent_bytes < 1.7 * LAYOUT.nbytes + 5000
 
     run(scenario())

@@ -1,4 +1,4 @@
-"""What the kernel tells of real connections, and what becomes of it."""
+"""Reading TCP_INFO from real connections, and the traffic sampler that uses it."""
 
 import asyncio
 import socket
@@ -23,7 +23,7 @@ from greedw_p2p.node.events import TrafficSeen
 
 PEER = NodeId("0" * 32)
 
-on_linux = pytest.mark.skipif(sys.platform != "linux", reason="TCP_INFO is Linux's")
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="TCP_INFO needs Linux")
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def _info(sock: socket.socket) -> TcpInfo:
 
 
 @on_linux
-def test_bytes_and_round_trip_of_a_real_connection_are_where_the_offsets_say(
+def test_byte_counts_and_rtt_of_a_real_connection_are_parsed_at_the_right_offsets(
     connected: tuple[socket.socket, socket.socket],
 ) -> None:
     sender, receiver = connected
@@ -67,7 +67,7 @@ def test_a_sender_whose_receiver_does_not_read_is_limited_by_its_window(
     sender, _ = connected
     sender.setblocking(False)
     deadline = time.monotonic() + 10
-    # Megabytes fit into both kernels' buffers; then nothing moves any more.
+    # The socket buffers at both ends hold several megabytes before the transfer stalls.
     while _info(sender).window_limited_us < 20_000:
         assert time.monotonic() < deadline, "the window never closes"
         try:
@@ -79,7 +79,7 @@ def test_a_sender_whose_receiver_does_not_read_is_limited_by_its_window(
     assert info.busy_us >= info.window_limited_us
 
 
-def test_a_struct_of_an_old_kernel_says_nothing() -> None:
+def test_short_struct_of_an_old_kernel_is_parsed_as_none() -> None:
     assert parse_tcp_info(bytes(104)) is None
     assert parse_tcp_info(bytes(183)) is None
     assert parse_tcp_info(bytes(184)) == TcpInfo(0, 0, 0, 0, 0, 0, 0)
@@ -91,7 +91,7 @@ def test_a_round_trip_that_was_never_measured_is_zero() -> None:
     assert found.min_rtt_us == 0
 
 
-def test_a_socket_that_is_closed_or_not_tcp_says_nothing() -> None:
+def test_closed_or_non_tcp_socket_has_no_tcp_info() -> None:
     closed = socket.socket()
     closed.close()
     assert read_tcp_info(closed) is None
@@ -100,7 +100,7 @@ def test_a_socket_that_is_closed_or_not_tcp_says_nothing() -> None:
 
 
 @on_linux
-def test_a_transport_of_uvloop_says_as_much_as_its_socket() -> None:
+def test_uvloop_transport_has_tcp_info_until_it_is_closed() -> None:
     async def run() -> None:
         accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
         server = await asyncio.start_server(
@@ -126,7 +126,7 @@ def test_a_transport_of_uvloop_says_as_much_as_its_socket() -> None:
 
 @dataclass(eq=False)
 class _Flow:
-    """A connection that moves as much as the test says."""
+    """A fake connection whose counters the test sets."""
 
     peer: NodeId = PEER
     stripe: int = 0
@@ -142,7 +142,7 @@ class _Flow:
 
 
 def _sampled(flow: _Flow, seconds: float, *, after_s: float = 0.0) -> list[TrafficSeen]:
-    """Let a flow send for a while in an attempt, and wait on for a while after its end."""
+    """Send for ``seconds`` in an attempt, wait ``after_s``, and return the traffic reports."""
     told: list[TrafficSeen] = []
 
     async def run() -> None:
@@ -163,8 +163,8 @@ def _sampled(flow: _Flow, seconds: float, *, after_s: float = 0.0) -> list[Traff
     return told
 
 
-def test_a_connection_that_stands_still_with_bytes_waiting_is_followed_until_they_leave() -> None:
-    stuck = _Flow(queued_bytes=900, sent_bytes=900)  # no kernel tells how long it was busy
+def test_stalled_connection_with_queued_bytes_keeps_being_sampled() -> None:
+    stuck = _Flow(queued_bytes=900, sent_bytes=900)  # without TCP_INFO, so no busy time
 
     async def run() -> tuple[int, int]:
         sampler = TrafficSampler(lambda: [stuck], lambda _: None)
@@ -179,7 +179,7 @@ def test_a_connection_that_stands_still_with_bytes_waiting_is_followed_until_the
     assert asked > before
 
 
-def test_a_connection_at_rest_is_not_asked_about_again_until_it_moves() -> None:
+def test_idle_connection_is_not_sampled_again_until_it_has_traffic() -> None:
     resting = _Flow(info=TcpInfo(5_000, 0, 0, 0, 0, 0, 0), sent_bytes=5_000)
 
     async def run() -> tuple[int, int]:
@@ -193,31 +193,31 @@ def test_a_connection_at_rest_is_not_asked_about_again_until_it_moves() -> None:
         return at_rest, resting.asked
 
     at_rest, asked = asyncio.run(run())
-    assert at_rest == 3, "twice alike, and once for a series"
+    assert at_rest == 3, "two identical samples, and one for the series"
     assert asked > at_rest
 
 
-def test_an_attempts_traffic_is_told_at_its_end_with_what_the_kernel_counted() -> None:
+def test_traffic_is_reported_at_the_end_of_an_attempt_with_the_kernel_counters() -> None:
     flow = _Flow(info=TcpInfo(0, 0, 0, 0, 0, 0, 0))
     (seen,) = _sampled(flow, 0.3, after_s=3 * SAMPLE_INTERVAL_S)
     assert sum(window.sent_bytes for window in seen.windows) > flow.sent_bytes // 2
     assert sum(window.elapsed_us for window in seen.windows) >= 2 * WINDOW_US
 
 
-def test_without_the_kernels_word_bytes_are_counted_and_nothing_is_held() -> None:
+def test_without_tcp_info_bytes_are_counted_and_limited_time_is_zero() -> None:
     flow = _Flow(queued_bytes=900)
     (seen,) = _sampled(flow, 0.3, after_s=3 * SAMPLE_INTERVAL_S)
     assert sum(window.sent_bytes for window in seen.windows) > flow.sent_bytes // 2
     assert all(window.limited_us == 0 for window in seen.windows)
 
 
-def test_nothing_is_read_when_nothing_runs_and_all_has_left() -> None:
+def test_sampling_stops_when_no_attempt_runs_and_no_bytes_are_queued() -> None:
     flow = _Flow()
     _sampled(flow, 0.1, after_s=0.3)
     assert flow.asked <= 0.1 / SAMPLE_INTERVAL_S + 4
 
 
-def test_after_a_short_attempt_nothing_is_read_before_the_next_has_lasted_as_long() -> None:
+def test_sampling_is_deferred_after_a_short_attempt() -> None:
     flow = _Flow()
 
     async def run() -> list[int]:
@@ -232,11 +232,11 @@ def test_after_a_short_attempt_nothing_is_read_before_the_next_has_lasted_as_lon
         return asked
 
     first, second, third, fourth = asyncio.run(run())
-    assert first == second == third == 2, "once for itself, and once for a series"
-    assert fourth > third + 1, "the one before was long"
+    assert first == second == third == 2, "one sample for the attempt, and one for the series"
+    assert fourth > third + 1, "the previous attempt was long"
 
 
-def test_attempts_that_are_too_short_to_tell_anything_are_told_as_a_series() -> None:
+def test_attempts_too_short_to_measure_are_reported_as_a_series() -> None:
     flow, told = _Flow(), list[TrafficSeen]()
 
     async def run() -> None:
@@ -254,14 +254,14 @@ def test_attempts_that_are_too_short_to_tell_anything_are_told_as_a_series() -> 
     assert 0 < sum(window.received_bytes for window in told[0].windows) <= flow.received_bytes
 
 
-def test_bytes_that_wait_at_the_end_are_still_followed_for_a_while() -> None:
+def test_sampling_continues_for_a_bounded_time_while_queued_bytes_drain() -> None:
     flow = _Flow(queued_bytes=900)
     _sampled(flow, 0.04, after_s=0.2)
     assert flow.asked > 0.15 / SAMPLE_INTERVAL_S / 2
     assert flow.asked <= DRAIN_SAMPLES_MAX
 
 
-def test_an_attempt_that_moves_nothing_tells_nothing() -> None:
+def test_attempt_without_traffic_is_not_reported() -> None:
     told: list[TrafficSeen] = []
 
     async def run() -> None:

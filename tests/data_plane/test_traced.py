@@ -1,17 +1,17 @@
-"""Attempts that are traced come to the same result, and every chunk is noted at both its ends."""
+"""Tracing does not change an attempt's result, and records every chunk at both ends."""
 
 from greedw_daemon.events.spans import Span, SpanKind, unpack
 
 from .conftest import Cluster, chain, node_id, run
 
 
-def test_every_chunk_that_came_was_sent_by_whom_it_came_from_before() -> None:
+def test_every_received_chunk_has_a_matching_send_span() -> None:
     found: list[tuple[Span, ...]] = []
 
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             for index in (1, 2, 3):
-                if index == 2:  # connections are there then
+                if index == 2:  # the connections exist by now
                     for host in cluster.hosts:
                         host.plane.recorder.start(1)
                 for host in cluster.hosts:
@@ -37,7 +37,7 @@ def test_every_chunk_that_came_was_sent_by_whom_it_came_from_before() -> None:
     assert len(taken) == 4 * len(chunks) > 4
 
 
-def test_what_is_not_traced_leaves_no_notes() -> None:
+def test_untraced_attempt_records_no_spans() -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
             orders = cluster.orders(chain(2))

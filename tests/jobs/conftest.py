@@ -1,4 +1,4 @@
-"""A hosted job with a real worker and a real data plane, in a node that only takes notes."""
+"""An active job with a real worker and data plane, in a fake node that records events."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
@@ -64,7 +64,7 @@ class Wishes:
 
 
 class Around:
-    """What a job sees of the node: events are kept, content comes from a dictionary."""
+    """Fake node for a job: records events and serves content from a dictionary."""
 
     def __init__(self, folder: Path = Path("/nowhere")) -> None:
         self.me = ME
@@ -99,7 +99,7 @@ class Around:
         self.events.append(event)
         self._news.set()
 
-    def tell(self, to: MemberId, message: StealingMessage) -> None:
+    def send_stealing_message(self, to: MemberId, message: StealingMessage) -> None:
         self.told.append((to, message))
         self._news.set()
 
@@ -142,7 +142,7 @@ class Around:
                 await self._news.wait()
 
     async def next(self, kind: type[EventT]) -> EventT:
-        """Wait for an event of a kind, and forget it and all before it."""
+        """Wait for an event of type ``kind``, and remove it and all earlier events."""
         await self.until(lambda: any(isinstance(event, kind) for event in self.events))
         while True:
             event = self.events.pop(0)
@@ -154,11 +154,11 @@ class Around:
         self.post(finished)
 
     async def _dial(self, node: NodeId, tree: int) -> asyncio.Transport:
-        raise PeerError("nobody else is here")
+        raise PeerError("there are no other nodes")
 
 
 class Life:
-    """One node with one job that is loaded."""
+    """A node with one loaded job."""
 
     def __init__(self, around: Around, spec: JobSpec) -> None:
         self.around, self.spec = around, spec
@@ -182,8 +182,8 @@ class Life:
         return int(self.hosted._worker.pid)
 
     async def until_answered(self) -> None:
-        """Let the worker do what it was asked."""
-        while self.hosted._executor._queue.awaits_reply:  # noqa: ASYNC110 - no event of ours
+        """Wait until the worker has answered all requests."""
+        while self.hosted._executor._queue.awaits_reply:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.001)
 
     def begin(
@@ -196,7 +196,7 @@ class Life:
         alone: bool = True,
         kind: EntryKind = EntryKind.ROUND,
     ) -> None:
-        """Begin an attempt; with the other participant, which never speaks, it cannot end."""
+        """Start an attempt. Unless ``alone``, it has a silent participant and cannot finish."""
         participants = (ME,) if alone else (ME, OTHER)
         held = [sample for start, count in runs for sample in range(start, start + count)]
         spans = [NodeUnits(start, count, ME.node) for start, count in runs]
@@ -241,7 +241,7 @@ class Life:
         self.jobs.apply(ApplyResult(entry_id, digest, BATCH, self.spec, round_number))
 
     async def round(self, entry_id: EntryId) -> tuple[ContentDigest, StateDigest]:
-        """Do a whole round alone; return the digests of its result and of the state after it."""
+        """Run a round on this node only, and return the digests of its result and new state."""
         self.begin(((0, BATCH),), round_number=self.index - 1)
         finished = await self.around.next(AttemptFinished)
         self.apply(entry_id, finished.digest)

@@ -1,4 +1,4 @@
-"""The data of a job that this machine lacks: fetched, verified, kept, and given to others."""
+"""Fetching, verifying, storing and serving the data of a job."""
 
 import asyncio
 import os
@@ -44,7 +44,7 @@ def _small_parts(monkeypatch: pytest.MonkeyPatch) -> None:  # pyright: ignore[re
 
 
 def job_on(path: Path) -> JobSpec:
-    """Return a job on a graph, as it comes from a machine with the file at a path."""
+    """Return a PageRank job as submitted on a machine that has the graph at ``path``."""
     facts = open_data("pagerank", str(path))
     return JobSpec(
         id=JobId("ranks-1"),
@@ -63,7 +63,7 @@ def job_on(path: Path) -> JobSpec:
 
 
 def given(spec: JobSpec, path: Path) -> dict[bytes, bytes]:
-    """Return what a member serves that has opened the job on a path."""
+    """Return the content served by a member that has the job's data at ``path``."""
     listing, paths = list_data_files(spec.kind, str(path))
     files = {file_key(spec.data_digest, f): paths[f.name].read_bytes() for f in listing.files}
     return {listing_key(spec.data_digest): pack_listing(listing), **files}
@@ -80,7 +80,7 @@ async def opened(around: Around, spec: JobSpec) -> DataSetInfo:
     return await around.data_sets.open_with_data(spec, HOLDER, read)
 
 
-def test_rest_of_a_file_comes_from_another_member_and_the_copy_serves_the_next_job(
+def test_fetch_resumes_from_another_member_and_the_next_job_reuses_the_copy(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "edges").write_bytes(EDGES)
@@ -94,7 +94,7 @@ def test_rest_of_a_file_comes_from_another_member_and_the_copy_serves_the_next_j
         assert (missing.job, missing.holder) == (spec.id, HOLDER)
         assert "/nowhere/edges.txt" in missing.reason
         around.data_sets.handle_fetch_request(FetchData(spec.id, HOLDER))
-        await around.until(lambda: len(around.fetches) == 3)  # the listing, and a part
+        await around.until(lambda: len(around.fetches) == 3)  # the listing and the first parts
         contents, around.contents = around.contents, {}
         failed = await around.next(DataNotFetched)
         assert (failed.holder, failed.is_wrong) == (HOLDER, False)
@@ -117,7 +117,7 @@ def test_rest_of_a_file_comes_from_another_member_and_the_copy_serves_the_next_j
     run(main())
 
 
-def test_other_data_than_the_jobs_is_dropped_and_its_holder_named(tmp_path: Path) -> None:
+def test_wrong_data_is_discarded_and_its_holder_is_reported(tmp_path: Path) -> None:
     (tmp_path / "edges").write_bytes(EDGES)
     (tmp_path / "changed").write_bytes(EDGES.replace(b"7\t49\n", b"7\t50\n"))
     spec = job_on(tmp_path / "edges")
@@ -137,7 +137,7 @@ def test_other_data_than_the_jobs_is_dropped_and_its_holder_named(tmp_path: Path
         with pytest.raises(DataSetError) as refused:
             await opening
         assert "/nowhere/edges.txt" in str(refused.value)
-        assert "no member gives it: lab: it has other data" in str(refused.value)
+        assert "no member provides the data: lab: it has other data" in str(refused.value)
         await close(around)
 
     run(main())
@@ -148,7 +148,7 @@ async def close(around: Around) -> None:
     await around.data_plane.close()
 
 
-# -- on the disk ---------------------------------------------------------------------------------
+# -- disk storage ----------------------------------------------------------------------------------
 
 
 class Usage(NamedTuple):
@@ -156,7 +156,7 @@ class Usage(NamedTuple):
 
 
 class Disk:
-    """A store on a disk of so many bytes, in which nothing else is."""
+    """A data store on a simulated, otherwise empty disk of ``nbytes`` bytes."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int) -> None:
         self.folder, self.nbytes = folder, nbytes
@@ -165,7 +165,7 @@ class Disk:
         monkeypatch.setattr(shutil, "disk_usage", self._usage)
 
     def keep(self, number: int, nbytes: int, *, age_s: int = 0) -> ContentDigest:
-        """Have a data set that was used last so many seconds ago."""
+        """Store a data set that was last used ``age_s`` seconds ago."""
         digest = ContentDigest(bytes([number]) * 16)
         file = DataFile("data", nbytes)
         listing = DataListing(False, (file,))
@@ -182,7 +182,7 @@ class Disk:
         return Usage(self.nbytes - sum(path.stat().st_size for path in files))
 
 
-def test_data_that_was_used_last_the_longest_ago_makes_room_and_old_data_goes(
+def test_least_recently_used_data_is_evicted_and_expired_data_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = Disk(tmp_path, monkeypatch, 500_000)
@@ -197,14 +197,14 @@ def test_data_that_was_used_last_the_longest_ago_makes_room_and_old_data_goes(
     assert [bool(disk.store.find(data)) for data in (used, newer)] == [True, False]
 
 
-def test_owner_decides_how_much_comes_and_how_much_of_the_disk_stays_free(
+def test_store_enforces_the_size_limit_and_the_free_disk_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = Disk(tmp_path, monkeypatch, 500_000)
     listing = DataListing(False, (DataFile("data", 300_000),))
     for limits, words in (
-        (DataLimits(200_000, 0, 100), "300 kB, and lab-2 takes up to 200 kB for a job"),
-        (DataLimits(0, 0, 100), "300 kB, and lab-2 takes none from other members"),
+        (DataLimits(200_000, 0, 100), "300 kB, but lab-2 accepts at most 200 kB per job"),
+        (DataLimits(0, 0, 100), "300 kB, but lab-2 accepts no data from other members"),
         (DataLimits(10**6, 250_000, 100), "250 kB must stay free"),
     ):
         disk.limits = limits
@@ -212,7 +212,7 @@ def test_owner_decides_how_much_comes_and_how_much_of_the_disk_stays_free(
             disk.store.begin(DIGEST, listing, ())
         assert "lab-2" in str(refused.value)
         assert "greedwd --" in refused.value.hint
-    # Others may fill the disk while data comes.
+    # Other processes may fill the disk during the transfer.
     disk.limits = DataLimits(10**6, 100_000, 100)
     disk.store.begin(DIGEST, listing, ())
     (tmp_path / "other").write_bytes(bytes(200_000))
@@ -220,8 +220,8 @@ def test_owner_decides_how_much_comes_and_how_much_of_the_disk_stays_free(
         disk.store.write(DIGEST, listing.files[0], 0, memoryview(bytes(250_000)))
 
 
-def test_digest_of_other_data_at_a_jobs_path_is_not_told(tmp_path: Path) -> None:
-    """With it, a member could start a job on that data, and be given the file."""
+def test_full_digest_of_different_data_at_a_jobs_path_is_not_revealed(tmp_path: Path) -> None:
+    """With the digest, a member could start a job on that data and fetch the file."""
     (tmp_path / "edges").write_bytes(EDGES)
     (tmp_path / "private").write_bytes(EDGES[:1000])
     found = open_data("pagerank", str(tmp_path / "private"))
@@ -231,7 +231,7 @@ def test_digest_of_other_data_at_a_jobs_path_is_not_told(tmp_path: Path) -> None
     assert found.digest.hex()[:9] not in str(refused.value)
 
 
-# -- what others may ask for -----------------------------------------------------------------------
+# -- serving data to peers -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -246,15 +246,13 @@ def test_digest_of_other_data_at_a_jobs_path_is_not_told(tmp_path: Path) -> None
         ("pagerank", ["edges.txt"]),
     ],
 )
-def test_listing_with_names_that_no_reader_looks_for_is_refused(
-    kind: str, names: list[str]
-) -> None:
+def test_listing_with_unexpected_file_names_is_rejected(kind: str, names: list[str]) -> None:
     files = tuple(DataFile(name, 1) for name in names)
     with pytest.raises(MalformedMessageError):
         unpack_listing(kind, pack_listing(DataListing(True, files)))
 
 
-def test_only_files_that_a_reader_looks_for_are_of_a_data_set(tmp_path: Path) -> None:
+def test_listing_contains_only_files_that_the_reader_uses(tmp_path: Path) -> None:
     for name in ("train.tsv", "test.tsv.gz", "letter.tsv", ".train.tsv", "train-images-idx3-ubyte"):
         (tmp_path / name).write_bytes(b"12345")
     (tmp_path / "train.txt").mkdir()
@@ -269,7 +267,7 @@ def test_only_files_that_a_reader_looks_for_are_of_a_data_set(tmp_path: Path) ->
         list_data_files("pagerank", str(tmp_path))
 
 
-def test_members_get_the_data_of_jobs_here_and_nothing_when_it_has_changed(tmp_path: Path) -> None:
+def test_server_serves_only_unchanged_data_of_offered_jobs(tmp_path: Path) -> None:
     path = tmp_path / "edges"
     path.write_bytes(EDGES)
     listing, _ = list_data_files("pagerank", str(path))
@@ -294,7 +292,7 @@ def test_members_get_the_data_of_jobs_here_and_nothing_when_it_has_changed(tmp_p
         assert not server.handle_request(OTHER, GetBytes(key, 0, 1000))
         server.offer(job, "pagerank", DIGEST, str(path))
         listed = GetBytes(listing_key(DIGEST), 0, LISTING_BYTES)
-        while not server.handle_request(OTHER, listed):  # noqa: ASYNC110 - no event of ours
+        while not server.handle_request(OTHER, listed):  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.001)
         assert unpack_listing("pagerank", answers[-1][1]) == listing
         assert await ask(key, 5) == (Bytes(key, 5, len(EDGES)), EDGES[5:1005])

@@ -1,4 +1,4 @@
-"""Rounds that a node begins while the result of the one before comes in, with a real worker."""
+"""Speculative rounds with a real worker: they start while the previous result arrives."""
 
 from collections.abc import Iterator
 
@@ -46,7 +46,7 @@ def state(job: Job) -> bytes:
 
 
 def after_round(job: Job, before: bytes, number: int) -> bytes:
-    """The state after a round that one node does alone, step by step."""
+    """Return the state after a round, computed without speculation on one node."""
     old, new = empty_state(job), empty_state(job)
     old[:] = np.frombuffer(before, np.uint8)
     gradient = aligned_floats(job.layout.gradient.elements)
@@ -57,7 +57,7 @@ def after_round(job: Job, before: bytes, number: int) -> bytes:
 
 
 def early_work(life: Life) -> list[SpanKind]:
-    """What the worker did before it was asked to, since the last time."""
+    """Return the worker's speculative spans since the last call."""
     recorder = life.around.data_plane.recorder
     found = [span.kind for span in unpack(recorder.take()).spans]
     recorder.start(100)
@@ -69,7 +69,7 @@ def early_work(life: Life) -> list[SpanKind]:
 
 
 async def finish(life: Life, number: int) -> EntryId:
-    """Compute a round alone, and have its result applied, but not committed."""
+    """Compute a round on this node and apply its result without committing it."""
     life.begin(((0, BATCH),), round_number=number, first=number * BATCH)
     finished = await life.around.next(AttemptFinished)
     life.apply(entry(number + 1), finished.digest, number)
@@ -82,7 +82,7 @@ async def commit(life: Life, entry_id: EntryId) -> None:
     life.index += 1
 
 
-def test_rounds_that_begin_early_lead_to_the_states_of_those_that_wait(
+def test_speculative_rounds_give_the_same_states_as_ordinary_rounds(
     spec: JobSpec, job: Job, state: bytes
 ) -> None:
     async def test() -> None:
@@ -100,15 +100,13 @@ def test_rounds_that_begin_early_lead_to_the_states_of_those_that_wait(
     run(test())
 
 
-def test_a_round_that_is_passed_over_leaves_no_trace_in_the_state(
-    spec: JobSpec, job: Job, state: bytes
-) -> None:
+def test_skipped_round_does_not_affect_the_state(spec: JobSpec, job: Job, state: bytes) -> None:
     async def test() -> None:
         async with living(spec, state) as life:
             life.around.data_plane.recorder.start(100)
             life.begin(((0, BATCH),))
             await life.around.next(AttemptFinished)
-            life.index += 1  # the entry says that nothing is applied
+            life.index += 1  # the committed entry applies no result
             await commit(life, await finish(life, 1))
             assert life.state() == after_round(job, state, 1)
             assert SpanKind.COMPUTE_DISCARDED in early_work(life)
@@ -116,7 +114,7 @@ def test_a_round_that_is_passed_over_leaves_no_trace_in_the_state(
     run(test())
 
 
-def test_a_round_is_tried_again_with_the_sums_that_are_there(
+def test_retried_round_reuses_the_computed_partial_sums(
     spec: JobSpec, job: Job, state: bytes
 ) -> None:
     async def test() -> None:
@@ -133,7 +131,7 @@ def test_a_round_is_tried_again_with_the_sums_that_are_there(
     run(test())
 
 
-def test_an_evaluation_and_another_state_come_between_rounds_as_ever(
+def test_evaluation_and_state_transfer_work_between_speculative_rounds(
     spec: JobSpec, job: Job, state: bytes
 ) -> None:
     async def test() -> None:
@@ -147,7 +145,7 @@ def test_an_evaluation_and_another_state_come_between_rounds_as_ever(
             assert life.state() == expected
             life.begin(((0, BATCH),), round_number=2, first=2 * BATCH)
             await life.around.next(AttemptFinished)
-            # It fell behind meanwhile, and gets the state of another node.
+            # The node has fallen behind and installs another node's state.
             other = after_round(job, expected, 7)
             digest = StateDigest(digest_of(other))
             life.around.contents[digest] = other

@@ -1,4 +1,4 @@
-"""A worker that is started for a job which another member is about to submit."""
+"""Prestarting a worker for a job that another member is about to submit."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -18,7 +18,7 @@ from .conftest import HOLDER, Around, Life, run
 
 
 async def until(condition):
-    while not condition():  # noqa: ASYNC110 - the node is told nothing of all this
+    while not condition():  # noqa: ASYNC110 - the node receives no event for this
         await asyncio.sleep(0.005)
 
 
@@ -37,7 +37,7 @@ async def expecting(spec):
 
 
 @pytest.mark.parametrize("dies", [False, True])
-def test_job_gets_the_worker_that_waits_for_it_or_a_new_one(spec, dies):
+def test_job_uses_the_prestarted_worker_or_a_new_one_if_it_died(spec, dies):
     async def test():
         async with expecting(spec) as (around, worker):
             if dies:
@@ -51,17 +51,17 @@ def test_job_gets_the_worker_that_waits_for_it_or_a_new_one(spec, dies):
     run(test())
 
 
-@pytest.mark.parametrize("why", ["taken back", "never comes", "another one", "daemon ends"])
-def test_worker_ends_if_its_job_does_not_come(spec, why):
+@pytest.mark.parametrize("why", ["withdrawn", "expired", "replaced", "daemon stops"])
+def test_prestarted_worker_exits_if_its_job_is_not_loaded(spec, why):
     async def test():
         async with expecting(spec) as (around, worker):
             match why:
-                case "taken back":
+                case "withdrawn":
                     around.jobs.prestart(JobExpected(spec.id, ""))
-                case "never comes":
+                case "expired":
                     around.jobs.tick(LIFETIME_US)
-                case "another one":
-                    around.jobs.prestart(JobExpected(JobId("other-1"), "of a later greedw"))
+                case "replaced":
+                    around.jobs.prestart(JobExpected(JobId("other-1"), "an unknown kind"))
                 case _:
                     await around.jobs.close()
             await until(lambda: not psutil.pid_exists(worker.pid))
@@ -70,7 +70,7 @@ def test_worker_ends_if_its_job_does_not_come(spec, why):
     run(test())
 
 
-def test_job_that_cannot_be_prepared_is_taken_back(tmp_path):
+def test_announcement_is_withdrawn_if_the_job_cannot_be_prepared(tmp_path):
     async def test():
         around = Around()
         with pytest.raises(DaemonError):

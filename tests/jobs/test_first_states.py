@@ -1,4 +1,4 @@
-"""The first state of a job: made at every node, and fetched only where it is another one there."""
+"""Each node generates a job's initial state, and fetches it only if the digest differs."""
 
 import numpy as np
 import pytest
@@ -10,12 +10,12 @@ from greedw_p2p.kernels.arrays import aligned_floats
 from .conftest import HOLDER, digest_of, living, run
 
 
-@pytest.mark.parametrize("is_drawn", [True, False])
-def test_first_state_is_fetched_only_where_it_does_not_follow_from_the_spec(
-    spec: JobSpec, is_drawn: bool
+@pytest.mark.parametrize("is_generated", [True, False])
+def test_initial_state_is_fetched_only_if_it_cannot_be_generated_from_the_spec(
+    spec: JobSpec, is_generated: bool
 ) -> None:
     state = aligned_floats(layout_of(spec).state_bytes // 4).view(np.uint8)
-    if is_drawn:
+    if is_generated:
         open_job(spec).initial_state(state)
     else:
         state[:] = 1
@@ -24,6 +24,6 @@ def test_first_state_is_fetched_only_where_it_does_not_follow_from_the_spec(
         async with living(spec, state.tobytes()) as life:
             assert life.state() == state.tobytes()
             assert life.hosted.state == digest_of(state.tobytes())
-            assert life.around.fetches == ([] if is_drawn else [(HOLDER, life.hosted.state)])
+            assert life.around.fetches == ([] if is_generated else [(HOLDER, life.hosted.state)])
 
     run(test())

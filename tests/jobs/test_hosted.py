@@ -31,7 +31,7 @@ from .conftest import BATCH, HOLDER, ME, digest_of, living, run
 
 @pytest.fixture(scope="module")
 def job(spec: JobSpec) -> Iterator[Job]:
-    with threadpool_limits(1):  # a BLAS of several threads sums in another order
+    with threadpool_limits(1):  # a multithreaded BLAS sums in a different order
         yield open_job(spec)
 
 
@@ -54,7 +54,7 @@ def entry(number: int) -> EntryId:
     return EntryId(number.to_bytes(16, "big"))
 
 
-def test_round_of_one_node_is_the_mean_and_its_state_is_served(
+def test_single_node_round_gives_the_mean_gradient_and_its_state_is_served(
     spec: JobSpec, job: Job, state: bytes
 ) -> None:
     async def test() -> None:
@@ -69,7 +69,7 @@ def test_round_of_one_node_is_the_mean_and_its_state_is_served(
     run(test())
 
 
-def test_samples_taken_over_are_computed_alone_and_added(
+def test_reassigned_samples_are_computed_separately_and_added(
     spec: JobSpec, job: Job, state: bytes
 ) -> None:
     async def test() -> None:
@@ -119,7 +119,7 @@ def test_a_node_without_samples_contributes_an_empty_run(spec: JobSpec, state: b
     run(test())
 
 
-def test_evaluation_scores_several_runs_and_takes_no_region(
+def test_evaluation_scores_several_runs_and_keeps_the_last_result(
     spec: JobSpec, job: Job, state: bytes
 ) -> None:
     async def test() -> None:
@@ -137,9 +137,7 @@ def test_evaluation_scores_several_runs_and_takes_no_region(
 # -- results -------------------------------------------------------------------------------------
 
 
-def test_results_of_the_newest_rounds_are_served_by_digest_and_older_ones_are_not(
-    spec: JobSpec, state: bytes
-) -> None:
+def test_only_recent_results_are_served_by_digest(spec: JobSpec, state: bytes) -> None:
     async def test() -> None:
         async with living(spec, state) as life:
             kept: dict[ContentDigest, bytes] = {}
@@ -177,13 +175,13 @@ def test_a_result_is_fetched_checked_and_applied(spec: JobSpec, state: bytes) ->
             fetches = len(life.around.fetches)
             life.jobs.fetch_result(order)
             assert (await life.around.next(ResultFetched)).digest == order.digest
-            assert len(life.around.fetches) == fetches, "it was here already"
+            assert len(life.around.fetches) == fetches, "the result must not be fetched twice"
 
     run(test())
 
 
 @pytest.mark.parametrize("served", [None, b"other"])
-def test_a_result_that_does_not_come_or_is_another_one_is_told_and_is_not_served(
+def test_missing_or_corrupt_result_is_reported_and_not_served(
     spec: JobSpec, state: bytes, served: bytes | None
 ) -> None:
     async def test() -> None:
@@ -222,7 +220,9 @@ def test_a_later_fetch_replaces_one_that_hangs(spec: JobSpec, state: bytes) -> N
     run(test())
 
 
-def test_figures_of_a_share_are_those_of_its_samples(spec: JobSpec, job: Job, state: bytes) -> None:
+def test_outcome_of_a_share_equals_the_tally_of_its_samples(
+    spec: JobSpec, job: Job, state: bytes
+) -> None:
     async def test() -> None:
         async with living(spec, state) as life:
             life.begin(((0, BATCH),))
@@ -236,7 +236,7 @@ def test_figures_of_a_share_are_those_of_its_samples(spec: JobSpec, job: Job, st
     run(test())
 
 
-def test_job_that_is_wanted_again_while_its_worker_ends_is_loaded_as_soon_as_that_is_gone(
+def test_job_reloaded_while_its_worker_stops_is_loaded_once_that_worker_has_exited(
     spec: JobSpec, state: bytes
 ) -> None:
     async def test() -> None:

@@ -1,4 +1,4 @@
-"""The last state of a job that has no worker here any more: brought, kept, and served."""
+"""Fetching, caching and serving the final state of a job that has no local worker."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -28,7 +28,7 @@ def a_state(spec: JobSpec) -> tuple[StateDigest, bytes]:
     return StateDigest(digest_of(content)), content
 
 
-def test_last_state_is_brought_without_a_worker_for_a_checkpoint_and_for_others(
+def test_final_state_is_fetched_without_a_worker_and_can_be_copied_and_served(
     spec: JobSpec,
 ) -> None:
     async def test() -> None:
@@ -46,7 +46,7 @@ def test_last_state_is_brought_without_a_worker_for_a_checkpoint_and_for_others(
     run(test())
 
 
-def test_last_state_that_does_not_come_is_told(spec: JobSpec) -> None:
+def test_missing_or_corrupt_final_state_is_reported(spec: JobSpec) -> None:
     async def test() -> None:
         async with around_no_job() as around:
             digest, content = a_state(spec)
@@ -60,7 +60,7 @@ def test_last_state_that_does_not_come_is_told(spec: JobSpec) -> None:
     run(test())
 
 
-def test_last_state_is_not_brought_any_more_when_its_job_is_unloaded(spec: JobSpec) -> None:
+def test_unloading_a_job_cancels_the_fetch_of_its_final_state(spec: JobSpec) -> None:
     async def test() -> None:
         async with around_no_job() as around:
             digest, content = a_state(spec)
@@ -71,7 +71,7 @@ def test_last_state_is_not_brought_any_more_when_its_job_is_unloaded(spec: JobSp
             around.jobs.unload(JobId("another"))
             around.jobs.unload(spec.id)
             around.let_fetch.set()
-            while len(around.jobs._tasks):  # noqa: ASYNC110 - no event of ours
+            while len(around.jobs._tasks):  # noqa: ASYNC110 - there is no event to wait for
                 await asyncio.sleep(0.001)
             assert around.events == []
             assert around.jobs.content(digest) is None
@@ -79,14 +79,14 @@ def test_last_state_is_not_brought_any_more_when_its_job_is_unloaded(spec: JobSp
     run(test())
 
 
-def test_last_state_is_served_from_the_checkpoint_of_a_job_that_has_ended(spec: JobSpec) -> None:
+def test_final_state_of_a_finished_job_is_served_from_its_checkpoint(spec: JobSpec) -> None:
     async def test() -> None:
         async with around_no_job() as around:
             digest, content = a_state(spec)
             around.stored[digest] = content
             assert around.jobs.content(digest) is None
             around.jobs.cache_state(digest)
-            while around.jobs.content(digest) is None:  # noqa: ASYNC110 - no event of ours
+            while around.jobs.content(digest) is None:  # noqa: ASYNC110 - there is no event to wait for
                 await asyncio.sleep(0.001)
             assert around.jobs.content(digest) == content
 

@@ -1,4 +1,4 @@
-"""Which members a job leaves out, by what a user says; and how that is refused."""
+"""Excluding members from a job with ``--without``, and rejecting invalid exclusions."""
 
 from pathlib import Path
 from typing import Any
@@ -18,14 +18,14 @@ NAMES = ["lab-1", "lab-2", "lab-3", "lab-4"]
 
 
 def members(count: int, here: int = 0) -> tuple[list[dict[str, Any]], Config]:
-    """Return the first members, as a status and as the log have them."""
+    """Return the first ``count`` members as status entries and as a config."""
     who = list(zip(NODES, NAMES, strict=True))[:count]
     told = [{"id": id_, "name": name, "is_self": name == NAMES[here]} for id_, name in who]
     address = Address("192.0.2.1", 7946)
     return told, Config(tuple(Member(id_, Incarnation(1), name, address) for id_, name in who))
 
 
-def test_members_are_found_by_name_or_id_and_added_to_those_left_out_before() -> None:
+def test_members_are_resolved_by_name_or_id_and_added_to_earlier_exclusions() -> None:
     told, config = members(4)
     assert resolve_excluded_nodes(["lab-2"], (), told, config) == (NODES[1],)
     assert resolve_excluded_nodes([NODES[1], "lab-2"], (), told, config) == (NODES[1],)
@@ -36,28 +36,28 @@ def test_members_are_found_by_name_or_id_and_added_to_those_left_out_before() ->
 
 
 @pytest.mark.parametrize(
-    ("who", "count", "here", "words", "hint"),
+    ("excluded", "count", "here", "message", "hint"),
     [
-        ("lab-9", 3, 0, "no member is called 'lab-9'", "the members are lab-1, lab-2, lab-3"),
-        ("lab-1", 3, 0, "the job begins on lab-1", "on a member that takes part"),
+        ("lab-9", 3, 0, "no member is named 'lab-9'", "the members are lab-1, lab-2, lab-3"),
+        ("lab-1", 3, 0, "the job is submitted on lab-1", "on a member that takes part"),
         ("lab-1", 2, 1, "needs 2, or half with lab-1", "greedw invite"),
     ],
 )
-def test_member_that_cannot_be_left_out_is_refused_with_what_would_do(
-    who: str, count: int, here: int, words: str, hint: str
+def test_invalid_exclusion_is_rejected_with_hint(
+    excluded: str, count: int, here: int, message: str, hint: str
 ) -> None:
-    with pytest.raises(DaemonError, match=words) as refused:
-        resolve_excluded_nodes([who], (), *members(count, here))
+    with pytest.raises(DaemonError, match=message) as refused:
+        resolve_excluded_nodes([excluded], (), *members(count, here))
     assert hint in refused.value.hint
     assert refused.value.exit_code == 2
 
 
-def test_job_file_names_who_is_left_out_and_options_win(tmp_path: Path) -> None:
+def test_job_file_lists_excluded_members_and_options_override_it(tmp_path: Path) -> None:
     file = tmp_path / "job.toml"
     file.write_text('kind = "mnist-2nn"\nwithout = ["lab-2", "lab-3"]\n', encoding="utf-8")
     assert JobRequest.parse(build_request({}, file)).without == ("lab-2", "lab-3")
     assert build_request({"without": ["lab-4"]}, file)["without"] == ["lab-4"]
     for wrong in ('"lab-2"', "[2]", '[" "]'):
         file.write_text(f'kind = "mnist-2nn"\nwithout = {wrong}\n', encoding="utf-8")
-        with pytest.raises(typer.BadParameter, match="names of members"):
+        with pytest.raises(typer.BadParameter, match="list of member names"):
             build_request({}, file)

@@ -1,4 +1,4 @@
-"""Local steps as a user asks for them."""
+"""Job requests for local SGD, and the choice of the execution mode."""
 
 from typing import Any
 
@@ -31,7 +31,7 @@ def spec_of(samples: int = 8000, **order: Any) -> JobSpec:
     return JobRequest.parse(told).spec(JobId("job-1"), DataSetInfo(NO_CONTENT, samples, 10))
 
 
-def test_a_round_has_so_many_steps_of_a_batch_for_each_member() -> None:
+def test_round_has_local_steps_batches_for_each_member() -> None:
     spec = spec_of(batch=20, optimizer="momentum", momentum=0.8)
     assert (spec.batch, spec.micro_batch_size) == (8 * 20 * 3, 20)
     assert spec.local is not None
@@ -40,7 +40,7 @@ def test_a_round_has_so_many_steps_of_a_batch_for_each_member() -> None:
     assert not spec.streams_buckets
 
 
-def test_small_steps_of_adamw_and_taking_over_samples_are_usual() -> None:
+def test_defaults_are_small_batches_adamw_and_work_stealing() -> None:
     spec = spec_of()
     assert spec.micro_batch_size == LOCAL_BATCH
     assert spec.local is not None
@@ -51,41 +51,41 @@ def test_small_steps_of_adamw_and_taking_over_samples_are_usual() -> None:
 
 
 @pytest.mark.parametrize(
-    ("order", "named"),
+    ("options", "named"),
     [
-        ({"kind": "text-cnn"}, "text-cnn sends few of its word vectors"),
-        ({"reduction": "exact"}, "with exact sums it may not"),
+        ({"kind": "text-cnn"}, "text-cnn sends only a few of its word vectors"),
+        ({"reduction": "exact"}, "cannot be combined with exact sums"),
         ({"local_steps": -1}, "local_steps"),
     ],
 )
-def test_what_does_not_go_with_local_steps_is_refused_with_a_reason(
-    order: dict[str, Any], named: str
+def test_options_incompatible_with_local_steps_are_rejected_with_a_reason(
+    options: dict[str, Any], named: str
 ) -> None:
     with pytest.raises(DaemonError, match=named) as refused:
-        spec_of(**order)
+        spec_of(**options)
     assert refused.value.exit_code == Exit.WRONG_USAGE
 
 
-def test_a_round_of_more_samples_than_there_are_is_refused_with_the_most_steps_that_fit() -> None:
-    with pytest.raises(DaemonError, match="there are 8,000") as refused:
+def test_round_larger_than_the_data_set_is_rejected_with_the_maximum_step_count() -> None:
+    with pytest.raises(DaemonError, match="there are only 8,000") as refused:
         spec_of(batch=100, local_steps=27)
-    assert refused.value.hint == "--local-steps 26 is the most"
+    assert refused.value.hint == "use --local-steps 26 or fewer"
     assert spec_of(batch=100, local_steps=26).rounds_per_epoch == 2
     with pytest.raises(DaemonError) as refused:
         spec_of(batch=4000)
-    assert refused.value.hint == "a smaller --batch"
+    assert refused.value.hint == "use a smaller --batch"
 
 
 @pytest.mark.parametrize(
     ("sending_ms", "step_ms", "epochs", "steps"),
     [
-        (6600, 2000, 100, 17),  # a sixth of the time goes into sending
-        (6600, 20, 10, 27),  # three rounds for each epoch
-        (6600, 20, 100, 83),  # an epoch
+        (6600, 2000, 100, 17),  # communication takes a sixth of the time
+        (6600, 20, 10, 27),  # three rounds per epoch
+        (6600, 20, 100, 83),  # one round per epoch
         (1, 20, 10, 1),
     ],
 )
-def test_steps_make_up_for_sending_and_leave_thirty_rounds(
+def test_chosen_steps_amortize_communication_and_leave_thirty_rounds(
     sending_ms: int, step_ms: int, epochs: int, steps: int
 ) -> None:
     spec = spec_of(local_steps=0, epochs=epochs)
@@ -98,7 +98,7 @@ def test_steps_make_up_for_sending_and_leave_thirty_rounds(
 def choice_of(
     sending_ms: int, step_ms: int, *, may_be_alone: bool = True, **speeds: float
 ) -> ModeChoice:
-    """Compare the ways to train for a hundred epochs, by default on three equal machines."""
+    """Compare the execution modes for 100 epochs, by default on three equal machines."""
     return compare_modes(
         spec_of(local_steps=0, epochs=100),
         speeds or {"a": 1, "b": 1, "c": 1},
@@ -117,12 +117,12 @@ def choice_of(
             2000,
             ModeName.LOCAL_SGD,
             796,
-        ),  # 17 steps of 2 s for each of three, and 6.6 s of sending
-        (6600, 20, ModeName.SOLO, 20),  # an epoch has 83 steps: 33 ms
-        (1, 300, ModeName.DATA_PARALLEL, 100),  # nothing is gained by sending less
+        ),  # three members take 17 steps of 2 s each, plus 6.6 s of communication
+        (6600, 20, ModeName.SOLO, 20),  # local SGD with the 83 steps of an epoch takes 33 ms
+        (1, 300, ModeName.DATA_PARALLEL, 100),  # less communication gains nothing
     ],
 )
-def test_the_soonest_way_is_taken(
+def test_fastest_mode_is_chosen(
     sending_ms: int, step_ms: int, best: ModeName, takes_ms: int
 ) -> None:
     found = choice_of(sending_ms, step_ms)
@@ -130,28 +130,28 @@ def test_the_soonest_way_is_taken(
     assert found.takes_ms[best] == pytest.approx(takes_ms, rel=0.01)
 
 
-def test_the_fastest_machine_is_compared_with_what_all_are_worth() -> None:
-    found = choice_of(500, 10, pi=0.25, submission=2, available=1)
+def test_fastest_machine_is_compared_with_the_combined_throughput() -> None:
+    found = choice_of(500, 10, pi=0.25, desk=2, here=1)
     assert (found.best, found.fastest, found.takes_ms[ModeName.SOLO]) == (ModeName.SOLO, "desk", 5)
     assert found.step_ms == pytest.approx(3 * 10 / 3.25)
 
 
-def test_nobody_trains_alone_where_all_are_to_take_part() -> None:
+def test_solo_mode_is_not_considered_if_it_is_disallowed() -> None:
     found = choice_of(6600, 20, may_be_alone=False)
     assert found.best is ModeName.LOCAL_SGD
     assert ModeName.SOLO not in found.takes_ms
 
 
-def test_a_single_machine_has_plain_rounds() -> None:
-    assert choice_of(0, 20, available=1).best is not ModeName.LOCAL_SGD
+def test_single_machine_does_not_use_local_sgd() -> None:
+    assert choice_of(0, 20, here=1).best is not ModeName.LOCAL_SGD
 
 
-def test_users_hear_of_local_steps_where_these_are_twice_as_fast() -> None:
+def test_local_sgd_speedup_is_reported_only_if_at_least_twofold() -> None:
     assert choice_of(6600, 2000).local_sgd_speedup == pytest.approx(2000 / 796, rel=0.01)
     assert not choice_of(6600, 100).local_sgd_speedup
 
 
-def test_plain_rounds_in_the_place_of_local_steps_train_with_what_was_told() -> None:
+def test_fallback_to_plain_rounds_keeps_the_requested_settings() -> None:
     told = {"kind": "mnist-2nn", "local_steps": 0, "members": 3, "epochs": 5}
     order = JobRequest.parse(told | {"warmup_rounds": 2, "evaluate_rounds": 1, "batch": 16})
     for for_all, batch in ((False, 16), (True, 48)):
@@ -159,14 +159,14 @@ def test_plain_rounds_in_the_place_of_local_steps_train_with_what_was_told() -> 
         spec = plain.spec(JobId("job-1"), DataSetInfo(NO_CONTENT, 8000, 10))
         assert (spec.local, spec.batch) == (None, batch)
         assert (spec.optimizer.kind, spec.learning_rate) == (OptimizerKind.ADAMW, 0.001)
-        assert spec.evaluate_rounds * batch == 10 * 3 * 16  # a round of local steps
+        assert spec.evaluate_rounds * batch == 10 * 3 * 16  # the samples of one local SGD round
         assert spec.schedule.warmup_rounds == 2 * spec.evaluate_rounds
 
 
 @given(
     done=st.integers(0, 20), before=st.integers(1, 30), after=st.integers(1, 30), members=st.just(3)
 )
-def test_a_job_goes_on_with_other_steps_at_the_very_sample_where_it_stopped(
+def test_job_resumes_at_the_same_sample_when_its_step_count_changes(
     done: int, before: int, after: int, members: int
 ) -> None:
     spec = spec_of(local_steps=before, epochs=4)
@@ -179,7 +179,7 @@ def test_a_job_goes_on_with_other_steps_at_the_very_sample_where_it_stopped(
         assert other.batch == after * members * spec.micro_batch_size
 
 
-def test_a_schedule_keeps_its_place_when_rounds_become_longer() -> None:
+def test_schedule_is_rescaled_when_rounds_become_longer() -> None:
     order = {"schedule": "step", "step_epochs": 2, "warmup_rounds": 12, "epochs": 8}
     spec = spec_of(local_steps=5, **order)
     other = with_resized_rounds(spec, 15, 3)
@@ -188,7 +188,7 @@ def test_a_schedule_keeps_its_place_when_rounds_become_longer() -> None:
     assert other.schedule.step_rounds == 2 * other.rounds_per_epoch
 
 
-def test_a_job_of_plain_rounds_gets_no_local_steps_on_the_way() -> None:
+def test_job_with_plain_rounds_cannot_switch_to_local_steps() -> None:
     plain = JobRequest("mnist-2nn").spec(JobId("job-1"), DataSetInfo(NO_CONTENT, 8000, 10))
-    with pytest.raises(DaemonError, match="take no steps of their own"):
+    with pytest.raises(DaemonError, match="does not use local steps"):
         with_resized_rounds(plain, 3, 2)

@@ -1,4 +1,4 @@
-"""What people are shown of a job's loss and of the machines' time, by the rounds before."""
+"""The smoothed loss and the time breakdown that users see, computed over recent rounds."""
 
 import math
 import random
@@ -32,7 +32,7 @@ def noisy(mean_of: list[float], seed: int) -> list[float]:
     return [mean * dice.lognormvariate(0, 0.3) for mean in mean_of]
 
 
-def test_mean_has_every_sample_of_the_newest_epoch_once() -> None:
+def test_mean_covers_each_sample_of_the_latest_epoch_once() -> None:
     epoch = [0.1 * number for number in range(32)]
     for first in (0, 7, 31):
         told = shown([9.0] * 50 + epoch[first:] + epoch[:first])
@@ -42,23 +42,23 @@ def test_mean_has_every_sample_of_the_newest_epoch_once() -> None:
     assert shown([9.0, *[1.0] * LOSS_WINDOW_MAX], epoch=5000).mean == 1
 
 
-def test_first_rounds_are_not_pulled_towards_anything_and_have_no_trend() -> None:
+def test_first_rounds_have_an_unbiased_mean_and_no_trend() -> None:
     assert shown([2.3]) == SmoothedLoss(2.3, "", 1)
     assert shown([2.3, 2.1]).mean == pytest.approx(2.2)
 
 
 @pytest.mark.parametrize(("per_epoch", "trend"), [(0.8, "falling"), (1.25, "rising")])
-def test_slow_change_is_told_through_the_noise_of_the_batches(per_epoch: float, trend: str) -> None:
+def test_slow_trend_is_detected_despite_batch_noise(per_epoch: float, trend: str) -> None:
     line = [per_epoch ** (number / 32) for number in range(96)]
     assert [shown(noisy(line, seed)).trend for seed in range(50)].count(trend) >= 48
 
 
-def test_noise_alone_is_level() -> None:
+def test_pure_noise_has_a_level_trend() -> None:
     assert [shown(noisy([1.0] * 96, seed)).trend for seed in range(200)].count("level") >= 196
     assert shown([0.5] * 96).trend == "level"
 
 
-def test_what_is_no_number_is_passed_over() -> None:
+def test_non_finite_losses_are_skipped() -> None:
     window = LossWindow(32)
     window.add(math.nan)
     assert window.smoothed() is None
@@ -67,7 +67,7 @@ def test_what_is_no_number_is_passed_over() -> None:
         assert window.smoothed() == SmoothedLoss(1e300, "", 1)
 
 
-def test_a_loss_whose_square_is_no_number_is_shown_all_the_same() -> None:
+def test_loss_is_shown_even_if_its_square_overflows() -> None:
     assert shown([1.0] * 8 + [1e160]).mean == pytest.approx(1e160 / 9)
 
 
@@ -75,11 +75,11 @@ def report(name: str, compute_us: int, transfer_us: int) -> RoundReport:
     return RoundReport(NodeId(name * 32), 8, compute_us, 0, 0, transfer_us, 0)
 
 
-def test_time_is_computing_waiting_for_the_slowest_and_transferring() -> None:
+def test_time_is_split_into_computing_waiting_and_transferring() -> None:
     times = TimeWindow()
     times.add(())
     assert times.breakdown() is None
-    # Both take 100 ms: b computes for 60 of them, a for 20, and then the sums travel.
+    # Both nodes take 100 ms: b computes for 60 ms, a for 20 ms, and the all-reduce follows.
     times.add((report("a", 20_000, 80_000), report("b", 60_000, 40_000)))
     assert times.breakdown() == TimeBreakdown(computing=0.4, waiting=0.2, transferring=0.4)
     for _ in range(TIME_WINDOW_ROUNDS):

@@ -1,4 +1,4 @@
-"""What becomes of a job when its worker dies, hangs, or its code raises."""
+"""How a job handles a worker that dies, hangs or raises an exception."""
 
 import asyncio
 import os
@@ -42,8 +42,8 @@ def kill(life: Life) -> None:
 
 
 async def kill_the_next(life: Life, dead: int) -> None:
-    """Kill the worker that is started in the place of a dead one."""
-    while life.hosted._worker is None or life.pid == dead:  # noqa: ASYNC110 - no event of ours
+    """Kill the worker that replaces the process ``dead``."""
+    while life.hosted._worker is None or life.pid == dead:  # noqa: ASYNC110 - there is no event to wait for
         await asyncio.sleep(0)
     kill(life)
 
@@ -53,7 +53,7 @@ def freeze(life: Life) -> None:
     os.waitid(os.P_PID, life.pid, os.WSTOPPED | os.WNOWAIT)
 
 
-def test_a_killed_worker_is_replaced_and_the_job_goes_on_as_if_nothing_had_been(
+def test_killed_worker_is_replaced_and_the_job_reaches_the_same_states(
     spec: JobSpec, state: bytes
 ) -> None:
     async def states(*, killed: bool) -> list[bytes]:
@@ -77,7 +77,7 @@ def test_a_killed_worker_is_replaced_and_the_job_goes_on_as_if_nothing_had_been(
     run(test())
 
 
-def test_an_attempt_breaks_at_once_where_the_share_was_not_whole(
+def test_attempt_breaks_immediately_if_the_worker_dies_before_its_share_is_complete(
     spec: JobSpec, state: bytes
 ) -> None:
     async def test() -> None:
@@ -95,7 +95,7 @@ def test_an_attempt_breaks_at_once_where_the_share_was_not_whole(
     run(test())
 
 
-def test_what_was_committed_is_applied_by_the_next_worker(spec: JobSpec, state: bytes) -> None:
+def test_committed_result_is_applied_by_the_replacement_worker(spec: JobSpec, state: bytes) -> None:
     async def test() -> None:
         async with living(spec, state) as life:
             life.begin(((0, BATCH),))
@@ -112,7 +112,7 @@ def test_what_was_committed_is_applied_by_the_next_worker(spec: JobSpec, state: 
     run(test())
 
 
-def test_a_commit_while_there_is_no_worker_is_what_the_next_one_goes_on_from(
+def test_replacement_worker_resumes_from_a_state_committed_while_no_worker_ran(
     spec: JobSpec, state: bytes
 ) -> None:
     async def states(*, killed: bool) -> list[StateDigest]:
@@ -138,7 +138,7 @@ def test_a_commit_while_there_is_no_worker_is_what_the_next_one_goes_on_from(
     run(test())
 
 
-def test_a_worker_that_stands_still_is_told_and_told_again_when_it_has_done_what_it_was_asked(
+def test_stalled_worker_is_reported_lost_and_then_loaded_when_it_catches_up(
     spec: JobSpec, state: bytes
 ) -> None:
     async def test() -> None:
@@ -154,8 +154,7 @@ def test_a_worker_that_stands_still_is_told_and_told_again_when_it_has_done_what
                 life.jobs.tick(TICK_US)
             lost = await life.around.next(WorkerLost)
             assert lost.reason == (
-                "worker of job job-1 has given no answer for 2 s; after 30 s it is ended and "
-                "another one started"
+                "the worker of job job-1 has not responded for 2 s; it will be restarted after 30 s"
             )
             assert life.jobs.progress == progress + 8
             life.jobs.tick(TICK_US)
@@ -168,7 +167,7 @@ def test_a_worker_that_stands_still_is_told_and_told_again_when_it_has_done_what
     run(test())
 
 
-def test_a_worker_that_dies_while_it_is_started_again_is_tried_once_more(
+def test_worker_that_dies_during_its_restart_is_restarted_again(
     spec: JobSpec, state: bytes
 ) -> None:
     async def test() -> None:
@@ -183,7 +182,7 @@ def test_a_worker_that_dies_while_it_is_started_again_is_tried_once_more(
     run(test())
 
 
-def test_a_worker_whose_code_raised_is_not_replaced_and_no_state_waits_for_one(
+def test_worker_that_raised_is_not_replaced_and_state_installation_fails(
     spec: JobSpec, state: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(FAULT_VARIABLE, "raise:0")
@@ -213,10 +212,10 @@ def test_a_worker_that_hangs_is_replaced(spec: JobSpec, state: bytes) -> None:
             for _ in range(30):
                 life.jobs.tick(1_000_000)
             assert life.jobs.progress == progress + 2
-            assert "has given no answer for 3 s" in (await life.around.next(WorkerLost)).reason
+            assert "has not responded for 3 s" in (await life.around.next(WorkerLost)).reason
             life.jobs.tick(1_000_000)
             lost = await life.around.next(WorkerLost)
-            assert "was killed: it gave no answer for 31 s" in lost.reason
+            assert "was killed: it did not respond for 31 s" in lost.reason
             await life.around.next(JobLoaded)
             assert life.jobs.progress >= progress + 2
 

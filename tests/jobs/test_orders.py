@@ -29,7 +29,7 @@ from greedw_p2p.optim.settings import (
         ({"colour": "red"}, "colour"),
     ],
 )
-def test_an_all_reduce_that_cannot_be_is_refused_by_what_is_wrong(
+def test_invalid_all_reduce_request_is_rejected_with_the_field_name(
     wrong: dict[str, Any], named: str
 ) -> None:
     with pytest.raises(DaemonError, match=named) as refused:
@@ -37,11 +37,13 @@ def test_an_all_reduce_that_cannot_be_is_refused_by_what_is_wrong(
     assert refused.value.exit_code == Exit.WRONG_USAGE
 
 
-def test_batch_that_is_larger_than_the_data_is_refused_and_the_usual_one_is_cut() -> None:
+def test_batch_larger_than_the_data_is_rejected_but_the_default_batch_is_clamped() -> None:
     facts = DataSetInfo(NO_CONTENT, 100, 10)
     assert JobRequest("mnist-2nn").spec(JobId("job-1"), facts).rounds_per_epoch == 1
     assert JobRequest("mnist-2nn", batch=100).spec(JobId("job-1"), facts).batch == 100
-    with pytest.raises(DaemonError, match="101 samples is too large: there are 100") as refused:
+    with pytest.raises(
+        DaemonError, match="101 samples is too large: the data set has 100"
+    ) as refused:
         JobRequest("mnist-2nn", batch=101).spec(JobId("job-1"), facts)
     assert refused.value.exit_code == Exit.WRONG_USAGE
 
@@ -68,15 +70,15 @@ def test_every_round_of_an_all_reduce_is_evaluated_by_every_node() -> None:
         ("momentum", {"beta1": 0.9}),
     ],
 )
-def test_a_setting_that_the_optimizer_does_not_have_is_refused_by_name(
+def test_setting_that_the_optimizer_does_not_use_is_rejected_by_name(
     optimizer: str, useless: dict[str, float]
 ) -> None:
-    with pytest.raises(DaemonError, match=f"{optimizer} has no {min(useless)}") as refused:
+    with pytest.raises(DaemonError, match=f"{optimizer} does not use {min(useless)}") as refused:
         JobRequest.parse({"kind": "mnist-2nn", "optimizer": optimizer} | useless)
     assert refused.value.exit_code == Exit.WRONG_USAGE
 
 
-def test_an_order_with_what_no_member_can_be_told_is_refused_with_the_form_that_can() -> None:
+def test_non_utf8_path_is_rejected_with_a_hint_to_use_a_url() -> None:
     for parse in (JobRequest.parse, PageRankRequest.parse):
         with pytest.raises(DaemonError, match=r"caf\\udce9") as refused:
             parse({"data_dir": os.fsdecode(b"/srv/caf\xe9")})
@@ -98,7 +100,7 @@ def test_defaults_suit_the_optimizer() -> None:
     assert spec(optimizer="adamw", weight_decay=0.0).optimizer.weight_decay == 0
 
 
-def test_exact_sums_are_made_of_micro_batches_and_others_of_samples() -> None:
+def test_work_unit_is_a_micro_batch_for_exact_sums_and_a_sample_otherwise() -> None:
     facts = DataSetInfo(NO_CONTENT, 100, 10)
     order = {"kind": "mnist-2nn", "reduction": "exact", "plan": "ring"}
     spec = JobRequest.parse(order).spec(JobId("job-1"), facts)
@@ -116,7 +118,7 @@ def test_exact_sums_are_made_of_micro_batches_and_others_of_samples() -> None:
     assert layout_of(spec).gradient.nbytes == 2 * layout_of(usual).gradient.nbytes
 
 
-def test_work_is_taken_over_in_a_round_only_where_that_is_asked_for() -> None:
+def test_work_stealing_is_enabled_only_on_request() -> None:
     facts = DataSetInfo(NO_CONTENT, 100, 10)
     for asked in ({}, {"stealing": True}):
         orders = JobRequest.parse({"kind": "mnist-2nn"} | asked), PageRankRequest.parse(asked)
@@ -124,7 +126,7 @@ def test_work_is_taken_over_in_a_round_only_where_that_is_asked_for() -> None:
         assert found == {bool(asked)}
 
 
-def test_a_schedule_of_steps_has_three_unless_their_length_is_given() -> None:
+def test_step_schedule_has_three_steps_unless_their_length_is_given() -> None:
     facts = DataSetInfo(NO_CONTENT, 100, 10)
     order = {"kind": "mnist-2nn", "epochs": 10, "batch": 30, "schedule": "step"}
     spec = JobRequest.parse(order).spec(JobId("job-1"), facts)
@@ -132,18 +134,18 @@ def test_a_schedule_of_steps_has_three_unless_their_length_is_given() -> None:
     order |= {"step_epochs": 2, "step_factor": 0.5, "warmup_rounds": 3}
     spec = JobRequest.parse(order).spec(JobId("job-1"), facts)
     assert spec.schedule == ScheduleSettings(ScheduleKind.STEP, 3, 2 * 4, 0.5)
-    with pytest.raises(DaemonError, match="cosine has no step-epochs"):
+    with pytest.raises(DaemonError, match="cosine does not use step-epochs"):
         JobRequest.parse(order | {"schedule": "cosine"})
 
 
-def test_a_warm_up_that_leaves_nothing_of_the_job_is_refused() -> None:
+def test_warm_up_as_long_as_the_job_is_rejected() -> None:
     order = JobRequest(kind="mnist-2nn", epochs=1, batch=50, warmup_rounds=2)
-    with pytest.raises(DaemonError, match="2 rounds leaves nothing of the job's 2"):
+    with pytest.raises(DaemonError, match="2 rounds is too long: the job has only 2"):
         order.spec(JobId("job-1"), DataSetInfo(NO_CONTENT, 100, 10))
 
 
 def evaluated_rounds(accuracies: dict[int, float], **given: object) -> list[int]:
-    """Return the rounds of a job of five epochs of two after which it was evaluated."""
+    """Return the rounds after which a job of five two-round epochs is evaluated."""
     order = {"kind": "mnist-2nn", "epochs": 5, "batch": 50} | given
     spec = JobRequest.parse(order).spec(JobId("job-1"), DataSetInfo(NO_CONTENT, 100, 10))
     job, found = JobState.started(spec, NO_STATE), list[int]()
@@ -156,7 +158,7 @@ def evaluated_rounds(accuracies: dict[int, float], **given: object) -> list[int]
     return found
 
 
-def test_accuracy_is_measured_after_as_many_epochs_as_asked_for_and_at_the_end() -> None:
+def test_job_is_evaluated_at_the_requested_interval_and_at_the_end() -> None:
     assert evaluated_rounds({}) == [2, 4, 6, 8, 10]
     assert evaluated_rounds({}, evaluate_every=2) == [4, 8, 10]
     assert evaluated_rounds({}, evaluate_every=9) == [10]
@@ -170,7 +172,7 @@ def test_a_job_ends_at_the_first_accuracy_that_reaches_its_target() -> None:
     assert evaluated_rounds(reached, target_accuracy=1.0) == [2, 4, 6, 8, 10]
 
 
-def test_ranks_end_after_the_first_round_within_the_tolerance_or_after_the_last() -> None:
+def test_pagerank_ends_at_convergence_or_at_the_round_limit() -> None:
     facts = DataSetInfo(NO_CONTENT, 7, 0, 8 * 40)
 
     def rounds_done(changes: list[float], **given: object) -> int:
@@ -193,14 +195,14 @@ def test_ranks_end_after_the_first_round_within_the_tolerance_or_after_the_last(
             PageRankRequest.parse(wrong)
 
 
-def test_an_all_reduce_is_no_job_to_train() -> None:
+def test_all_reduce_is_rejected_as_a_training_job() -> None:
     with pytest.raises(DaemonError, match="allreduce") as refused:
         JobRequest.parse({"kind": "allreduce"})
     assert refused.value.exit_code == Exit.WRONG_USAGE
     assert "mnist-2nn" in refused.value.hint
 
 
-def test_an_embedding_is_asked_for_where_there_is_one() -> None:
+def test_embedding_options_require_a_model_with_an_embedding_layer() -> None:
     for wrong in ({"embeddings": "/vectors.txt"}, {"static": True}):
         with pytest.raises(DaemonError, match="mnist-cnn has no embedding") as refused:
             JobRequest.parse({"kind": "mnist-cnn"} | wrong)
@@ -211,7 +213,7 @@ def test_an_embedding_is_asked_for_where_there_is_one() -> None:
     assert JobRequest(kind="mnist-cnn").data_use() is None
 
 
-def test_a_bound_on_shares_that_the_members_cannot_keep_is_refused_with_one_that_they_can() -> None:
+def test_infeasible_max_share_is_rejected_with_a_feasible_value() -> None:
     order = JobRequest.parse({"kind": "mnist-2nn", "max_share": 0.25})
     order.check_members(4)
     with pytest.raises(DaemonError, match="needs 4 members, and 3 can take part") as refused:

@@ -1,4 +1,4 @@
-"""What programs print, kept for commands and shown by them."""
+"""Buffering and sanitizing the output of programs, which commands display."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from greedw_p2p.ids import JobId
 JOB = JobId("tiny-1")
 
 
-def test_each_line_is_given_once_and_in_order() -> None:
+def test_each_line_is_returned_once_and_in_order() -> None:
     printed = OutputBuffer()
     assert printed.lines_after(JOB, 0) == {"newest": 0, "dropped": 0, "lines": []}
     for text in ("one", "two", "three"):
@@ -19,7 +19,7 @@ def test_each_line_is_given_once_and_in_order() -> None:
     assert printed.lines_after(JOB, 3)["lines"] == printed.lines_after(JOB, 9)["lines"] == []
 
 
-def test_old_lines_and_jobs_are_forgotten_and_their_lines_counted() -> None:
+def test_old_lines_and_jobs_are_evicted_and_dropped_lines_are_counted() -> None:
     printed = OutputBuffer()
     for number in range(LINES_KEPT + 7):
         printed.add(JOB, str(number))
@@ -41,5 +41,5 @@ def test_old_lines_and_jobs_are_forgotten_and_their_lines_counted() -> None:
         ("a\x07b\x9b2Jc", "a?b?2Jc"),
     ],
 )
-def test_line_is_shown_without_what_moves_a_terminal(line: str, shown: str) -> None:
+def test_terminal_control_sequences_are_removed(line: str, shown: str) -> None:
     assert plain(line) == shown

@@ -1,4 +1,4 @@
-"""Programs that other members start: nothing of one runs before this machine's owner allows it."""
+"""Programs submitted on other members run only with this machine's program permission."""
 
 import asyncio
 import base64
@@ -38,7 +38,7 @@ def packed_of(source: str) -> bytes:
 
 
 class Node(Around):
-    """A node with programs; ``may`` is what its owner has allowed."""
+    """A node that distributes programs. ``may`` is its program permission."""
 
     def __init__(self, folder: Path, *, may: bool = False) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ class Node(Around):
         self.programs = ProgramDistributor(files, self.fetch, lambda: [HOLDER])
 
     async def refusal(self, spec: JobSpec) -> str:
-        """Return why a job of another member does not run here."""
+        """Return the reason why this node refuses another member's job."""
         self.jobs.load(LoadJob(spec, NO_STATE, HOLDER))
         return (await self.next(JobRefused)).reason
 
@@ -71,7 +71,7 @@ def parts_of(packed: bytes, size: int = 100) -> list[ProgramPart]:
 
 
 async def start_at(node: Node, packed: bytes, **settings: Any) -> JobSpec:
-    """Start a program as a user on this machine does."""
+    """Submit a program as a local user does."""
     for part in parts_of(packed):
         await node.programs.upload(part)
     told = {"kind": "program", "program": digest_of(packed).hex(), "program_name": "My Tiny.py"}
@@ -79,7 +79,7 @@ async def start_at(node: Node, packed: bytes, **settings: Any) -> JobSpec:
     return spec
 
 
-def test_program_of_a_member_touches_nothing_until_the_owner_allows_it(tmp_path: Path) -> None:
+def test_remote_program_is_not_fetched_or_run_without_permission(tmp_path: Path) -> None:
     async def main() -> None:
         starter, other = Node(tmp_path / "a"), Node(tmp_path / "b")
         packed = packed_of(TINY)
@@ -90,7 +90,7 @@ def test_program_of_a_member_touches_nothing_until_the_owner_allows_it(tmp_path:
             content = starter.programs.content(spec.program.digest)
             assert content == packed
             other.contents[spec.program.digest] = packed
-            # A path is not taken from a member either, whatever is there.
+            # A path supplied by a member is never used, whatever it contains.
             evil = tmp_path / "evil.py"
             evil.write_text(f"open({str(tmp_path / 'ran')!r}, 'w')")
             for wanted in (
@@ -99,14 +99,14 @@ def test_program_of_a_member_touches_nothing_until_the_owner_allows_it(tmp_path:
                 msgspec.structs.replace(spec, data_dir=str(evil), program=None),
             ):
                 reason = await other.refusal(wanted)
-                assert COMMAND in reason or "names no program" in reason, reason
+                assert COMMAND in reason or "specifies no program" in reason, reason
             assert other.fetches == []
             assert not other.folder.exists()
 
             assert COMMAND in await other.refusal(spec)
             other.may = True
             assert (await other.next(JobMayLoad)).job == spec.id
-            # Only the first one has no state to bring: the rest of a load is that of other jobs.
+            # NO_STATE avoids a state transfer. The rest of loading is the same as for other jobs.
             other.jobs.load(
                 LoadJob(msgspec.structs.replace(spec, data_dir=str(evil)), NO_STATE, HOLDER)
             )
@@ -114,7 +114,7 @@ def test_program_of_a_member_touches_nothing_until_the_owner_allows_it(tmp_path:
             assert other.programs.content(spec.program.digest) == packed
             assert not (tmp_path / "ran").exists()
 
-            other.may = False  # and the next worker is one that must be allowed again
+            other.may = False  # a replacement worker needs the permission again
             os.kill(other.jobs._jobs[spec.id]._worker.pid, signal.SIGKILL)
             assert COMMAND in (await other.next(WorkerFailed)).reason
         finally:
@@ -123,7 +123,9 @@ def test_program_of_a_member_touches_nothing_until_the_owner_allows_it(tmp_path:
     run(main())
 
 
-def test_program_that_is_another_one_or_lacks_a_package_is_refused_by_name(tmp_path: Path) -> None:
+def test_corrupt_or_oversized_program_or_missing_package_is_rejected_with_a_reason(
+    tmp_path: Path,
+) -> None:
     async def main() -> None:
         starter, other = Node(tmp_path / "a"), Node(tmp_path / "b", may=True)
         try:
@@ -132,7 +134,7 @@ def test_program_that_is_another_one_or_lacks_a_package_is_refused_by_name(tmp_p
             other.contents[spec.program.digest] = packed[:-1] + b"?"
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr("greedw_daemon.jobs.programs.FETCH_TIMEOUT_S", 0)
-                assert "have another digest" in await other.refusal(spec)
+                assert "do not match the digest" in await other.refusal(spec)
             assert not other.folder.exists()
 
             listed = msgspec.msgpack.encode([[["rarelib", "python-rarelib", "3.1"]]])
@@ -153,7 +155,7 @@ def test_program_that_is_another_one_or_lacks_a_package_is_refused_by_name(tmp_p
     run(main())
 
 
-def test_member_with_another_version_of_a_package_runs_the_program_and_says_so(
+def test_member_with_a_different_package_version_runs_the_program_and_reports_it(
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
@@ -173,9 +175,7 @@ def test_member_with_another_version_of_a_package_runs_the_program_and_says_so(
 
 
 @pytest.mark.parametrize("numbers", [(1,), (0, 2), (0, 1, 1)])
-def test_program_of_which_a_part_is_missing_is_not_kept(
-    tmp_path: Path, numbers: tuple[int, ...]
-) -> None:
+def test_upload_with_a_missing_part_is_not_stored(tmp_path: Path, numbers: tuple[int, ...]) -> None:
     async def main() -> None:
         node = Node(tmp_path / "a")
         parts = parts_of(packed_of(TINY))
@@ -192,7 +192,7 @@ def test_program_of_which_a_part_is_missing_is_not_kept(
     run(main())
 
 
-def test_program_stays_as_long_as_a_checkpoint_of_its_job(tmp_path: Path) -> None:
+def test_program_is_kept_while_a_checkpoint_of_its_job_exists(tmp_path: Path) -> None:
     files = ProgramFiles(tmp_path, "lab-2", lambda: True)
     packed = [packed_of(f"number = {number}") for number in range(3)]
     trained, coming, unneeded = (digest_of(one) for one in packed)
@@ -213,7 +213,7 @@ def test_program_stays_as_long_as_a_checkpoint_of_its_job(tmp_path: Path) -> Non
     assert files.read_packed(unneeded) is None
 
 
-def test_program_whose_files_were_spoilt_is_laid_out_anew(tmp_path: Path) -> None:
+def test_damaged_program_files_are_extracted_again(tmp_path: Path) -> None:
     files = ProgramFiles(tmp_path, "lab-2", lambda: True)
     packed = packed_of(TINY)
     digest = digest_of(packed)

@@ -1,4 +1,4 @@
-"""Bringing a state in, and keeping copies of it for those who fetch it."""
+"""Installing a state, and caching copies of it for peers that fetch it."""
 
 import asyncio
 import os
@@ -53,7 +53,7 @@ def test_a_state_is_fetched_into_a_job_that_was_loaded_without_one(spec: JobSpec
 
 
 @pytest.mark.parametrize("content", [None, b"\7"])
-def test_a_state_that_does_not_come_leaves_the_committed_one_whole(
+def test_failed_transfer_leaves_the_committed_state_intact(
     spec: JobSpec, size: int, content: bytes | None
 ) -> None:
     async def test() -> None:
@@ -72,7 +72,7 @@ def test_a_state_that_does_not_come_leaves_the_committed_one_whole(
     run(test())
 
 
-def test_a_later_order_replaces_one_whose_transfer_hangs(spec: JobSpec) -> None:
+def test_later_install_request_replaces_one_whose_transfer_hangs(spec: JobSpec) -> None:
     async def test() -> None:
         async with living(spec, None) as life:
             life.around.let_fetch.clear()
@@ -89,13 +89,13 @@ def test_a_later_order_replaces_one_whose_transfer_hangs(spec: JobSpec) -> None:
     run(test())
 
 
-def test_a_state_of_a_checkpoint_here_needs_no_transfer(spec: JobSpec, size: int) -> None:
+def test_state_from_a_local_checkpoint_needs_no_transfer(spec: JobSpec, size: int) -> None:
     async def test() -> None:
         async with living(spec, None) as life:
             digest, content = a_state(size, 3)
             install(life, digest, ME.node)
             failed = await life.around.next(StateNotInstalled)
-            assert failed.reason == "no checkpoint on this node has it"
+            assert failed.reason == "no checkpoint on this node contains the state"
             life.around.stored[digest] = content
             install(life, digest, ME.node)
             assert (await life.around.next(StateInstalled)).elapsed_us == 0
@@ -105,7 +105,7 @@ def test_a_state_of_a_checkpoint_here_needs_no_transfer(spec: JobSpec, size: int
     run(test())
 
 
-def test_a_state_comes_in_although_the_worker_dies_meanwhile(spec: JobSpec) -> None:
+def test_state_is_installed_even_if_the_worker_dies_during_the_transfer(spec: JobSpec) -> None:
     async def test() -> None:
         async with living(spec, None) as life:
             life.around.let_fetch.clear()
@@ -122,7 +122,7 @@ def test_a_state_comes_in_although_the_worker_dies_meanwhile(spec: JobSpec) -> N
     run(test())
 
 
-def test_a_job_that_is_not_loaded_is_told_at_once(spec: JobSpec, size: int) -> None:
+def test_install_fails_immediately_if_the_job_is_not_loaded(spec: JobSpec, size: int) -> None:
     async def test() -> None:
         around = Around()
         digest, _ = a_state(size, 1)
@@ -138,9 +138,7 @@ def test_a_job_that_is_not_loaded_is_told_at_once(spec: JobSpec, size: int) -> N
 # -- copies ----------------------------------------------------------------------------------------
 
 
-def test_a_kept_state_is_served_as_it_was_however_far_the_job_goes(
-    spec: JobSpec, size: int
-) -> None:
+def test_cached_state_is_served_unchanged_after_further_rounds(spec: JobSpec, size: int) -> None:
     async def test() -> None:
         digest, state = a_state(size, 0)
         async with living(spec, state) as life:
@@ -157,7 +155,7 @@ def test_a_kept_state_is_served_as_it_was_however_far_the_job_goes(
     run(test())
 
 
-def test_a_state_is_kept_as_soon_as_somebody_asks_for_it(spec: JobSpec, size: int) -> None:
+def test_state_is_cached_on_the_first_request(spec: JobSpec, size: int) -> None:
     async def test() -> None:
         digest, state = a_state(size, 0)
         async with living(spec, state) as life:
@@ -173,7 +171,7 @@ def test_a_state_is_kept_as_soon_as_somebody_asks_for_it(spec: JobSpec, size: in
     run(test())
 
 
-def test_few_copies_are_kept_and_none_for_longer_than_somebody_asks(
+def test_cached_states_are_limited_in_number_and_expire_when_idle(
     spec: JobSpec, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def test() -> None:
@@ -195,9 +193,7 @@ def test_few_copies_are_kept_and_none_for_longer_than_somebody_asks(
     run(test())
 
 
-def test_a_state_that_only_a_checkpoint_has_is_served_when_it_is_read(
-    spec: JobSpec, size: int
-) -> None:
+def test_checkpointed_state_is_served_once_it_has_been_read(spec: JobSpec, size: int) -> None:
     async def test() -> None:
         async with living(spec, None) as life:
             digest, content = a_state(size, 9)
@@ -213,7 +209,7 @@ def test_a_state_that_only_a_checkpoint_has_is_served_when_it_is_read(
     run(test())
 
 
-def test_a_kept_state_outlives_the_end_of_its_job(spec: JobSpec, size: int) -> None:
+def test_cached_state_outlives_its_job(spec: JobSpec, size: int) -> None:
     async def test() -> None:
         digest, state = a_state(size, 0)
         async with living(spec, state) as life:

@@ -17,16 +17,16 @@ RunCommand = Callable[..., "subprocess.CompletedProcess[str]"]
 
 
 def forget_program() -> None:
-    """Let the next program of the same name be another one."""
+    """Unload the program, so that a different one with the same name can be loaded."""
     program.load.cache_clear()
     sys.modules.pop("train_it", None)
 
 
 @pytest.fixture(autouse=True)
 def _own_process() -> Iterator[None]:
-    """Undo what a program does to its process, which is its own elsewhere."""
+    """Undo a program's changes to the process, which it has to itself in production."""
     folder, path, argv = os.getcwd(), sys.path[:], sys.argv
-    # Before each model is made, what was dropped is searched for; not among all libraries here.
+    # greedw collects garbage before it creates a model. Exclude the loaded libraries, for speed.
     gc.freeze()
     yield
     os.chdir(folder)
@@ -41,7 +41,7 @@ def _own_process() -> Iterator[None]:
 
 @pytest.fixture
 def make_program(tmp_path: Path) -> MakeProgram:
-    """Write a program and its other files, by name."""
+    """Return a function that writes a program and its other files, given by name."""
 
     def make(source: str, files: dict[str, str] | None = None) -> Path:
         folder = tmp_path / "mine"
@@ -57,7 +57,7 @@ def make_program(tmp_path: Path) -> MakeProgram:
 
 @pytest.fixture
 def start_greedw(fork: None) -> StartCommand:
-    """Start the command; it is forked, as is the process that runs the program."""
+    """Return a function that starts ``greedw``. It and the program's process are forked."""
 
     def start(*arguments: object, **options: Any) -> "subprocess.Popen[str]":
         command = [sys.executable, "-P", "-m", "greedw_cli", *map(str, arguments)]
@@ -68,7 +68,7 @@ def start_greedw(fork: None) -> StartCommand:
 
 @pytest.fixture
 def run_greedw(start_greedw: StartCommand) -> RunCommand:
-    """Run the command to its end."""
+    """Return a function that runs ``greedw`` to completion."""
 
     def run(*arguments: object, given: str | None = None) -> "subprocess.CompletedProcess[str]":
         pipe = subprocess.PIPE

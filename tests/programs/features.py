@@ -1,4 +1,4 @@
-"""Small PyTorch programs that are put together from features, and a plain loop that trains them."""
+"""Small PyTorch programs composed of features, and a plain reference training loop."""
 
 import random
 import textwrap
@@ -14,7 +14,7 @@ from greedw_p2p.programs.settings import LossKind
 
 @dataclass(frozen=True)
 class Feature:
-    """Lines at the top of the file, in the model's constructor, in forward, and in the loss."""
+    """Source lines for the module level, constructor, forward pass, loss and groups."""
 
     top: str = ""
     init: str = ""
@@ -233,7 +233,7 @@ def source_of(features: list[str], loss: str) -> str:
 
 
 def drawn(seed: int) -> tuple[list[str], str]:
-    """Return the features and the loss of a seed's program."""
+    """Return the features and the loss that a seed selects."""
     draws = random.Random(seed)  # noqa: S311
     features = draws.sample(sorted(FEATURES), draws.randint(2, 4))
     return features, draws.choice(["mean"] * 3 + sorted(LOSSES))
@@ -247,7 +247,7 @@ class PlainResult:
 
 
 def plain_loop(path: Path, spec: JobSpec, loss: str) -> PlainResult:
-    """Train a program as a person would, on whole batches. Only the order is greedw's."""
+    """Train a program in plain PyTorch on whole batches, in greedw's sample order."""
     import runpy  # noqa: PLC0415
 
     import torch  # noqa: PLC0415
@@ -265,7 +265,9 @@ def plain_loop(path: Path, spec: JobSpec, loss: str) -> PlainResult:
     else:
         optimizer = torch.optim.SGD(groups, rate, spec.momentum)
 
-    is_per_sample = spec.program.findings.loss is LossKind.SUM  # as a note says
+    is_per_sample = (
+        spec.program.findings.loss is LossKind.SUM
+    )  # greedw reports a summed loss per sample
 
     def value_of(samples: list[Any]) -> tuple[Any, float]:
         found = program["loss"](model, torch.utils.data.default_collate(samples))

@@ -1,4 +1,4 @@
-"""Rounds of a program's job in this process, as several nodes would compute them."""
+"""In-process simulation of the rounds that several nodes compute for a program's job."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,7 +21,7 @@ from greedw_p2p.programs.settings import ProgramOptions, ProgramSettings
 from greedw_p2p.reduction.parts import Tally
 
 Split = Sequence[tuple[int, int]]
-"""The (first micro-batch, how many) of each node, in the order in which they are added."""
+"""Each node's (first micro-batch, count), in the order in which the shares are summed."""
 
 
 def examined(path: Path, **options: object) -> tuple[JobSpec, str]:
@@ -33,10 +33,10 @@ def examined(path: Path, **options: object) -> tuple[JobSpec, str]:
 
 
 def spec_of(path: Path, **changes: Any) -> JobSpec:
-    """Return a job as the daemon would make it; micro-batches are 4 whatever the loss."""
+    """Return a job spec like the daemon's, with micro-batches of 4 regardless of the loss."""
     settings = changes.pop("program", ProgramSettings())
     seed, batch = changes.get("seed", PROGRAM_DEFAULTS.seed), changes.get("batch", 16)
-    use = ProgramOptions(seed, batch, changes.get("grain", 4), settings.precision)
+    use = ProgramOptions(seed, batch, changes.get("micro_batch_size", 4), settings.precision)
     facts = open_data(PROGRAM, str(path), use)
     spec = JobSpec(
         id="train-1",
@@ -65,21 +65,21 @@ ADD = {
 
 
 def notes_of(path: Path, **use: Any) -> str:
-    """Return the notes that ``check`` and ``train`` print, one a line."""
+    """Return the notes that ``check`` and ``train`` print, one per line."""
     return "\n".join(
         open_data(PROGRAM, str(path), ProgramOptions(**{"seed": 1, "batch": 32} | use)).description
     )
 
 
 class Rounds:
-    """A replica of a job, whose rounds any number of others compute with it."""
+    """A replica of a job, whose rounds are split among any number of simulated nodes."""
 
     def __init__(self, spec: JobSpec, nodes: int = 1) -> None:
         self.spec = spec
         self.jobs = [open_job(spec) for _ in range(nodes)]
         self.job: Any = self.jobs[0]
         self.program: Any = getattr(self.job, "_job", self.job)
-        """The same without what its sums are put into."""
+        """The job without its reduction wrapper."""
 
         self.job.warm()
         self.state, self.other = self.memory(), self.memory()
@@ -130,7 +130,7 @@ class Rounds:
         self.number += 1
 
     def arrays(self) -> dict[str, Any]:
-        """Return the trained model by its framework's names."""
+        """Return the trained model's arrays under the names that its framework uses."""
         job = getattr(self.program, "inner", self.program)
         return arrays_of(model_file_of(job._program, job._backend), self.state, self.number)
 

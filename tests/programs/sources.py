@@ -1,4 +1,4 @@
-"""Programs in PyTorch that several tests start from."""
+"""PyTorch program sources that several tests extend."""
 
 HEAD = """
 import random

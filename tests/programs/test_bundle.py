@@ -22,7 +22,7 @@ def packed(*values: object) -> bytes:
     return zlib.compress(b"".join(map(msgpack.packb, values)))
 
 
-def test_what_is_imported_from_its_folder_travels_and_nothing_else(
+def test_bundle_contains_only_modules_imported_from_program_directory(
     make_program: MakeProgram,
 ) -> None:
     path = make_program(
@@ -53,13 +53,15 @@ def test_what_is_imported_from_its_folder_travels_and_nothing_else(
     ]
 
 
-def test_a_star_brings_the_modules_that_a_package_lists(make_program: MakeProgram) -> None:
+def test_star_import_bundles_the_modules_listed_in_dunder_all(make_program: MakeProgram) -> None:
     files = {"nets/__init__.py": "__all__ = ['a']", "nets/a.py": "", "nets/b.py": ""}
     path = make_program("from nets import *", files)
     assert names(path) == ["nets/__init__.py", "nets/a.py", "train_it.py"]
 
 
-def test_extra_files_and_folders_travel_without_what_is_hidden(make_program: MakeProgram) -> None:
+def test_extra_files_and_directories_are_bundled_without_hidden_files(
+    make_program: MakeProgram,
+) -> None:
     hidden = {"words/__pycache__/a.pyc": "", "words/.hidden": ""}
     path = make_program("", {"words/list.py": "", "words/deep/more.py": "", **hidden})
     (path.parent / "vocabulary.txt").write_bytes(b"\x00\xff")
@@ -70,34 +72,38 @@ def test_extra_files_and_folders_travel_without_what_is_hidden(make_program: Mak
     assert found.files["vocabulary.txt"] == b"\x00\xff"
 
 
-def test_a_file_outside_of_the_folder_is_refused_by_name(
+def test_file_outside_program_directory_is_rejected_by_name(
     make_program: MakeProgram, tmp_path: Path
 ) -> None:
     (tmp_path / "elsewhere.txt").write_text("")
     with pytest.raises(
-        ProgramError, match=r"elsewhere\.txt is not in the program's folder"
+        ProgramError, match=r"elsewhere\.txt is not in the program's directory"
     ) as error:
         collect(make_program(""), [tmp_path / "elsewhere.txt"])
     assert error.value.hint
 
 
 @pytest.mark.parametrize(
-    ("source", "files", "says"),
+    ("source", "files", "message"),
     [
         ("def model(:", {}, r"train_it\.py, line 1: .*def model\(:"),
         ("import helps", {"helps.py": "x = = 1"}, r"helps\.py, line 1"),
-        ("import token", {"token.py": ""}, "token, which is a module of Python's own"),
+        (
+            "import token",
+            {"token.py": ""},
+            "token, which names both a standard library module and one of the program's",
+        ),
         ("import train_it", {}, "imports train_it, which is itself"),
     ],
 )
-def test_what_could_not_run_elsewhere_is_refused_before_it_travels(
-    make_program: MakeProgram, source: str, files: dict[str, str], says: str
+def test_program_that_could_not_run_on_peers_is_rejected_when_bundled(
+    make_program: MakeProgram, source: str, files: dict[str, str], message: str
 ) -> None:
-    with pytest.raises(ProgramError, match=says):
+    with pytest.raises(ProgramError, match=message):
         collect(make_program(source, files))
 
 
-def test_a_program_that_is_too_large_is_refused_with_what_to_do(
+def test_oversized_program_is_rejected_with_hint(
     make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = make_program("", {"data.py": "x = 1\n" * 100})
@@ -113,7 +119,7 @@ file_names = st.lists(parts, min_size=1, max_size=4).map("/".join)
 
 
 @given(st.dictionaries(file_names, st.binary(max_size=99), min_size=1, max_size=5))
-def test_a_packed_program_is_the_same_again_whatever_the_order_of_its_files(
+def test_packing_round_trips_and_is_independent_of_file_order(
     files: dict[str, bytes],
 ) -> None:
     folders = {str(folder) for name in files for folder in PurePosixPath(name).parents}
@@ -124,16 +130,16 @@ def test_a_packed_program_is_the_same_again_whatever_the_order_of_its_files(
     assert unpack(pack(one)) == one
 
 
-def test_another_file_is_another_digest() -> None:
+def test_digest_depends_on_file_content() -> None:
     digests = {digest_of(pack(Bundle("a.py", {"a.py": content}))) for content in (b"1", b"2")}
     assert len(digests) == 2
 
 
-def test_a_program_is_written_below_its_folder(tmp_path: Path) -> None:
+def test_bundle_is_written_only_into_an_empty_directory(tmp_path: Path) -> None:
     main = write(Bundle("a.py", {"a.py": b"1", "nets/b.py": b"2"}), tmp_path / "new")
     assert main == tmp_path / "new/a.py"
     assert (tmp_path / "new/nets/b.py").read_bytes() == b"2"
-    with pytest.raises(FileExistsError, match="empty folder"):
+    with pytest.raises(FileExistsError, match="empty directory"):
         write(Bundle("c.py", {"c.py": b""}), tmp_path / "new")
 
 
@@ -141,13 +147,13 @@ def test_a_program_is_written_below_its_folder(tmp_path: Path) -> None:
     "name",
     ["/etc/x", "../x", "a/../../x", "a//x", "./x", "", "a/", "x\0", "/".join("a" * 40), "a" * 2000],
 )  # fmt: skip
-def test_a_name_that_leaves_the_folder_or_is_none_is_refused(name: str) -> None:
+def test_invalid_or_escaping_file_name_is_rejected(name: str) -> None:
     with pytest.raises(MalformedMessageError):
         unpack(packed(1, "a.py", "a.py", b"", name, b""))
 
 
-def test_a_file_where_another_one_needs_a_folder_is_refused() -> None:
-    with pytest.raises(MalformedMessageError, match="a file and a folder 'a'"):
+def test_name_used_for_both_file_and_directory_is_rejected() -> None:
+    with pytest.raises(MalformedMessageError, match="both a file and a directory named 'a'"):
         unpack(packed(1, "a", "a", b"", "a/b.py", b""))
 
 
@@ -171,12 +177,12 @@ def test_a_file_where_another_one_needs_a_folder_is_refused() -> None:
         zlib.compress(b"\x01\xa1a\xa1a\xc6\xff\xff\xff\xff"),
     ],
 )
-def test_bytes_that_are_no_program_are_refused(data: bytes) -> None:
+def test_malformed_bundle_is_rejected(data: bytes) -> None:
     with pytest.raises(MalformedMessageError):
         unpack(data)
 
 
-def test_a_program_of_more_files_than_are_sent_is_refused_before_they_are_read() -> None:
+def test_bundle_with_too_many_files_is_rejected() -> None:
     def program(files: int) -> bytes:
         names = ["a.py", *map(str, range(files - 1))]
         return packed(1, "a.py", *(value for name in names for value in (name, b"")))
@@ -187,7 +193,7 @@ def test_a_program_of_more_files_than_are_sent_is_refused_before_they_are_read()
             unpack(program(files))
 
 
-def test_a_program_that_would_unpack_into_gigabytes_is_never_unpacked(
+def test_decompression_stops_at_the_size_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(bundle, "FILES_BYTES_MAX", 1000)
@@ -196,7 +202,9 @@ def test_a_program_that_would_unpack_into_gigabytes_is_never_unpacked(
         unpack(packed(1, "a.py", "a.py", bytes(10_000_000)))
 
 
-def test_linked_folders_travel_and_a_circle_of_links_is_refused(tmp_path: Path) -> None:
+def test_linked_directories_are_bundled_and_cyclic_or_broken_links_are_rejected(
+    tmp_path: Path,
+) -> None:
     tables, elsewhere = tmp_path / "mine" / "tables", tmp_path / "elsewhere"
     for folder in (tables, elsewhere):
         folder.mkdir(parents=True)
@@ -205,8 +213,11 @@ def test_linked_folders_travel_and_a_circle_of_links_is_refused(tmp_path: Path) 
     main = tables.with_name("a.py")
     main.touch()
     assert collect(main, [tables]).files["tables/autumn/rows.txt"] == b"elsewhere"
-    for target, says in ((tables, "link to a folder that contains it"), ("gone", "cannot be read")):
+    for target, message in (
+        (tables, "link to a directory that contains it"),
+        ("gone", "cannot be read"),
+    ):
         (elsewhere / "link").symlink_to(target)
-        with pytest.raises(ProgramError, match=says):
+        with pytest.raises(ProgramError, match=message):
             collect(main, [tables])
         (elsewhere / "link").unlink()

@@ -11,7 +11,7 @@ from .test_numpy_programs import LINE
 READS = LINE.replace("def data():", "def data():\n    print('hello', open('table.tsv').read())")
 
 
-def test_check_tells_what_a_training_would_take_without_a_cluster(
+def test_check_reports_training_requirements_without_a_cluster(
     make_program: MakeProgram, run_greedw: RunCommand
 ) -> None:
     path = make_program("import helps\n" + READS, {"helps.py": "", "table.tsv": "1"})
@@ -35,7 +35,7 @@ def test_check_tells_what_a_training_would_take_without_a_cluster(
     }
 
 
-def test_check_explains_in_words_and_sends_what_it_is_told_to(
+def test_check_prints_readable_summary_and_lists_extra_files(
     make_program: MakeProgram, run_greedw: RunCommand
 ) -> None:
     path = make_program(READS, {"table.tsv": "1"})
@@ -47,18 +47,18 @@ def test_check_explains_in_words_and_sends_what_it_is_told_to(
 
 
 @pytest.mark.parametrize(
-    ("source", "code", "says"),
+    ("source", "code", "message"),
     [
         ("raise ValueError('not today')", 6, "train_it.py failed: ValueError: not today"),
         ("import os\nos.kill(os.getpid(), 9)", 1, "the program's process died: signal 9"),
     ],
 )
-def test_a_program_at_fault_ends_the_command_with_what_to_do(
-    make_program: MakeProgram, run_greedw: RunCommand, source: str, code: int, says: str
+def test_failing_program_ends_check_with_error_and_no_traceback(
+    make_program: MakeProgram, run_greedw: RunCommand, source: str, code: int, message: str
 ) -> None:
     done = run_greedw("check", make_program(source))
     assert (done.returncode, done.stdout) == (code, "")
-    assert says in done.stderr
+    assert message in done.stderr
     assert "Traceback" not in done.stderr
 
 

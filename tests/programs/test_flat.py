@@ -29,21 +29,23 @@ def flat_of(
 
 
 @given(buffers, trained)
-def test_arrays_lie_apart_in_whole_buckets_and_keep_their_order(buffers, trained) -> None:
+def test_arrays_are_disjoint_and_ordered_and_buckets_cover_the_vector(buffers, trained) -> None:
     flat = flat_of(buffers, trained)
     assert BucketLayout(flat.buckets).elements == flat.elements
     assert len(flat.buckets) <= BUCKETS_MAX + 2
     vector = np.zeros(flat.elements, np.float32)
     for number, view in enumerate(flat.views(vector)):
         assert view.shape == [*buffers, *(shape for shape, _ in trained)][number]
-        assert not view.any(), "no other array is there"
+        assert not view.any(), "arrays must not overlap"
         view[...] = 1 + number
     figures = np.concatenate([vector[elements] for elements in flat.metadata_indices])
     assert not figures.any()
 
 
 @given(buffers, trained, st.randoms(use_true_random=False))
-def test_buckets_are_told_in_order_as_soon_as_they_are_whole(buffers, trained, draws) -> None:
+def test_buckets_are_reported_in_order_as_soon_as_they_are_complete(
+    buffers, trained, draws
+) -> None:
     flat, told = flat_of(buffers, trained), list[int]()
     vector = np.full(flat.elements, np.nan, np.float32)
     out = GradientWriter(flat, vector, told.append)

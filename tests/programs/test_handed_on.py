@@ -1,4 +1,4 @@
-"""A program's model is made once where its job is started: it is looked at, and then trained."""
+"""The node that starts a job creates the model once, for examination and training."""
 
 from pathlib import Path
 
@@ -31,7 +31,7 @@ def made(path: Path) -> int:
     return len((path.parent / "made").read_text())
 
 
-def test_model_that_was_looked_at_is_the_one_that_the_first_job_trains(path: Path) -> None:
+def test_first_job_reuses_the_examined_model(path: Path) -> None:
     spec = spec_of(path)
     first, second = open_job(spec), open_job(spec)
     assert made(path) == 2
@@ -41,7 +41,7 @@ def test_model_that_was_looked_at_is_the_one_that_the_first_job_trains(path: Pat
     assert np.array_equal(*states)
 
 
-def test_model_of_another_seed_is_made_anew(path: Path) -> None:
+def test_model_is_created_again_for_a_different_seed(path: Path) -> None:
     open_job(msgspec.structs.replace(spec_of(path), seed=77))
     assert made(path) == 2
     forget_program()

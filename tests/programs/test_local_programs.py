@@ -1,4 +1,4 @@
-"""Local steps with programs of users: micro-batches, statistics, and samples that cannot be had."""
+"""Local SGD with users' programs: micro-batches, running statistics and failing samples."""
 
 import itertools
 import math
@@ -44,7 +44,7 @@ def spec_of(path: object, **order: object) -> JobSpec:
 
 
 def walked(rounds: Rounds, start: int, count: int) -> tuple[Tally, np.ndarray]:
-    """Return the tally of a share, and the way back."""
+    """Return the tally of a share and its parameter delta."""
     way = aligned_floats(rounds.job.layout.gradient.elements)
     rounds.job.begin_share(count, lambda: None)
     told = rounds.job.compute(
@@ -53,7 +53,9 @@ def walked(rounds: Rounds, start: int, count: int) -> tuple[Tally, np.ndarray]:
     return told, way / count
 
 
-def test_a_program_learns_in_steps_of_several_micro_batches(make_program: MakeProgram) -> None:
+def test_program_learns_with_several_micro_batches_per_local_step(
+    make_program: MakeProgram,
+) -> None:
     rounds = Rounds(spec_of(make_program(TINY), batch=20, micro_batch=8, learning_rate=0.05))
     for _ in range(rounds.spec.rounds):
         rounds.job.begin_share(60, lambda: None)
@@ -61,7 +63,7 @@ def test_a_program_learns_in_steps_of_several_micro_batches(make_program: MakePr
     assert rounds.losses[-1] < 0.5 * rounds.losses[0]
 
 
-def test_a_sample_that_cannot_be_computed_costs_its_step_and_not_the_walk(
+def test_failing_sample_skips_only_its_local_step(
     make_program: MakeProgram,
 ) -> None:
     source = TINY + "\nplain, calls, IS_ON = gradient, 0, False\n"
@@ -85,7 +87,7 @@ def gradient(model, batch):
     assert "ValueError: a broken sample" in tally.fault
 
 
-def test_a_model_with_statistics_goes_as_far_as_the_mean_way_and_they_do_too(
+def test_parameters_and_running_statistics_move_by_the_mean_delta(
     make_program: MakeProgram,
 ) -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")

@@ -1,4 +1,4 @@
-"""What the examination of a program finds, and the notes that say so."""
+"""The findings of a program's examination, and the notes that report them."""
 
 import math
 
@@ -76,7 +76,7 @@ INNER = attending("F.dropout(model[0](x)[:, :6])")
         ("cross_entropy(model(x), y * 0, weight=torch.tensor([1.0, 50.0]))", None),
     ],
 )
-def test_the_kind_of_a_loss_is_found_despite_dropout_noise_and_zeros(
+def test_loss_kind_is_detected_despite_dropout_noise_and_zero_weights(
     make_program: MakeProgram, result: str, kind: LossKind | None
 ) -> None:
     path = make_program(f"{NET}    return {result}")
@@ -87,7 +87,7 @@ def test_the_kind_of_a_loss_is_found_despite_dropout_noise_and_zeros(
 
 
 @pytest.mark.parametrize(
-    ("second", "kind", "says"),
+    ("second", "kind", "message"),
     [
         ("(model(x).argmax(1) == y).sum().item()", LossKind.SUM, "only its first value is used"),
         ("((model(x).argmax(1) == y) & (x[:, 1] > 1)).sum()", LossKind.SUM, "only its first"),
@@ -95,12 +95,12 @@ def test_the_kind_of_a_loss_is_found_despite_dropout_noise_and_zeros(
         ("model(x).detach().softmax(1)[:, 0].sum()", LossKind.WEIGHTED, "If that is a metric"),
     ],
 )
-def test_a_second_value_that_depends_on_the_model_is_never_silently_a_weight(
-    make_program: MakeProgram, second: str, kind: LossKind, says: str
+def test_model_dependent_second_value_is_never_used_as_weight_without_a_note(
+    make_program: MakeProgram, second: str, kind: LossKind, message: str
 ) -> None:
     path = make_program(f"{NET}    return cross_entropy(model(x), y, reduction='sum'), {second}")
     assert spec_of(path).program.findings.loss is kind
-    assert says in notes_of(path)
+    assert message in notes_of(path)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_unusual_losses_train_without_a_skipped_round(
 @pytest.mark.parametrize(
     ("reduction", "kind"), [("sum", LossKind.WEIGHTED), ("mean", LossKind.MEAN)]
 )
-def test_a_count_beside_a_loss_that_cannot_be_split_divides_only_a_sum(
+def test_count_returned_with_unsplittable_loss_is_a_weight_only_for_a_sum(
     make_program: MakeProgram, reduction: str, kind: LossKind
 ) -> None:
     pairs = (
@@ -141,7 +141,7 @@ def test_a_count_beside_a_loss_that_cannot_be_split_divides_only_a_sum(
         notes_of(path, batch=4)
 
 
-def test_noise_that_cannot_be_held_fixed_is_noted_and_hides_no_sum(
+def test_unseedable_noise_is_noted_and_summed_loss_is_still_detected(
     make_program: MakeProgram,
 ) -> None:
     noise = "torch.tensor(np.random.randn(len(x), 6), dtype=torch.float32) / 9"
@@ -150,7 +150,9 @@ def test_noise_that_cannot_be_held_fixed_is_noted_and_hides_no_sum(
     assert "it is not certain that micro-batches of 16" in notes_of(path)
 
 
-def test_a_given_micro_batch_is_used_even_if_it_changes_the_loss(make_program: MakeProgram) -> None:
+def test_configured_micro_batch_is_used_even_if_it_changes_the_loss(
+    make_program: MakeProgram,
+) -> None:
     path = make_program(f"{NET}    return cross_entropy(model(x - x.mean(0)), y)")
 
     def job(**options):
@@ -162,8 +164,8 @@ def test_a_given_micro_batch_is_used_even_if_it_changes_the_loss(make_program: M
     assert job(local_steps=1)[0].local.micro_batch_size == 32
     spec, note = job(micro_batch=8)
     assert spec.micro_batch_size == 8
-    assert "micro-batches of 8 train something else than batches of 32" in note
-    with pytest.raises(DaemonError, match="--max-share cannot divide it"):
+    assert "micro-batches of 8 train differently from batches of 32" in note
+    with pytest.raises(DaemonError, match="--max-share cannot split it"):
         job(max_share=0.5)
 
 
@@ -183,7 +185,7 @@ class Body(nn.Sequential):
 
 
 @pytest.mark.parametrize(
-    ("model", "is_training", "says"),
+    ("model", "is_training", "message"),
     [
         ("nn.Sequential(nn.Linear(6, 2), nn.Dropout()).eval()", True, "the model in evaluation"),
         ("nn.Sequential(Body.from_pretrained())", True, "it is trained in training mode"),
@@ -194,11 +196,11 @@ class Body(nn.Sequential):
         ),
     ],
 )
-def test_modes_of_a_pretrained_model_are_noted_and_outlast_an_evaluation(
-    make_program: MakeProgram, model: str, is_training: bool, says: str
+def test_modes_of_pretrained_model_are_noted_and_restored_after_evaluation(
+    make_program: MakeProgram, model: str, is_training: bool, message: str
 ) -> None:
     path = make_program(f"{HEAD}{PRETRAINED}\ndef model(): return {model}")
-    assert says in notes_of(path)
+    assert message in notes_of(path)
     rounds = Rounds(spec_of(path))
     rounds.job.evaluate(rounds.state, 0, 4)
     parts = rounds.job._backend._trial.model.modules()
@@ -206,7 +208,7 @@ def test_modes_of_a_pretrained_model_are_noted_and_outlast_an_evaluation(
 
 
 @pytest.mark.parametrize(
-    ("top", "line", "says"),
+    ("top", "line", "message"),
     [
         ("STEP = 0", "global STEP; STEP += 1", "changes the variable STEP"),
         ("SEEN = {'calls': 0}", "SEEN['calls'] += 1", "SEEN['calls']"),
@@ -220,11 +222,11 @@ def test_modes_of_a_pretrained_model_are_noted_and_outlast_an_evaluation(
         ("import os", "x = x * os.urandom(1)[0] + os.urandom(1)[0]", "gave another loss"),
     ],
 )
-def test_state_that_greedw_cannot_keep_is_noted(
-    make_program: MakeProgram, top: str, line: str, says: str
+def test_state_that_greedw_cannot_replicate_is_noted(
+    make_program: MakeProgram, top: str, line: str, message: str
 ) -> None:
     source = f"{NET}    {line}\n    return model[0](x).square().mean()\n{top}"
-    assert says in notes_of(make_program(source))
+    assert message in notes_of(make_program(source))
 
 
 def test_an_ordinary_program_has_no_note(make_program: MakeProgram) -> None:
@@ -259,7 +261,7 @@ def test_int8_quantizes_no_statistics(make_program: MakeProgram, is_local: bool)
     np.testing.assert_allclose(*found, rtol=1e-6)
 
 
-def test_held_out_samples_that_are_not_finite_are_named_and_left_out(
+def test_non_finite_held_out_samples_are_reported_and_skipped(
     make_program: MakeProgram,
 ) -> None:
     spoilt = """
@@ -277,7 +279,7 @@ def data():
     assert math.isclose(tally.mean_loss, parts[0].plus(parts[1]).mean_loss, rel_tol=1e-6)
 
 
-def test_a_loss_that_differentiates_the_model_is_scored(make_program: MakeProgram) -> None:
+def test_loss_that_uses_autograd_can_be_evaluated(make_program: MakeProgram) -> None:
     slope = "torch.autograd.grad(model[0](x.requires_grad_()).sum(), x, create_graph=True)[0]"
     rounds = Rounds(spec_of(make_program(f"{NET}    return {slope}.square().mean()")))
     assert rounds.job.evaluate(rounds.state, 0, 8).mean_loss > 0

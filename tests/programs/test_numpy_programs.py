@@ -37,7 +37,7 @@ def gradient(model, batch):
 
 
 @pytest.mark.parametrize("reduction", Reduction)
-def test_a_model_of_arrays_learns_and_gives_the_same_bits_in_exact_sums(
+def test_numpy_model_learns_and_exact_sums_are_independent_of_the_split(
     make_program: MakeProgram, reduction: Reduction
 ) -> None:
     spec = spec_of(
@@ -57,7 +57,7 @@ def test_a_model_of_arrays_learns_and_gives_the_same_bits_in_exact_sums(
 
 
 @pytest.mark.parametrize(
-    ("change", "says"),
+    ("change", "message"),
     [
         (("errors @ rows", "errors @ rows / len(rows)"), None),
         (("def gradient", "def slope"), r"there is no gradient\(\)"),
@@ -68,18 +68,18 @@ def test_a_model_of_arrays_learns_and_gives_the_same_bits_in_exact_sums(
         (("2 * (rows", "2 / len(rows) * (rows"), "returned the mean over the batch"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_with_a_gradient_is_said_before_the_first_round(
-    make_program: MakeProgram, change: tuple[str, str], says: str | None
+def test_faulty_gradient_is_reported_before_the_first_round(
+    make_program: MakeProgram, change: tuple[str, str], message: str | None
 ) -> None:
     path = make_program(LINE.replace(*change))
-    if says is None:
+    if message is None:
         assert "gradient() is not that of loss()" in notes_of(path)
         return
-    with pytest.raises(ProgramError, match=says):
+    with pytest.raises(ProgramError, match=message):
         spec_of(path)
 
 
-def test_groups_name_the_arrays(make_program: MakeProgram) -> None:
+def test_parameter_groups_select_arrays_by_name(make_program: MakeProgram) -> None:
     source = (
         LINE
         + """
@@ -95,7 +95,7 @@ def param_groups(model):
     assert before["offset"] != after["offset"]
 
 
-def test_package_that_is_missing_is_named_with_the_line_that_installs_it(
+def test_missing_package_is_reported_with_install_command(
     make_program: MakeProgram,
 ) -> None:
     path = make_program(f"import rarelib.parts\n{LINE}")
@@ -126,7 +126,7 @@ def data():
 
 
 @pytest.mark.parametrize("before", [[0, 1], [3], [7, 8], [9]])
-def test_samples_and_their_batch_draw_the_same_whatever_was_read_before(
+def test_random_draws_of_samples_and_batch_are_independent_of_earlier_reads(
     make_program: MakeProgram, before: list[int]
 ) -> None:
     def read(numbers: list[int]) -> tuple[object, ...]:
@@ -144,7 +144,7 @@ def test_samples_and_their_batch_draw_the_same_whatever_was_read_before(
     assert len({drawn for _, drawn in together}) == 6
 
 
-def test_each_sample_seeds_a_generator_of_its_own_with_another_number_in_each_epoch(
+def test_sample_seeds_differ_between_samples_and_epochs(
     make_program: MakeProgram,
 ) -> None:
     program = load(str(make_program(SELDOM)))

@@ -18,7 +18,7 @@ from greedw_p2p.programs.packages import (
 )
 
 
-def test_the_packages_of_a_program_are_what_it_imports_from_outside_and_has() -> None:
+def test_package_list_contains_installed_third_party_imports() -> None:
     source = b"import json, numpy.linalg, helps\ntry:\n    import rarelib\nexcept ImportError: pass"
     found = packages_of(Bundle("a.py", {"a.py": source, "helps.py": b"import msgspec"}))
     assert [str(one) for one in found] == [
@@ -27,14 +27,14 @@ def test_the_packages_of_a_program_are_what_it_imports_from_outside_and_has() ->
     ]
 
 
-def test_a_list_of_packages_without_end_is_refused(tmp_path: Path) -> None:
+def test_oversized_package_list_is_rejected(tmp_path: Path) -> None:
     listed = msgspec.msgpack.encode([[["numpy", "", ""]] * (PACKAGES_MAX + 1)])
     (tmp_path / PACKAGE_LIST_FILE).write_bytes(listed)
     with pytest.raises(DataSetError, match="length <= 1024"):
         check_installed(tmp_path)
 
 
-def test_what_a_machine_lacks_or_has_in_another_version_is_told_as_pip_takes_it() -> None:
+def test_missing_and_mismatched_packages_are_reported_as_pip_requirements() -> None:
     wanted = (
         Package("numpy", "numpy", version("numpy")),
         Package("msgspec", "msgspec", "0.0.1"),
@@ -44,7 +44,7 @@ def test_what_a_machine_lacks_or_has_in_another_version_is_told_as_pip_takes_it(
     assert version_mismatches(wanted) == ((wanted[1], version("msgspec")),)
 
 
-def test_a_program_that_lacks_a_package_is_refused_with_the_line_that_installs_it(
+def test_program_with_missing_package_is_rejected_with_install_command(
     tmp_path: Path,
 ) -> None:
     listed = [["msgspec", "msgspec", "0.0.1"], ["rarelib", "python-rarelib", "3.1"]]

@@ -1,4 +1,4 @@
-"""Programs whose sums travel in 8 bits learn as with floats, and count their samples as exactly."""
+"""With int8 quantization, programs learn as with float32 and count samples exactly."""
 
 from typing import Any
 
@@ -34,14 +34,14 @@ def model():
 
 
 def after(path: Any, reduction: Reduction, rounds: int, **changes: Any) -> Rounds:
-    """Return a job after some rounds, of which two nodes have computed their parts."""
+    """Return a job after two nodes have computed ``rounds`` rounds of it."""
     trained = Rounds(spec_of(path, reduction=reduction, **changes), 2)
     for _ in range(rounds):
         trained.step([(0, 3), (3, 1)])
     return trained
 
 
-def test_a_network_with_normalisation_and_dropout_comes_to_the_loss_of_floats(
+def test_int8_matches_float32_loss_with_batch_norm_and_dropout(
     make_program: MakeProgram,
 ) -> None:
     path = make_program(CNN)
@@ -55,14 +55,14 @@ def test_a_network_with_normalisation_and_dropout_comes_to_the_loss_of_floats(
     assert epochs[1, -1] < 0.8 * epochs[1, 0]
 
 
-def test_an_array_that_few_samples_use_is_trained_and_one_that_none_uses_stays(
+def test_rarely_used_array_is_trained_and_unused_array_is_unchanged(
     make_program: MakeProgram,
 ) -> None:
     path = make_program(RARE)
     settings = {
         "optimizer": OptimizerSettings(OptimizerKind.ADAMW, weight_decay=0.3),
         "learning_rate": 0.01,
-        "grain": 1,
+        "micro_batch_size": 1,
     }
     before = after(path, Reduction.INT8, 0, **settings).arrays()
     packed, floats = (

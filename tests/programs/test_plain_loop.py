@@ -1,4 +1,4 @@
-"""Differential test: a program gives the result of a plain PyTorch loop, or a note says why not."""
+"""Differential test: a program matches a plain PyTorch loop, or a note explains why not."""
 
 from pathlib import Path
 
@@ -31,12 +31,12 @@ NEED_WHOLE_BATCHES = {
 
 
 def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "all") -> JobSpec:
-    # With a tiny epsilon, Adam turns the rounding of a gradient near 0 into a whole step.
+    # With a tiny epsilon, Adam amplifies the rounding error of a gradient near 0 to a full step.
     rule = {"optimizer": "adamw", "epsilon": 0.02} if is_adam else {"optimizer": "momentum"}
     spec, notes = examined(path, batch=24, seed=seed, learning_rate=0.03, **rule)
-    if "batch normalisation sees 16 samples at a time" in notes:
+    if "batch normalization sees 16 samples at a time" in notes:
         assert "--micro-batch 24 gives a plain loop's result" in notes
-        spec = msgspec.structs.replace(spec, micro_batch_size=24)  # the remedy must work
+        spec = msgspec.structs.replace(spec, micro_batch_size=24)  # the note's advice must work
     plain = plain_loop(path, spec, loss)
     runs = [
         (Reduction.FLOAT32, 2),

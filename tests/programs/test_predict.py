@@ -1,4 +1,4 @@
-"""``greedw predict`` asks the program that was trained, and nobody else."""
+"""``greedw predict`` runs the trained program locally, without a daemon."""
 
 import functools
 import json
@@ -55,7 +55,7 @@ def predict(state_dir: Path, run_greedw: RunCommand) -> RunCommand:
 
 @pytest.fixture
 def train(make_program: MakeProgram, state_dir: Path) -> Train:
-    """Leave what a node has when a program was trained on it for two rounds."""
+    """Return a function that trains a program for two rounds and fills the state directory."""
 
     def made(source: str) -> Rounds:
         path = make_program(source)
@@ -91,7 +91,7 @@ def told(done: "subprocess.CompletedProcess[str]") -> dict[str, Any]:
     return answer
 
 
-def test_program_is_asked_about_held_out_samples_files_and_standard_input(
+def test_predict_handles_held_out_samples_files_and_standard_input(
     train: Train, predict: RunCommand, tmp_path: Path
 ) -> None:
     rounds = train(TINY + ASKED)
@@ -121,7 +121,7 @@ def test_program_is_asked_about_held_out_samples_files_and_standard_input(
     np.testing.assert_allclose(np.load(array), wanted[5:6])
 
 
-def test_program_that_was_changed_since_says_what_it_could_not_before(
+def test_predict_function_can_be_added_after_training(
     make_program: MakeProgram,
 ) -> None:
     rounds = Rounds(spec_of(make_program(TINY)))
@@ -136,7 +136,7 @@ def test_program_that_was_changed_since_says_what_it_could_not_before(
 
 
 @pytest.mark.parametrize(
-    ("function", "says"),
+    ("function", "message"),
     [
         (
             "def predict(model, batch): return model['none']",
@@ -147,16 +147,16 @@ def test_program_that_was_changed_since_says_what_it_could_not_before(
         ("def predict(model, batch): return [{1} for _ in batch[1]]", "returned set, which cannot"),
     ],
 )
-def test_program_at_fault_is_shown_with_its_own_lines(
-    make_program: MakeProgram, function: str, says: str
+def test_faulty_predict_function_is_reported_with_the_users_lines(
+    make_program: MakeProgram, function: str, message: str
 ) -> None:
     rounds = Rounds(spec_of(make_program(TINY + function)))
-    with pytest.raises(ProgramError, match=says):
+    with pytest.raises(ProgramError, match=message):
         said_of(rounds)
 
 
 @pytest.mark.parametrize(
-    ("function", "says"),
+    ("function", "message"),
     [
         ("def read(path): return path", "returned str, not samples"),
         ("def read(path): return 7", "returned int, not samples"),
@@ -166,16 +166,16 @@ def test_program_at_fault_is_shown_with_its_own_lines(
         ),
     ],
 )
-def test_file_that_makes_no_samples_is_named_or_what_is_to_be_returned(
-    make_program: MakeProgram, function: str, says: str
+def test_faulty_read_function_is_reported_with_the_file_or_return_type(
+    make_program: MakeProgram, function: str, message: str
 ) -> None:
     path = make_program(TINY + ASKED + function, {"a.txt": ""})
     rounds = Rounds(spec_of(path))
-    with pytest.raises(ProgramError, match=says):
+    with pytest.raises(ProgramError, match=message):
         said_of(rounds, str(path.with_name("a.txt")))
 
 
-def test_model_of_pytorch_says_without_predict_what_it_does_when_it_was_exported(
+def test_pytorch_model_without_predict_function_matches_the_exported_model(
     make_program: MakeProgram,
 ) -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -191,7 +191,7 @@ def test_model_of_pytorch_says_without_predict_what_it_does_when_it_was_exported
     np.testing.assert_allclose(without_label, wanted[:1], atol=1e-6)
 
 
-def test_large_frozen_parameters_are_exported_only_if_they_are_drawn(
+def test_large_frozen_parameters_are_exported_only_if_randomly_initialized(
     make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -230,7 +230,7 @@ def test_a_job_of_version_0_2_is_exported_without_its_data(
     assert all(found[name].tolist() == wanted[name].tolist() for name in wanted)
 
 
-def test_predict_without_the_data_does_not_initialise_the_model_again(
+def test_predict_without_the_data_does_not_reinitialize_the_model(
     make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")

@@ -1,4 +1,4 @@
-"""What a program may not do: said by name, with what to change, in the user's own lines."""
+"""Errors in a program are reported with their cause, a hint and the user's source lines."""
 
 import math
 import re
@@ -68,14 +68,14 @@ SUM = LAST[:-1] + ", reduction='sum')"
 
 
 def later(rounds: Rounds) -> Rounds:
-    """Switch on what a program does only after it was examined."""
+    """Run one round, then enable the behavior that the examination did not see."""
     rounds.step()
     sys.modules["train_it"].LATE = True
     return rounds
 
 
 @pytest.mark.parametrize(
-    ("source", "says", "hint"),
+    ("source", "message", "hint"),
     [
         (
             "def model(): pass\ndef data(): pass",
@@ -86,18 +86,22 @@ def later(rounds: Rounds) -> Rounds:
         (LINEAR + "def data(): return [1, 2, 3]", "list of length 3, not two sets", "train, test"),
         (LINEAR + "def data(): return {'train': []}", "returned dict", "train, test"),
         (LINEAR + "def data(): return [], []", "training data is empty", ""),
-        (LINEAR + "def data(): return (x for x in 'ab'), []", "no samples by number", r"\[i\]"),
+        (
+            LINEAR + "def data(): return (x for x in 'ab'), []",
+            "does not support access by index",
+            r"\[i\]",
+        ),
         (
             LINEAR + "class Stream(torch.utils.data.IterableDataset):\n"
             "    def __len__(self): return 5\n    def __iter__(self): return iter(())\n"
             "def data(): return Stream(), []",
-            "train_it.Stream, which has no samples by number",
+            "train_it.Stream, which does not support access by index",
             "Dataset or a list",
         ),
         (
             LINEAR + "plain = data\ndef data():\n"
             "    return torch.utils.data.DataLoader(plain()[0]), []",
-            "DataLoader, from which no sample can be taken",
+            "DataLoader, which cannot be indexed",
             "without a loader",
         ),
         (LINEAR + "def data(): return open('nowhere.tsv'), []", "No such file.*nowhere.tsv", ""),
@@ -133,7 +137,7 @@ def later(rounds: Rounds) -> Rounds:
         (
             LINEAR + "def correct(model, batch): return 0.5",
             "returned 0.5 for 2 samples",
-            "how many",
+            "number of correctly predicted samples",
         ),
         (
             LINEAR + "def param_groups(model): return [{'params': model.weight}]",
@@ -142,21 +146,21 @@ def later(rounds: Rounds) -> Rounds:
         ),
         (
             LINEAR + "def param_groups(model): return [{'params': model.parameters(), 'eps': 1}]",
-            "sets eps, which is the same for all",
+            "sets eps, which cannot be set per group",
             "options of the job",
         ),
         (LINEAR + "exit(3)", "SystemExit: 3", ""),
     ],
 )
-def test_a_program_that_cannot_be_trained_is_refused_before_the_first_round(
-    make_program: MakeProgram, source: str, says: str, hint: str
+def test_untrainable_program_is_rejected_before_the_first_round(
+    make_program: MakeProgram, source: str, message: str, hint: str
 ) -> None:
-    with pytest.raises(ProgramError, match=f"(?s){says}") as error:
+    with pytest.raises(ProgramError, match=f"(?s){message}") as error:
         Rounds(spec_of(make_program(source)))
     assert re.search(hint, error.value.hint)
 
 
-def test_an_error_shows_the_users_lines_and_no_others(make_program: MakeProgram) -> None:
+def test_traceback_shows_only_the_users_lines(make_program: MakeProgram) -> None:
     source = LINEAR + "import nets\ndef model(): return nets.make()"
     path = make_program(
         source, {"nets.py": "from torch import nn\ndef make():\n    return nn.Linear(6)"}
@@ -173,7 +177,7 @@ def test_an_error_shows_the_users_lines_and_no_others(make_program: MakeProgram)
     ]
 
 
-def test_a_sample_that_raises_is_named_and_only_its_round_is_passed_over(
+def test_failing_sample_is_reported_and_only_its_round_is_skipped(
     make_program: MakeProgram,
 ) -> None:
     source = (
@@ -197,18 +201,18 @@ def data():
         total = rounds.sum()
         assert math.isnan(rounds.losses[-1]) == (number == at)
         assert total.any() != (number == at)
-        says = "sample 30 of the training data failed: OSError: image 30 is cut short\n  File"
-        assert (says in rounds.tally.fault) == (number == at)
+        message = "sample 30 of the training data failed: OSError: image 30 is cut short\n  File"
+        assert (message in rounds.tally.fault) == (number == at)
     with pytest.raises(ProgramError, match="held-out samples 28, 29, 30, 31 cannot be scored"):
         rounds.job.evaluate(rounds.state, 28, 4)
 
 
-def test_a_program_that_fails_in_as_many_rounds_as_a_job_pauses_after_ends_its_worker(
+def test_program_that_fails_in_three_consecutive_rounds_raises(
     make_program: MakeProgram,
 ) -> None:
     rounds = later(Rounds(spec_of(make_program(net("if LATE: raise ValueError('too late')")))))
     first = rounds.number
-    for number in (first, first + 1, first + 1):  # a round may be tried again, and counts once
+    for number in (first, first + 1, first + 1):  # a retried round counts once
         rounds.number = number
         rounds.sum()
     rounds.number = first + 2
@@ -216,14 +220,14 @@ def test_a_program_that_fails_in_as_many_rounds_as_a_job_pauses_after_ends_its_w
         rounds.sum()
 
 
-def test_a_loss_that_raises_later_names_its_samples(make_program: MakeProgram) -> None:
+def test_late_error_in_loss_is_reported_with_its_samples(make_program: MakeProgram) -> None:
     rounds = later(Rounds(spec_of(make_program(net("if LATE: raise ValueError('too late')")))))
     rounds.sum()
     assert re.match(r"samples \d+, .*ValueError: too late\n.*in forward", rounds.tally.fault)
 
 
 @pytest.mark.parametrize(
-    ("change", "says"),
+    ("change", "message"),
     [
         ("self.large += 1", "writes to large, although it did not"),
         ("self.large.data += 1", "writes to large"),
@@ -233,11 +237,11 @@ def test_a_loss_that_raises_later_names_its_samples(make_program: MakeProgram) -
         ("self.still.requires_grad_()", "unfreezes still"),
     ],
 )
-def test_a_late_write_that_cannot_be_sent_ends_the_job_at_once(
-    make_program: MakeProgram, change: str, says: str
+def test_late_write_that_cannot_be_replicated_ends_the_job_immediately(
+    make_program: MakeProgram, change: str, message: str
 ) -> None:
     rounds = later(Rounds(spec_of(make_program(net(f"if LATE: {change}")))))
-    with pytest.raises(ProgramError, match=f"round 2: loss.. {says}"):
+    with pytest.raises(ProgramError, match=f"round 2: loss.. {message}"):
         rounds.sum()
 
 
@@ -251,7 +255,7 @@ def test_a_late_write_to_a_small_buffer_is_kept_with_one_warning(
     assert capfd.readouterr().err.count("warning: loss() writes to late") == 1
 
 
-def test_a_micro_batch_for_which_there_is_no_memory_is_refused_before_the_first_round(
+def test_micro_batch_that_exceeds_memory_is_rejected_before_the_first_round(
     make_program: MakeProgram,
 ) -> None:
     huge = loss("if len(batch[0]) == 4: torch.empty(2**50)", LAST)
@@ -261,7 +265,7 @@ def test_a_micro_batch_for_which_there_is_no_memory_is_refused_before_the_first_
     assert "--micro-batch" in error.value.hint
 
 
-def test_a_round_for_which_memory_lacks_later_is_passed_over(make_program: MakeProgram) -> None:
+def test_round_that_runs_out_of_memory_later_is_skipped(make_program: MakeProgram) -> None:
     rounds = later(Rounds(spec_of(make_program(net("if LATE: np.empty(2**50)")))))
     rounds.sum()
     assert "Unable to allocate" in rounds.tally.fault
@@ -274,28 +278,32 @@ def test_a_weight_for_some_batches_only_is_refused(make_program: MakeProgram) ->
     assert "returned a weight for some batches only" in rounds.tally.fault
 
 
-@pytest.mark.parametrize("batch", [11, 16])  # of 34 samples: 3 * 11 + 1, and 3 * 5 + 1 in a round
-def test_a_round_that_ends_with_too_few_samples_for_normalisation_is_refused(
+@pytest.mark.parametrize(
+    "batch", [11, 16]
+)  # 34 samples = 3 * 11 + 1, and a round of 16 = 3 * 5 + 1
+def test_last_micro_batch_too_small_for_batch_norm_is_rejected(
     make_program: MakeProgram, batch: int
 ) -> None:
     source = HEAD + "def model():\n    return nn.Sequential(nn.Linear(6, 2), nn.BatchNorm1d(2))"
     spec = spec_of(make_program(source), batch=batch, micro_batch_size=5)
-    with pytest.raises(ProgramError, match="a round ends with 1 of its samples together") as error:
+    with pytest.raises(
+        ProgramError, match="a round ends with a micro-batch of size 1, which fails"
+    ) as error:
         Rounds(spec)
     assert "--micro-batch" in error.value.hint
 
 
 @pytest.mark.parametrize(
-    ("change", "says"),
+    ("change", "message"),
     [
-        ({"samples": 35}, "34 samples and 8 held out here, where the job was started 35 and 8"),
-        (0, "has other arrays here"),
-        (1, "has other samples here than where the job was started, or in another order"),
-        (2, "the frozen parameters of train_it.py are others here"),
+        ({"samples": 35}, "34 training and 8 held-out samples on this machine, but 35 and 8"),
+        (0, "has different arrays on this machine"),
+        (1, "has different samples, or a different order, on this machine"),
+        (2, "the frozen parameters of train_it.py on this machine differ"),
     ],
 )
-def test_what_is_other_than_where_the_job_was_started_is_refused_by_name(
-    make_program: MakeProgram, change: dict[str, object] | int, says: str
+def test_mismatch_with_the_node_that_started_the_job_is_rejected_by_name(
+    make_program: MakeProgram, change: dict[str, object] | int, message: str
 ) -> None:
     source = LINEAR.replace("nn.Linear(6, 2)", "nn.Sequential(nn.Linear(6, 6), nn.Linear(6, 2))")
     source = source.replace("return nn.Seq", "net = nn.Seq") + (
@@ -306,12 +314,12 @@ def test_what_is_other_than_where_the_job_was_started_is_refused_by_name(
         made = list(DIGEST_LAYOUT.unpack(spec.data_digest))
         made[change] += 1
         change = {"data_digest": ContentDigest(DIGEST_LAYOUT.pack(*made))}
-    with pytest.raises(DataSetError, match=says) as error:
+    with pytest.raises(DataSetError, match=message) as error:
         open_job(msgspec.structs.replace(spec, **change))
     assert error.value.hint
 
 
-def test_a_device_that_is_not_there_is_refused(
+def test_missing_device_is_rejected(
     make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(PROGRAM_HOST, "device", "cuda:77")
@@ -320,13 +328,13 @@ def test_a_device_that_is_not_there_is_refused(
     assert "cpu" in error.value.hint
 
 
-def test_a_program_whose_name_is_taken_is_refused(make_program: MakeProgram) -> None:
+def test_program_named_like_a_loaded_module_is_rejected(make_program: MakeProgram) -> None:
     path = make_program(LINEAR)
     with pytest.raises(ProgramError, match="name of a module that is loaded already"):
         open_data(PROGRAM, str(path.rename(path.with_name("numpy.py"))))
 
 
-def test_a_share_of_nothing_has_no_gradient(make_program: MakeProgram) -> None:
+def test_empty_share_has_zero_gradient(make_program: MakeProgram) -> None:
     rounds = Rounds(spec_of(make_program(LINEAR)))
     gradient = np.ones(rounds.job.layout.gradient.elements, np.float32)
     told: list[int] = []

@@ -1,4 +1,4 @@
-"""A program that a machine's memory cannot take is refused with figures before the first round."""
+"""A program that exceeds free memory is rejected, with sizes, before the first round."""
 
 import re
 import subprocess
@@ -57,7 +57,7 @@ def needed(said: str) -> int:
     return int(found[1].replace(",", ""))
 
 
-def test_a_model_that_is_too_large_is_refused_before_it_is_made(make_program: MakeProgram) -> None:
+def test_oversized_model_is_rejected_before_it_is_created(make_program: MakeProgram) -> None:
     spec = spec_of(make_program(HUNGRY))
     check_vectors(spec, free(300))
     with pytest.raises(ProgramError) as caught:
@@ -66,18 +66,20 @@ def test_a_model_that_is_too_large_is_refused_before_it_is_made(make_program: Ma
 
 
 def large_spec(make_program: MakeProgram, **changes: object) -> JobSpec:
-    """Return a job with a gradient of 100 MiB, and a state of twice that."""
+    """Return a job with a gradient of 100 MiB and a state of 200 MiB."""
     told = {"payload_bytes": 100 * MIB, "trains_alone": True} | changes
     spec = spec_of(make_program(HUNGRY), optimizer=OptimizerSettings(OptimizerKind.MOMENTUM))
     return msgspec.structs.replace(spec, **told)
 
 
-def test_a_large_model_is_trained_alone_only_if_all_have_room(make_program: MakeProgram) -> None:
+def test_large_model_allows_solo_mode_only_if_all_members_have_enough_memory(
+    make_program: MakeProgram,
+) -> None:
     roomy, warning = fit_spec_to_memory(large_spec(make_program), {"desk": 9000, "pi": 3150})
     assert (allows_solo(roomy), warning) == (True, "")
-    tight, warning = fit_spec_to_memory(roomy, {"desk": 9000, "pi": 2000})  # as when it is resumed
+    tight, warning = fit_spec_to_memory(roomy, {"desk": 9000, "pi": 2000})  # as for a resumed job
     assert not allows_solo(tight)
-    assert "needs 3,150 MiB of free memory, and pi has 2,000. --without" in warning
+    assert "needs 3,150 MiB of free memory for it, and pi has 2,000. --without" in warning
     assert fit_spec_to_memory(roomy, {"pi": 2000}) == (tight, "")
     check_vectors(tight, free(2000))
     with pytest.raises(ProgramError) as caught:
@@ -87,7 +89,7 @@ def test_a_large_model_is_trained_alone_only_if_all_have_room(make_program: Make
 
 @pytest.mark.parametrize("changes", [{"trains_alone": False}, {"payload_bytes": MIB}])
 @pytest.mark.parametrize("mib", [1, 99_000])
-def test_no_room_is_taken_or_missed_that_is_of_no_use(
+def test_spec_is_unchanged_if_solo_mode_is_off_or_the_model_is_small(
     make_program: MakeProgram, changes: dict[str, object], mib: int
 ) -> None:
     spec = large_spec(make_program, **changes)
@@ -95,9 +97,9 @@ def test_no_room_is_taken_or_missed_that_is_of_no_use(
 
 
 def refused(path: Path) -> tuple[str, str]:
-    """Return what a process that has done nothing else says of large micro-batches.
+    """Return the error and hint for oversized micro-batches. Run this in a fresh process.
 
-    The kernel may take cold pages from one that has done much, which hides what is taken anew.
+    The kernel may reclaim cold pages from a long-running process, which hides new allocations.
     """
     spec = spec_of(path, micro_batch_size=32, batch=64)
     job = open_job(spec)
@@ -108,7 +110,7 @@ def refused(path: Path) -> tuple[str, str]:
     return str(caught.value), caught.value.hint
 
 
-def test_micro_batches_that_are_too_large_are_refused_on_the_evidence_of_a_few_samples(
+def test_oversized_micro_batch_is_rejected_by_extrapolating_from_a_few_samples(
     make_program: MakeProgram,
 ) -> None:
     ask = f"from {refused.__module__} import *; print(*refused(Path(sys.argv[1])), sep='\\n')"
@@ -119,7 +121,7 @@ def test_micro_batches_that_are_too_large_are_refused_on_the_evidence_of_a_few_s
     assert "--micro-batch" in hint
 
 
-def test_a_worker_refuses_what_its_machine_cannot_take_and_goes_on(
+def test_worker_rejects_job_that_exceeds_memory_and_accepts_the_next(
     start_worker: "StartWorker",  # noqa: F811
     make_program: MakeProgram,
 ) -> None:

@@ -1,4 +1,4 @@
-"""Which micro-batches a machine will probably compute next: loaders read those."""
+"""Prediction of a machine's next micro-batches, which the loaders prefetch."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from .tiny import TINY
 
 @pytest.fixture
 def spec(make_program: MakeProgram) -> JobSpec:
-    """300 samples: rounds of 128, 128 and 44, in micro-batches of 16."""
+    """A job of 300 samples: rounds of 128, 128 and 44, in micro-batches of 16."""
     path: Path = make_program(TINY)
     return spec_of(path, batch=128, micro_batch_size=16, epochs=2)
 
@@ -23,7 +23,7 @@ def starts(share: ShareTracker) -> list[tuple[int, int, int]]:
     return [tuple(part) for part in share.upcoming()]
 
 
-def test_the_same_part_of_the_next_round_follows_as_far_as_that_has_it(spec: JobSpec) -> None:
+def test_prediction_is_the_same_range_of_the_next_round_clipped_to_its_size(spec: JobSpec) -> None:
     share = ShareTracker(spec)
     share.record(0, range(32, 64))
     assert starts(share) == [(0, 160, 176), (0, 176, 192)]
@@ -35,7 +35,7 @@ def test_the_same_part_of_the_next_round_follows_as_far_as_that_has_it(spec: Job
     assert starts(share) == [], "no round follows"
 
 
-def test_a_share_that_is_computed_in_parts_goes_on_to_where_the_last_one_ended(
+def test_share_computed_in_parts_is_predicted_to_end_where_the_previous_share_did(
     spec: JobSpec,
 ) -> None:
     share = ShareTracker(spec)

@@ -87,7 +87,7 @@ SLOW = CNN.replace(
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, None], ids=["killed", "stopped"])
-def test_loaders_read_a_workers_samples_change_no_bit_and_end_with_it(
+def test_loaders_give_bit_identical_gradients_and_exit_with_the_worker(
     start_worker: "StartWorker",  # noqa: F811
     make_program: MakeProgram,
     number: signal.Signals | None,
@@ -114,12 +114,12 @@ def test_loaders_read_a_workers_samples_change_no_bit_and_end_with_it(
     uvloop.run(main())
 
 
-def test_a_program_computes_with_as_many_threads_as_it_is_given(
+def test_program_uses_the_configured_number_of_threads(
     start_worker: "StartWorker",  # noqa: F811
     make_program: MakeProgram,
 ) -> None:
     path = make_program(CNN + "raise ValueError(f'has {torch.get_num_threads()} threads')")
-    threads = min(2, os.cpu_count() or 1)  # PyTorch takes no more than there are processors
+    threads = min(2, os.cpu_count() or 1)  # PyTorch uses at most one thread per processor
 
     async def main() -> None:
         async with start_worker(2, WorkerResources()) as (worker, _):
@@ -129,7 +129,7 @@ def test_a_program_computes_with_as_many_threads_as_it_is_given(
     uvloop.run(main())
 
 
-def test_a_program_is_refused_by_the_device_that_its_machine_names(
+def test_program_is_rejected_if_the_configured_device_is_missing(
     start_worker: "StartWorker",  # noqa: F811
     make_program: MakeProgram,
 ) -> None:

@@ -31,7 +31,7 @@ PREDICT = "def predict(model, batch):\n    return scores(model, batch[0])\n"
 
 @pytest.fixture
 def rounds(make_program: MakeProgram, tmp_path: Path) -> Rounds:
-    """A program that may run in the state directory ``tmp_path``."""
+    """The rounds of a program that has permission to run in the state directory ``tmp_path``."""
     path = make_program(TINY + PREDICT)
     packed = pack(collect(path))
     digest = digest_of(packed)
@@ -52,7 +52,7 @@ def next_checkpoint(rounds: Rounds, state_dir: Path) -> Path:
 
 
 def replace_when_read(file: Path, successor: Path, *, is_delivered: bool) -> threading.Thread:
-    """Turn a checkpoint's file into a FIFO, and replace the checkpoint when that is opened."""
+    """Turn a checkpoint file into a FIFO, and replace the checkpoint when a reader opens it."""
     content = file.read_bytes()
     file.unlink()
     os.mkfifo(file)

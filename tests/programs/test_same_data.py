@@ -1,4 +1,4 @@
-"""All machines train on the same samples, and draw their own random numbers for each."""
+"""All machines train on the same samples, and each sample has its own random numbers."""
 
 import math
 import subprocess
@@ -61,11 +61,11 @@ def with_row(table, number, row):
     ],
     ids=["labels", "order", "scale", "channels", "unit", "offset", "tail", "nan", "text", "tokens"],
 )
-def test_other_samples_differ_by_more_than_decoding_can(one, other) -> None:
+def test_different_samples_exceed_the_decoding_tolerance(one, other) -> None:
     assert apart(one, other) > fingerprint.DECODING_TOLERANCE
 
 
-def test_another_decoder_and_one_changed_row_are_noticed_but_tolerated() -> None:
+def test_different_decoder_or_one_changed_row_is_detected_but_tolerated() -> None:
     for one, other in (
         (IMAGES, DECODED),
         (IMAGES / 255, DECODED / 255),
@@ -74,11 +74,11 @@ def test_another_decoder_and_one_changed_row_are_noticed_but_tolerated() -> None
         assert fingerprint.ROUNDING_TOLERANCE < apart(one, other) < fingerprint.DECODING_TOLERANCE
 
 
-def test_rounding_is_not_noticed() -> None:
+def test_float32_rounding_is_within_the_rounding_tolerance() -> None:
     assert apart(TABLE, TABLE.astype(np.float32)) < fingerprint.ROUNDING_TOLERANCE
 
 
-def test_samples_of_a_huge_set_come_from_all_parts_of_it() -> None:
+def test_fingerprint_samples_all_parts_of_a_huge_data_set() -> None:
     asked: list[int] = []
     found = fingerprint.fingerprint_of(lambda some: asked.extend(some) or list(some), 10**10)
     assert found.count >= 64
@@ -88,7 +88,7 @@ def test_samples_of_a_huge_set_come_from_all_parts_of_it() -> None:
 STORED = TINY + "def data(): return [(row, row[0] > 0) for row in np.load('rows.npy')], []\n"
 
 
-def test_a_machine_with_other_floats_is_refused_and_one_with_nearly_the_same_is_named(
+def test_different_floats_are_rejected_and_slightly_different_floats_cause_a_warning(
     make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, rows, warnings = make_program(STORED), DRAWS.normal(size=(300, 6)), list[str]()
@@ -99,17 +99,19 @@ def test_a_machine_with_other_floats_is_refused_and_one_with_nearly_the_same_is_
     np.save(path.with_name("rows.npy"), rows * 1.002)
     forget_program()
     open_job(spec)
-    assert "has slightly other samples" in warnings.pop()
+    assert "has slightly different samples" in warnings.pop()
     np.save(path.with_name("rows.npy"), rows * [1, 1, 1, -1, 1, 1])
     forget_program()
-    with pytest.raises(DataSetError, match="has other samples here"):
+    with pytest.raises(
+        DataSetError, match="has different samples, or a different order, on this machine"
+    ):
         open_job(spec)
 
 
 @pytest.mark.parametrize(
     "draw", ["np.random.rand()", "random.random()", "np.random.default_rng().random()"]
 )
-def test_what_is_drawn_at_import_is_the_same_everywhere(
+def test_random_numbers_drawn_at_import_are_reproducible(
     make_program: MakeProgram, draw: str
 ) -> None:
     path, drawn = make_program(f"{TINY}\nimport random\nDRAWN = {draw}, {draw}"), set()
@@ -155,7 +157,7 @@ def data(): return Noisy(plain()[0]), []
         "(lambda own: lambda: own.random())(random.Random())",
     ],
 )
-def test_a_generator_of_the_data_set_draws_by_place_and_not_by_process(
+def test_data_set_generator_is_seeded_by_sample_position_not_by_process(
     make_program: MakeProgram, generator: str
 ) -> None:
     job = Rounds(spec_of(make_program(TINY + NOISY.replace("GENERATOR", generator)))).job

@@ -1,4 +1,4 @@
-"""What a program in PyTorch may do, and that greedw does it as PyTorch would."""
+"""Supported PyTorch features give the same results as in plain PyTorch."""
 
 from typing import Any
 
@@ -22,7 +22,7 @@ torch.set_num_threads(1)
 
 
 def plain_step(path: Any, spec: Any, number: int, module: Any, optimizer: Any) -> None:
-    """Do a round as a person would with PyTorch alone, on the same micro-batches."""
+    """Compute a round's gradients and buffers in plain PyTorch, on the same micro-batches."""
     program, rounds = load(str(path)), Rounds(spec)
     start, stop = spec.batch_range(number)
     before = {name: buffer.clone() for name, buffer in module.named_buffers()}
@@ -56,13 +56,13 @@ def assert_close(rounds: Rounds, module: Any, tolerance: float = 1e-6) -> None:
         np.testing.assert_allclose(found[name], tensor.numpy(), rtol=tolerance, atol=tolerance)
 
 
-def test_rounds_are_pytorchs_own_with_normalisation_dropout_and_augmentation(
+def test_rounds_match_pytorch_with_batch_norm_dropout_and_augmentation(
     make_program: MakeProgram,
 ) -> None:
     path = make_program(CNN)
     spec = spec_of(path)
     rounds, module = Rounds(spec), initial_module(path, spec)
-    optimizer = torch.optim.SGD(module.parameter_count(), spec.learning_rate, spec.momentum)
+    optimizer = torch.optim.SGD(module.parameters(), spec.learning_rate, spec.momentum)
     for number in range(2):
         plain_step(path, spec, number, module, optimizer)
         optimizer.step()
@@ -76,17 +76,19 @@ def test_exact_sums_are_the_same_however_the_samples_are_split(make_program: Mak
     digests = set()
     for nodes, split in ((1, None), (3, [(2, 2), (0, 1), (1, 1)]), (2, [(3, 1), (0, 3)])):
         rounds = Rounds(spec, nodes)
-        for _ in range(4):  # the third ends an epoch, with two samples
+        for _ in range(4):  # the third round ends an epoch and has two samples
             rounds.step(split)
         digests.add((state_digest(rounds.state.data), tuple(rounds.losses)))
     assert len(digests) == 1
     assert rounds.losses[-1] < rounds.losses[0]
 
 
-def test_what_is_drawn_follows_from_the_place_and_not_from_who_computes(
+def test_random_draws_depend_on_sample_position_not_on_the_node(
     make_program: MakeProgram,
 ) -> None:
-    spec = spec_of(make_program(CNN), reduction="float32")  # a plain text, as Python users have it
+    spec = spec_of(
+        make_program(CNN), reduction="float32"
+    )  # a string, as users of the Python API pass it
     fresh, busy = Rounds(spec), Rounds(spec)
     busy.sum([(0, 2), (2, 1)])
     torch.rand(3)
@@ -100,7 +102,7 @@ def test_seeding_draws_as_torch_manual_seed_does() -> None:
     assert torch.equal(one, torch.rand(3))
 
 
-def test_held_out_samples_are_scored_by_loss_and_correct_in_any_parts(
+def test_held_out_loss_and_accuracy_match_pytorch_for_any_split(
     make_program: MakeProgram,
 ) -> None:
     path = make_program(CNN)
@@ -155,7 +157,7 @@ def test_tied_frozen_and_unused_parameters_need_no_flag(make_program: MakeProgra
     rounds.step()
     after = rounds.arrays()
     assert np.array_equal(after["never.weight"], before["never.weight"]), (
-        "PyTorch decays it neither"
+        "PyTorch does not decay an unused parameter either"
     )
     assert np.array_equal(after["first.weight"], after["last.weight"])
     assert not np.array_equal(after["first.weight"], before["first.weight"])
@@ -163,7 +165,7 @@ def test_tied_frozen_and_unused_parameters_need_no_flag(make_program: MakeProgra
     assert np.array_equal(after["still.weight"], before["still.weight"])
 
 
-def test_bytes_of_a_state_that_belong_to_no_array_are_zero(make_program: MakeProgram) -> None:
+def test_state_padding_is_zero(make_program: MakeProgram) -> None:
     rounds = Rounds(spec_of(make_program(CNN), optimizer=OptimizerSettings(OptimizerKind.ADAM)))
     rounds.other[:] = 255
     rounds.step()
@@ -171,7 +173,7 @@ def test_bytes_of_a_state_that_belong_to_no_array_are_zero(make_program: MakePro
     for place in rounds.job._flat.locations:
         is_trained = place.settings is not None
         rest[: 3 if is_trained else 1, place.start : place.stop] = 0
-        rest[1, place.stop] -= is_trained  # its count of steps
+        rest[1, place.stop] -= is_trained  # the array's step count
     assert not rest.any()
     assert len(rounds.job._flat.locations) == 3 + 6
 
@@ -192,7 +194,7 @@ def model():
 
 @pytest.mark.parametrize("reduction", Reduction)
 @pytest.mark.parametrize("clip", [0.0, 0.01])
-def test_a_loss_over_tokens_is_their_mean_over_the_whole_round(
+def test_weighted_loss_is_averaged_over_the_whole_round(
     make_program: MakeProgram, reduction: Reduction, clip: float
 ) -> None:
     path = make_program(TOKENS)
@@ -205,8 +207,8 @@ def test_a_loss_over_tokens_is_their_mean_over_the_whole_round(
     total, weight = load(str(path)).loss(module, batch)
     (total / weight).backward()
     if clip:
-        torch.nn.utils.clip_grad_norm_(module.parameter_count(), clip)
-    torch.optim.SGD(module.parameter_count(), spec.learning_rate).step()
+        torch.nn.utils.clip_grad_norm_(module.parameters(), clip)
+    torch.optim.SGD(module.parameters(), spec.learning_rate).step()
     found, most = rounds.arrays(), 1e-3 if reduction is Reduction.INT8 else 1e-6
     for name, parameter in module.named_parameters():
         np.testing.assert_allclose(found[name], parameter.detach(), rtol=1e-5, atol=most)
@@ -226,7 +228,7 @@ def param_groups(model):
 )
 
 
-def test_groups_of_parameters_have_their_rates_and_decays_as_in_pytorch(
+def test_parameter_groups_set_learning_rate_and_weight_decay_as_in_pytorch(
     make_program: MakeProgram,
 ) -> None:
     path = make_program(GROUPS)
@@ -243,7 +245,7 @@ def test_groups_of_parameters_have_their_rates_and_decays_as_in_pytorch(
 
 
 def gradient_of(rounds: Rounds) -> Any:
-    """Return the next round's sum for what is trained, without what goes along with it."""
+    """Return the next round's summed gradient without buffers and metadata."""
     flat = rounds.job._flat
     views = zip(flat.locations, flat.views(rounds.sum()), strict=True)
     return np.concatenate([view.ravel() for place, view in views if place.settings is not None])
@@ -252,7 +254,7 @@ def gradient_of(rounds: Rounds) -> Any:
 @pytest.mark.parametrize(
     ("precision", "tolerance"), [(Precision.BFLOAT16, 0.05), (Precision.FLOAT16, 0.005)]
 )
-def test_half_precision_computes_the_loss_and_leaves_parameters_in_float32(
+def test_half_precision_gradient_is_close_to_the_float32_gradient(
     make_program: MakeProgram, precision: Precision, tolerance: float
 ) -> None:
     path = make_program(GROUPS)
@@ -264,7 +266,7 @@ def test_half_precision_computes_the_loss_and_leaves_parameters_in_float32(
 
 
 @pytest.mark.parametrize("factor", ["1e-6", "1e4"], ids=["tiny", "huge"])
-def test_gradients_beyond_float16_come_out_right_and_no_round_is_lost(
+def test_gradients_outside_float16_range_are_correct_and_no_round_is_skipped(
     make_program: MakeProgram, factor: str
 ) -> None:
     source = (
@@ -281,7 +283,7 @@ def test_gradients_beyond_float16_come_out_right_and_no_round_is_lost(
     assert not coarse.tally.fault
 
 
-def test_a_loss_that_is_no_number_in_float16_passes_its_round_over(
+def test_non_finite_loss_in_float16_gives_a_non_finite_sum(
     make_program: MakeProgram,
 ) -> None:
     source = (
@@ -292,7 +294,7 @@ def test_a_loss_that_is_no_number_in_float16_passes_its_round_over(
     assert not np.isfinite(rounds.sum()).all()
 
 
-def test_a_program_may_make_its_own_batches(make_program: MakeProgram) -> None:
+def test_program_can_define_its_own_collate_function(make_program: MakeProgram) -> None:
     source = (
         GROUPS
         + """
@@ -310,7 +312,7 @@ def loss(model, batch):
     assert np.array_equal(Rounds(spec_of(make_program(source))).sum(), same)
 
 
-def test_lazy_modules_find_out_their_sizes(make_program: MakeProgram) -> None:
+def test_lazy_modules_infer_their_shapes(make_program: MakeProgram) -> None:
     source = (
         HEAD
         + "def model():\n    return nn.Sequential(nn.LazyLinear(4), nn.ReLU(), nn.LazyLinear(2))"
@@ -319,7 +321,7 @@ def test_lazy_modules_find_out_their_sizes(make_program: MakeProgram) -> None:
     assert rounds.arrays()["0.weight"].shape == (4, 6)
 
 
-def test_gradients_that_come_in_parts_are_whole(make_program: MakeProgram) -> None:
+def test_reentrant_checkpointing_gives_complete_gradients(make_program: MakeProgram) -> None:
     source = (
         HEAD
         + """
@@ -349,7 +351,9 @@ def model():
     np.testing.assert_allclose(*sums, rtol=1e-5, atol=1e-6)
 
 
-def test_a_compiled_model_is_trained_like_another(make_program: MakeProgram) -> None:
+def test_torchscript_model_has_the_same_gradient_as_the_eager_model(
+    make_program: MakeProgram,
+) -> None:
     plain = HEAD + "import warnings\ndef model():\n    return nn.Sequential(nn.Linear(6, 2))"
     script = "with warnings.catch_warnings(action='ignore'):\n        return torch.jit.script("
     scripted = plain.replace("return nn.Seq", script + "nn.Seq") + ")"
@@ -367,7 +371,7 @@ def test_a_compiled_model_is_trained_like_another(make_program: MakeProgram) -> 
     np.testing.assert_allclose(*sums, rtol=1e-5, atol=1e-6)
 
 
-def test_what_does_not_change_in_a_buffer_keeps_its_bits(make_program: MakeProgram) -> None:
+def test_unchanged_buffer_elements_stay_bit_identical(make_program: MakeProgram) -> None:
     source = (
         HEAD
         + """
@@ -390,5 +394,6 @@ def model():
         rounds.step([(1, 3), (0, 1)])
     still, slowly, fast = rounds.arrays()["seen"]
     assert still == np.float32(0.1)
-    # The mean over samples of what micro-batches changed: four samples each, two at an epoch's end.
+    # A buffer changes by the sample-weighted mean of the micro-batches' changes. A micro-batch has
+    # four samples, or two at the end of an epoch.
     assert (slowly, fast) == pytest.approx((0.1 + 0.4 + 0.4 + 0.2, 0.1 + 4 + 4 + 2))

@@ -1,4 +1,4 @@
-"""A program in numpy alone, whose rounds take next to no time."""
+"""A numpy-only program with very fast rounds."""
 
 TINY = """
 import numpy as np
