@@ -155,7 +155,7 @@ def print_summary(console: Console, outcome: DemoOutcome, *, kept: Path | None) 
     )
     console.print(Text(cleanup), soft_wrap=True)
     console.print(
-        Text("Next: run greedw init and greedw invite here, then greedw join on another machine.")
+        Text("Next: greedw init and greedw invite here, then greedw join on another machine.")
     )
 
 
