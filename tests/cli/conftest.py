@@ -22,7 +22,7 @@ class Answer:
 def greedw(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Callable[..., Answer]:
-    """Run the command as the console script does, within this process."""
+    """Return a function that runs the command in this process, like the console script."""
 
     def run(*arguments: object) -> Answer:
         monkeypatch.setattr(sys, "argv", ["greedw", *map(str, arguments)])
@@ -38,7 +38,7 @@ def greedw(
 
 @pytest.fixture
 def make_job() -> Callable[..., JobDetails]:
-    """Make a job in the middle of its training; keywords say what differs."""
+    """Return a factory for a job in mid-training; keywords override its fields."""
     usual = JobDetails(
         id=JobId("mnist-2nn-3f09ac"),
         kind="mnist-2nn",

@@ -1,4 +1,4 @@
-"""The command from its first moment on, in a process of its own."""
+"""Startup and standard streams of the command, run as a subprocess."""
 
 import os
 import subprocess
@@ -30,9 +30,7 @@ main()
     ("module", "command"),
     [("typer", "--version"), ("greedw_cli.observation.status", "status"), ("numpy", "demo")],
 )
-def test_ctrl_c_while_the_command_loads_ends_it_with_130_and_no_word(
-    module: str, command: str
-) -> None:
+def test_ctrl_c_during_import_exits_silently_with_130(module: str, command: str) -> None:
     done = subprocess.run(
         [sys.executable, "-P", "-c", INTERRUPTED_WHILE_LOADING, module, command],
         capture_output=True,
@@ -44,14 +42,14 @@ def test_ctrl_c_while_the_command_loads_ends_it_with_130_and_no_word(
 
 
 def run_in_shell(line: str) -> "subprocess.CompletedProcess[str]":
-    """Run a line in which ``greedw`` is this command."""
+    """Run a shell command line in which ``greedw`` is the command under test."""
     script = f'greedw() {{ "{sys.executable}" -P -m greedw_cli "$@"; }}; {line}'
     return subprocess.run(
         ["sh", "-c", script], capture_output=True, text=True, timeout=30, check=False
     )
 
 
-def test_a_command_loads_nothing_that_only_others_need() -> None:
+def test_command_does_not_import_modules_of_other_commands() -> None:
     script = "import sys, greedw_cli.app as a; sys.argv = ['greedw', 'paths']\ntry: a.main()\n"
     script += "finally: print(sorted({'numba', 'greedw_cli.experiments.demo'} & set(sys.modules)))"
     done = subprocess.run(
@@ -66,7 +64,7 @@ def test_a_command_loads_nothing_that_only_others_need() -> None:
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this machine has no /dev/full")
 @pytest.mark.parametrize("command", ["paths --json", "config show", "--help", "--version"])
-def test_answer_that_finds_no_space_is_an_error_in_words(command: str) -> None:
+def test_full_output_device_gives_a_readable_error(command: str) -> None:
     done = run_in_shell(f"greedw {command} > /dev/full")
     assert done.returncode == Exit.FAILED
     first, *rest = done.stderr.splitlines()
@@ -74,7 +72,7 @@ def test_answer_that_finds_no_space_is_an_error_in_words(command: str) -> None:
     assert len(rest) == 1
 
 
-def test_closed_standard_output_is_an_error_and_closed_standard_error_is_none(
+def test_closed_stdout_is_an_error_and_closed_stderr_is_not(
     tmp_path: Path,
 ) -> None:
     done = run_in_shell("greedw paths >&-")
@@ -86,5 +84,5 @@ def test_closed_standard_output_is_an_error_and_closed_standard_error_is_none(
     assert (done.returncode, done.stdout) == (Exit.NOT_RUNNING, "")
 
 
-def test_reader_that_has_seen_enough_is_no_error() -> None:
+def test_broken_pipe_is_not_an_error() -> None:
     assert run_in_shell("greedw paths | true").stderr == ""

@@ -64,7 +64,7 @@ def test_help_documents_every_exit_code_and_command(greedw: Run) -> None:
         assert f" {command} " in text
 
 
-def test_version_is_the_distribution_s(greedw: Run) -> None:
+def test_version_matches_the_distribution(greedw: Run) -> None:
     answer = greedw("--version")
     assert (answer.code, answer.out) == (0, f"greedw {version('greedw-p2p')}\n")
 
@@ -89,7 +89,7 @@ def test_json_prints_nothing_on_stdout_when_it_fails(
     assert (answer.code, answer.out) == (Exit.NOT_RUNNING, "")
 
 
-def test_state_dir_is_taken_after_before_and_from_the_environment_in_this_order(
+def test_state_dir_precedence_is_command_option_then_global_option_then_environment(
     greedw: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     after, before, environment = tmp_path / "after", tmp_path / "before", tmp_path / "environment"
@@ -129,7 +129,7 @@ def test_state_dir_is_taken_after_before_and_from_the_environment_in_this_order(
     ],
     ids=" ".join,
 )
-def test_wrong_usage_exits_with_2_and_prints_no_answer(
+def test_usage_error_exits_with_2_and_prints_nothing_on_stdout(
     arguments: list[str], greedw: Run, tmp_path: Path
 ) -> None:
     answer = greedw("--state-dir", tmp_path, *arguments)
@@ -140,7 +140,7 @@ def test_wrong_usage_exits_with_2_and_prints_no_answer(
 def test_join_finds_the_token_in_standard_input(
     greedw: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    said = "what invite said\ngw1-nonsense\n".encode("utf-16")
+    said = "output of invite\ngw1-nonsense\n".encode("utf-16")
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(said)))
     answer = greedw("join", "--token-file", "-", "--state-dir", tmp_path / "node")
     assert answer.code == Exit.REFUSED
@@ -148,7 +148,7 @@ def test_join_finds_the_token_in_standard_input(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "expected"),
     [
         (["train", "mnist-2nn", "--lr", "1e30"], "above 0 and at most 1e5"),
         (["resume", "--lr", "-1"], "above 0 and at most 1e5"),
@@ -156,30 +156,33 @@ def test_join_finds_the_token_in_standard_input(
         (["resume", "--local-steps", "auto"], "only greedw train takes auto"),
         (["resume", "--local-steps", "0"], "a whole number from 1 to 1,000,000"),
         (["train", "mnist-2nn", "--data", __file__], "is a file"),
-        (["train"], "greedw train KIND, which is one of: mnist-2nn, mnist-cnn, text-cnn"),
-        (["invite", "--ttl", "31d"], "from 1s to 30d"),
+        (["train"], "greedw train KIND, where KIND is one of: mnist-2nn, mnist-cnn, text-cnn"),
+        (["invite", "--ttl", "31d"], "valid for 1s to 30d"),
         (["invite", "--ttl", "0s"], "from 1s to 30d"),
     ],
 )
-def test_wrong_usage_is_told_in_words(arguments: list[str], words: str, greedw: Run) -> None:
+def test_usage_errors_have_readable_messages(
+    arguments: list[str], expected: str, greedw: Run
+) -> None:
     told = greedw(*arguments).err.replace("│", " ")
-    assert words in " ".join(told.split())
+    assert expected in " ".join(told.split())
 
 
 @pytest.mark.parametrize(
-    ("folder", "words"), [("", "is empty"), ("~nobody9/x", "begins with a home that")]
+    ("directory", "expected"),
+    [("", "is empty"), ("~nobody9/x", "starts with a home directory that")],
 )
-def test_state_dir_that_names_no_folder_is_wrong_usage_before_and_after_the_command(
-    folder: str, words: str, greedw: Run
+def test_invalid_state_dir_is_a_usage_error_before_and_after_the_command(
+    directory: str, expected: str, greedw: Run
 ) -> None:
-    for arguments in (["status", "--state-dir", folder], ["--state-dir", folder, "status"]):
+    for arguments in (["status", "--state-dir", directory], ["--state-dir", directory, "status"]):
         answer = greedw(*arguments)
         assert answer.code == Exit.WRONG_USAGE
-        assert words in " ".join(answer.err.replace("│", " ").split())
+        assert expected in " ".join(answer.err.replace("│", " ").split())
 
 
 @pytest.mark.parametrize("command", ["status", "init", "jobs"])
-def test_state_dir_that_is_a_file_is_said_to_be_no_directory(
+def test_state_dir_that_is_a_file_is_a_usage_error(
     command: str, greedw: Run, tmp_path: Path
 ) -> None:
     path = tmp_path / "file"
@@ -189,13 +192,13 @@ def test_state_dir_that_is_a_file_is_said_to_be_no_directory(
     assert f"{path} is not a directory" in answer.err
 
 
-def test_training_says_nothing_of_a_start_that_is_refused(greedw: Run, tmp_path: Path) -> None:
+def test_train_prints_no_start_message_if_the_start_fails(greedw: Run, tmp_path: Path) -> None:
     answer = greedw("train", "mnist-2nn", "--state-dir", tmp_path)
     assert answer.err.startswith("error: ")
 
 
 @pytest.mark.parametrize("content", ["", " \n"], ids=["empty", "blank"])
-def test_token_file_that_holds_none_is_named(content: str, greedw: Run, tmp_path: Path) -> None:
+def test_empty_token_file_is_a_usage_error(content: str, greedw: Run, tmp_path: Path) -> None:
     path = tmp_path / "token"
     path.write_text(content, encoding="utf-8")
     answer = greedw("join", "--token-file", path, "--state-dir", tmp_path / "node")
@@ -203,7 +206,7 @@ def test_token_file_that_holds_none_is_named(content: str, greedw: Run, tmp_path
     assert "token file" in answer.err
 
 
-def test_demo_keeps_nothing_in_a_directory_that_is_not_empty(greedw: Run, tmp_path: Path) -> None:
+def test_demo_refuses_to_keep_files_in_a_non_empty_directory(greedw: Run, tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").touch()
     answer = greedw("demo", "--keep", tmp_path)
     assert answer.code == Exit.FAILED
@@ -211,25 +214,21 @@ def test_demo_keeps_nothing_in_a_directory_that_is_not_empty(greedw: Run, tmp_pa
     assert [path.name for path in tmp_path.iterdir()] == ["thesis.tex"]
 
 
-def test_help_breaks_its_lines_where_the_terminal_ends(
-    greedw: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_help_wraps_at_the_terminal_width(greedw: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     lines = [line.strip() for line in greedw("bench", "kernels", "--help").out.splitlines()]
-    begins = next(line for line in lines if line.startswith("A step is forward"))
+    begins = next(line for line in lines if line.startswith("A step is a forward"))
     follows = lines[lines.index(begins) + 1]
-    # The next word had no room.
+    # The next word did not fit on the line.
     assert len(begins) + 1 + len(follows.split()[0]) > 76
 
 
-def test_data_that_cannot_be_used_exit_with_6_with_or_without_a_daemon(
-    greedw: Run, tmp_path: Path
-) -> None:
+def test_unusable_data_exits_with_6_with_or_without_a_daemon(greedw: Run, tmp_path: Path) -> None:
     output, names = tmp_path / "ranks.tsv", tmp_path / "names.gz"
     assert greedw("pagerank", "--names", names, "--output", output).code == Exit.INCOMPATIBLE
 
 
-def test_what_to_do_next_is_no_part_of_the_answer(greedw: Run, tmp_path: Path) -> None:
+def test_next_step_is_printed_on_stderr(greedw: Run, tmp_path: Path) -> None:
     answer = greedw("init", "--state-dir", tmp_path / "node")
     assert len(answer.out.splitlines()) == 1
     assert answer.err.startswith("Next: ")

@@ -3,10 +3,10 @@ import subprocess
 import sys
 
 
-def test_a_path_that_is_no_utf_8_is_legible_and_what_a_terminal_lacks_is_a_question_mark():
+def test_non_utf8_path_is_escaped_and_unencodable_character_becomes_a_question_mark():
     code = (
-        "from greedw_cli.console import explain, prepare_streams; import os;"
-        "prepare_streams(); explain(os.fsdecode(b'/srv/caf\\xe9') + ' \\u251c')"
+        "from greedw_cli.console import print_stderr, prepare_streams; import os;"
+        "prepare_streams(); print_stderr(os.fsdecode(b'/srv/caf\\xe9') + ' \\u251c')"
     )
     done = subprocess.run(
         [sys.executable, "-c", code],

@@ -1,4 +1,4 @@
-"""What README and docs tell people to type exists; the tutorial is typed in tests/shell."""
+"""Commands and options in the README and docs exist; tests/shell runs the tutorial."""
 
 import re
 import shlex
@@ -30,7 +30,7 @@ def commands_of(page: Path) -> Iterator[str]:
 
 
 def unknown_in(command: str) -> str:
-    """Return the first word that the command line does not know; empty if it knows all."""
+    """Return the first unknown subcommand or option, or an empty string."""
     at = typer.main.get_command(app)
     for word in shlex.split(command)[1:]:
         if word == "--":  # a program's own arguments follow
@@ -54,7 +54,7 @@ def test_documented_commands_and_options_exist(page: Path) -> None:
     assert {command: word for command in commands if (word := unknown_in(command))} == {}
 
 
-def test_documented_defaults_of_each_model_are_those_in_force() -> None:
+def test_documented_model_defaults_match_the_code() -> None:
     page = (ROOT / "docs" / "built-in-models.md").read_text(encoding="utf-8")
     cells = r" \| ".join([r"`([\w-]+)`", r"(\d+)", r"(\d+)", r"(\w+)", r"([\d.]+)", r"([\d.]*)"])
     in_force = [

@@ -22,7 +22,7 @@ def test_size_takes_the_largest_unit_below_it(nbytes: int, text: str) -> None:
 
 
 @given(st.integers(0, 10**15))
-def test_size_always_has_a_unit_and_stays_within_a_twentieth(nbytes: int) -> None:
+def test_size_always_has_a_unit_and_is_accurate_to_5_percent(nbytes: int) -> None:
     amount, unit = formatting.size(nbytes).split(" ")
     factor = {"B": 1, "kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12, "PB": 1e15}[unit]
     assert abs(float(amount) * factor - nbytes) <= 0.05 * max(nbytes, 1)
@@ -32,11 +32,11 @@ def test_size_always_has_a_unit_and_stays_within_a_twentieth(nbytes: int) -> Non
     ("ms", "text"),
     [(120, "0.1 s ago"), (31_000, "31 s ago"), (180_000, "3 min ago"), (10_800_000, "3 h ago")],
 )
-def test_ago_takes_the_unit_that_people_would(ms: int, text: str) -> None:
+def test_ago_uses_a_human_readable_unit(ms: int, text: str) -> None:
     assert formatting.ago(ms) == text
 
 
-def test_unknown_figures_are_never_shown_as_zero() -> None:
+def test_unknown_values_are_never_shown_as_zero() -> None:
     assert formatting.bandwidth(None) == "unknown"
     assert formatting.millis(None) == "unknown"
     assert formatting.percent(None) == "-"
@@ -46,7 +46,7 @@ def test_unknown_figures_are_never_shown_as_zero() -> None:
 @pytest.mark.parametrize(
     ("mbit", "text"), [(4.25, "4.2 Mbit/s"), (46, "46 Mbit/s"), (2500, "2.5 Gbit/s")]
 )
-def test_rate_has_two_significant_digits_or_more(mbit: float, text: str) -> None:
+def test_bandwidth_has_at_least_two_significant_digits(mbit: float, text: str) -> None:
     assert formatting.bandwidth(mbit) == text
 
 
@@ -60,5 +60,5 @@ def test_rate_has_two_significant_digits_or_more(mbit: float, text: str) -> None
         (54_673, "54.67 s"),
     ],
 )
-def test_long_times_are_told_in_seconds(ms: float, text: str) -> None:
+def test_long_times_are_shown_in_seconds(ms: float, text: str) -> None:
     assert formatting.millis(ms) == text

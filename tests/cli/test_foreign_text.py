@@ -43,7 +43,7 @@ def test_json_has_exact_values_and_no_raw_control_character(capsys: Capture) -> 
         assert json.loads(printed) == answer
 
 
-def test_console_escapes_text_and_keeps_its_own_colours_and_cursor_movements(
+def test_console_escapes_text_and_keeps_its_own_colors_and_cursor_movements(
     capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("NO_COLOR", raising=False)
@@ -103,7 +103,7 @@ class Terminal(io.StringIO):
 
 
 @pytest.mark.parametrize("log_format", log_setup.FORMATS)
-def test_daemon_log_has_no_control_characters_but_its_own_colours(
+def test_daemon_log_has_no_control_characters_except_its_own_colors(
     log_format: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("NO_COLOR", raising=False)

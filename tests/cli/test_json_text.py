@@ -6,7 +6,7 @@ import msgspec
 from greedw_cli.console import json_text
 
 
-def test_path_that_is_no_utf8_comes_back_whole_and_other_text_as_it_is():
+def test_non_utf8_path_round_trips_and_other_text_is_not_escaped():
     path = os.fsdecode(b"/srv/caf\xe9")
     for indent in (None, 2):
         text = json_text({"path": path, "name": "café"}, indent=indent)

@@ -1,4 +1,4 @@
-"""A job that is no better than guessing is told from those that had no time, and from good ones."""
+"""Detection of chance-level results, without false alarms for short or good jobs."""
 
 import re
 from typing import Any
@@ -34,25 +34,29 @@ def smoothed(mean: float, trend: str = "level") -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("job", "advice"),
     [
-        # All as measured on the embedded digits or on texts.
+        # All values were measured on the embedded digits or on texts.
         (a_job(DIGITS, 0.103, 105.7, smoothed=smoothed(91.2)), "rose .*: try a smaller --lr"),
         (a_job(DIGITS, 0.1125, 2.818, smoothed=smoothed(2.65), batch=1), "a larger --batch than 1"),
-        (a_job(DIGITS, 0.099, 2.305, smoothed=smoothed(2.324)), "where it began: try another --lr"),
+        (
+            a_job(DIGITS, 0.099, 2.305, smoothed=smoothed(2.324)),
+            "did not fall: try an --lr that is ten times",
+        ),
         (a_job(DIGITS, 0.107, 40.0, round=32, smoothed=smoothed(33.1)), "a smaller --lr"),
-        (a_job((131, 19), 131 / 150, 0.39, smoothed=smoothed(0.41)), "where it began"),
+        (a_job((131, 19), 131 / 150, 0.39, smoothed=smoothed(0.41)), "did not fall"),
         (a_job((131, 19), 0.8, 4e5, round=135), "rose"),
         (a_job((3, 3), 0.5, 1e5, round=20, smoothed=smoothed(2e5)), "rose"),
-        (a_job((50, 50), 0.5, 1.9, smoothed=smoothed(0.05)), "trained on alone: give it more"),
-        (a_job(DIGITS, 0.098, 2.31, state="stopped"), "another --lr"),
+        (
+            a_job((50, 50), 0.5, 1.9, smoothed=smoothed(0.05)),
+            "overfitting.*: use more training samples",
+        ),
+        (a_job(DIGITS, 0.098, 2.31, state="stopped"), "an --lr that is ten times"),
     ],
 )
-def test_job_as_good_as_guessing_has_learnt_nothing_and_says_what_to_try(
-    job: dict[str, Any], advice: str
-) -> None:
+def test_chance_level_job_is_reported_with_advice(job: dict[str, Any], advice: str) -> None:
     told = learning_check(job)
     assert told["learnt"] is False
     verdict, what_to_do = told["lesson"].splitlines()
-    assert verdict.startswith("Learnt nothing: ")
+    assert verdict.startswith("The model learned nothing: ")
     assert re.search(advice, what_to_do)
 
 
@@ -61,22 +65,28 @@ def test_job_as_good_as_guessing_has_learnt_nothing_and_says_what_to_try(
     [
         (a_job(DIGITS, 0.224, 2.193, round=1), True),
         (a_job(DIGITS, 0.95, 0.2), True),
-        (a_job(DIGITS, 0.4, 9.0), True),  # too sure of itself, but far from guessing
-        (a_job((10, *(5,) * 58), 1 / 30, 4.071, round=50), None),  # many classes, one pass
+        (a_job(DIGITS, 0.4, 9.0), True),  # overconfident, but far above chance
+        (a_job((10, *(5,) * 58), 1 / 30, 4.071, round=50), None),  # many classes, one epoch
         (a_job((5,) * 60, 0.0167, 4.09, smoothed=smoothed(4.05, "falling")), None),
-        (a_job((131, 19), 131 / 150, 0.543, round=10), None),  # the loss comes down from 0.69
-        (a_job((131, 19), 131 / 150, 0.3), None),  # names one class, and knows when to doubt
+        (a_job((131, 19), 131 / 150, 0.543, round=10), None),  # the loss is falling from 0.69
+        (
+            a_job((131, 19), 131 / 150, 0.3),
+            None,
+        ),  # predicts one class, with informative probabilities
         (a_job((131, 19), 0.967, 0.132), True),
         (a_job((950, 50), 0.99, 0.05), True),
         (a_job((3, 3), 0.5, 0.686, round=4), None),
-        (a_job((3, 3), 0.5, 0.9, smoothed=smoothed(0.1)), None),  # three samples are bad luck
+        (
+            a_job((3, 3), 0.5, 0.9, smoothed=smoothed(0.1)),
+            None,
+        ),  # too few samples to rule out chance
         (a_job(DIGITS, 0.1, 9.0, state="running"), None),
         (a_job((), None, None), None),  # PageRank
-        (a_job((), 0.1, 9.0), None),  # a program: nobody knows its classes
-        (a_job(DIGITS, None, None, state="stopped"), None),  # never measured
+        (a_job((), 0.1, 9.0), None),  # a program: its classes are unknown
+        (a_job(DIGITS, None, None, state="stopped"), None),  # never evaluated
     ],
 )
-def test_no_alarm_is_given_where_something_was_learnt_or_nobody_can_say(
+def test_no_warning_if_the_model_learned_or_the_result_is_inconclusive(
     job: dict[str, Any], learnt: bool | None
 ) -> None:
     assert learning_check(job) == {"learnt": learnt, "lesson": ""}

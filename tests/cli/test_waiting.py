@@ -1,4 +1,4 @@
-"""Commands that wait for a daemon, against a control socket that takes its time."""
+"""Commands that wait for a daemon, against a slow control socket."""
 
 import asyncio
 import threading
@@ -20,7 +20,7 @@ Answer = Callable[[str, dict[str, Any]], dict[str, Any]]
 
 @contextmanager
 def serving(directory: Path, answer: Answer) -> Generator[None]:
-    """Serve calls in a thread of its own; whoever answers may block."""
+    """Serve calls in a separate thread; ``answer`` may block."""
     loop, is_open, stop = asyncio.new_event_loop(), threading.Event(), asyncio.Event()
 
     async def handle(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -45,8 +45,8 @@ def serving(directory: Path, answer: Answer) -> Generator[None]:
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Let commands speak up at once, and collect what they say."""
+def messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Make commands report waits immediately, and collect the messages."""
     said: list[str] = []
     monkeypatch.setattr(waiting, "REPORT_AFTER_S", 0.01)
     monkeypatch.setattr(waiting, "REPORT_INTERVAL_S", 0.01)
@@ -54,48 +54,50 @@ def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return said
 
 
-@pytest.mark.parametrize("tells", [True, False], ids=["tells", "is of an older version"])
-def test_command_waits_for_a_daemon_that_compiles_and_says_so(
-    tells: bool, told: list[str], tmp_path: Path
+@pytest.mark.parametrize("reports_startup", [True, False], ids=["current daemon", "older daemon"])
+def test_command_waits_for_a_compiling_daemon_and_reports_it(
+    reports_startup: bool, messages: list[str], tmp_path: Path
 ) -> None:
     def answer(name: str, _arguments: dict[str, Any]) -> dict[str, Any]:
-        is_ready = any("its kernels, the first time only" in line for line in told)
-        if name == "starting" and not tells:
+        is_ready = any("its kernels (first start only)" in line for line in messages)
+        if name == "starting" and not reports_startup:
             raise DaemonError("the daemon knows no such call", exit_code=Exit.INCOMPATIBLE)
         if name == "starting":
-            return {"text": "" if is_ready else "greedwd compiles its kernels, the first time only"}
+            return {
+                "text": "" if is_ready else "greedwd is compiling its kernels (first start only)"
+            }
         if name == "events":
             return {"newest": int(is_ready)}
-        assert is_ready, "it would have to wait, and might give up"
+        assert is_ready, "the call was made before the daemon was ready and could time out"
         return {"called": name}
 
     with serving(tmp_path, answer):
         client = WaitingClient(tmp_path, WAIT_S)
         assert client.call("status") == {"called": "status"}
-    assert len([line for line in told if "compiles its kernels" in line]) == 1
+    assert len([line for line in messages if "compiling its kernels" in line]) == 1
 
 
-def test_what_a_call_waits_for_is_said_once(told: list[str], tmp_path: Path) -> None:
+def test_wait_reason_is_printed_once(messages: list[str], tmp_path: Path) -> None:
     def answer(name: str, _arguments: dict[str, Any]) -> dict[str, Any]:
-        while name == "leave" and not any("round in progress" in line for line in told):
+        while name == "leave" and not any("current round" in line for line in messages):
             pass
         return {"text": ""}
 
     with serving(tmp_path, answer):
         WaitingClient(tmp_path, WAIT_S).call("leave")
-    assert [line for line in told if "round in progress" in line] == [
-        "Waiting: the round in progress ends first, and the other members must agree ..."
+    assert [line for line in messages if "current round" in line] == [
+        "Waiting: the current round must finish, and the other members must agree ..."
     ]
 
 
-def test_command_that_starts_a_job_says_how_far_its_data_is(
-    told: list[str], tmp_path: Path
+def test_command_that_starts_a_job_reports_data_transfer_progress(
+    messages: list[str], tmp_path: Path
 ) -> None:
     lacking = "1 machine lacks the data: sending 51 MB to nas, 40 % done"
     jobs = [{"state": "finished", "reason": ""}, {"state": "preparing", "reason": lacking}]
 
     def answer(name: str, _arguments: dict[str, Any]) -> dict[str, Any]:
-        while name == "train" and f"Waiting: {lacking} ..." not in told:
+        while name == "train" and f"Waiting: {lacking} ..." not in messages:
             pass
         return {"text": "", "jobs": jobs}
 
@@ -103,8 +105,8 @@ def test_command_that_starts_a_job_says_how_far_its_data_is(
         WaitingClient(tmp_path, WAIT_S).call("train")
 
 
-def test_reason_that_is_empty_is_not_worth_a_word(told: list[str]) -> None:
-    """As for events: whoever follows them knows that the next one may take a while."""
+def test_empty_wait_reason_is_not_printed(messages: list[str]) -> None:
+    """The ``events`` call has an empty reason, since long waits are expected when following."""
     asked = threading.Semaphore(0)
 
     def reason() -> str:
@@ -113,16 +115,16 @@ def test_reason_that_is_empty_is_not_worth_a_word(told: list[str]) -> None:
 
     with reporting_wait(reason):
         assert all(asked.acquire(timeout=WAIT_S) for _ in range(3))
-    assert told == []
+    assert messages == []
 
 
-def test_nothing_is_said_where_nothing_takes_long(capfd: pytest.CaptureFixture[str]) -> None:
+def test_nothing_is_printed_for_a_short_wait(capfd: pytest.CaptureFixture[str]) -> None:
     with reporting_wait(lambda: "nothing"):
         pass
     assert capfd.readouterr() == ("", "")
 
 
-def test_daemon_that_does_not_run_is_told_at_once(tmp_path: Path) -> None:
-    with pytest.raises(DaemonError, match="no daemon runs") as failure:
+def test_stopped_daemon_is_reported_immediately(tmp_path: Path) -> None:
+    with pytest.raises(DaemonError, match="no daemon is running") as failure:
         WaitingClient(tmp_path, WAIT_S).call("status")
     assert failure.value.exit_code == Exit.NOT_RUNNING

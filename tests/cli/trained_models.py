@@ -1,4 +1,4 @@
-"""Small models that were trained for a moment, as a node keeps them."""
+"""Checkpoints of small, briefly trained models."""
 
 from pathlib import Path
 
@@ -21,9 +21,9 @@ from tests.daemon.checkpoint_victim import checkpoint_at
 def leave_model(
     state_dir: Path, kind: str, rounds: int, data: str = "", legend: ModelLabels | None = None
 ) -> JobSpec:
-    """Train a model for some rounds and leave its checkpoint in a state directory.
+    """Train a model for ``rounds`` rounds and write its checkpoint to a state directory.
 
-    Without a legend it is one that an older greedw has written.
+    Without labels, the checkpoint is like one written by an older version of greedw.
     """
     usual = DEFAULTS[kind]
     use = TextUse(1, usual.batch, usual.seed) if kind == TEXT_CNN else None

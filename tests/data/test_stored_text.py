@@ -29,9 +29,9 @@ def lines(file: Path, notes: Notes | None = None) -> list[str]:
 
 WAYS: dict[str, Callable[[str], bytes]] = {
     "plain": str.encode,
-    "with a mark": lambda text: text.encode("utf-8-sig"),
+    "utf-8 with BOM": lambda text: text.encode("utf-8-sig"),
     "utf-16": lambda text: text.encode("utf-16"),
-    "utf-16, big end first": lambda text: b"\xfe\xff" + text.encode("utf-16-be"),
+    "utf-16, big-endian": lambda text: b"\xfe\xff" + text.encode("utf-16-be"),
     "utf-32": lambda text: text.encode("utf-32"),
     "windows": lambda text: text.replace("\n", "\r\n").encode(),
     "old mac": lambda text: text.replace("\n", "\r").encode(),
@@ -43,10 +43,12 @@ WAYS: dict[str, Callable[[str], bytes]] = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("encoder", WAYS)
 @pytest.mark.parametrize("piece_bytes", [1, 7, 4096])
-def test_a_text_is_the_same_however_it_is_stored(file: Path, way: str, piece_bytes: int) -> None:
-    file.write_bytes(WAYS[way](TEXT))
+def test_a_text_is_the_same_however_it_is_stored(
+    file: Path, encoder: str, piece_bytes: int
+) -> None:
+    file.write_bytes(WAYS[encoder](TEXT))
     notes: Notes = []
     pieces = list(pieces_of(file, notes, piece_bytes=piece_bytes))
     assert b"".join(pieces).replace(b"\r\n", b"\n").decode() == TEXT
@@ -55,26 +57,26 @@ def test_a_text_is_the_same_however_it_is_stored(file: Path, way: str, piece_byt
     assert notes == []
 
 
-def test_utf16_without_a_mark_is_read_and_told(file: Path) -> None:
+def test_utf16_without_a_bom_is_read_with_a_note(file: Path) -> None:
     for encoding in ("utf-16-le", "utf-16-be"):
         file.write_bytes(TEXT.encode(encoding))
         notes: Notes = []
         assert lines(file, notes) == LINES
-        assert notes == ["read as UTF-16, which it does not say by a mark"]
+        assert notes == ["read as UTF-16, although it has no byte order mark"]
 
 
-def test_windows_1252_is_read_and_told_also_where_only_some_lines_are(file: Path) -> None:
+def test_windows_1252_is_read_with_a_note_even_if_mixed_with_utf8(file: Path) -> None:
     file.write_bytes(TEXT.encode("cp1252"))
     notes: Notes = []
     assert lines(file, notes) == LINES
-    assert notes == ["line 1 is no UTF-8, and was read as Windows-1252"]
+    assert notes == ["line 1 is not UTF-8 and was read as Windows-1252"]
     file.write_bytes(TEXT.encode() + TEXT.encode("cp1252") * 2)
     notes = []
     assert lines(file, notes) == LINES * 3
-    assert notes == ["2 lines are no UTF-8, and were read as Windows-1252; the first is line 3"]
+    assert notes == ["2 lines are not UTF-8 and were read as Windows-1252; the first is line 3"]
 
 
-def test_a_few_odd_lines_among_many_do_not_matter(file: Path) -> None:
+def test_a_few_undecodable_lines_among_many_are_tolerated(file: Path) -> None:
     file.write_bytes(TEXT.encode("cp1252") * 6 + b"bad\ta \x81 strange one\n")
     assert lines(file)[:2] == LINES
 
@@ -93,36 +95,36 @@ def test_other_encodings_are_refused_with_the_line_and_not_guessed(
     file: Path, text: str, encoding: str
 ) -> None:
     file.write_bytes(f"good\tplain\n{text}\n".encode(encoding))
-    with pytest.raises(DataSetError, match=r"texts.tsv, line 2 is no text in UTF-8") as refused:
+    with pytest.raises(DataSetError, match=r"texts.tsv, line 2 is neither UTF-8") as refused:
         lines(file)
     assert "iconv" in refused.value.hint
 
 
-def test_what_must_be_unpacked_saved_or_fetched_first_is_refused_by_name(file: Path) -> None:
+def test_archives_and_other_non_text_files_are_rejected_with_their_type(file: Path) -> None:
     def zipped(name: str) -> bytes:
         content = io.BytesIO()
         with zipfile.ZipFile(content, "w") as archive:
             archive.writestr(name, TEXT)
         return content.getvalue()
 
-    for content, told in (
+    for content, expected in (
         (zipped("texts.tsv"), "a ZIP archive"),
         (zipped("[Content_Types].xml"), "a workbook"),
         (bytes(257) + b"ustar\x0000", "a tar archive"),
         (b"version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 9\n", "Git LFS"),
         (b"\xef\xbb\xbf\n<!DOCTYPE html>\n<html><title>403</title>", "a web page"),
         (b'<?xml version="1.0"?><Error><Code>AccessDenied</Code></Error>', "an XML file"),
-        (bytes(5000), "nothing but zeros"),
+        (bytes(5000), "filled with zeros"),
     ):
         for stored in (content, gzip.compress(content)):
             file.write_bytes(stored)
-            with pytest.raises(DataSetError, match=f"texts.tsv is .*{told}") as refused:
+            with pytest.raises(DataSetError, match=f"texts.tsv is .*{expected}") as refused:
                 lines(file)
             assert refused.value.hint
 
 
 @pytest.mark.parametrize("pack", [gzip.compress, bz2.compress, lzma.compress])
-def test_a_compressed_file_that_breaks_off_is_told_with_its_last_sound_line(
+def test_truncated_compressed_file_is_reported_with_its_last_valid_line(
     file: Path, pack: Callable[[bytes], bytes]
 ) -> None:
     packed = pack("".join(f"{i}\t{i * 7919 % 9973}\n" for i in range(200_000)).encode())
@@ -131,13 +133,13 @@ def test_a_compressed_file_that_breaks_off_is_told_with_its_last_sound_line(
         lines(file)
 
 
-def test_a_line_without_an_end_is_no_text(file: Path) -> None:
+def test_overlong_line_is_rejected(file: Path) -> None:
     file.write_bytes(b"good\tsoup\n" + b"x" * 5_000_000)
-    with pytest.raises(DataSetError, match=r"texts.tsv, line 2 does not end"):
+    with pytest.raises(DataSetError, match=r"texts.tsv, line 2 is too long"):
         lines(file)
 
 
-def test_a_pipe_is_read_though_it_gives_few_bytes_at_a_time(tmp_path: Path) -> None:
+def test_pipe_with_short_reads_is_read_completely(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
 

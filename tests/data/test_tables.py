@@ -1,4 +1,4 @@
-"""The same labelled texts, as people, spreadsheets and pandas save them."""
+"""The same labeled texts, as saved by hand, by spreadsheets and by pandas."""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -14,13 +14,13 @@ ROWS = [
     for i in range(60)
 ]
 DIGEST = "b692bf4e1d93206f574e46cb35ac441e"
-"""What the first release made of ``plain``: jobs and checkpoints name it."""
+"""Digest of ``PLAIN`` in the first release; jobs and checkpoints store it."""
 
 
 def table(
     rows: Sequence[tuple[str, ...]], separator: str = "\t", *, quoted: Callable[[str], bool] | None
 ) -> str:
-    """Return a table whose fields are in quotes where ``quoted`` says so."""
+    """Return a table that quotes the fields for which ``quoted`` is true."""
 
     def written(field: str) -> str:
         if quoted is None or not quoted(field):
@@ -43,18 +43,18 @@ FORMS = {
     "a heading in capitals": "LABEL \t Text\n" + PLAIN,
     "other names": "Category\tmessage\n" + PLAIN,
     "longer names": "target_label\treview_text\n" + PLAIN,
-    "excel told the separator": "sep=;\n" + table(HEADED, ";", quoted=needs(";")),
-    "names that nobody knows": "Urteil\tBesuch\n" + PLAIN,
+    "excel separator line": "sep=;\n" + table(HEADED, ";", quoted=needs(";")),
+    "unknown column names": "Urteil\tBesuch\n" + PLAIN,
     "a title above": "Visits, May 2026\n\nlabel\ttext\n" + PLAIN,
-    "two rows of names": "Data\tData\nlabel\ttext\n" + PLAIN,
+    "two header rows": "Data\tData\nlabel\ttext\n" + PLAIN,
     "blank lines": "\n" + PLAIN.replace("\n", "\n\n", 20) + "  \n\t\n\n",
     "the text first": table([(text, label) for label, text in ROWS], quoted=None),
     "empty columns": table([(*row, "", "") for row in HEADED], quoted=None),
-    "twice, put together": "label\ttext\n"
+    "two concatenated files": "label\ttext\n"
     + table(ROWS[:30], quoted=None)
     + "label\ttext\n"
     + table(ROWS[30:], quoted=None),
-    "a fence of Markdown": f"```\nlabel\ttext\n{PLAIN}```\n",
+    "markdown fence": f"```\nlabel\ttext\n{PLAIN}```\n",
     "excel, tabs": table(HEADED, quoted=lambda field: "," in field or '"' in field),
     "commas": table(HEADED, ",", quoted=needs(",")),
     "commas and spaces": table(HEADED, ", ", quoted=lambda _: True),
@@ -67,7 +67,7 @@ FORMS = {
         ",",
         quoted=needs(","),
     ),
-    "accents apart": PLAIN.replace("é", "e\u0301"),
+    "decomposed accents": PLAIN.replace("é", "e\u0301"),
 }
 
 
@@ -82,26 +82,26 @@ def read(file: Path, text: str, encoding: str = "utf-8") -> TextSet:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_table_is_the_same_in_every_form(file: Path, form: str) -> None:
+def test_table_is_the_same_in_every_format(file: Path, form: str) -> None:
     texts = read(file, FORMS[form])
     assert texts.classes == ("bad", "good", "so, so")
     assert (len(texts.train), len(texts.held_out)) == (54, 6)
     assert texts.digest.hex() == DIGEST
 
 
-def test_quotes_stay_where_they_belong_to_the_texts(file: Path) -> None:
+def test_quotes_that_belong_to_a_text_are_kept(file: Path) -> None:
     texts = read(file, 'good\t"Sol" is warm\nbad\t5" too cold\n' * 3)
     assert '"' in texts.vocabulary
     texts = read(file, 'good\t"Sol is warm"\nbad\ttoo cold\n' * 3)
     assert '"' not in texts.vocabulary
 
 
-def test_labels_may_begin_as_other_forms_do(file: Path) -> None:
+def test_labels_may_start_like_other_formats(file: Path) -> None:
     texts = read(file, "[good]\twarm soup\n__label__bad\tcold soup\n{odd}\tsoup\n" * 5)
     assert texts.classes == ("[good]", "__label__bad", "{odd}")
 
 
-def test_new_texts_may_quote_what_somebody_said(file: Path) -> None:
+def test_new_texts_may_start_with_a_quotation(file: Path) -> None:
     known = read(file, 'good\t"warm" , he said\nbad\tcold\n' * 20)
     file.write_text('"warm", he said\n"cold", he said\n')
     corpus, has_labels = read_new_texts(file, known)
@@ -109,7 +109,9 @@ def test_new_texts_may_quote_what_somebody_said(file: Path) -> None:
 
 
 @pytest.mark.parametrize("is_text_first", [False, True])
-def test_new_texts_below_unknown_names_keep_their_labels(file: Path, is_text_first: bool) -> None:
+def test_new_texts_under_an_unknown_header_keep_their_labels(
+    file: Path, is_text_first: bool
+) -> None:
     known = read(file, PLAIN)
     rows = [("Urteil", "Besuch"), *ROWS[:9]]
     rows = [(text, label) for label, text in rows] if is_text_first else rows
@@ -124,7 +126,9 @@ def test_columns_of_new_texts_are_not_read_as_words(file: Path, text: str) -> No
     known = read(file, PLAIN)
     rows = [("a", "b", "c"), *((str(i), "good", text) for i in range(9))]
     file.write_text(table(rows, ",", quoted=needs(",")), encoding="utf-8")
-    with pytest.raises(DataSetError, match="3 columns, and nothing tells"):
+    with pytest.raises(
+        DataSetError, match="3 columns, and the label and text columns cannot be identified"
+    ):
         read_new_texts(file, known)
 
 
@@ -135,7 +139,7 @@ def test_a_text_in_quotes_may_have_tabs_and_line_breaks(file: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("form", "told"),
+    ("form", "expected"),
     [
         ("1,a title,a text, long\n", "3 columns|4 columns"),
         ("__label__good a text\n", "fastText"),
@@ -144,30 +148,33 @@ def test_a_text_in_quotes_may_have_tabs_and_line_breaks(file: Path) -> None:
         ("bad\tsoup\nbad\tsoup\tcold\n", "line 2: it has 3 columns, not 2"),
     ],
 )
-def test_a_form_that_does_not_tell_is_refused_with_the_reason(
-    file: Path, form: str, told: str
+def test_ambiguous_or_unsupported_format_is_rejected_with_the_reason(
+    file: Path, form: str, expected: str
 ) -> None:
-    with pytest.raises(DataSetError, match=told) as refused:
+    with pytest.raises(DataSetError, match=expected) as refused:
         read(file, form)
     assert refused.value.hint
 
 
-def test_what_people_should_know_is_noted(file: Path) -> None:
+def test_encoding_and_suspicious_rows_are_reported_as_notes(file: Path) -> None:
     assert read(file, PLAIN).notes == ()
     assert read(file, PLAIN, "cp1252").notes == (
-        "60 lines are no UTF-8, and were read as Windows-1252; the first is line 1",
+        "60 lines are not UTF-8 and were read as Windows-1252; the first is line 1",
     )
     texts = read(file, PLAIN + "Good\tsoup\ngood.\tsoup\nbad\t \n")
     assert texts.notes == (
-        "1 row without a text left out",
+        "skipped 1 row without a text",
         f"2 classes have a single text in {file}: 'Good' (line 61), 'good.' (line 62)",
-        "these labels are different classes: 'Good' (1) and 'good' (20) and 'good.' (1)",
+        (
+            "these similar labels are treated as different classes: 'Good' (1) and 'good' (20) "
+            "and 'good.' (1)"
+        ),
     )
 
 
 @pytest.mark.parametrize("rare", range(12))
 def test_the_only_text_of_a_class_is_trained_on(file: Path, rare: int) -> None:
-    """A tenth is held out all the same, and whichever line it is."""
+    """A tenth of the texts is still held out, whichever line has the rare class."""
     labels = ["rare" if i == rare else "usual" for i in range(12)]
     texts = read(file, "".join(f"{label}\tsoup {i}\n" for i, label in enumerate(labels)) + "\n")
     assert (len(texts.train), len(texts.held_out)) == (11, 1)
@@ -194,7 +201,7 @@ NEW = "a café\nwarm, cold and quiet\nloud\n"
         ('good,a café\nbad,"warm, cold and quiet"\ngood,loud\n', [1, 0, 1]),
     ],
 )
-def test_new_texts_are_read_in_the_same_forms_and_one_by_one(
+def test_new_texts_are_read_in_the_same_formats_or_one_per_line(
     file: Path, text: str, labels: list[int] | str | None
 ) -> None:
     known = read(file, "good\ta café warm quiet ,\nbad\tcold and loud\n" * 20)

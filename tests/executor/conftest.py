@@ -1,4 +1,4 @@
-"""What a node says of a job's attempts, for a machine that nothing else is around."""
+"""Helpers that build the events of a job's attempts, to test the executor in isolation."""
 
 from typing import Any, Final, TypeVar
 
@@ -62,7 +62,10 @@ def began(
     allowed_percent: int = 100,
     **changes: Any,
 ) -> ev.AttemptStarted:
-    """Begin an attempt in which this node has these units, and the next round's first ones."""
+    """Return the start of an attempt in which this node computes ``runs``.
+
+    The node's first run in the next round has the same offset and size as in this round.
+    """
     spans = tuple(NodeUnits(start, units, ME.node) for start, units in runs)
     plan = Plan(
         entry=EntryIndex(index),
@@ -137,7 +140,7 @@ def ready(bucket: int) -> BucketReady:
 
 
 def finish_round(work: JobExecutor, digest: ContentDigest = A, compute_us: int = 1000) -> None:
-    """Compute a whole round, whose result is in memory then."""
+    """Compute a full round, leaving its result in memory."""
     work.handle(began((0, 8)))
     work.handle(computed(compute_us=compute_us))
     work.handle(finished(digest))

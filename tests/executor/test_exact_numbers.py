@@ -1,4 +1,4 @@
-"""The machine over a simulated process and memory: whatever happens when, the numbers are right."""
+"""The executor with a simulated worker and memory: results are exact in any event order."""
 
 from collections import deque
 from collections.abc import Callable
@@ -31,7 +31,7 @@ RESULTS = 3
 
 
 class Host:
-    """Keeps what is to be done until the test lets it happen."""
+    """A fake host that queues actions until the test runs them."""
 
     apply_us = 1
     unit_us = SPECULATION_US_MIN
@@ -48,7 +48,7 @@ class Host:
 
 
 class OneNode(RuleBasedStateMachine):
-    """A node that trains with others, who are always right, and a worker that may be lost."""
+    """One node with correct peers and a worker that may die."""
 
     @initialize()
     def load(self) -> None:
@@ -72,7 +72,7 @@ class OneNode(RuleBasedStateMachine):
 
     @property
     def result(self) -> Sums:
-        """What the round sums to, whoever computes what."""
+        """The round's reduced result, which is independent of the shares."""
         start, stop = SPEC.batch_range(self.round)
         return gradient(self.state, SPEC.epoch_of(self.round), start, stop - start)
 
@@ -121,7 +121,7 @@ class OneNode(RuleBasedStateMachine):
         self.memory.states[copy] = SimState(state)
         self.tell(ev.CopyWritten(state))
 
-    # -- what happens ---------------------------------------------------------------------------
+    # -- rules -------------------------------------------------------------------------------------
 
     @rule(steps=st.integers(1, 12))
     def let_pass(self, steps: int) -> None:
@@ -179,7 +179,7 @@ class OneNode(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 255))
     def bring_a_state(self, number: int) -> None:
-        """It fell behind, and takes the state of another node."""
+        """Install another node's state, as after falling behind."""
         self.state = StateDigest(bytes([number]) * 16)
         self.applied = self.joined = None
         self.held.clear()

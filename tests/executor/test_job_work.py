@@ -1,4 +1,4 @@
-"""The machine of a job's work, event by event."""
+"""The job executor's state machine, event by event."""
 
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor
@@ -51,7 +51,7 @@ from .conftest import (
 # -- shares ---------------------------------------------------------------------------------------
 
 
-def test_a_share_is_computed_passed_on_bucket_by_bucket_and_told_when_it_is_whole() -> None:
+def test_share_is_computed_forwarded_by_bucket_and_reported_when_complete() -> None:
     work = loaded()
     effects = work.handle(began((0, 3), (5, 1)))
     runs = UnitRun(0, 3), UnitRun(5, 1)
@@ -65,7 +65,7 @@ def test_a_share_is_computed_passed_on_bucket_by_bucket_and_told_when_it_is_whol
     assert told.metrics.is_representative
 
 
-def test_a_share_that_is_there_serves_the_next_attempt_and_what_is_missing_is_added() -> None:
+def test_next_attempt_reuses_a_computed_share_and_adds_the_missing_samples() -> None:
     work = loaded()
     own = only(work.handle(began((0, 3))), Compute).own_vector
     work.handle(ready(0))
@@ -78,7 +78,7 @@ def test_a_share_that_is_there_serves_the_next_attempt_and_what_is_missing_is_ad
     assert only(work.handle(computed(2)), ev.AddOwnMetrics).metrics.tally.samples == 5
 
 
-def test_buckets_of_a_share_that_is_added_to_meanwhile_are_not_final() -> None:
+def test_buckets_of_a_share_that_is_being_extended_are_not_final() -> None:
     work = loaded()
     work.handle(began((0, 3)))
     work.handle(began((0, 5), ballot=1))
@@ -87,7 +87,7 @@ def test_buckets_of_a_share_that_is_added_to_meanwhile_are_not_final() -> None:
     assert work.handle(ready(0)) == [ev.OwnBucketReady(0)]
 
 
-def test_a_share_without_some_samples_that_are_there_or_of_another_round_is_computed_anew() -> None:
+def test_share_is_recomputed_if_it_drops_samples_or_belongs_to_another_round() -> None:
     work = loaded()
     work.handle(began((0, 3)))
     work.handle(computed(3))
@@ -96,7 +96,7 @@ def test_a_share_without_some_samples_that_are_there_or_of_another_round_is_comp
     assert not only(work.handle(began((1, 3), index=2, round_number=1)), Compute).extends
 
 
-def test_answers_for_a_share_that_was_given_up_are_not_taken_for_those_of_the_next() -> None:
+def test_replies_for_an_abandoned_share_are_not_attributed_to_the_next() -> None:
     """Two lineages may have an attempt at the same entry with the same ballot."""
     work = loaded()
     work.handle(began((0, 3)))
@@ -107,7 +107,7 @@ def test_answers_for_a_share_that_was_given_up_are_not_taken_for_those_of_the_ne
     assert kinds(work.handle(computed(3))) == [ev.AddOwnMetrics]
 
 
-def test_a_host_that_was_slow_computes_no_share_of_the_attempts_that_it_missed() -> None:
+def test_slow_host_skips_the_shares_of_attempts_that_it_missed() -> None:
     work = loaded()
     work.handle(began((0, 3)))
     for ballot in range(1, 5):
@@ -115,7 +115,7 @@ def test_a_host_that_was_slow_computes_no_share_of_the_attempts_that_it_missed()
     assert only(work.handle(computed(3)), Compute).ranges == (UnitRun(40, 3),)
 
 
-def test_a_share_that_was_not_begun_when_its_round_is_committed_is_not_computed() -> None:
+def test_share_not_started_before_its_round_commits_is_not_computed() -> None:
     work = loaded()
     work.handle(began((0, 3)))
     work.handle(began((4, 3), ballot=1))
@@ -125,7 +125,7 @@ def test_a_share_that_was_not_begun_when_its_round_is_committed_is_not_computed(
     assert work.handle(computed(3)) == []
 
 
-def test_an_evaluation_takes_no_region_and_is_not_taken_for_a_round() -> None:
+def test_evaluation_uses_no_result_region_and_is_not_treated_as_a_round() -> None:
     work = loaded()
     finish_round(work)
     effects = work.handle(began((0, 8), index=2, kind=EntryKind.EVALUATION))
@@ -133,7 +133,7 @@ def test_an_evaluation_takes_no_region_and_is_not_taken_for_a_round() -> None:
     assert work.region_of(A) is not None
 
 
-def test_an_open_share_is_told_as_what_it_has_become() -> None:
+def test_stealable_share_is_reported_with_its_final_runs() -> None:
     work = loaded()
     speeds = tuple(Speed(member.node, 10_000_000, 0, 0, 0) for member in (ME, OTHER))
     effects = work.handle(began((0, 8), speeds=speeds))
@@ -151,7 +151,7 @@ def test_an_open_share_is_told_as_what_it_has_become() -> None:
 # -- results --------------------------------------------------------------------------------------
 
 
-def test_an_accepted_result_and_one_that_is_applied_are_not_written_over() -> None:
+def test_accepted_result_is_not_overwritten_until_it_is_applied() -> None:
     work = loaded()
     finish_round(work)
     region = work.region_of(A)
@@ -161,49 +161,49 @@ def test_an_accepted_result_and_one_that_is_applied_are_not_written_over() -> No
         assert only(effects, ev.JoinAttempt).region != region
         work.handle(finished(ContentDigest(bytes([ballot]) * 16), ballot=ballot))
     work.handle(FlipState(entry(1)))
-    for ballot in range(9, 19):  # it is committed, and is still to be applied
+    for ballot in range(9, 19):  # committed, but not yet applied
         effects = work.handle(began((0, 8), index=2, ballot=ballot))
         assert only(effects, ev.JoinAttempt).region != region
 
 
-def test_a_result_is_fetched_into_a_region_of_its_own_one_at_a_time() -> None:
+def test_results_are_fetched_one_at_a_time_into_a_separate_region() -> None:
     work = loaded()
     running = only(work.handle(began((0, 8))), ev.JoinAttempt).region
     first, second = (FetchResult(EntryIndex(1), digest, OTHER.node) for digest in (A, B))
     assert only(work.handle(first), ev.FetchInto).region != running
     assert only(work.handle(second), ev.FetchInto).region != running
-    assert work.handle(ResultFetched(EntryIndex(1), A)) == [], "it was given up"
+    assert work.handle(ResultFetched(EntryIndex(1), A)) == [], "the fetch was abandoned"
     told = ResultFetched(EntryIndex(1), B)
     assert work.handle(told) == [told]
     assert work.region_of(A) is None
-    assert work.handle(second) == [told], "it is here already"
+    assert work.handle(second) == [told], "the result is already in memory"
     missing = ResultNotFetched(EntryIndex(1), A, OTHER.node, "gone")
     work.handle(first)
     assert work.handle(missing) == [missing]
 
 
-def test_bytes_that_are_not_here_are_never_applied() -> None:
+def test_result_that_is_not_in_memory_is_never_applied() -> None:
     failed = only(loaded().handle(apply(1, A)), WorkerFailed)
-    assert "are not those of the accepted result" in failed.reason
+    assert "the accepted result is not in the job's memory" in failed.reason
 
 
-# -- the copies of the state ----------------------------------------------------------------------
+# -- state copies ----------------------------------------------------------------------------------
 
 
-def test_a_commit_swaps_the_copies_when_both_it_and_the_state_are_there() -> None:
-    for early in (True, False):
+def test_copies_swap_after_both_the_commit_and_the_apply_in_either_order() -> None:
+    for commit_first in (True, False):
         work = loaded()
         finish_round(work)
         work.handle(apply(1, A))
         steps = [FlipState(entry(1)), Applied(entry(1), AFTER)]
-        first, second = steps if early else reversed(steps)
+        first, second = steps if commit_first else reversed(steps)
         work.handle(first)
         assert (work.copy, work.state) == (0, FIRST_STATE)
         work.handle(second)
         assert (work.copy, work.state) == (1, AFTER)
 
 
-def test_another_entry_than_the_applied_one_is_not_committed() -> None:
+def test_commit_of_an_entry_other_than_the_applied_one_is_ignored() -> None:
     work = loaded()
     finish_round(work)
     assert work.handle(FlipState(entry(1))) == []
@@ -214,31 +214,31 @@ def test_another_entry_than_the_applied_one_is_not_committed() -> None:
     assert work.handle(FlipState(entry(1))) == []
 
 
-def test_only_the_newest_of_several_applications_counts_also_for_the_same_entry() -> None:
+def test_only_the_latest_apply_counts_even_for_the_same_entry() -> None:
     work = loaded()
     finish_round(work)
     for number in (1, 2, 1):
         work.handle(apply(number, A))
     work.handle(FlipState(entry(1)))
-    assert work.handle(Applied(entry(1), AFTER)) == [], "its copy is about to be written again"
+    assert work.handle(Applied(entry(1), AFTER)) == [], "its copy is about to be overwritten"
     assert work.handle(Applied(entry(2), LATER)) == []
     assert work.copy == 0
     assert work.handle(Applied(entry(1), AFTER)) == [StateApplied(entry(1), AFTER)]
     assert work.copy == 1
 
 
-def test_a_copy_that_is_read_is_not_written_and_what_comes_after_waits_behind_it() -> None:
+def test_copy_being_read_is_not_written_and_later_requests_wait() -> None:
     work = loaded()
     finish_round(work)
     work.handle(ev.ReadStarted(1))
     assert work.handle(apply(1, A)) == []
     assert Compute not in kinds(work.handle(began((0, 5), index=2, round_number=1)))
-    for _ in range(20):  # nobody blames the worker for that
+    for _ in range(20):  # the wait does not count as a worker stall
         assert work.handle(ev.TimePassed(SECOND_US)) == []
     assert kinds(work.handle(ev.ReadEnded(1))) == [Apply, Compute]
 
 
-def test_a_state_is_brought_in_when_the_worker_and_readers_are_done_with_the_copy() -> None:
+def test_state_is_installed_once_the_worker_and_readers_release_the_copy() -> None:
     work = loaded()
     work.handle(ev.ReadStarted(1))
     assert work.handle(ev.StateReceived(AFTER)) == [DigestState()]
@@ -248,8 +248,8 @@ def test_a_state_is_brought_in_when_the_worker_and_readers_are_done_with_the_cop
     assert (work.copy, work.state) == (1, AFTER)
 
 
-def test_a_state_is_brought_in_while_a_committed_one_is_still_computed() -> None:
-    """The worker changes copies when it has computed that one, and is to write the other then."""
+def test_state_is_installed_while_a_committed_result_is_still_being_applied() -> None:
+    """The copies swap when the apply finishes, so the new state goes into the other copy."""
     work = loaded()
     finish_round(work)
     work.handle(apply(1, A))
@@ -262,7 +262,7 @@ def test_a_state_is_brought_in_while_a_committed_one_is_still_computed() -> None
     assert (work.copy, work.state) == (0, LATER)
 
 
-def test_a_later_state_replaces_one_that_is_coming_in() -> None:
+def test_later_state_replaces_one_that_is_being_installed() -> None:
     work = loaded()
     work.handle(ev.StateReceived(AFTER))
     work.handle(ev.StateReceived(LATER))
@@ -271,7 +271,7 @@ def test_a_later_state_replaces_one_that_is_coming_in() -> None:
     assert work.handle(StateDigested(FIRST_STATE)) == [ev.WriteCopy(1, LATER)]
 
 
-# -- rounds that begin early ----------------------------------------------------------------------
+# -- speculative rounds ----------------------------------------------------------------------------
 
 
 def with_early_round(*arrived: int) -> tuple[JobExecutor, BeginSpeculation]:
@@ -284,22 +284,22 @@ def with_early_round(*arrived: int) -> tuple[JobExecutor, BeginSpeculation]:
     return work, only(effects, BeginSpeculation)
 
 
-def test_the_next_round_begins_on_the_result_that_comes_in_beside_what_may_be_needed() -> None:
-    work, early = with_early_round(0, 1)
-    assert early.arrived == (0, 1)
-    assert early.samples == UnitRun(8, 8)
-    assert early.own_vector != work.own_vector
-    assert work.handle(ev.ResultBucket(2)) == [BucketArrived(early.ticket, 2)]
+def test_speculative_round_starts_on_the_arriving_result_with_a_separate_vector() -> None:
+    work, speculation = with_early_round(0, 1)
+    assert speculation.arrived == (0, 1)
+    assert speculation.samples == UnitRun(8, 8)
+    assert speculation.own_vector != work.own_vector
+    assert work.handle(ev.ResultBucket(2)) == [BucketArrived(speculation.ticket, 2)]
     work.handle(finished(A))
-    assert early.result == work.region_of(A)
-    assert only(work.handle(apply(1, A)), Apply).speculation_ticket == early.ticket
+    assert speculation.result == work.region_of(A)
+    assert only(work.handle(apply(1, A)), Apply).speculation_ticket == speculation.ticket
     work.handle(FlipState(entry(1)))
     work.handle(Applied(entry(1), AFTER))
     following = only(work.handle(began((0, 8), index=2, round_number=1)), Compute)
-    assert following.own_vector == early.own_vector
+    assert following.own_vector == speculation.own_vector
 
 
-def test_another_result_than_the_one_that_came_in_is_applied_as_ever() -> None:
+def test_result_other_than_the_speculated_one_is_applied_normally() -> None:
     work, _ = with_early_round()
     work.handle(finished(A))
     work.handle(FetchResult(EntryIndex(1), B, OTHER.node))
@@ -307,13 +307,13 @@ def test_another_result_than_the_one_that_came_in_is_applied_as_ever() -> None:
     assert only(work.handle(apply(1, B)), Apply).speculation_ticket == 0
 
 
-def test_a_result_that_was_here_before_is_applied_from_there_and_not_as_it_came_in() -> None:
-    """The region where it came in again may be written over while the worker still reads it."""
+def test_result_already_in_memory_is_applied_from_its_region_without_speculation() -> None:
+    """The region of the second copy may be overwritten while the worker still reads it."""
     work = loaded()
     finish_round(work, compute_us=LONG_US)
     work.handle(apply(1, A))
     work.handle(Applied(entry(1), AFTER))
-    work.handle(ev.StateReceived(LATER))  # the round is done once more, from another state
+    work.handle(ev.StateReceived(LATER))  # the round is repeated from another state
     work.handle(StateDigested(FIRST_STATE))
     work.handle(ev.CopyWritten(LATER))
     work.handle(began((0, 8), ballot=1))
@@ -322,7 +322,7 @@ def test_a_result_that_was_here_before_is_applied_from_there_and_not_as_it_came_
     assert only(work.handle(apply(2, A)), Apply).speculation_ticket == 0
 
 
-def test_no_more_of_the_next_share_is_begun_early_than_others_would_not_take() -> None:
+def test_speculation_covers_only_samples_that_cannot_be_stolen() -> None:
     work = loaded()
     speeds = tuple(Speed(member.node, 10_000_000, 0, 0, 0) for member in (ME, OTHER))
     effects = work.handle(began((0, 8), speeds=speeds))
@@ -334,7 +334,7 @@ def test_no_more_of_the_next_share_is_begun_early_than_others_would_not_take() -
     assert only(effects, BeginSpeculation).samples == UnitRun(8, cut.last_block_units)
 
 
-def test_nothing_begins_early_where_it_gains_nothing_or_others_want_the_host() -> None:
+def test_no_speculation_if_it_gains_nothing_or_the_host_is_throttled() -> None:
     work = loaded()
     work.handle(began((0, 8), allowed_percent=50))
     assert kinds(work.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
@@ -342,11 +342,11 @@ def test_nothing_begins_early_where_it_gains_nothing_or_others_want_the_host() -
     assert kinds(work.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
     assert only(work.handle(began((4, 4), ballot=2)), ev.JoinAttempt).reports_buckets
     assert kinds(work.handle(computed(compute_us=1000))) == [ev.AddOwnMetrics]
-    # Nobody needs to hear of a result's buckets as long as shares are short.
+    # Result buckets are not reported while shares are short.
     assert not only(work.handle(began((0, 3), ballot=3)), ev.JoinAttempt).reports_buckets
 
 
-def test_nothing_begins_early_while_the_other_copy_is_of_use() -> None:
+def test_no_speculation_while_the_other_copy_is_in_use() -> None:
     work = loaded()
     finish_round(work)
     work.handle(apply(1, A))
@@ -359,9 +359,9 @@ def test_nothing_begins_early_while_the_other_copy_is_of_use() -> None:
     assert kinds(reading.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
 
 
-def test_a_round_that_the_shell_did_not_begin_is_forgotten() -> None:
-    work, early = with_early_round()
-    work.handle(ev.SpeculationSkipped(early.ticket))
+def test_speculation_that_the_shell_skipped_is_discarded() -> None:
+    work, speculation = with_early_round()
+    work.handle(ev.SpeculationSkipped(speculation.ticket))
     assert work.handle(ev.ResultBucket(0)) == []
     work.handle(finished(A))
     assert only(work.handle(apply(1, A)), Apply).speculation_ticket == 0

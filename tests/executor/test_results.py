@@ -1,4 +1,4 @@
-"""Which result is where, and which one must not be written over."""
+"""The result ring: lookup of results by digest, and protection from overwriting."""
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -17,7 +17,7 @@ def written(ring: ResultRing, number: int) -> int:
     return region
 
 
-def test_a_region_that_is_written_has_no_digest_until_it_is_whole() -> None:
+def test_region_being_written_has_no_digest_until_it_is_published() -> None:
     ring = ResultRing(3)
     first = written(ring, 1)
     for number in (2, 3):
@@ -30,7 +30,7 @@ def test_a_region_that_is_written_has_no_digest_until_it_is_whole() -> None:
     assert ring.reserve() == region
 
 
-def test_accepted_result_survives_whatever_else_is_tried() -> None:
+def test_accepted_result_survives_any_number_of_other_attempts() -> None:
     ring = ResultRing(3)
     accepted = written(ring, 0)
     ring.accept(digest(0))
@@ -43,7 +43,7 @@ def test_accepted_result_survives_whatever_else_is_tried() -> None:
     assert ring.find(digest(19)) is not None
 
 
-def test_newest_committed_results_are_kept_and_the_oldest_goes_first() -> None:
+def test_newest_committed_results_are_kept_and_the_oldest_is_evicted_first() -> None:
     ring = ResultRing(8)
     for number in range(20):
         written(ring, number)
@@ -54,7 +54,7 @@ def test_newest_committed_results_are_kept_and_the_oldest_goes_first() -> None:
     assert kept == list(range(13, 20))
 
 
-def test_results_that_were_not_accepted_go_before_committed_ones_but_for_the_newest() -> None:
+def test_unaccepted_results_except_the_newest_are_evicted_before_committed_ones() -> None:
     ring = ResultRing(4)
     for number in (1, 2):
         written(ring, number)
@@ -67,7 +67,7 @@ def test_results_that_were_not_accepted_go_before_committed_ones_but_for_the_new
     assert ring.find(digest(4)) == newest
 
 
-def test_a_result_that_is_being_applied_stays_also_when_it_is_the_only_other_one() -> None:
+def test_result_being_applied_is_kept_even_if_all_other_regions_are_reserved() -> None:
     ring = ResultRing(3)
     applied = written(ring, 1)
     ring.accept(digest(1))
@@ -91,7 +91,7 @@ def test_the_same_result_twice_is_kept_once() -> None:
 
 
 class RingRules(RuleBasedStateMachine):
-    """An attempt and a fetch at a time, as a node has them."""
+    """At most two reserved regions, as on a node: one for an attempt and one for a fetch."""
 
     @initialize(count=st.integers(3, 8))
     def begin(self, count: int) -> None:
@@ -106,7 +106,7 @@ class RingRules(RuleBasedStateMachine):
     @precondition(lambda self: len(self.taken) < 2)
     @rule(is_applying=st.booleans())
     def take(self, is_applying: bool) -> None:
-        # Nothing is accepted before the state that it starts from is there.
+        # A result is accepted only after its base state has been computed.
         applied = self.committed if is_applying and self.accepted is None else None
         kept = {*self.taken, self.accepted, applied}
         region = self.ring.reserve(applied)

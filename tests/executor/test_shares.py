@@ -1,4 +1,4 @@
-"""What of a share is there, and what is missing for another attempt."""
+"""Reuse of a computed share in a later attempt."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -14,7 +14,7 @@ samples = st.frozensets(st.integers(0, 30))
 
 @st.composite
 def cut(draw: st.DrawFn, chosen: frozenset[int]) -> Runs:
-    """Runs of samples that hold exactly those chosen, cut at random."""
+    """Draw a random split of the chosen samples into runs."""
     runs: list[UnitRun] = []
     for sample in sorted(chosen):
         if runs and runs[-1].start + runs[-1].units == sample and draw(st.booleans()):
@@ -29,7 +29,7 @@ def samples_of(runs: Runs) -> list[int]:
 
 
 @given(data=st.data(), held=samples, more=samples)
-def test_missing_samples_are_those_of_the_larger_share_alone_however_it_is_cut(
+def test_missing_runs_are_the_set_difference_for_any_split(
     data: st.DataObject, held: frozenset[int], more: frozenset[int]
 ) -> None:
     found = missing_runs(data.draw(cut(held)), data.draw(cut(held | more)))
@@ -39,15 +39,15 @@ def test_missing_samples_are_those_of_the_larger_share_alone_however_it_is_cut(
         assert all(run.units > 0 for run in found)
 
 
-@given(data=st.data(), held=samples, wanted=samples)
-def test_a_share_without_all_the_samples_that_are_held_is_computed_anew(
-    data: st.DataObject, held: frozenset[int], wanted: frozenset[int]
+@given(data=st.data(), held=samples, requested=samples)
+def test_share_is_recomputed_unless_it_contains_all_held_samples(
+    data: st.DataObject, held: frozenset[int], requested: frozenset[int]
 ) -> None:
-    found = missing_runs(data.draw(cut(held)), data.draw(cut(wanted)))
-    assert (found is None) == (not held <= wanted or (not held and bool(wanted)))
+    found = missing_runs(data.draw(cut(held)), data.draw(cut(requested)))
+    assert (found is None) == (not held <= requested or (not held and bool(requested)))
 
 
-def test_no_samples_extend_no_samples() -> None:
+def test_empty_share_extends_an_empty_share() -> None:
     assert missing_runs((), ()) == ()
 
 
@@ -58,12 +58,12 @@ def computed(*figures: float) -> Computed:
     return Computed(*where, int(samples_), loss_sum, *sizes)
 
 
-def test_an_extended_share_has_the_figures_of_all_its_parts_and_new_buckets() -> None:
+def test_extended_share_sums_the_metrics_of_its_parts_and_resets_its_buckets() -> None:
     share = Share((0, EntryKind.ROUND, 0), (UnitRun(0, 4),))
     assert share.is_final
     share.buckets.append(0)
     share.extend((UnitRun(0, 4), UnitRun(6, 1)))
-    assert not share.is_final, "the first part's buckets are added to"
+    assert not share.is_final, "the first part's buckets will still be added to"
     assert not share.buckets
     share.replies.append(computed(4, 0.5, 2, 100, 20))
     assert share.is_final

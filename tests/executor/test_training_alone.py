@@ -1,4 +1,4 @@
-"""The machine of a job's work where this node trains alone."""
+"""The job executor in single-node mode."""
 
 import math
 
@@ -39,7 +39,7 @@ from .conftest import (
 STRETCH = EntryKind.SEGMENT
 OTHER_RESULT = ContentDigest(b"result of others")
 REGIONS = 4
-"""Of results that may be states."""
+"""Number of result regions for a job whose results may be states."""
 
 
 def loaded() -> JobExecutor:
@@ -62,7 +62,7 @@ def apply_state(number: int, digest: ContentDigest) -> ApplyResult:
 
 
 def train(work: JobExecutor, digest: ContentDigest = A) -> TrainSegment:
-    """Train a stretch and commit it; return what was asked for."""
+    """Train and commit a segment, and return its request."""
     asked = only(work.handle(began((0, 8), kind=STRETCH)), TrainSegment)
     assert kinds(work.handle(trained(digest))) == [ev.SegmentEnded]
     assert only(work.handle(apply_state(1, digest)), Apply).is_state
@@ -71,7 +71,7 @@ def train(work: JobExecutor, digest: ContentDigest = A) -> TrainSegment:
     return asked
 
 
-def test_a_stretch_is_asked_for_told_and_applied_as_the_state_that_it_is() -> None:
+def test_segment_is_requested_reported_and_applied_as_a_state() -> None:
     work = loaded()
     asked = train(work)
     assert asked.previous_ticket == 0
@@ -80,7 +80,7 @@ def test_a_stretch_is_asked_for_told_and_applied_as_the_state_that_it_is() -> No
     assert work.holds_state(region)
 
 
-def test_the_next_one_goes_on_from_it_and_none_after_another_result() -> None:
+def test_next_segment_continues_the_previous_one_unless_another_result_was_applied() -> None:
     work = loaded()
     first = train(work)
     second = only(work.handle(began((8, 8), index=2, round_number=5, kind=STRETCH)), TrainSegment)
@@ -91,12 +91,12 @@ def test_the_next_one_goes_on_from_it_and_none_after_another_result() -> None:
     work.handle(ResultFetched(EntryIndex(2), OTHER_RESULT))
     work.handle(apply(2, OTHER_RESULT, 5))
     work.handle(Applied(entry(2), AFTER))
-    assert CancelComputation in kinds(work.handle(FlipState(entry(2))))  # the worker had trained on
+    assert CancelComputation in kinds(work.handle(FlipState(entry(2))))  # worker trained ahead
     third = only(work.handle(began((8, 8), index=3, round_number=6, kind=STRETCH)), TrainSegment)
     assert third.previous_ticket == 0
 
 
-def test_a_stretch_that_nobody_wants_any_more_is_called_off_and_its_region_kept_till_then() -> None:
+def test_obsolete_segment_is_canceled_and_keeps_its_region_until_the_worker_replies() -> None:
     work = loaded()
     old = only(work.handle(began((0, 8), kind=STRETCH)), TrainSegment)
     effects = work.handle(began((0, 3), ballot=1))
@@ -107,7 +107,7 @@ def test_a_stretch_that_nobody_wants_any_more_is_called_off_and_its_region_kept_
     assert kinds(work.handle(computed(3))) == [ev.AddOwnMetrics]
 
 
-def test_one_that_has_ended_before_it_was_called_off_is_dropped() -> None:
+def test_segment_that_ended_before_it_was_canceled_is_dropped() -> None:
     work = loaded()
     work.handle(began((0, 8), kind=STRETCH))
     work.handle(began((0, 3), ballot=1))
@@ -115,7 +115,7 @@ def test_one_that_has_ended_before_it_was_called_off_is_dropped() -> None:
     assert work.region_of(A) is None
 
 
-def test_one_that_never_reached_the_worker_is_not_asked_for() -> None:
+def test_segment_that_never_reached_the_worker_is_neither_requested_nor_canceled() -> None:
     work = loaded()
     work.handle(began((0, 3)))
     assert TrainSegment not in kinds(work.handle(began((0, 8), ballot=1, kind=STRETCH)))
@@ -123,7 +123,7 @@ def test_one_that_never_reached_the_worker_is_not_asked_for() -> None:
     assert kinds(work.handle(computed(3))) == [Compute]
 
 
-def test_a_round_that_is_not_finite_is_told_and_has_no_result() -> None:
+def test_non_finite_round_is_reported_and_has_no_result() -> None:
     work = loaded()
     work.handle(began((0, 8), kind=STRETCH))
     told = SegmentTrained(0, Tally(0, math.nan, 0), NO_CONTENT, 10, 0)
@@ -131,18 +131,18 @@ def test_a_round_that_is_not_finite_is_told_and_has_no_result() -> None:
     assert work.region_of(NO_CONTENT) is None
 
 
-def test_regions_are_free_again_after_a_worker_that_trained_is_lost() -> None:
+def test_regions_are_freed_when_the_worker_dies_during_a_segment() -> None:
     work = JobExecutor(SPEC.id, ME.node, restarts_max=20)
     work.handle(ev.Opened(SPEC, REGIONS))
     work.handle(ev.Loaded(FIRST_STATE))
-    for number in range(20):  # the next attempt would find no region
+    for number in range(20):  # leaked regions would exhaust the ring
         assert TrainSegment in kinds(work.handle(began((0, 8), ballot=2 * number, kind=STRETCH)))
         work.handle(began((0, 3), ballot=2 * number + 1))
         work.handle(ev.WorkerExited("killed"))
         work.handle(ev.Opened(SPEC, REGIONS))
 
 
-def test_one_that_follows_another_that_was_called_off_keeps_its_region() -> None:
+def test_segment_that_follows_a_canceled_one_keeps_its_region() -> None:
     work = loaded()
     work.handle(began((0, 8), kind=STRETCH))
     work.handle(began((0, 8), ballot=1, kind=STRETCH))

@@ -1,4 +1,4 @@
-"""When a worker that is silent counts as hanging."""
+"""The watchdog's stall and hang timeouts for a silent worker."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def test_idle_worker_never_hangs_and_makes_no_progress() -> None:
 
 
 @pytest.mark.parametrize(
-    ("units", "took_us", "asked", "patience_us", "allowance_us"),
+    ("units", "took_us", "requested", "stall_us", "hang_us"),
     [
         (100, 10_000, 100, STALL_TIMEOUT_US_MIN, HANG_TIMEOUT_US_MIN),
         (100, 1_000_000, 100, 8_000_000, HANG_TIMEOUT_US_MIN),
@@ -45,45 +45,45 @@ def test_idle_worker_never_hangs_and_makes_no_progress() -> None:
         (100, 10_000_000, 0, 80_000_000, 80_000_000),
     ],
 )
-def test_worker_is_given_eight_times_the_usual_time_or_seconds_and_half_a_minute_before_it_is_ended(
-    units: int, took_us: int, asked: int, patience_us: int, allowance_us: int
+def test_timeouts_are_eight_times_the_usual_time_with_stall_and_hang_minimums(
+    units: int, took_us: int, requested: int, stall_us: int, hang_us: int
 ) -> None:
     watch = WorkerWatchdog()
     worked(watch, units, took_us)
-    watch.on_request(asked)
+    watch.on_request(requested)
     before = watch.progress
-    assert ticks_until_it_hangs(watch) == allowance_us // TICK_US
-    assert watch.progress - before == patience_us // TICK_US
+    assert ticks_until_it_hangs(watch) == hang_us // TICK_US
+    assert watch.progress - before == stall_us // TICK_US
 
 
-@pytest.mark.parametrize("asked", [0, 100])
-def test_samples_that_it_scores_unasked_have_their_time_until_its_next_word(asked: int) -> None:
+@pytest.mark.parametrize("requested", [0, 100])
+def test_extra_units_extend_the_timeout_until_the_next_message(requested: int) -> None:
     watch = WorkerWatchdog()
     worked(watch, 100, 100_000)
     watch.on_message(extra_units=49_900)
-    watch.on_request(asked)
+    watch.on_request(requested)
     assert ticks_until_it_hangs(watch) == 8 * 50 * SECOND_US // TICK_US
     watch.on_message()
     assert ticks_until_it_hangs(watch) == HANG_TIMEOUT_US_MIN // TICK_US
 
 
 @pytest.mark.parametrize(
-    ("round_s", "asked", "scored", "patience_s", "allowance_s"),
+    ("round_s", "requested", "scored", "stall_s", "hang_s"),
     [(1, 100, 0, 30, 600), (10, 100, 0, 80, 600), (10, 0, 0, 80, 80), (1, 100, 9_900, 800, 800)],
 )
-def test_what_was_timed_counts_until_the_first_answer(
-    round_s: int, asked: int, scored: int, patience_s: int, allowance_s: int
+def test_calibration_sets_the_timeouts_until_the_first_reply(
+    round_s: int, requested: int, scored: int, stall_s: int, hang_s: int
 ) -> None:
     watch = WorkerWatchdog()
     watch.calibrate(100, round_s * SECOND_US)
-    watch.on_request(asked)
+    watch.on_request(requested)
     watch.on_message(extra_units=scored)
     before = watch.progress
-    assert ticks_until_it_hangs(watch, SECOND_US) == allowance_s
-    assert watch.progress - before == patience_s
+    assert ticks_until_it_hangs(watch, SECOND_US) == hang_s
+    assert watch.progress - before == stall_s
 
 
-def test_worker_stands_still_from_the_end_of_patience_to_its_next_word() -> None:
+def test_worker_is_stalled_from_the_stall_timeout_until_its_next_message() -> None:
     watch = WorkerWatchdog()
     worked(watch, 1, 1)
     assert not watch.is_stalled
@@ -97,13 +97,13 @@ def test_worker_stands_still_from_the_end_of_patience_to_its_next_word() -> None
     assert not watch.is_stalled
 
 
-def test_a_first_computation_may_take_long() -> None:
+def test_first_computation_has_a_long_timeout() -> None:
     watch = WorkerWatchdog()
     watch.on_request(64)
     assert ticks_until_it_hangs(watch) == FIRST_TIMEOUT_US // TICK_US
 
 
-def test_each_sign_of_life_begins_the_allowance_anew() -> None:
+def test_each_message_restarts_the_hang_timeout() -> None:
     watch = WorkerWatchdog()
     worked(watch, 1, 1)
     watch.on_request(1)
@@ -114,8 +114,8 @@ def test_each_sign_of_life_begins_the_allowance_anew() -> None:
     assert ticks_until_it_hangs(watch) == HANG_TIMEOUT_US_MIN // TICK_US
 
 
-def test_a_worker_that_tells_of_its_steps_is_missed_when_a_few_of_them_do_not_come() -> None:
-    """A share may take minutes, and the first one takes nobody knows how long."""
+def test_worker_that_reports_progress_hangs_after_a_few_missed_reports() -> None:
+    """A share may take minutes, and the duration of the first one is unknown."""
     for has_worked in (False, True):
         watch = WorkerWatchdog()
         if has_worked:
@@ -127,11 +127,11 @@ def test_a_worker_that_tells_of_its_steps_is_missed_when_a_few_of_them_do_not_co
             watch.on_message(reports_progress=True)
         assert ticks_until_it_hangs(watch) * TICK_US == 8 * (3 * SECOND_US + TICK_US_MAX)
         watch.on_reply(300_000_000)
-        watch.on_request(1000)  # what it does next may be no such share
+        watch.on_request(1000)  # the next request may not report progress
         assert watch.hang_timeout_us >= FIRST_TIMEOUT_US
 
 
-def test_time_for_which_the_daemon_stood_still_is_not_the_workers_fault() -> None:
+def test_time_that_the_daemon_was_stalled_does_not_count_against_the_worker() -> None:
     watch = WorkerWatchdog()
     worked(watch, 1, 1)
     watch.on_request(1)
@@ -139,7 +139,7 @@ def test_time_for_which_the_daemon_stood_still_is_not_the_workers_fault() -> Non
     assert watch.silent_us == TICK_US_MAX
 
 
-def test_usual_time_follows_what_a_sample_takes_now() -> None:
+def test_timeout_tracks_the_recent_time_per_sample() -> None:
     watch = WorkerWatchdog()
     worked(watch, 100, 10_000_000)
     for _ in range(40):
@@ -148,7 +148,7 @@ def test_usual_time_follows_what_a_sample_takes_now() -> None:
     assert watch.hang_timeout_us == pytest.approx(160_000_000, rel=0.01)
 
 
-def test_nothing_is_expected_of_a_worker_that_is_gone_and_the_next_one_may_take_long() -> None:
+def test_reset_clears_pending_requests_and_restores_the_first_timeout() -> None:
     watch = WorkerWatchdog()
     worked(watch, 1, 1)
     watch.on_request(1)
@@ -160,8 +160,8 @@ def test_nothing_is_expected_of_a_worker_that_is_gone_and_the_next_one_may_take_
     assert ticks_until_it_hangs(watch) == FIRST_TIMEOUT_US // TICK_US
 
 
-def test_others_wait_no_longer_for_the_next_worker_than_for_the_one_before() -> None:
-    """A program that hangs each time would hold them up for ten minutes each time."""
+def test_restarted_worker_keeps_the_stall_timeout_of_the_previous_one() -> None:
+    """Otherwise a program that always hangs would block peers for ten minutes per restart."""
     watch = WorkerWatchdog()
     worked(watch, 1, 1)
     watch.reset()

@@ -1,4 +1,4 @@
-"""What becomes of a job's work when its worker is lost, stands still or comes back."""
+"""The job executor when its worker dies, stalls or recovers."""
 
 import pytest
 
@@ -46,7 +46,7 @@ from .conftest import (
 )
 
 
-def test_a_lost_worker_is_replaced_and_an_attempt_breaks_if_its_share_was_not_whole() -> None:
+def test_lost_worker_is_replaced_and_its_incomplete_share_is_reported_lost() -> None:
     work = loaded()
     work.handle(began((0, 8)))
     effects = work.handle(ev.WorkerExited("it died"))
@@ -56,7 +56,7 @@ def test_a_lost_worker_is_replaced_and_an_attempt_breaks_if_its_share_was_not_wh
     assert Compute in kinds(work.handle(began((0, 8), ballot=2)))
 
 
-def test_a_whole_share_is_used_while_there_is_no_worker() -> None:
+def test_complete_share_is_reused_while_there_is_no_worker() -> None:
     work = loaded()
     work.handle(began((0, 8)))
     work.handle(computed())
@@ -65,7 +65,7 @@ def test_a_whole_share_is_used_while_there_is_no_worker() -> None:
     assert kinds(again) == [ev.JoinAttempt, ev.AddOwnMetrics]
 
 
-def test_what_was_accepted_is_applied_by_the_next_worker() -> None:
+def test_accepted_result_is_applied_by_the_next_worker() -> None:
     work = loaded()
     finish_round(work)
     asked = work.handle(apply(1, A))
@@ -73,7 +73,7 @@ def test_what_was_accepted_is_applied_by_the_next_worker() -> None:
     assert work.handle(opened()) == [*asked, JobLoaded(SPEC, FIRST_STATE)]
 
 
-def test_the_next_worker_is_told_of_when_the_committed_state_is_whole() -> None:
+def test_next_worker_is_reported_loaded_once_the_committed_state_is_complete() -> None:
     work = loaded()
     finish_round(work)
     asked = work.handle(apply(1, A))
@@ -86,17 +86,17 @@ def test_the_next_worker_is_told_of_when_the_committed_state_is_whole() -> None:
     assert told == [StateApplied(entry(1), AFTER), JobLoaded(SPEC, AFTER)]
 
 
-@pytest.mark.parametrize("has_another", [True, False])
-def test_a_state_that_is_whole_is_committed_without_a_worker_and_the_next_round_follows_it(
-    has_another: bool,
+@pytest.mark.parametrize("has_new_worker", [True, False])
+def test_complete_state_commits_without_a_worker_and_the_next_round_builds_on_it(
+    has_new_worker: bool,
 ) -> None:
-    """Others go on meanwhile: the result of the next round is applied to this very state."""
+    """The peers continue, so the next round's result must be applied to this state."""
     work = loaded()
     finish_round(work)
     work.handle(apply(1, A))
     work.handle(Applied(entry(1), AFTER))
     work.handle(ev.WorkerExited("it died"))
-    if has_another:
+    if has_new_worker:
         work.handle(opened())
         assert work.handle(FlipState(entry(1))) == [Adopt()]
     else:
@@ -105,12 +105,12 @@ def test_a_state_that_is_whole_is_committed_without_a_worker_and_the_next_round_
     work.handle(FetchResult(EntryIndex(2), B, OTHER.node))
     work.handle(ResultFetched(EntryIndex(2), B))
     work.handle(apply(2, B, round_number=1))
-    if not has_another:
-        # It has begun to load the job before the commit.
+    if not has_new_worker:
+        # The new worker started loading the job before the commit.
         assert kinds(work.handle(opened(copy=0))) == [Adopt, Apply, JobLoaded]
 
 
-def test_a_state_that_is_whole_is_committed_also_when_there_will_be_no_worker_any_more() -> None:
+def test_complete_state_commits_even_after_a_permanent_worker_failure() -> None:
     work = loaded()
     finish_round(work)
     work.handle(apply(1, A))
@@ -121,11 +121,11 @@ def test_a_state_that_is_whole_is_committed_also_when_there_will_be_no_worker_an
     assert work.region_of(A) is not None
 
 
-def test_a_worker_that_ends_before_it_has_the_job_is_the_affair_of_whoever_opens_it() -> None:
+def test_worker_exit_before_the_job_is_opened_is_left_to_the_caller() -> None:
     assert JobExecutor(SPEC.id, ME.node).handle(ev.WorkerExited("it died")) == []
 
 
-def test_a_state_is_brought_in_although_the_worker_dies_meanwhile() -> None:
+def test_state_is_installed_even_if_the_worker_dies_during_the_install() -> None:
     work = loaded()
     work.handle(ev.StateReceived(AFTER))
     work.handle(StateDigested(FIRST_STATE))
@@ -136,19 +136,19 @@ def test_a_state_is_brought_in_although_the_worker_dies_meanwhile() -> None:
     assert ev.Installed(AFTER) in work.handle(ev.CopyWritten(AFTER))
 
 
-def test_a_worker_is_replaced_a_few_times_and_never_if_its_code_has_raised() -> None:
+def test_worker_restarts_are_limited_and_never_follow_an_exception() -> None:
     work = loaded()
     for _ in range(RESTARTS_MAX):
         assert ev.StartWorker() in work.handle(ev.WorkerExited("it died"))
         work.handle(opened())
     failed = only(work.handle(ev.WorkerExited("it died")), WorkerFailed)
-    assert failed.reason == "it died\nit was started again 3 times already"
+    assert failed.reason == "it died\nthe worker has already been restarted 3 times"
     assert work.worker is WorkerState.FAILED
     raised = loaded().handle(ev.WorkerExited("ValueError", is_permanent=True))
     assert raised == [WorkerFailed(SPEC.id, "ValueError")]
 
 
-def test_a_worker_that_cannot_be_started_again_is_tried_a_few_times_and_told_once() -> None:
+def test_failing_restart_is_retried_a_few_times_and_reported_once() -> None:
     work = loaded()
     assert kinds(work.handle(ev.WorkerExited("it died"))) == [WorkerLost, ev.StartWorker]
     for _ in range(RESTARTS_MAX - 1):
@@ -156,7 +156,7 @@ def test_a_worker_that_cannot_be_started_again_is_tried_a_few_times_and_told_onc
     assert work.handle(ev.WorkerExited("no memory")) == [WorkerFailed(SPEC.id, "no memory")]
 
 
-def test_a_worker_that_stands_still_is_told_of_and_ended_when_it_hangs() -> None:
+def test_stalled_worker_is_reported_and_ended_after_the_hang_timeout() -> None:
     work = loaded()
     finish_round(work)
     work.handle(began((0, 8), index=2, round_number=1))
@@ -165,16 +165,15 @@ def test_a_worker_that_stands_still_is_told_of_and_ended_when_it_hangs() -> None
         effects = work.handle(ev.TimePassed(SECOND_US))
     assert kinds(effects) == [WorkerLost, ev.OwnShareLost]
     assert only(effects, WorkerLost).reason == (
-        "worker of job job-1 has given no answer for 3 s; after 30 s it is ended and another one "
-        "started"
+        "the worker of job job-1 has not responded for 3 s; it will be restarted after 30 s"
     )
     while not (effects := work.handle(ev.TimePassed(SECOND_US))):
         assert work.worker is WorkerState.SILENT
-    assert effects == [ev.EndWorker("it gave no answer for 31 s; it may take 30 s")]
+    assert effects == [ev.EndWorker("it did not respond for 31 s; the limit is 30 s")]
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
-def test_a_worker_that_comes_to_life_is_told_of_when_the_committed_state_is_whole(
+def test_recovered_worker_is_reported_loaded_once_the_committed_state_is_complete(
     is_committed: bool,
 ) -> None:
     work = loaded()
@@ -191,7 +190,7 @@ def test_a_worker_that_comes_to_life_is_told_of_when_the_committed_state_is_whol
     assert kinds(told) == ([StateApplied, JobLoaded] if is_committed else [StateApplied])
 
 
-def test_a_worker_that_has_the_job_says_so_again_and_another_one_does_not() -> None:
+def test_repeated_load_is_acknowledged_only_while_a_worker_has_the_job() -> None:
     work = loaded()
     again = LoadJob(SPEC, FIRST_STATE, OTHER.node)
     assert work.handle(again) == [JobLoaded(SPEC, FIRST_STATE)]

@@ -1,4 +1,4 @@
-"""Only who slows the others all the time is named."""
+"""A member is reported as the bottleneck only if it is one consistently."""
 
 import msgspec
 import pytest
@@ -13,7 +13,7 @@ FAST, SLOW = (200.0, 200.0), (20.0, 40.0)
 
 
 def survey(burden: int | None) -> ClusterSnapshot:
-    """Return what a node knows of six that train, of which one may hang on a slow link."""
+    """Return a snapshot of six training nodes, of which at most one is slow."""
     view = view_of([SLOW if number == burden else FAST for number in range(6)])
     speeds = tuple(
         Speed(node, 400_000 if number == burden else 100_000, 0, 0, 0)
@@ -36,7 +36,7 @@ def survey(burden: int | None) -> ClusterSnapshot:
         ([], None),
     ],
 )
-def test_burden_is_who_was_one_at_each_of_the_newest_moments(
+def test_bottleneck_must_be_the_same_in_all_recent_snapshots(
     seen: list[int | str | None], named: str | None
 ) -> None:
     told, now_s = iter(seen), 0.0
@@ -50,7 +50,7 @@ def test_burden_is_who_was_one_at_each_of_the_newest_moments(
     lately = BottleneckDetector(look)
     for _ in seen:
         lately.sample(now_s)
-        lately.sample(now_s)  # too early: nothing is looked at
+        lately.sample(now_s)  # too early: no snapshot is taken
         now_s += SNAPSHOT_INTERVAL_S
     found = lately.find()
     assert (found and found.node) == named

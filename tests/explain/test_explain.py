@@ -1,4 +1,4 @@
-"""What a node answers when it is asked why the plan is as it is, and what would change it."""
+"""A node's explanation of the current plan, and its forecasts for hypothetical changes."""
 
 import dataclasses
 from collections.abc import Mapping
@@ -35,7 +35,7 @@ def survey_of(view: View, ages_us: Mapping[LinkKey, int | None] | None = None) -
 # -- explain --------------------------------------------------------------------------------------
 
 
-def test_explanation_names_the_limit_with_its_rate_and_time() -> None:
+def test_explanation_names_the_bottleneck_with_its_bandwidth_and_time() -> None:
     answer = explain(survey_of(view_of(ONE_SLOW)), None)
     limit = answer.plan.limit
     assert limit is not None
@@ -52,13 +52,13 @@ def test_explanation_names_the_limit_with_its_rate_and_time() -> None:
     assert answer.plan.bound_ms <= answer.plan.predicted_ms
 
 
-def test_explanation_of_equal_nodes_says_that_they_are_alike() -> None:
+def test_explanation_counts_equally_loaded_nodes() -> None:
     limit = explain(survey_of(view_of([(200.0, 200.0)] * 2)), None).plan.limit
     assert limit is not None
     assert (limit.both_ways, limit.alike) == (True, 1)
 
 
-def test_every_hop_of_the_plan_is_told_and_loads_add_up() -> None:
+def test_every_hop_of_the_plan_is_listed_and_loads_add_up() -> None:
     view = view_of(ONE_SLOW)
     answer = explain(survey_of(view), None)
     told = {(hop.sender, hop.receiver) for hop in answer.hops}
@@ -74,18 +74,18 @@ def test_every_hop_of_the_plan_is_told_and_loads_add_up() -> None:
     assert {load.node: load.place for load in answer.loads}["lab-5"] == 1
 
 
-def test_who_rests_has_no_part_in_the_plan_that_is_explained() -> None:
+def test_standby_member_is_not_in_the_explained_plan() -> None:
     smaller = view_of(ONE_SLOW[:5])
-    group = ActiveMembers(smaller.members, smaller.stripes)
-    survey = survey_of(msgspec.structs.replace(view_of(ONE_SLOW), group=group))
+    active_set = ActiveMembers(smaller.members, smaller.stripes)
+    survey = survey_of(msgspec.structs.replace(view_of(ONE_SLOW), active_set=active_set))
     answer = explain(survey, None)
     assert answer.members == 5
     assert answer.plan == explain(survey_of(smaller), None).plan == forecast(survey, ()).before
-    with pytest.raises(DaemonError, match="lab-5 rests"):
+    with pytest.raises(DaemonError, match="lab-5 is on standby"):
         explain(survey, "lab-5")
 
 
-def test_answer_about_one_node_is_about_that_one() -> None:
+def test_explanation_of_one_node_covers_only_that_node() -> None:
     survey = survey_of(view_of(ONE_SLOW))
     answer = explain(survey, "lab-5")
     assert answer.node == "lab-5"
@@ -94,13 +94,13 @@ def test_answer_about_one_node_is_about_that_one() -> None:
     assert answer.places
     assert all("lab-" in place.plan for place in answer.places)
     assert explain(survey, node_id(5)).node == "lab-5"
-    with pytest.raises(DaemonError, match="no member is called 'pi'") as caught:
+    with pytest.raises(DaemonError, match="no member is named 'pi'") as caught:
         explain(survey, "pi")
     assert caught.value.exit_code == 2
     assert "lab-0, lab-1, " in caught.value.hint
 
 
-def test_plan_in_force_is_one_of_the_alternatives_and_they_are_sorted() -> None:
+def test_alternatives_are_sorted_and_include_the_current_plan() -> None:
     answer = explain(survey_of(view_of(ONE_SLOW)), None)
     times = [other.predicted_ms for other in answer.alternatives]
     assert times == sorted(times)
@@ -109,7 +109,7 @@ def test_plan_in_force_is_one_of_the_alternatives_and_they_are_sorted() -> None:
     assert any("ring" in other.plan for other in answer.alternatives)
 
 
-def test_figures_say_where_they_come_from_and_how_old_they_are() -> None:
+def test_bandwidths_have_a_source_and_an_age() -> None:
     view = view_of(ONE_SLOW)
     a, b = view.members[:2]
     ages = {(a, b): 2 * SECOND_US, (b, b): 5 * SECOND_US}
@@ -124,7 +124,7 @@ def test_figures_say_where_they_come_from_and_how_old_they_are() -> None:
     assert {hop.rate.source for hop in answer.hops} == {"probe"}
 
 
-def test_node_without_a_word_of_its_own_has_its_best_pair_s_rate() -> None:
+def test_node_without_its_own_measurement_gets_the_bandwidth_of_its_best_pair() -> None:
     answer = explain(survey_of(view_of(ONE_SLOW, with_node_cells=False)), None)
     assert {load.up.source for load in answer.loads} == {"best pair"}
     nothing = msgspec.structs.replace(view_of(ONE_SLOW), links=(), since=())
@@ -134,12 +134,12 @@ def test_node_without_a_word_of_its_own_has_its_best_pair_s_rate() -> None:
     assert {hop.latency_ms for hop in answer.hops} == {None}
 
 
-def test_at_least_is_told_as_such_and_a_cut_as_what_its_pairs_share() -> None:
+def test_lower_bounds_and_bandwidths_shared_across_a_cut_are_labeled() -> None:
     slow = {(a, b): 40.0 for a in range(4) for b in range(4) if (a < 2) != (b < 2)}
     view = view_of([(200.0, 200.0)] * 4, pairs=slow)
     word = node_cell(1, 250, 200, Source.AT_LEAST)
     links = tuple(word if cell.writer == cell.peer == node_id(1) else cell for cell in view.links)
-    # Only one of the pairs that cross has been measured, and nothing is known of the other ones.
+    # Only one of the pairs that cross the cut has been measured.
     known = [
         (cell, entry)
         for cell, entry in zip(links, view.since, strict=True)
@@ -175,7 +175,7 @@ def test_single_node_is_explained_too() -> None:
 # -- forecast -------------------------------------------------------------------------------------
 
 
-def test_dropping_the_slow_node_makes_it_faster_and_touches_nothing() -> None:
+def test_dropping_the_slow_node_is_faster_and_does_not_modify_the_view() -> None:
     view = view_of(ONE_SLOW)
     digest = view.digest()
     answer = forecast(survey_of(view), ["drop=lab-5"])
@@ -188,7 +188,7 @@ def test_dropping_the_slow_node_makes_it_faster_and_touches_nothing() -> None:
     assert any("lab-5" in pair for pair in answer.removed)
 
 
-def test_rate_changes_what_the_present_plan_takes_and_what_follows() -> None:
+def test_bandwidth_change_affects_both_the_current_and_the_new_plan() -> None:
     view = view_of([(200.0, 200.0)] * 6)
     hub = names_of(view)[view.root]
     answer = forecast(survey_of(view), [f"rate={hub}:5"])
@@ -209,20 +209,20 @@ def test_changes_can_be_combined() -> None:
     assert answer.after.limit.nodes[0] in {"lab-0", "lab-1"}
 
 
-def test_change_that_makes_no_plan_better_leaves_it() -> None:
+def test_plan_is_kept_if_the_change_makes_no_other_plan_better() -> None:
     answer = forecast(survey_of(view_of(ONE_SLOW)), ["rate=lab-5:25"])
     assert (answer.is_kept, answer.added, answer.removed) == (True, (), ())
     assert answer.kept_ms == answer.after.predicted_ms
 
 
-def test_without_any_change_the_present_plan_is_told() -> None:
+def test_forecast_without_changes_returns_the_current_plan() -> None:
     survey = survey_of(view_of(ONE_SLOW))
     answer = forecast(survey, [])
     assert answer.before == answer.after == explain(survey, None).plan
     assert (answer.is_kept, answer.added, answer.removed) == (True, (), ())
 
 
-def test_without_a_job_a_middling_size_is_taken() -> None:
+def test_default_payload_is_used_without_a_job() -> None:
     survey = survey_of(view_of(ONE_SLOW, traffic=Traffic()))
     for answer in (explain(survey, None), forecast(survey, ["drop=lab-1"])):
         assert (answer.is_idle, answer.nbytes) == (True, IDLE_BYTES)
@@ -231,42 +231,40 @@ def test_without_a_job_a_middling_size_is_taken() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        (["drop=pi"], "no member is called 'pi'"),
-        (["rate=pi:5"], "no member is called 'pi'"),
-        (["rate=lab-1:fast"], "'fast' in --rate lab-1:fast is no rate"),
-        (["rate=lab-1:0"], "is no rate from 0.001 to 1,000,000 Mbit/s"),
-        (["rate=lab-1:-5"], "is no rate"),
-        (["rate=lab-1:nan"], "is no rate"),
-        (["rate=lab-1:inf"], "is no rate"),
-        (["rate=lab-1:"], "is no rate"),
-        (["rate=lab-1"], "names no rate"),
-        (["slow=lab-1"], "'slow=lab-1' is no change that can be simulated"),
-        (["add=fast:100"], "'fast' in --add fast:100 is no speed"),
-        (["add=0:100"], "is no speed from 0.001 to 1,000"),
-        (["add=1"], "'' in --add 1 is no rate"),
-        (["add=1:5"] * 17, "more than 16 machines"),
-        (["drop"], "no member is called ''"),
+        (["drop=pi"], "no member is named 'pi'"),
+        (["rate=pi:5"], "no member is named 'pi'"),
+        (["rate=lab-1:fast"], "'fast' in --rate lab-1:fast is not a bandwidth"),
+        (["rate=lab-1:0"], "is not a bandwidth from 0.001 to 1,000,000 Mbit/s"),
+        (["rate=lab-1:-5"], "is not a bandwidth"),
+        (["rate=lab-1:nan"], "is not a bandwidth"),
+        (["rate=lab-1:inf"], "is not a bandwidth"),
+        (["rate=lab-1:"], "is not a bandwidth"),
+        (["rate=lab-1"], "must have the form NODE:MBIT"),
+        (["slow=lab-1"], "'slow=lab-1' is not a change that can be simulated"),
+        (["add=fast:100"], "'fast' in --add fast:100 is not a speed"),
+        (["add=0:100"], "is not a speed from 0.001 to 1,000"),
+        (["add=1"], "'' in --add 1 is not a bandwidth"),
+        (["add=1:5"] * 17, "at most 16 machines"),
+        (["drop"], "no member is named ''"),
         (["drop=lab-1", "drop=lab-1"], "given twice"),
-        (["rate=lab-1:5", "rate=lab-1:6"], "lab-1 is given two rates"),
-        (["drop=lab-1", "rate=lab-1:6"], "lab-1 cannot be dropped and have another rate"),
-        ([f"drop=lab-{number}" for number in range(6)], "nobody is left"),
+        (["rate=lab-1:5", "rate=lab-1:6"], "--rate is given twice for lab-1"),
+        (["drop=lab-1", "rate=lab-1:6"], "lab-1 cannot be given to both --without and --rate"),
+        ([f"drop=lab-{number}" for number in range(6)], "must leave at least one member"),
     ],
 )
-def test_change_that_makes_no_sense_is_refused_with_what_to_do(
-    changes: list[str], message: str
-) -> None:
+def test_invalid_change_is_rejected_with_a_hint(changes: list[str], message: str) -> None:
     with pytest.raises(DaemonError, match=message) as caught:
         forecast(survey_of(view_of(ONE_SLOW)), changes)
     assert caught.value.exit_code == 2
     assert caught.value.hint
-    assert "drop=" not in f"{caught.value} {caught.value.hint}"  # the command has no such words
+    assert "drop=" not in f"{caught.value} {caught.value.hint}"  # internal syntax, not CLI
 
 
-# -- rounds with other machines ------------------------------------------------------------------
+# -- round time forecasts --------------------------------------------------------------------------
 
 
 def training_on(view: View, *unit_us: int) -> ClusterSnapshot:
-    """Return a survey while a job runs whose samples take the members so long."""
+    """Return a snapshot of a running job with the given time per sample for each member."""
     speeds = tuple(
         Speed(node, 1_000 * us, 0, 0, 0) for node, us in zip(view.members, unit_us, strict=True)
     )
@@ -274,7 +272,7 @@ def training_on(view: View, *unit_us: int) -> ClusterSnapshot:
     return dataclasses.replace(survey_of(view), units=240)
 
 
-def test_another_machine_of_middling_speed_takes_its_part_of_the_computing() -> None:
+def test_added_machines_take_a_share_of_the_compute() -> None:
     survey = training_on(view_of([(200.0, 200.0)] * 3), 1_000, 1_000, 1_000)
     answer = forecast(survey, ["add=1:200", "add=2:200"])
     assert answer.before.compute_ms == 80
@@ -283,7 +281,7 @@ def test_another_machine_of_middling_speed_takes_its_part_of_the_computing() -> 
     assert survey.view.members == tuple(sorted(survey.names))
 
 
-def test_who_limits_the_sums_and_computes_little_is_named_with_the_gain() -> None:
+def test_member_with_a_slow_link_and_little_compute_is_reported_with_the_gain() -> None:
     survey = training_on(view_of(ONE_SLOW), 100, 100, 100, 100, 100, 400)
     burden = find_bottleneck(survey)
     assert burden is not None
@@ -292,13 +290,13 @@ def test_who_limits_the_sums_and_computes_little_is_named_with_the_gain() -> Non
     assert (burden.round_ms, burden.without_ms) == (without.before.round_ms, without.after.round_ms)
 
 
-def test_nobody_is_a_burden_who_computes_more_than_its_link_costs() -> None:
+def test_member_is_not_a_bottleneck_if_its_compute_outweighs_its_link_cost() -> None:
     assert find_bottleneck(training_on(view_of(ONE_SLOW), *[200_000] * 6)) is None
     assert find_bottleneck(training_on(view_of([(200.0, 200.0)] * 3), 100, 100, 200)) is None
     assert find_bottleneck(survey_of(view_of(ONE_SLOW))) is None
 
 
-# -- machines that can only dial others ----------------------------------------------------------
+# -- outbound-only machines ------------------------------------------------------------------------
 
 
 def behind_a_router(hosts: int, open_hosts: int = 1) -> ClusterSnapshot:
@@ -306,7 +304,7 @@ def behind_a_router(hosts: int, open_hosts: int = 1) -> ClusterSnapshot:
     return survey_of(view_behind_routers(view, range(open_hosts, hosts)))
 
 
-def test_explanation_offers_no_plan_and_no_place_that_takes_a_link_which_is_none() -> None:
+def test_explanation_offers_no_plan_or_position_that_uses_an_unreachable_pair() -> None:
     answer = explain(behind_a_router(6), "lab-5")
     assert answer.plan.bound_by is BoundBy.FORWARDING
     assert answer.plan.predicted_ms >= answer.plan.bound_ms
@@ -318,15 +316,15 @@ def test_explanation_offers_no_plan_and_no_place_that_takes_a_link_which_is_none
     assert [other.is_in_force for other in answer.alternatives] == [True]
 
 
-def test_forecast_without_the_only_machine_that_all_can_dial_says_that_the_others_fall_apart() -> (
-    None
-):
-    with pytest.raises(DaemonError, match="no tree joins lab-1, lab-2, lab-3: none") as caught:
+def test_forecast_without_the_only_reachable_machine_reports_a_partition() -> None:
+    with pytest.raises(
+        DaemonError, match="no tree connects lab-1, lab-2, lab-3: these groups"
+    ) as caught:
         forecast(behind_a_router(4), ["drop=lab-0"])
     assert "greedw doctor" in caught.value.hint
 
 
-def test_machine_that_is_added_has_a_link_only_to_those_that_can_be_dialled() -> None:
+def test_added_machine_links_only_to_machines_that_accept_connections() -> None:
     answer = forecast(behind_a_router(4), ["add=1:200", "add=1:200"])
     (stripe,) = answer.after.stripes
     assert stripe.up == dict.fromkeys(("lab-1", "lab-2", "lab-3", "new-1", "new-2"), "lab-0")
@@ -335,7 +333,7 @@ def test_machine_that_is_added_has_a_link_only_to_those_that_can_be_dialled() ->
     assert open_to_all.dialling_only == ()
 
 
-def test_machine_that_all_others_need_to_meet_is_no_burden_however_slow_it_is() -> None:
+def test_only_relay_is_never_reported_as_the_bottleneck() -> None:
     view = view_of([(20.0, 20.0), *[(200.0, 200.0)] * 5])
     speeds = 400, 100, 100, 100, 100, 100
     burden = find_bottleneck(training_on(view, *speeds))
@@ -348,7 +346,7 @@ def test_machine_that_all_others_need_to_meet_is_no_burden_however_slow_it_is() 
 # -- a node's own view ---------------------------------------------------------------------------
 
 
-def test_node_of_a_cluster_surveys_what_it_has_measured_and_heard() -> None:
+def test_snapshot_of_a_simulated_node_has_measured_and_received_bandwidths() -> None:
     cluster = SimCluster.formed(3, seed=41)
     cluster.run_until(
         lambda: (t := cluster.status(0).topology).links_known == t.links_wanted,
@@ -366,7 +364,7 @@ def test_node_of_a_cluster_surveys_what_it_has_measured_and_heard() -> None:
     assert all(age is not None and 0 <= age < 60_000 for age in ages)
 
 
-def test_node_that_is_no_member_has_nothing_to_explain() -> None:
+def test_non_member_has_no_plan_to_explain() -> None:
     cluster = SimCluster.formed(2, seed=42)
     cluster.crash(0)
     cluster.crash(1)
@@ -374,5 +372,5 @@ def test_node_that_is_no_member_has_nothing_to_explain() -> None:
     cluster.run_for(SECOND_US)
     node = cluster.hosts[1].node
     assert node is not None
-    with pytest.raises(DaemonError, match="there is no plan here yet"):
+    with pytest.raises(DaemonError, match="there is no plan yet"):
         node.survey(cluster.agenda.now_us)

@@ -20,7 +20,7 @@ from greedw_p2p.view import Stripe, Tree
 rates = st.lists(st.sampled_from([50.0, 100.0, 200.0, 400.0]), min_size=2, max_size=9)
 
 
-def test_slowest_node_of_a_tree_is_under_most_strain() -> None:
+def test_slowest_node_of_a_tree_has_the_highest_load() -> None:
     view = view_of([(200, 200)] * 5 + [(20, 40)])
     first, *others = link_loads(view.stripes, network_of(view))
     assert (first.part, first.source, first.target) == (NetworkPart.UPLINK, 5, 5)
@@ -29,7 +29,7 @@ def test_slowest_node_of_a_tree_is_under_most_strain() -> None:
     assert all(other.busy_ns <= first.busy_ns for other in others)
 
 
-def test_cut_is_under_the_strain_of_all_that_crosses_it() -> None:
+def test_cut_carries_the_load_of_all_traffic_that_crosses_it() -> None:
     slow = {(a, b): 40.0 for a in range(6) for b in range(6) if (a < 3) != (b < 3)}
     view = view_of([(200, 200)] * 6, pairs=slow)
     star = (Stripe(1, Tree((0,) * 6), Tree((0,) * 6)),)
@@ -52,7 +52,7 @@ def test_hops_add_up_to_what_nodes_send_and_receive(speeds: list[float], style: 
     assert all(hop.stripes == tuple(sorted(set(hop.stripes))) != () for hop in hops)
 
 
-def test_plan_of_little_data_is_deep_and_one_of_much_is_not() -> None:
+def test_plan_is_deep_if_it_takes_over_twice_the_busiest_link_time() -> None:
     view = view_of([(100, 100)] * 4)
     strain = link_loads(view.stripes, network_of(view))[0]
     busy_ns = strain.busy_ns * 1000 // MIB
@@ -60,7 +60,7 @@ def test_plan_of_little_data_is_deep_and_one_of_much_is_not() -> None:
     assert not is_deep(2 * busy_ns, strain, 1000)
 
 
-def test_bound_comes_from_a_slow_node_from_all_together_or_from_a_cut() -> None:
+def test_bound_comes_from_a_slow_node_from_total_bandwidth_or_from_a_cut() -> None:
     equal, one_slow = [(200.0, 200.0)] * 6, [(200.0, 200.0)] * 5 + [(50.0, 50.0)]
     slow = {(a, b): 30.0 for a in range(6) for b in range(6) if (a < 3) != (b < 3)}
     assert bound_by(network_of(view_of(equal))) is BoundBy.TOGETHER

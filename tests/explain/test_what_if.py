@@ -47,13 +47,13 @@ def test_every_style_is_among_the_alternatives_and_the_fastest_comes_first() -> 
     assert len({option.stripes for option, _ in found}) == len(found)
 
 
-def test_what_a_style_was_asked_for_does_not_hide_the_others() -> None:
+def test_requested_style_does_not_hide_the_alternatives() -> None:
     traffic = Traffic(NBYTES, PlanStyle.STAR)
     view = view_of(EQUAL, traffic=traffic)
     assert len(alternatives(network_of(view), traffic)) > 3
 
 
-# -- another place for one node -------------------------------------------------------------------
+# -- moving one node -------------------------------------------------------------------------------
 
 
 @settings(deadline=None, max_examples=40)
@@ -62,7 +62,7 @@ def test_what_a_style_was_asked_for_does_not_hide_the_others() -> None:
     st.sampled_from(list(PlanStyle)),
     st.data(),
 )
-def test_places_are_trees_in_which_the_node_is_where_it_is_said_to_be(
+def test_placements_are_valid_trees_with_the_node_under_the_stated_parent(
     speeds: list[float], style: PlanStyle, data: st.DataObject
 ) -> None:
     view = view_of([(speed, speed) for speed in speeds], traffic=Traffic(NBYTES, style))
@@ -83,7 +83,7 @@ def test_places_are_trees_in_which_the_node_is_where_it_is_said_to_be(
     assert view.stripes not in [place.stripes for place in found]
 
 
-def test_node_is_moved_with_what_is_below_it_only_where_that_is_a_tree() -> None:
+def test_node_is_moved_with_its_subtree_only_if_the_result_is_a_tree() -> None:
     view = view_of(EQUAL)
     tree = Tree((0, 0, 1, 1, 0, 4))
     stripe = (type(view.stripes[0])(1, tree, tree),)
@@ -91,16 +91,16 @@ def test_node_is_moved_with_what_is_below_it_only_where_that_is_a_tree() -> None
     whole = {
         p.parent for p in placements(stripe, 1, range(6), network, view.traffic) if not p.is_leaf
     }
-    assert whole == {4, 5}  # 2 and 3 are below it, and below 0 it is already
+    assert whole == {4, 5}  # 2 and 3 are its children, and 0 is its current parent
     root = placements(stripe, 0, range(6), network, view.traffic)
     assert {place.is_leaf for place in root} == {True}
     assert {place.stripes[0].up.parents[place.parent] for place in root} == {1, 2, 3, 4, 5}
 
 
-# -- another network ------------------------------------------------------------------------------
+# -- hypothetical networks -------------------------------------------------------------------------
 
 
-def test_dropped_members_are_gone_and_the_plan_is_a_fresh_one() -> None:
+def test_dropping_members_removes_their_links_and_selects_a_new_plan() -> None:
     view = view_of([(200, 200)] * 5 + [(50, 50)])
     digest = view.digest()
     after = hypothetical_view(view, [node_id(5), node_id(1)], {})
@@ -113,7 +113,7 @@ def test_dropped_members_are_gone_and_the_plan_is_a_fresh_one() -> None:
     assert view.digest() == digest
 
 
-def test_slower_node_has_one_neighbour_and_the_links_of_the_others_stay() -> None:
+def test_slowed_node_gets_one_neighbor_and_other_links_are_unchanged() -> None:
     view = view_of(EQUAL)
     hub = view.members.index(view.root)
     after = hypothetical_view(view, [], {view.root: cost_of(10)})
@@ -125,9 +125,9 @@ def test_slower_node_has_one_neighbour_and_the_links_of_the_others_stay() -> Non
         assert degrees(stripe.up.parents)[hub] == 1
 
 
-@pytest.mark.parametrize("words", [True, False])
-def test_faster_node_is_no_longer_the_limit(words: bool) -> None:
-    view = view_of([(200, 200)] * 5 + [(20, 20)], with_node_cells=words)
+@pytest.mark.parametrize("with_node_cells", [True, False])
+def test_speeding_up_the_slow_node_removes_the_bottleneck(with_node_cells: bool) -> None:
+    view = view_of([(200, 200)] * 5 + [(20, 20)], with_node_cells=with_node_cells)
     after = hypothetical_view(view, [], {node_id(5): cost_of(200)})
     assert capacities(after, 5) == pytest.approx((200, 200), rel=0.02)
     assert not network_of(after).has_slow_pairs
@@ -135,7 +135,7 @@ def test_faster_node_is_no_longer_the_limit(words: bool) -> None:
     assert times[1] < times[0] / 3
 
 
-def test_cut_between_sites_stays_whatever_a_node_can_do() -> None:
+def test_cut_between_sites_is_independent_of_a_node_bandwidth() -> None:
     slow = {(a, b): 40.0 for a in range(6) for b in range(6) if (a < 3) != (b < 3)}
     view = view_of([(200.0, 200.0)] * 6, pairs=slow)
     for mbit in (100, 1000):

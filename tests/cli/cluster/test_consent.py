@@ -1,4 +1,4 @@
-"""The owner of a machine is asked once whether other members' programs may run on it."""
+"""The prompt that asks a machine's owner whether other members' programs may run on it."""
 
 import io
 from pathlib import Path
@@ -15,7 +15,7 @@ class Terminal(io.StringIO):
 
 
 @pytest.mark.parametrize(("typed", "answer"), [("y", True), ("n", False), ("", False)])
-def test_joining_on_a_terminal_asks_and_takes_silence_for_no(
+def test_join_prompts_on_a_terminal_and_defaults_to_no(
     typed: str, answer: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stderr", Terminal())
@@ -23,7 +23,7 @@ def test_joining_on_a_terminal_asks_and_takes_silence_for_no(
     assert prompt_program_permission(tmp_path, None) is answer
 
 
-def test_nobody_is_asked_who_has_said_it_or_cannot_answer(
+def test_no_prompt_if_permission_is_already_set_or_stdin_is_not_a_terminal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stderr", Terminal())
@@ -35,7 +35,9 @@ def test_nobody_is_asked_who_has_said_it_or_cannot_answer(
     assert prompt_program_permission(tmp_path / "other", None) is None
 
 
-def test_owner_is_told_that_a_setting_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_owner_is_warned_when_a_setting_overrides_the_permission(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     told = Terminal()
     monkeypatch.setattr("sys.stderr", told)
     warn_if_overruled({"programs": "members"}, programs=True)
@@ -43,4 +45,4 @@ def test_owner_is_told_that_a_setting_comes_first(monkeypatch: pytest.MonkeyPatc
     warn_if_overruled({}, programs=True)  # a daemon of an earlier version
     assert told.getvalue() == ""
     warn_if_overruled({"programs": "own"}, programs=True)
-    assert "a setting says programs = 'own'" in told.getvalue()
+    assert "the setting programs = 'own' takes precedence" in told.getvalue()

@@ -1,4 +1,4 @@
-"""``greedw recover`` against a control socket that serves what a daemon would say."""
+"""``greedw recover`` against a control socket with a fake daemon."""
 
 import asyncio
 import io
@@ -16,12 +16,15 @@ from greedw_p2p.errors import DaemonError, Exit
 
 Run = Callable[..., Any]
 
-MEANING = "members of the new history: lab-1\nleft behind: lab-2, and all that only they know"
+MEANING = (
+    "members of the new history: lab-1\ndropped members: lab-2 (progress known only to them is "
+    "lost)"
+)
 
 
 @contextmanager
 def served(directory: Path, error: DaemonError | None = None) -> Generator[list[bool]]:
-    """Serve ``recover`` in a thread; yields whether each call so far was confirmed."""
+    """Serve ``recover`` in a thread; yield a list of the calls' ``confirmed`` flags."""
     calls: list[bool] = []
     is_open = threading.Event()
     loop = asyncio.new_event_loop()
@@ -61,27 +64,27 @@ def directory(tmp_path: Path) -> Path:
 
 
 class Terminal(io.StringIO):
-    """A terminal on which somebody has typed."""
+    """A fake terminal with typed input."""
 
     def isatty(self) -> bool:
         return True
 
 
 @pytest.mark.parametrize("options", [(), ("--json",)])
-def test_recover_without_force_says_what_it_would_mean_and_that_nothing_was_changed(
+def test_recover_without_force_previews_the_effects_and_changes_nothing(
     options: tuple[str, ...], greedw: Run, directory: Path
 ) -> None:
     with served(directory) as calls:
         answer = greedw("recover", *options, "--state-dir", directory)
     assert answer.code == Exit.DONE
     assert calls == [False]
-    assert "left behind: lab-2" in answer.out
+    assert "dropped members: lab-2" in answer.out
     told = answer.err if options else answer.out
-    assert told.splitlines()[-1] == "Nothing was changed; --force does it."
+    assert told.splitlines()[-1] == "Nothing was changed; use --force to recover."
 
 
 @pytest.mark.parametrize("options", [(), ("--json",)])
-def test_recover_by_force_without_a_terminal_is_refused_unless_told_not_to_ask(
+def test_forced_recovery_without_a_terminal_requires_yes(
     options: tuple[str, ...], greedw: Run, directory: Path
 ) -> None:
     with served(directory) as calls:
@@ -93,7 +96,7 @@ def test_recover_by_force_without_a_terminal_is_refused_unless_told_not_to_ask(
 
 
 @pytest.mark.parametrize(("typed", "calls_made"), [("n\n", [False]), ("y\n", [False, True])])
-def test_recover_by_force_asks_on_a_terminal_after_it_has_said_what_it_means(
+def test_forced_recovery_shows_the_effects_and_then_prompts_on_a_terminal(
     typed: str,
     calls_made: list[bool],
     greedw: Run,
@@ -105,13 +108,11 @@ def test_recover_by_force_asks_on_a_terminal_after_it_has_said_what_it_means(
         answer = greedw("recover", "--force", "--state-dir", directory)
     assert calls == calls_made
     assert answer.code == (0 if True in calls_made else Exit.FAILED)
-    assert "gone for good" in answer.err
-    assert "left behind: lab-2" in answer.err.partition("Give them up?")[0]
+    assert "permanently lost" in answer.err
+    assert "dropped members: lab-2" in answer.err.partition("Drop these members permanently?")[0]
 
 
-def test_recover_by_force_goes_on_without_asking_where_told_so(
-    greedw: Run, directory: Path
-) -> None:
+def test_forced_recovery_with_yes_does_not_prompt(greedw: Run, directory: Path) -> None:
     with served(directory) as calls:
         answer = greedw("recover", "--force", "--yes", "--json", "--state-dir", directory)
     assert answer.code == 0
@@ -119,7 +120,7 @@ def test_recover_by_force_goes_on_without_asking_where_told_so(
     assert msgspec.json.decode(answer.out) == {"schema": 1, "done": True, "text": MEANING}
 
 
-def test_refusal_of_the_daemon_is_passed_on_with_its_code(greedw: Run, directory: Path) -> None:
+def test_daemon_refusal_is_reported_with_its_exit_code(greedw: Run, directory: Path) -> None:
     refusal = DaemonError("a quorum is reachable", exit_code=Exit.REFUSED)
     with served(directory, refusal) as calls:
         answer = greedw("recover", "--force", "--yes", "--state-dir", directory)

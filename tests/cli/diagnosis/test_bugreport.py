@@ -1,4 +1,4 @@
-"""What a bug report says, and what it must not."""
+"""Contents of a bug report, and the redaction of secrets."""
 
 import os
 import zipfile
@@ -32,7 +32,7 @@ def without_dashes(token: str) -> str:
     addresses=st.lists(st.sampled_from(ADDRESSES), min_size=1, max_size=8),
     spell=st.sampled_from([str, str.upper, without_dashes]),
 )
-def test_no_invitation_is_left_however_it_is_written(
+def test_invitation_token_is_redacted_in_every_spelling(
     secret: bytes, addresses: list[Address], spell: Callable[[str], str]
 ) -> None:
     cluster, token_id = ClusterId(secret[:16].hex()), secret[16:24]
@@ -41,12 +41,12 @@ def test_no_invitation_is_left_however_it_is_written(
     assert told == f"event=joined token={REMOVED} node=lab-1"
 
 
-def test_what_only_looks_a_little_like_an_invitation_stays() -> None:
+def test_text_that_only_resembles_a_token_is_kept() -> None:
     text = "gw1-abcd job mnist-2nn-3f09ac digest 278420b44f10a29a4f88a62311654432"
     assert Redactor(frozenset())(text) == text
 
 
-def test_secrets_of_the_state_directory_are_known(tmp_path: Path) -> None:
+def test_secrets_of_the_state_directory_are_redacted(tmp_path: Path) -> None:
     with StateDir.open(tmp_path / "a", name="a") as directory:
         found_cluster(directory, "lab")
         book = InviteStore(directory, random_bytes=lambda size: b"\xa7" * size)
@@ -64,7 +64,7 @@ def test_secrets_of_the_state_directory_are_known(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_report_is_written_without_a_daemon_and_never_over_another_file(
+def test_report_is_written_without_a_daemon_and_never_overwrites_a_file(
     greedw: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("GREEDW_LISTEN", "127.0.0.1:0")
@@ -73,7 +73,7 @@ def test_report_is_written_without_a_daemon_and_never_over_another_file(
     assert done.code == 0, done
     assert output.stat().st_mode & 0o777 == 0o600
     with zipfile.ZipFile(output) as archive:
-        assert "no daemon runs" in archive.read("status.json").decode()
+        assert "no daemon is running" in archive.read("status.json").decode()
         assert '"findings"' in archive.read("doctor.json").decode()
     again = greedw("bugreport", "-o", output, "--state-dir", tmp_path / "none")
     assert again.code == Exit.WRONG_USAGE

@@ -1,4 +1,4 @@
-"""What ``doctor`` makes of what it finds."""
+"""Verdicts and advice of the ``doctor`` checks."""
 
 import errno
 import os
@@ -48,12 +48,12 @@ def busy_port() -> Iterator[int]:
         yield server.getsockname()[1]
 
 
-def test_port_is_fine_when_every_peer_dials_it() -> None:
+def test_port_is_ok_when_every_peer_reaches_it() -> None:
     found = port_finding(ADDRESS, [link("pi-1"), link("pi-2")])
-    assert (found.verdict, found.text) == (Verdict.OK, f"{ADDRESS} is dialled by pi-1 and pi-2")
+    assert (found.verdict, found.text) == (Verdict.OK, f"{ADDRESS} is reachable from pi-1 and pi-2")
 
 
-def test_port_fails_when_one_peer_cannot_dial_it_and_names_that_peer_and_the_port() -> None:
+def test_port_warning_names_the_port_and_the_peer_that_cannot_reach_it() -> None:
     found = port_finding(ADDRESS, [link("pi-1"), link("pi-2", "no route to host")])
     assert found.verdict is Verdict.WARN
     assert "pi-2 (no route to host)" in found.text
@@ -61,12 +61,12 @@ def test_port_fails_when_one_peer_cannot_dial_it_and_names_that_peer_and_the_por
     assert "7946" in found.advice
 
 
-def test_port_that_nobody_can_try_is_a_warning_unless_it_is_for_this_machine_only() -> None:
+def test_untested_port_is_a_warning_unless_it_is_on_loopback() -> None:
     assert port_finding(ADDRESS, []).verdict is Verdict.WARN
     assert port_finding("127.0.0.1:7946", []).verdict is Verdict.OK
 
 
-def test_port_on_loopback_fails_where_members_are_elsewhere_whoever_reaches_it() -> None:
+def test_loopback_port_fails_if_members_are_on_other_hosts() -> None:
     found = port_finding("127.0.0.1:7946", [link("same-host")], is_cut_off=True)
     assert found.verdict is Verdict.FAIL
     assert "--listen" in found.advice
@@ -74,20 +74,20 @@ def test_port_on_loopback_fails_where_members_are_elsewhere_whoever_reaches_it()
     assert "--listen" in refused.advice
 
 
-def test_peer_that_is_connected_but_silent_is_put_down_to_large_packets() -> None:
+def test_connected_but_unresponsive_peer_is_attributed_to_large_packets() -> None:
     packets, clock, _ = link_findings([link("pi-1", None, None)])
     assert (packets.subject, packets.verdict) == ("packets", Verdict.FAIL)
     assert "pi-1" in packets.text
     assert clock.verdict is Verdict.WARN
 
 
-def test_link_is_told_with_what_was_measured() -> None:
+def test_link_finding_shows_the_measurements() -> None:
     *_, last = link_findings([link("pi-1")])
-    assert last.text == "0.40 ms RTT, sends 940 Mbit/s, receives at a rate not measured yet"
+    assert last.text == "0.40 ms RTT, sends 940 Mbit/s, receives at an unmeasured bandwidth"
 
 
 @pytest.mark.parametrize(("ahead_ms", "word"), [(12_000, "ahead"), (-12_000, "behind")])
-def test_clock_that_is_far_off_is_named_with_its_direction(ahead_ms: int, word: str) -> None:
+def test_large_clock_skew_is_reported_with_its_direction(ahead_ms: int, word: str) -> None:
     found = clock_finding([link("pi-1"), link("pi-2", ahead_ms=ahead_ms)])
     assert (found.verdict, found.text) == (Verdict.WARN, f"pi-2 is 12 s {word}")
 
@@ -96,7 +96,7 @@ def test_daemon_of_another_version_fails() -> None:
     assert version_finding("0.0.7").verdict is Verdict.FAIL
 
 
-def test_port_of_another_program_fails_before_a_daemon_is_started(
+def test_port_in_use_fails_before_a_daemon_is_started(
     busy_port: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("GREEDW_LISTEN", f"127.0.0.1:{busy_port}")
@@ -105,13 +105,13 @@ def test_port_of_another_program_fails_before_a_daemon_is_started(
     assert "in use" in found.text
 
 
-def test_code_that_kills_its_process_is_a_finding_and_not_the_end() -> None:
+def test_crash_of_the_kernel_trial_is_reported_as_a_finding() -> None:
     (found,) = kernel_findings(os.abort)
     assert (found.subject, found.verdict) == ("kernels", Verdict.FAIL)
     assert "MemoryDenyWriteExecute" in found.advice
 
 
-def test_kernels_that_cannot_be_kept_or_fused_are_warnings(tmp_path: Path) -> None:
+def test_missing_kernel_cache_and_fused_multiply_add_are_warnings(tmp_path: Path) -> None:
     slow = [found.verdict for found in evaluate_kernels(KernelTrialResult(8, 0, "", 0, 900.0))]
     fast = [
         found.verdict for found in evaluate_kernels(KernelTrialResult(0, 8, str(tmp_path), 8, 9e4))
@@ -119,16 +119,16 @@ def test_kernels_that_cannot_be_kept_or_fused_are_warnings(tmp_path: Path) -> No
     assert (slow, fast) == ([Verdict.WARN] * 2, [Verdict.OK] * 2)
 
 
-def test_machine_that_can_do_what_the_daemon_does_is_told_so(tmp_path: Path) -> None:
+def test_machine_that_meets_the_daemon_requirements_passes(tmp_path: Path) -> None:
     place = tmp_path / ("long-" * 12) / ("path-" * 12) / "not yet there"
     place.parent.mkdir(parents=True)
     found = [worker_finding(), socket_finding(place), time_finding()]
     assert [one.verdict for one in found] == [Verdict.OK] * 3, found
-    assert list(place.parent.iterdir()) == [], "something was left"
+    assert list(place.parent.iterdir()) == [], "the checks left files behind"
 
 
 @pytest.mark.parametrize("call", ["memfd_create", "pidfd_open"])
-def test_sandbox_that_forbids_what_workers_need_is_named(
+def test_system_call_blocked_by_a_sandbox_is_named(
     call: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def forbidden(*_: object) -> int:
@@ -141,13 +141,13 @@ def test_sandbox_that_forbids_what_workers_need_is_named(
     assert call in found.advice
 
 
-def test_place_without_sockets_fails_with_what_to_do() -> None:
+def test_file_system_without_sockets_fails_with_advice() -> None:
     found = socket_finding(Path("/proc/self/greedw"))
     assert (found.subject, found.verdict) == ("socket", Verdict.FAIL)
     assert "local disk" in found.advice
 
 
-def test_clock_that_is_behind_the_installation_is_a_warning() -> None:
+def test_clock_earlier_than_the_installation_is_a_warning() -> None:
     found = time_finding(lambda: 86_400.0 * 365)
     assert found.verdict is Verdict.WARN
     assert "1971-01-01 00:00 UTC, which is before greedw was installed" in found.text
@@ -157,7 +157,7 @@ def test_clock_that_is_behind_the_installation_is_a_warning() -> None:
     ("free", "verdict"),
     [(10**8, Verdict.WARN), (10**7, Verdict.FAIL), (10**11, Verdict.OK)],
 )
-def test_disk_is_judged_by_what_is_free_where_the_directory_will_be(
+def test_disk_check_uses_the_free_space_of_the_nearest_existing_parent(
     free: int, verdict: Verdict, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def usage(path: Path) -> Any:
@@ -168,36 +168,38 @@ def test_disk_is_judged_by_what_is_free_where_the_directory_will_be(
     assert disk_finding(tmp_path / "not" / "yet").verdict is verdict
 
 
-def test_advice_is_on_a_line_of_its_own() -> None:
+def test_advice_is_on_a_separate_line() -> None:
     first, second = lines_of(warn("clock", "pi-2 is 12 s ahead", "set it"))
     assert first == "warn  clock         pi-2 is 12 s ahead"
     assert second.strip() == "set it"
 
 
-def test_doctor_of_an_address_exits_with_7_when_nobody_listens(greedw: Callable[..., Any]) -> None:
+def test_doctor_of_an_address_exits_with_7_if_the_port_is_closed(
+    greedw: Callable[..., Any],
+) -> None:
     refused = greedw("doctor", "127.0.0.1:1", "--json")
     assert refused.code == Exit.DEGRADED
     assert '"fit":false' in refused.out
 
 
-def test_doctor_tells_a_port_that_does_not_speak_from_a_daemon(
+def test_doctor_distinguishes_a_silent_port_from_a_daemon(
     greedw: Callable[..., Any], busy_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service_detection, "PROBE_TIMEOUT_S", 0.2)
     silent = greedw("doctor", f"127.0.0.1:{busy_port}")
     assert silent.code == Exit.DEGRADED
-    assert "does not speak" in silent.out
+    assert "sends nothing" in silent.out
 
 
 @pytest.mark.parametrize(
     ("answer", "words"),
     [
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "is no daemon of greedw"),
-        (b"", "hangs up without a word"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "is not a greedw daemon"),
+        (b"", "closes them without a response"),
         (encode(Refused(RefusalCode.CLUSTER, "another cluster")), "without encryption"),
     ],
 )
-def test_doctor_of_an_address_says_who_answers_there(
+def test_doctor_of_an_address_identifies_the_responding_service(
     answer: bytes, words: str, greedw: Callable[..., Any]
 ) -> None:
     class Answering(socketserver.BaseRequestHandler):

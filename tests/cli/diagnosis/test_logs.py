@@ -1,4 +1,4 @@
-"""``greedw logs``: where it finds the log."""
+"""How ``greedw logs`` locates the log."""
 
 import os
 import signal
@@ -21,7 +21,7 @@ Run = Callable[..., Any]
 
 @pytest.fixture(autouse=True)
 def _alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Keep this machine's own services out, and what the command changes before it is replaced."""
+    """Hide the host's services, and restore the SIGPIPE handler that the command changes."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path / "units")
     before = signal.getsignal(signal.SIGPIPE)
@@ -31,7 +31,7 @@ def _alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Path]:
-    """A state directory whose daemon is a process that only logs, and answers nothing."""
+    """Yield a state directory with a fake daemon that logs but never responds."""
     directory = tmp_path / "node"
     directory.mkdir()
     program = "import sys, time; print('one\\ntwo\\nthree', file=sys.stderr); time.sleep(60)"
@@ -49,7 +49,7 @@ def node(tmp_path: Path) -> Iterator[Path]:
         daemon.kill()
 
 
-def test_file_that_the_daemon_logs_to_is_shown_even_if_it_hangs(node: Path) -> None:
+def test_log_file_is_shown_even_if_the_daemon_hangs(node: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-P", "-m", "greedw_cli", "logs", "-n", "2", "--state-dir", str(node)],
         capture_output=True, text=True, timeout=30, check=False,
@@ -57,7 +57,7 @@ def test_file_that_the_daemon_logs_to_is_shown_even_if_it_hangs(node: Path) -> N
     assert (done.returncode, done.stdout, done.stderr) == (Exit.DONE, "two\nthree\n", "")
 
 
-def test_control_characters_in_a_followed_log_are_escaped_and_tail_ends_with_the_command(
+def test_follow_escapes_control_characters_and_tail_exits_with_the_command(
     node: Path, tmp_path: Path
 ) -> None:
     command = [sys.executable, "-P", "-m", "greedw_cli", "logs", "-fn1", "--state-dir", str(node)]
@@ -74,7 +74,7 @@ def test_control_characters_in_a_followed_log_are_escaped_and_tail_ends_with_the
         assert process.communicate(timeout=30) == (b"", b"")  # tail holds stderr while it runs
 
 
-def test_journal_of_the_installed_service_is_shown_the_user_s_first(
+def test_journal_of_the_installed_service_is_shown_preferring_the_user_unit(
     greedw: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun: list[str] = []
@@ -95,10 +95,10 @@ def test_journal_of_the_installed_service_is_shown_the_user_s_first(
     ]
 
 
-def test_log_that_nobody_keeps_is_said_to_be_so(greedw: Run, tmp_path: Path) -> None:
+def test_missing_log_is_reported_with_a_hint(greedw: Run, tmp_path: Path) -> None:
     answer = greedw("logs", "--state-dir", tmp_path / "none")
     assert answer.code == Exit.NOT_RUNNING
-    assert "there is no service whose log could be shown" in answer.err
+    assert "no service is installed" in answer.err
     program = [sys.executable, "-c", "input()"]
     with subprocess.Popen(program, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL) as daemon:
         with pytest.raises(DaemonError, match=f"the daemon logs to {os.devnull}") as caught:

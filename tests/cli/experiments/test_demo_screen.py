@@ -9,7 +9,7 @@ from greedw_cli.experiments.demo_screen import DemoScreen
 
 
 @pytest.mark.parametrize(("width", "end"), [(72, 72), (80, 80), (200, 80)])
-def test_times_of_the_stages_end_in_one_column_within_the_screen(width: int, end: int) -> None:
+def test_stage_times_are_right_aligned_within_the_screen(width: int, end: int) -> None:
     console = Console(file=io.StringIO(), width=width, force_terminal=True, color_system=None)
     screen = DemoScreen(console, ["lab-0"])
     with console.capture() as captured:
@@ -23,7 +23,7 @@ def test_times_of_the_stages_end_in_one_column_within_the_screen(width: int, end
     assert "... 4 members, 11 of 12 links measured " in lines[1]
 
 
-def test_stage_that_takes_long_says_why_while_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_stage_shows_its_hint_while_running(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demo_screen, "REPORT_AFTER_S", 0.01)
     written = io.StringIO()
     screen = DemoScreen(Console(file=written, width=80), [])

@@ -1,4 +1,4 @@
-"""What the demo says in the end, also where it did not go as it should."""
+"""The demo's final summary, including runs that went wrong."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -36,17 +36,17 @@ AUDIT: dict[str, Any] = {
 
 @pytest.fixture
 def summary(make_job: Callable[..., JobDetails]) -> Callable[..., str]:
-    """Return the summary of a demo of two machines as it looks on a terminal of 80 columns."""
+    """Return a function that renders the summary of a two-machine demo in 80 columns."""
 
     def text(*, audit: dict[str, Any] | None = None, **changes: Any) -> str:
         node = msgspec.convert(STATUS, NodeDetails)
         usual: dict[str, Any] = {
             "job": make_job(state="finished", round=100, rounds=100, accuracy=0.945),
             "seconds": 30.0,
-            "alone_s": 51.0,
+            "solo_s": 51.0,
             "outage": Outage("lab-1", 8.0, 30, 14.5, 48),
             "round_ms_median": 300.0,
-            "working": node,
+            "running": node,
             "final": node,
             "speeds": {"lab-0": 1600, "lab-1": 1280},
             "digests": {"lab-0": "ab", "lab-1": "ab"},
@@ -62,7 +62,9 @@ def summary(make_job: Callable[..., JobDetails]) -> Callable[..., str]:
     return text
 
 
-def test_summary_says_first_what_it_was_good_for(summary: Callable[..., str]) -> None:
+def test_summary_starts_with_the_comparison_to_a_single_machine(
+    summary: Callable[..., str],
+) -> None:
     assert (
         summary()
         == """
@@ -70,25 +72,25 @@ Done in 30.0 s. The fastest machine alone would have taken 51.0 s.
 
   machine  digits/s  computed
   lab-0       1,600    60,000
-  lab-1       1,280    20,000  killed after 8.0 s, back after 14.5 s
+  lab-1       1,280    20,000  killed after 8.0 s, rejoined after 14.5 s
 
-Each digit counted once in every epoch, and both replicas are identical.
+Each digit was counted once per epoch, and both replicas are identical.
 Accuracy 94.5 % on 2,000 held-out digits (not the official test set).
 State and logs are kept in /kept.
-Next: greedw init here, greedw invite, and greedw join on another machine."""
+Next: greedw init and greedw invite here, then greedw join on another machine."""
     )
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "expected"),
     [
         ({"seconds": 60.0}, "taken 51.0 s.\nThis computer is too busy"),
-        ({"outage": Outage("lab-1", 8.0, 30)}, "killed after 8.0 s, not back before the end"),
+        ({"outage": Outage("lab-1", 8.0, 30)}, "killed after 8.0 s, did not rejoin before the end"),
         ({"digests": {"lab-0": "ab", "lab-1": "cd"}}, "THE 2 REPLICAS DIFFER."),
-        ({"audit": {"complete": False, "samples": 79_200}}, "COUNTED ONCE: 79,200 of 80,000"),
+        ({"audit": {"complete": False, "samples": 79_200}}, "WAS COUNTED ONCE: 79,200 of 80,000"),
     ],
 )
-def test_summary_does_not_hide_what_went_wrong(
-    changes: dict[str, Any], said: str, summary: Callable[..., str]
+def test_summary_reports_problems(
+    changes: dict[str, Any], expected: str, summary: Callable[..., str]
 ) -> None:
-    assert said in summary(**changes)
+    assert expected in summary(**changes)

@@ -14,14 +14,14 @@ def send(number: signal.Signals) -> None:
 @pytest.mark.parametrize(
     ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)]
 )
-def test_first_signal_raises_and_names_the_exit_code(number: signal.Signals, code: int) -> None:
+def test_first_signal_raises_and_sets_the_exit_code(number: signal.Signals, code: int) -> None:
     with InterruptHandler(on_repeat=lambda: None) as interruptions:
         with pytest.raises(Interrupted):
             send(number)
         assert interruptions.exit_code == code
 
 
-def test_signal_inside_a_held_block_raises_at_its_end() -> None:
+def test_signal_inside_a_deferred_block_raises_at_its_end() -> None:
     reached: list[int] = []
 
     def block(interruptions: InterruptHandler) -> None:
@@ -34,7 +34,7 @@ def test_signal_inside_a_held_block_raises_at_its_end() -> None:
     assert reached
 
 
-def test_exception_that_python_dropped_is_raised_again_by_the_next_held_block(
+def test_exception_that_python_dropped_is_raised_again_by_the_next_deferred_block(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     dropped: list[object] = []
@@ -55,7 +55,7 @@ def test_exception_that_python_dropped_is_raised_again_by_the_next_held_block(
             pass
 
 
-def test_later_signals_only_hurry() -> None:
+def test_repeated_signals_only_call_on_repeat() -> None:
     hurried: list[int] = []
     with InterruptHandler(on_repeat=lambda: hurried.append(1)) as interruptions:
         with pytest.raises(Interrupted):
@@ -66,14 +66,14 @@ def test_later_signals_only_hurry() -> None:
     assert len(hurried) == 2
 
 
-def test_signal_during_the_clean_up_is_remembered_and_does_not_raise() -> None:
+def test_signal_during_cleanup_is_recorded_and_does_not_raise() -> None:
     with InterruptHandler(on_repeat=lambda: None) as interruptions:
         interruptions.stop_raising()
         send(signal.SIGINT)
         assert interruptions.exit_code == 130
 
 
-def test_handlers_are_those_of_before_afterwards() -> None:
+def test_previous_handlers_are_restored() -> None:
     before = [signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)]
     with InterruptHandler(on_repeat=lambda: None):
         assert signal.getsignal(signal.SIGTERM) not in before
@@ -81,7 +81,7 @@ def test_handlers_are_those_of_before_afterwards() -> None:
     assert after == before
 
 
-def test_hang_up_that_was_ignored_before_does_not_end_the_command() -> None:
+def test_ignored_sighup_stays_ignored() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         with InterruptHandler(on_repeat=lambda: None) as interruptions:

@@ -1,4 +1,4 @@
-"""``greedw simulate``: its answer, its exit codes, and the wording of what failed."""
+"""Output, exit codes and failure messages of ``greedw simulate``."""
 
 import contextlib
 import json
@@ -21,7 +21,7 @@ Simulate = Callable[..., tuple[int, str]]
 
 @pytest.fixture
 def simulate(greedw: Callable[..., Any]) -> Simulate:
-    """Run the command in one process, where a planted fault is in force too."""
+    """Run the command in this process, so that an applied mutant takes effect."""
 
     def run(*arguments: str) -> tuple[int, str]:
         answer = greedw("simulate", "--jobs", "1", *arguments)
@@ -32,13 +32,13 @@ def simulate(greedw: Callable[..., Any]) -> Simulate:
 
 @pytest.fixture
 def faulty() -> Generator[Mutant]:
-    """Let the nodes have a fault that shows within a few runs."""
+    """Apply a mutant that the simulator detects within a few runs."""
     mutant = next(m for m in MUTANTS if m.name == "one-promise-is-enough")
     with mutant.apply():
         yield mutant
 
 
-def test_json_answer_is_one_object_with_the_documented_fields_for_clean_seeds(
+def test_json_for_passing_seeds_is_one_object_with_the_documented_fields(
     simulate: Simulate,
 ) -> None:
     code, output = simulate("--seeds", "2:5", "--profile", "one", "--json")
@@ -55,7 +55,7 @@ def test_json_answer_is_one_object_with_the_documented_fields_for_clean_seeds(
     assert "mutants" not in answer
 
 
-def test_summary_says_how_many_seeds_rounds_and_faults_for_people(simulate: Simulate) -> None:
+def test_text_summary_counts_seeds_violations_and_stalls(simulate: Simulate) -> None:
     code, output = simulate("--seeds", "3", "--profile", "one", "--faults", "none")
     assert code == 0
     assert output.startswith("1 seed in 0:00:")
@@ -63,13 +63,13 @@ def test_summary_says_how_many_seeds_rounds_and_faults_for_people(simulate: Simu
 
 
 @pytest.mark.usefixtures("faulty")
-def test_failing_seed_ends_with_code_1_its_replay_and_the_faults_that_it_takes(
+def test_failing_seed_exits_with_1_and_prints_its_replay_command_and_minimal_faults(
     simulate: Simulate,
 ) -> None:
     code, output = simulate("--seeds", "5:8", "--profile", "three")
     assert code == 1
     assert ": violation: ballot " in output
-    assert "  repeat: greedw simulate --seeds " in output
+    assert "  replay: greedw simulate --seeds " in output
     assert " --profile three --only " in output
     assert " of a quorum" in output or "was not promised by a quorum" in output
 
@@ -85,7 +85,9 @@ def test_replay_of_a_shrunk_run_fails_again(simulate: Simulate) -> None:
     assert json.loads(output)["violations"] == 1
 
 
-def test_mutants_are_told_with_the_seeds_that_it_took_to_find_them(simulate: Simulate) -> None:
+def test_mutants_are_reported_with_the_number_of_seeds_needed_to_detect_them(
+    simulate: Simulate,
+) -> None:
     code, output = simulate("--mutant", "one-promise-is-enough", "--json")
     assert code == 0
     answer = json.loads(output)
@@ -116,7 +118,7 @@ def test_mutants_are_told_with_the_seeds_that_it_took_to_find_them(simulate: Sim
         ("--nodes", "65"),
     ],
 )
-def test_wrong_options_end_with_code_2_before_anything_runs(
+def test_invalid_options_exit_with_2_before_anything_runs(
     arguments: tuple[str, ...], simulate: Simulate
 ) -> None:
     code, output = simulate(*arguments)
@@ -125,9 +127,9 @@ def test_wrong_options_end_with_code_2_before_anything_runs(
 
 
 class Simulation:
-    """Endless seeds in two processes, as in the background of a shell.
+    """A long simulation in two processes, started like a shell's background job.
 
-    It has a terminal, on which it shows at once when the first one is done.
+    Standard error is a terminal, so the progress display shows when the first seed finishes.
     """
 
     def __init__(self) -> None:
@@ -146,16 +148,16 @@ class Simulation:
         self.children: set[int] = set()
 
     def begin(self) -> None:
-        """Wait until a seed is done."""
+        """Wait until the first seed has finished."""
         while "seed " not in self.shown:
             self._look()
         self.children = {child for child, parent in running().items() if parent == self.process.pid}
         assert len(self.children) >= 2
 
     def ended(self) -> str:
-        """Return what it has answered."""
+        """Wait for the process to exit and return its standard output."""
         output, _ = self.process.communicate(timeout=60)
-        with contextlib.suppress(OSError):  # as nobody has the terminal any more
+        with contextlib.suppress(OSError):  # raised once no process has the terminal open
             while True:
                 self._look()
         return output
@@ -177,7 +179,7 @@ def simulation() -> Generator[Simulation]:
 
 
 def running() -> dict[int, int]:
-    """Return the processes that run, with the one that has started each."""
+    """Return the parent pid of every running process, by pid."""
     found: dict[int, int] = {}
     for entry in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
@@ -188,7 +190,7 @@ def running() -> dict[int, int]:
 
 
 def end(processes: set[int], *, within_s: float = 30.0) -> bool:
-    """Tell whether processes end in time."""
+    """Return whether the processes exit within the timeout."""
     deadline_s = time.monotonic() + within_s
     while time.monotonic() < deadline_s:
         if not processes & running().keys():
@@ -199,7 +201,7 @@ def end(processes: set[int], *, within_s: float = 30.0) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
-def test_signal_ends_it_and_its_processes_with_the_report(
+def test_signal_stops_the_command_and_its_children_and_prints_the_report(
     simulation: Simulation, number: signal.Signals, code: int
 ) -> None:
     simulation.process.send_signal(number)
@@ -210,6 +212,6 @@ def test_signal_ends_it_and_its_processes_with_the_report(
     assert end(simulation.children)
 
 
-def test_processes_end_when_the_command_is_killed(simulation: Simulation) -> None:
+def test_children_exit_when_the_command_is_killed(simulation: Simulation) -> None:
     simulation.process.kill()
     assert end(simulation.children)

@@ -1,4 +1,4 @@
-"""``greedw check``: what it says of each kind of file, and that it takes no cluster."""
+"""Output of ``greedw check`` for each kind of file; the command needs no cluster."""
 
 import gzip
 import json
@@ -44,7 +44,7 @@ ANSWERS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("kind", FILES)
-def test_each_kind_is_told_and_described(kind: str, tmp_path: Path, greedw: Run) -> None:
+def test_each_kind_is_detected_and_described(kind: str, tmp_path: Path, greedw: Run) -> None:
     name, text = FILES[kind]
     (tmp_path / name).write_text(text, encoding="utf-8")
     answer = json.loads(greedw("check", str(tmp_path / name), "--json").out)
@@ -54,7 +54,7 @@ def test_each_kind_is_told_and_described(kind: str, tmp_path: Path, greedw: Run)
     assert answer == ANSWERS[kind]
 
 
-def test_people_get_a_line_and_notes(tmp_path: Path, greedw: Run) -> None:
+def test_text_output_is_a_summary_line_and_notes(tmp_path: Path, greedw: Run) -> None:
     (tmp_path / "texts").write_text(TEXTS, encoding="utf-8")
     (tmp_path / "vectors").write_bytes(gzip.compress(VECTORS.encode()))
     assert greedw("check", str(tmp_path / "texts")).out.splitlines() == [
@@ -62,22 +62,22 @@ def test_people_get_a_line_and_notes(tmp_path: Path, greedw: Run) -> None:
         "note: labels are in the column 'Category', texts in 'Message'",
     ]
     answer = greedw("check", str(tmp_path / "vectors"), "--for", str(tmp_path / "texts"))
-    assert answer.out.startswith("vectors for 2 of 6 words; 3 words")
+    assert answer.out.startswith("vectors for 2 of 6 words; the file has 3 words")
 
 
-def test_nothing_of_a_secret_is_told(tmp_path: Path, greedw: Run) -> None:
+def test_token_secret_is_never_printed(tmp_path: Path, greedw: Run) -> None:
     (tmp_path / "token").write_text(TOKEN)
-    told = "".join(
+    output = "".join(
         greedw("check", str(tmp_path / "token"), *options).out for options in ((), ("--json",))
     )
-    assert "192.0.2.14" in told
+    assert "192.0.2.14" in output
     body = TOKEN.replace("-", "")
-    assert not any(body[at : at + 8] in told.replace("-", "") for at in range(len(body) - 8))
-    assert SECRET.hex() not in told
+    assert not any(body[at : at + 8] in output.replace("-", "") for at in range(len(body) - 8))
+    assert SECRET.hex() not in output
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("__label__good soup\n", "fastText"),
         ("<!DOCTYPE html>\n<html>", "a web page"),
@@ -85,27 +85,27 @@ def test_nothing_of_a_secret_is_told(tmp_path: Path, greedw: Run) -> None:
         (TOKEN[:20], "the token is cut short"),
     ],
 )
-def test_a_refusal_is_an_answer_with_its_own_code(
-    text: str, told: str, tmp_path: Path, greedw: Run
+def test_rejected_file_is_reported_with_the_incompatible_exit_code(
+    text: str, expected: str, tmp_path: Path, greedw: Run
 ) -> None:
     (tmp_path / "file").write_text(text)
     answer = greedw("check", str(tmp_path / "file"), "--json")
     assert answer.code == Exit.INCOMPATIBLE
     refusal = json.loads(answer.out)
     assert set(refusal) == {"schema", "error", "hint"}
-    assert told in refusal["error"]
+    assert expected in refusal["error"]
     answer = greedw("check", str(tmp_path / "file"))
     assert (answer.code, answer.out) == (Exit.INCOMPATIBLE, "")
-    assert told in answer.err
+    assert expected in answer.err
 
 
-def test_a_file_that_is_not_there_is_refused_alike(tmp_path: Path, greedw: Run) -> None:
+def test_missing_file_is_rejected_with_the_same_exit_code(tmp_path: Path, greedw: Run) -> None:
     answer = greedw("check", tmp_path / "texts.tsv", "--json")
     assert answer.code == Exit.INCOMPATIBLE
-    assert "there is no" in json.loads(answer.out)["error"]
+    assert "does not exist" in json.loads(answer.out)["error"]
 
 
-def test_a_job_is_refused_as_the_daemon_would_refuse_it(tmp_path: Path, greedw: Run) -> None:
+def test_job_file_is_validated_like_the_daemon_does(tmp_path: Path, greedw: Run) -> None:
     (tmp_path / "job.toml").write_text("kind = 'text-cnn'\noptimizer = 'adam'\nmomentum = 0.5\n")
     answer = greedw("check", str(tmp_path / "job.toml"), "--json")
     assert answer.code == Exit.INCOMPATIBLE
@@ -140,12 +140,12 @@ def test_a_job_is_refused_as_the_daemon_would_refuse_it(tmp_path: Path, greedw: 
         ("texts", "label;text\n1;5\n0;3\n"),
     ],
 )
-def test_a_kind_is_told_from_the_lines(kind: str, text: str, tmp_path: Path) -> None:
+def test_kind_is_detected_from_the_content(kind: str, text: str, tmp_path: Path) -> None:
     (tmp_path / "file").write_text(text)
     assert kind_of(tmp_path / "file") is FileKind(kind)
 
 
-def test_a_kind_may_be_said(tmp_path: Path, greedw: Run) -> None:
+def test_kind_option_overrides_detection(tmp_path: Path, greedw: Run) -> None:
     (tmp_path / "file").write_text("one\ntwo\n")
     assert "names for 2 nodes" in greedw("check", str(tmp_path / "file")).out
     assert "2 texts" in greedw("check", str(tmp_path / "file"), "--kind", "texts").out

@@ -1,4 +1,4 @@
-"""``greedw check`` names the rows of a table of texts that are probably mistakes."""
+"""``greedw check`` reports suspicious rows in a table of texts."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -45,7 +45,7 @@ def test_prose_with_commas_has_no_labels(greedw: Run, tmp_path: Path) -> None:
 def test_cells_in_unnamed_columns_are_noted(greedw: Run, tmp_path: Path) -> None:
     rows = (f"{row},," for row in ("label,text", *ROWS))
     answer = greedw("check", write(tmp_path / "soups.csv", *rows, SPILLED))
-    assert "note: cells in columns without a name are left out: line 22 of" in answer.out
+    assert "note: cells in unnamed columns are ignored: line 22 of" in answer.out
 
 
 def test_classes_with_a_single_text_are_named_by_check_and_train(
@@ -65,4 +65,4 @@ def test_label_that_only_the_test_file_has_is_named_with_its_line(
 ) -> None:
     write(tmp_path / "train.csv", *ROWS)
     write(tmp_path / "test.csv", *ROWS, "Total,20")
-    assert "'Total' among the held-out texts alone (line 21)" in greedw("check", tmp_path).err
+    assert "'Total' only in the held-out texts (line 21)" in greedw("check", tmp_path).err

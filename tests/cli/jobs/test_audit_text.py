@@ -35,7 +35,7 @@ SPEC = JobSpec(
 
 
 def record(rounds: list[int], *, done: int = 12, **changes: Any) -> JobRecord:
-    """Return a job whose ``rounds`` were counted, four an epoch, shared 200 to 50."""
+    """Return a job record that counts ``rounds``: four per epoch, with shares 200 and 50."""
     spec = msgspec.structs.replace(SPEC, **changes)
     parts = tuple(
         Contribution(MemberId(node, Incarnation(1)), start, units)
@@ -54,7 +54,7 @@ def report(*arguments: Any, **options: Any) -> AuditReport:
     return audit(record(*arguments, **options), lambda node: "ab"[NODES.index(node)])
 
 
-def test_complete_audit_says_so_first_and_then_what_it_rests_on() -> None:
+def test_complete_audit_prints_the_verdict_and_then_the_evidence() -> None:
     assert list(audit_lines(report(list(range(12))))) == [
         "audit       complete: each sample of each round was counted once",
         "job         mnist-2nn-3f09ac, finished, round 12 of 12",
@@ -62,18 +62,18 @@ def test_complete_audit_says_so_first_and_then_what_it_rests_on() -> None:
         "epochs      1 to 3: 1,000 of 1,000 samples each",
         "nodes       a: 2,400 samples (80.0 %)",
         "            b: 600 samples (20.0 %)",
-        "witness     this node has seen every round committed",
+        "witness     this node saw every round committed",
     ]
 
 
-def test_audit_of_ranks_counts_blocks_of_edges_and_rounds() -> None:
+def test_pagerank_audit_counts_edge_blocks_and_rounds() -> None:
     lines = list(audit_lines(report([0, 1], done=2, batch=250, samples=250), RANKING))
     assert lines[0] == "audit       complete: each block of each round was counted once"
     assert lines[2] == "blocks      500 of 500 blocks counted"
     assert lines[3] == "rounds      1 to 2: 250 of 250 blocks each"
 
 
-def test_incomplete_audit_names_what_is_missing_and_what_is_doubled() -> None:
+def test_incomplete_audit_lists_missing_and_doubled_rounds() -> None:
     lines = list(audit_lines(report([0, 1, 2, 5, 6, 6, 6, 7, 8, 9, 10, 11])))
     assert lines[0].startswith("audit       NOT complete")
     assert "missing     4 to 5" in lines
@@ -83,16 +83,16 @@ def test_incomplete_audit_names_what_is_missing_and_what_is_doubled() -> None:
     assert "            3: 1,000 of 1,000 samples" in lines
 
 
-def test_audit_of_a_resumed_job_names_the_job_before_it() -> None:
+def test_audit_of_a_resumed_job_names_the_previous_job() -> None:
     found = report([5, 6, 7, 8, 9, 10, 11], first_round=5, resumed_from=JobId("mnist-2nn-000000"))
     assert found.complete
     assert (
-        "            goes on after 5 rounds of mnist-2nn-000000, which has its own audit"
+        "            resumed after 5 rounds of mnist-2nn-000000, which has its own audit"
         in list(audit_lines(found))
     )
 
 
-def test_audit_names_rounds_that_this_node_did_not_see_itself() -> None:
+def test_audit_lists_rounds_that_this_node_did_not_witness() -> None:
     told = msgspec.structs.replace(
         record(list(range(12))), unwitnessed=(Rounds(0, 4), Rounds(6, 7))
     )
@@ -100,12 +100,12 @@ def test_audit_names_rounds_that_this_node_did_not_see_itself() -> None:
     assert line.endswith(": 1 to 4, 7")
 
 
-def test_audit_that_nobody_told_this_node_is_unknown() -> None:
+def test_audit_is_unknown_without_an_audit_trail() -> None:
     unknown = msgspec.structs.replace(record([]), trail=None)
     lines = list(audit_lines(audit(unknown, str)))
     assert len(lines) == 3
     assert lines[0].startswith("audit       unknown")
-    assert "ask another member" in lines[2]
+    assert "on another member" in lines[2]
 
 
 @pytest.fixture
@@ -137,5 +137,5 @@ def test_command_exits_with_1_unless_the_audit_is_complete(
     assert "missing     3" in text.out
     stranger = greedw("jobs", "audit", "mnist-9", *here)
     assert stranger.code == Exit.FAILED
-    assert "ask another member: greedw jobs audit mnist-9 there" in " ".join(stranger.err.split())
+    assert "run greedw jobs audit mnist-9 on another member" in " ".join(stranger.err.split())
     assert greedw("jobs", *here).out.splitlines()[1].startswith("mnist-2nn-3f09ac  finished  12/12")

@@ -1,4 +1,4 @@
-"""The curves of a job are read once, whatever becomes of its files, and the time left is steady."""
+"""Incremental reading of a job's curves across file rotation, and the time-left estimate."""
 
 import json
 from collections.abc import Callable, Iterable
@@ -29,7 +29,7 @@ def rounds_of(curves: JobCurves) -> list[int]:
     return [point.round for point in curves.rounds.points]
 
 
-def test_each_round_is_read_once_though_files_are_moved_meanwhile(tmp_path: Path) -> None:
+def test_each_round_is_read_once_across_file_rotation(tmp_path: Path) -> None:
     history = CurveHistory(tmp_path, "job-1")
     assert history.update(()) == []
     now = write(tmp_path, "job-1", [(1, 1), (2, 2)])
@@ -46,23 +46,24 @@ def test_each_round_is_read_once_though_files_are_moved_meanwhile(tmp_path: Path
     assert rounds_of(history.update(())[0]) == [1, 2, 3, 4, 5, 6]
 
 
-def test_curve_begins_with_the_first_round_also_of_files_that_are_gone(tmp_path: Path) -> None:
+def test_curve_starts_at_the_first_round_even_if_its_file_was_deleted(tmp_path: Path) -> None:
     history = CurveHistory(tmp_path, "job-1")
     write(tmp_path, "job-1", [(1, 1)])
     assert rounds_of(history.update(())[0]) == [1]
-    # Nobody looked for so long that both files are others.
+    # Both files were rotated since the last update.
     thin = JobCurves()
     for number in range(1, 4):
         thin.rounds.add(number, number, 10, 0.5)
     thin.write(tmp_path / DIRECTORY / "job-1.thin.jsonl")
     (tmp_path / DIRECTORY / "job-1.jsonl").unlink()
-    # The daemon was killed after it had kept the first of these, and before it dropped the file.
+    # The daemon was killed after it added round 3 to the thinned file, and before it deleted the
+    # old file.
     write(tmp_path, "job-1", [(3, 3), (4, 4)], suffix=".old")
     write(tmp_path, "job-1", [(5, 5)])
     assert rounds_of(history.update(())[0]) == [1, 2, 3, 4, 5]
 
 
-def test_jobs_that_one_was_resumed_from_come_first_up_to_where_it_went_on(
+def test_curves_of_previous_jobs_come_first_and_end_at_the_resume_round(
     tmp_path: Path, make_job: MakeJob
 ) -> None:
     write(tmp_path, "one", [(n, n) for n in range(1, 9)])
@@ -81,12 +82,12 @@ def test_jobs_that_one_was_resumed_from_come_first_up_to_where_it_went_on(
     ]
 
 
-def test_time_left_is_that_of_the_last_tenth_and_counts_down(
+def test_time_left_uses_the_last_tenth_of_the_job_and_counts_down(
     tmp_path: Path, make_job: MakeJob
 ) -> None:
     job = make_job(id="job-1", rounds=20_000)
     assert seconds_left(tmp_path, job) is None
-    # A round a second, but for a busy minute in the end; in two files.
+    # One round per second, except for a slower final minute; split across two files.
     steady = [(float(n), n) for n in range(1, 9_941)]
     write(tmp_path, "job-1", steady[:7_000], suffix=".old")
     write(tmp_path, "job-1", [*steady[7_000:], *((9_940 + 1.5 * n, 9_940 + n) for n in range(41))])
@@ -101,7 +102,7 @@ def test_time_left_is_that_of_the_last_tenth_and_counts_down(
 
 @pytest.mark.parametrize("rounds", [3, 50, 500])
 @pytest.mark.parametrize("moved", [2_000, 2_999])
-def test_hours_of_waiting_do_not_count_for_the_time_left(
+def test_long_wait_does_not_affect_the_time_left(
     tmp_path: Path, make_job: MakeJob, rounds: int, moved: int
 ) -> None:
     lines = [(n, n) for n in range(1, 3_000)] + [(20_000 + n, 3_000 + n) for n in range(rounds)]
@@ -112,7 +113,7 @@ def test_hours_of_waiting_do_not_count_for_the_time_left(
     assert seconds_left(tmp_path, job, newest_s) == pytest.approx(1_000, rel=0.01)
 
 
-def test_curves_fit_beside_their_figures_on_any_terminal(make_job: MakeJob) -> None:
+def test_sparklines_and_their_values_fit_any_terminal_width(make_job: MakeJob) -> None:
     curves = JobCurves()
     for number in range(1, 200):
         curves.rounds.add(number, number, 10, 2 / number)

@@ -1,4 +1,4 @@
-"""What ``greedw train`` takes from its options and from a file."""
+"""Options of ``greedw train``, from the command line and from a file."""
 
 import os
 from collections.abc import Callable
@@ -34,7 +34,7 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_file_says_what_options_do_and_options_win(file: Path) -> None:
+def test_file_sets_options_and_the_command_line_overrides_them(file: Path) -> None:
     order = build_request({"epochs": 3, "weight-decay": None, "optimizer": "adam"}, file)
     assert order == {
         "kind": "mnist-cnn",
@@ -51,11 +51,11 @@ def test_a_file_says_what_options_do_and_options_win(file: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "expected"),
     [
         ("weight_decay = 1", "did you mean 'weight-decay'"),
         ("optimiser = 'adam'", "did you mean 'optimizer'"),
-        ("xyz = 1", "there are: kind, data"),
+        ("xyz = 1", "valid keys: kind, data"),
         ("[optimizer]\nkind = 'adam'", "one of: sgd, momentum"),
         ("optimizer = 'lion'", "one of: sgd, momentum"),
         ("epochs = 2.5", "whole number from 1"),
@@ -63,26 +63,26 @@ def test_a_file_says_what_options_do_and_options_win(file: Path) -> None:
         ("lr = nan", "above 0"),
         ("lr = 'much'", "above 0"),
         ("epochs = '2.5'", "whole number from 1"),
-        ("[train]\nepochs = 5", "no sections"),
+        ("[train]\nepochs = 5", "sections are not supported"),
         ("target-accuracy = 98", "0.98 is 98 %"),
-        ("data = ' '", "names no folder"),
-        ("epochs = ", "is no TOML"),
-        ("# \x81", "is no text in UTF-8"),
+        ("data = ' '", "must not be empty"),
+        ("epochs = ", "is not valid TOML"),
+        ("# \x81", "is neither UTF-8"),
     ],
 )
-def test_what_is_wrong_in_a_file_is_told_with_its_place(
-    line: str, words: str, tmp_path: Path
+def test_error_in_a_file_is_reported_with_its_path(
+    line: str, expected: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "job.toml"
     path.write_text(line, encoding="latin-1")
     with pytest.raises(typer.BadParameter) as caught:
         build_request({"kind": "mnist-2nn"}, path)
-    assert words in caught.value.message
+    assert expected in caught.value.message
     assert str(path) in caught.value.message + str(caught.value.param_hint)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
-def test_numbers_may_be_in_quotes_and_paths_begin_with_the_home(
+def test_numbers_may_be_quoted_and_paths_expand_the_home_directory(
     encoding: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
@@ -100,17 +100,17 @@ def test_numbers_may_be_in_quotes_and_paths_begin_with_the_home(
     }
 
 
-def test_texts_may_be_a_file_and_digits_may_not(tmp_path: Path) -> None:
+def test_data_may_be_a_file_for_texts_but_not_for_digits(tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text("data = 'texts.tsv'\nstatic = true", encoding="utf-8")
     (tmp_path / "texts.tsv").touch()
     order = build_request({"kind": "text-cnn"}, tmp_path / "job.toml")
     texts = str(tmp_path / "texts.tsv")
     assert order == {"kind": "text-cnn", "data_dir": texts, "static": True}
-    with pytest.raises(typer.BadParameter, match="give the folder that it is in"):
+    with pytest.raises(typer.BadParameter, match="specify the directory that contains it"):
         build_request({"kind": "mnist-2nn", "data": texts}, None)
 
 
-def test_data_may_be_where_the_path_is_no_utf_8(tmp_path: Path) -> None:
+def test_data_path_may_be_invalid_utf8(tmp_path: Path) -> None:
     folder = tmp_path / os.fsdecode(b"caf\xe9")
     folder.mkdir()
     url = f"{tmp_path.as_uri()}/caf%E9"
@@ -122,33 +122,35 @@ def test_data_may_be_where_the_path_is_no_utf_8(tmp_path: Path) -> None:
     assert build_request({"kind": "mnist-2nn", "data": str(folder / "digits")}, None) == wanted
 
 
-def test_a_file_that_is_none_is_named(tmp_path: Path) -> None:
+def test_unreadable_or_oversized_config_file_is_rejected(tmp_path: Path) -> None:
     large = tmp_path / "large"
     large.write_bytes(b"#" * 100_000)
-    for path, words in ((tmp_path, "cannot be read"), (large, "too large")):
-        with pytest.raises(typer.BadParameter, match=words):
+    for path, expected in ((tmp_path, "cannot be read"), (large, "too large")):
+        with pytest.raises(typer.BadParameter, match=expected):
             build_request({"kind": "mnist-2nn"}, path)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "expected"),
     [
         ([], "one of: mnist-2nn, mnist-cnn"),
         (["mnist-3nn"], "one of: mnist-2nn, mnist-cnn"),
         (["mnist-2nn", "--optimizer", "lion"], "adamw"),
         (["mnist-2nn", "--weight-decay", "-1"], "from 0 to 1000"),
-        (["mnist-2nn", "--clip-norm", "nan"], "0, which clips nothing"),
+        (["mnist-2nn", "--clip-norm", "nan"], "0 to disable clipping"),
         (["mnist-2nn", "--evaluate-every", "0"], "whole number from 1"),
         (["mnist-2nn", "--config", "/nowhere/job.toml"], "No such file"),
     ],
 )
-def test_wrong_options_are_told_in_words(arguments: list[str], words: str, greedw: Run) -> None:
+def test_invalid_options_have_readable_errors(
+    arguments: list[str], expected: str, greedw: Run
+) -> None:
     answer = greedw("train", *arguments)
     assert answer.code == Exit.WRONG_USAGE
-    assert words in " ".join(answer.err.replace("│", " ").split())
+    assert expected in " ".join(answer.err.replace("│", " ").split())
 
 
-def test_program_is_named_by_its_file_which_is_beside_the_file_of_options(tmp_path: Path) -> None:
+def test_program_path_is_relative_to_the_config_file(tmp_path: Path) -> None:
     file = tmp_path / "job.toml"
     file.write_text('kind = "tiny.py"\nmicro-batch = 4\nprecision = "bfloat16"\n', encoding="utf-8")
     order = build_request({}, file)
@@ -161,32 +163,34 @@ def test_program_is_named_by_its_file_which_is_beside_the_file_of_options(tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("told", "words"),
+    ("fields", "expected"),
     [
-        ({"kind": "program"}, "no job called 'program'"),
+        ({"kind": "program"}, "unknown job kind 'program'"),
         ({"kind": "program", "program": "../../etc"}, "program"),
-        ({"kind": "program", "program": "0" * 32, "data_dir": "/srv"}, "reads its data itself"),
-        ({"kind": "mnist-2nn", "micro_batch": 4}, "is no program of yours"),
-        ({"kind": "mnist-2nn", "precision": "bfloat16"}, "is no program of yours"),
+        ({"kind": "program", "program": "0" * 32, "data_dir": "/srv"}, "reads its own data"),
+        ({"kind": "mnist-2nn", "micro_batch": 4}, "not a program"),
+        ({"kind": "mnist-2nn", "precision": "bfloat16"}, "not a program"),
     ],
 )
-def test_program_and_other_models_take_their_own_options(told: dict[str, Any], words: str) -> None:
-    with pytest.raises(DaemonError, match=words) as refused:
-        JobRequest.parse(told)
+def test_programs_and_built_in_models_reject_each_others_options(
+    fields: dict[str, Any], expected: str
+) -> None:
+    with pytest.raises(DaemonError, match=expected) as refused:
+        JobRequest.parse(fields)
     assert refused.value.exit_code == Exit.WRONG_USAGE
 
 
-@pytest.mark.parametrize(("told", "steps"), [("auto", 0), ("17", 17)])
-def test_local_steps_are_a_number_or_auto_in_the_shell_and_in_a_file(
-    told: str, steps: int, tmp_path: Path
+@pytest.mark.parametrize(("value", "steps"), [("auto", 0), ("17", 17)])
+def test_local_steps_accept_a_number_or_auto_on_the_command_line_and_in_a_file(
+    value: str, steps: int, tmp_path: Path
 ) -> None:
-    assert build_request({"kind": "mnist-2nn", "local-steps": told}, None)["local_steps"] == steps
+    assert build_request({"kind": "mnist-2nn", "local-steps": value}, None)["local_steps"] == steps
     file = tmp_path / "job.toml"
-    file.write_text(f'kind = "mnist-2nn"\nlocal-steps = {told if steps else repr(told)}\n')
+    file.write_text(f'kind = "mnist-2nn"\nlocal-steps = {value if steps else repr(value)}\n')
     assert build_request({}, file)["local_steps"] == steps
 
 
-@pytest.mark.parametrize("told", ["0", "-3", "many", "1.5", "9" * 30])
-def test_other_local_steps_are_refused_with_what_they_may_be(told: str) -> None:
+@pytest.mark.parametrize("value", ["0", "-3", "many", "1.5", "9" * 30])
+def test_invalid_local_steps_are_rejected_with_the_valid_range(value: str) -> None:
     with pytest.raises(typer.BadParameter, match="from 1 to 1,000,000, or auto"):
-        build_request({"kind": "mnist-2nn", "local-steps": told}, None)
+        build_request({"kind": "mnist-2nn", "local-steps": value}, None)

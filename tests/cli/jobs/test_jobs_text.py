@@ -13,7 +13,7 @@ Make = Callable[..., JobStatus]
 DIGEST = "7f3a9c0e5b11d2a4"
 
 
-def test_table_fits_80_columns_with_every_id_whole(make_job: Make) -> None:
+def test_table_fits_80_columns_without_truncating_ids(make_job: Make) -> None:
     longest = make_job(
         id="mnist-cnn-3f09ac",
         state="preparing",
@@ -40,14 +40,14 @@ def test_table_fits_80_columns_with_every_id_whole(make_job: Make) -> None:
         ({"a": DIGEST, "b": DIGEST[:-1] + "5"}, "differ!"),
     ],
 )
-def test_replica_is_one_digest_only_where_all_agree(
+def test_replica_column_shows_a_digest_only_if_all_replicas_agree(
     digests: dict[str, str], shown: str, make_job: Make
 ) -> None:
     assert replica(make_job(digests=digests)) == shown
     assert job_lines([make_job(digests=digests)])[1].endswith(shown)
 
 
-def test_ranks_have_a_change_and_no_accuracy_wherever_a_job_is_shown(make_job: Make) -> None:
+def test_pagerank_job_shows_rank_change_instead_of_loss_and_accuracy(make_job: Make) -> None:
     ranks = make_job(
         id="pagerank-3f09ac", kind="pagerank", loss=1.2e-7, accuracy=None, held_out=0, round=84
     )
@@ -61,14 +61,14 @@ def test_ranks_have_a_change_and_no_accuracy_wherever_a_job_is_shown(make_job: M
     ended = result_sentence(ranks, 1.23, embedded=False)
     assert ended == "Done: change 1.20e-07, 84 rounds, 1.2 s."
     ended = result_sentence(make_job(kind="pagerank", round=20, rounds=20), 1, embedded=False)
-    assert "all 20 rounds that it was given" in ended
+    assert "reached the limit of 20 rounds" in ended
 
 
-def test_job_is_chosen_by_any_beginning_that_only_one_id_has(make_job: Make) -> None:
+def test_job_is_chosen_by_any_unique_id_prefix(make_job: Make) -> None:
     jobs = [make_job(id=name) for name in ("a-1", "a-12", "b-2")]
     assert choose_job(jobs, "b").id == "b-2"
     assert choose_job(jobs, "a-12").id == "a-12"
-    assert choose_job(jobs, "a-1").id == "a-1"  # it is an id, though another begins with it
+    assert choose_job(jobs, "a-1").id == "a-1"  # an exact match wins over a longer id
     with pytest.raises(DaemonError) as ambiguous:
         choose_job(jobs, "a")
     assert ambiguous.value.exit_code == Exit.WRONG_USAGE
@@ -78,7 +78,7 @@ def test_job_is_chosen_by_any_beginning_that_only_one_id_has(make_job: Make) -> 
             choose_job(jobs, wrong)
 
 
-def test_job_without_a_name_is_the_one_that_has_not_ended(make_job: Make) -> None:
+def test_default_job_is_the_only_active_one(make_job: Make) -> None:
     ended = [make_job(id=state, state=state) for state in ("finished", "stopped", "failed")]
     with pytest.raises(DaemonError, match="no job is running"):
         choose_job(ended, None)
@@ -87,6 +87,6 @@ def test_job_without_a_name_is_the_one_that_has_not_ended(make_job: Make) -> Non
         choose_job([make_job(id="a"), make_job(id="b", state="preparing")], None)
 
 
-def test_what_the_data_hold_is_below_the_job(make_job: Callable[..., JobStatus]) -> None:
+def test_data_description_is_shown_below_the_job(make_job: Callable[..., JobStatus]) -> None:
     job = make_job(about=("24 texts in 2 classes", "a note"), reason="stopped by a user")
     assert job_lines([job])[2:] == ["  24 texts in 2 classes", "  stopped by a user"]

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from greedw_cli.jobs.throughput import ThroughputMeter
 
 
-def test_pace_is_unknown_before_two_looks_differ() -> None:
+def test_throughput_is_unknown_until_a_round_completes() -> None:
     pace = ThroughputMeter()
     pace.record(5, 0.0)
     pace.record(5, 1.0)
@@ -13,7 +13,7 @@ def test_pace_is_unknown_before_two_looks_differ() -> None:
     assert pace.round_ms_median() is None
 
 
-def test_time_left_follows_the_present_pace_and_not_the_whole_past() -> None:
+def test_time_left_follows_recent_throughput() -> None:
     pace = ThroughputMeter()
     for second in range(100):
         pace.record(second, float(second))
@@ -22,7 +22,7 @@ def test_time_left_follows_the_present_pace_and_not_the_whole_past() -> None:
     assert pace.seconds_left(100) == pytest.approx(10, rel=0.05)
 
 
-def test_time_left_runs_down_within_a_long_round_and_waits_for_one_that_is_late() -> None:
+def test_time_left_counts_down_within_a_round_and_holds_if_the_round_is_late() -> None:
     pace = ThroughputMeter()
     for number in range(3):
         pace.record(number, 60.0 * number)
@@ -33,7 +33,7 @@ def test_time_left_runs_down_within_a_long_round_and_waits_for_one_that_is_late(
     assert left == {120: 600, 150: 570, 180: 540, 300: 540}
 
 
-def test_pause_counts_neither_as_pace_nor_as_a_round() -> None:
+def test_pause_is_excluded_from_throughput_and_round_time() -> None:
     pace = ThroughputMeter()
     pace.record(0, 0.0)
     pace.record(10, 1.0)
@@ -45,7 +45,7 @@ def test_pause_counts_neither_as_pace_nor_as_a_round() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 50), st.floats(0.01, 5)), min_size=1, max_size=50))
-def test_median_lies_between_the_fastest_and_the_slowest_look(
+def test_median_round_time_lies_between_the_fastest_and_slowest_sample(
     steps: list[tuple[int, float]],
 ) -> None:
     pace, done, now_s = ThroughputMeter(), 0, 0.0

@@ -23,7 +23,7 @@ Make = Callable[..., JobDetails]
     ("rounds", "loss", "left_s"),
     [(310, 0.21, 4.0), (12_500, 0.043, 4000.0), (999_999, 1.5e30, 400_000.0)],
 )
-def test_bar_is_one_line_within_the_width_with_every_figure(
+def test_bar_fits_on_one_line_with_every_metric(
     width: int, rounds: int, loss: float, left_s: float, make_job: Make
 ) -> None:
     console = Console(file=io.StringIO(), width=width, force_terminal=True, color_system=None)
@@ -40,14 +40,14 @@ def test_bar_is_one_line_within_the_width_with_every_figure(
         assert "━" in line
 
 
-def test_a_narrow_terminal_shows_fewer_figures_and_each_of_them_whole(make_job: Make) -> None:
+def test_narrow_terminal_drops_metrics_instead_of_truncating_them(make_job: Make) -> None:
     console = Console(file=io.StringIO(), width=38, force_terminal=True, color_system=None)
     with console.capture() as captured:
         console.print(round_bar(make_job(round=309, rounds=310), 4.0, 38))
     assert captured.get().split() == ["round", "309/310", "accuracy", "94.1", "%"]
 
 
-def test_reporter_on_a_terminal_leaves_no_empty_line_where_it_showed_nothing() -> None:
+def test_reporter_without_output_leaves_no_empty_line() -> None:
     console = Console(file=io.StringIO(), width=80, force_terminal=True)
     with console.capture() as captured, Reporter(console):
         pass
@@ -65,7 +65,7 @@ def test_reporter_on_a_terminal_ends_with_the_newest_line(make_job: Make) -> Non
 
 
 class DyingDaemon:
-    """Answers with a job once for each list of member states, and is gone then."""
+    """A fake daemon that returns one status per list of member states, and then stops."""
 
     def __init__(self, job: JobDetails, *states: list[str]) -> None:
         self._job = msgspec.to_builtins(job)
@@ -74,37 +74,41 @@ class DyingDaemon:
     def call(self, name: str) -> dict[str, Any]:
         assert name == "status"
         if not self._states:
-            raise DaemonError("no daemon runs for /var/lib/greedw", exit_code=Exit.NOT_RUNNING)
+            raise DaemonError("no daemon is running on /var/lib/greedw", exit_code=Exit.NOT_RUNNING)
         states = enumerate(self._states.pop(0))
         members = [member(f"m{n}", state=state, is_self=n == 0) for n, state in states]
         return {"jobs": [self._job], "members": msgspec.to_builtins(members), "build": ""}
 
 
-def test_followed_job_names_its_machines_again_when_one_fails(make_job: Make) -> None:
+def test_follow_prints_the_execution_mode_again_when_a_member_fails(make_job: Make) -> None:
     job, shown = make_job(state="running", ways=ModeStatus("", "", 5.0, 9.0)), io.StringIO()
     daemon = DyingDaemon(job, ["alive"] * 3, ["alive", "alive", "failed"])
     with pytest.raises(DaemonError, match="left to the other members"):
         follow(
             cast("ControlClient", daemon), job.id, Reporter(Console(file=shown)), ThroughputMeter()
         )
-    assert [line for line in shown.getvalue().splitlines() if "together" in line] == [
-        "All 3 train together: 9.0 ms a round.",
-        "2 of 3 train together.",
+    assert [
+        line
+        for line in shown.getvalue().splitlines()
+        if "Data-parallel" in line or "training" in line
+    ] == [
+        "Data-parallel mode. Round time: 9.0 ms on all 3.",
+        "2 of 3 members are training.",
     ]
 
 
 @pytest.mark.parametrize(
-    ("states", "said"),
+    ("states", "expected"),
     [
-        (["alive"], "no daemon runs"),
-        (["alive", "failed"], "no daemon runs"),
+        (["alive"], "no daemon is running"),
+        (["alive", "failed"], "no daemon is running"),
         (["alive", "alive", "failed"], "the job is left to the other members"),
     ],
 )
-def test_who_follows_a_job_hears_what_becomes_of_it_when_the_daemon_ends(
-    states: list[str], said: str, make_job: Make
+def test_follow_reports_whether_the_job_continues_when_the_daemon_stops(
+    states: list[str], expected: str, make_job: Make
 ) -> None:
     client = cast("ControlClient", DyingDaemon(make_job(state="running"), states))
-    with pytest.raises(DaemonError, match=said) as failure:
+    with pytest.raises(DaemonError, match=expected) as failure:
         follow(client, make_job().id, Reporter(Console(file=io.StringIO())), ThroughputMeter())
     assert failure.value.exit_code == Exit.NOT_RUNNING

@@ -21,7 +21,7 @@ def test_each_cause_is_printed_once_and_the_totals_at_the_end(make_job: Make) ->
     assert "boom" not in round_text(job, None)
 
 
-def test_cause_that_ends_the_job_is_left_to_the_error(make_job: Make) -> None:
+def test_cause_that_ends_the_job_is_printed_only_as_the_error(make_job: Make) -> None:
     job = make_job(state="failed", reason="ValueError: boom (on a, b)", skips=(SKIP,))
     assert SkipWarnings().due(job, 0.0, has_ended=True) == []
     assert "boom" not in round_text(job, None)

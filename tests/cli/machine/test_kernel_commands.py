@@ -15,7 +15,7 @@ Run = Callable[..., Any]
 
 
 @pytest.mark.slow
-def test_warm_says_what_it_did(greedw: Run) -> None:
+def test_warm_reports_compiled_and_cached_kernels(greedw: Run) -> None:
     assert greedw("warm").code == 0
     answer = greedw("warm", "--json")
     told = json.loads(answer.out)
@@ -37,7 +37,7 @@ def test_bench_kernels_times_a_step_of_each_model(greedw: Run) -> None:
     assert (told["machine"]["torch"] is not None) == has_torch
 
 
-def test_bench_kernels_shows_its_own_times_where_there_is_no_pytorch(
+def test_bench_kernels_shows_only_its_own_times_without_pytorch(
     greedw: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bench_kernels, "torch_version", lambda: None)
@@ -48,7 +48,7 @@ def test_bench_kernels_shows_its_own_times_where_there_is_no_pytorch(
         assert f"\n{kind} " in answer.out
 
 
-def test_rivals_take_turns() -> None:
+def test_compared_implementations_are_interleaved() -> None:
     turns: list[str] = []
     many = bench_kernels.TURN_STEPS
     medians = interleaved_medians([lambda: turns.append("a"), lambda: turns.append("b")], many + 3)

@@ -15,7 +15,7 @@ from greedw_daemon.network.addresses import DEFAULT_PORT
 Run = Callable[..., Any]
 ROOT = Path(__file__).parents[3]
 ENV = Path("/usr/bin/env")
-"""A program that is there on every machine."""
+"""A program that exists on every machine."""
 
 analyze = pytest.mark.skipif(
     shutil.which("systemd-analyze") is None, reason="this machine has no systemd-analyze"
@@ -24,7 +24,7 @@ analyze = pytest.mark.skipif(
 
 @pytest.fixture
 def systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A systemctl that only notes its arguments, in the file that is returned."""
+    """Install a fake systemctl that logs its arguments, and return the log file."""
     notes = tmp_path / "notes"
     program = tmp_path / "bin" / "systemctl"
     program.parent.mkdir()
@@ -35,7 +35,9 @@ def systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return notes
 
 
-def test_service_of_a_user_comes_and_goes(greedw: Run, systemctl: Path, tmp_path: Path) -> None:
+def test_user_service_is_installed_and_uninstalled(
+    greedw: Run, systemctl: Path, tmp_path: Path
+) -> None:
     unit = tmp_path / "config" / "systemd" / "user" / "greedwd.service"
     shown = greedw("service", "install", "--user", "--dry-run")
     assert not unit.parent.exists()
@@ -57,7 +59,7 @@ def test_service_of_a_user_comes_and_goes(greedw: Run, systemctl: Path, tmp_path
     assert (again.code, again.err.splitlines()[0]) == (1, f"error: there is no {unit}")
 
 
-def test_page_is_served_by_a_unit_of_its_own_which_tells_no_journal_the_address(
+def test_dashboard_has_its_own_unit_that_keeps_the_url_out_of_the_journal(
     greedw: Run, systemctl: Path, tmp_path: Path
 ) -> None:
     units = tmp_path / "config" / "systemd" / "user"
@@ -74,7 +76,7 @@ def test_page_is_served_by_a_unit_of_its_own_which_tells_no_journal_the_address(
     assert "--user disable --now greedwd.service greedw-web.service" in systemctl.read_text()
 
 
-def test_systemctl_that_fails_is_quoted(greedw: Run, systemctl: Path, tmp_path: Path) -> None:
+def test_systemctl_error_is_quoted(greedw: Run, systemctl: Path, tmp_path: Path) -> None:
     del systemctl
     (tmp_path / "bin" / "systemctl").write_text("#!/bin/sh\necho no idea >&2\nexit 1\n")
     answer = greedw("service", "install", "--user")
@@ -84,7 +86,7 @@ def test_systemctl_that_fails_is_quoted(greedw: Run, systemctl: Path, tmp_path: 
     )
 
 
-def test_service_without_a_bus_says_how_to_get_one_and_is_removed_all_the_same(
+def test_missing_user_bus_gives_a_hint_and_the_unit_is_still_removed(
     greedw: Run, systemctl: Path, tmp_path: Path
 ) -> None:
     del systemctl
@@ -109,14 +111,14 @@ def test_service_without_a_bus_says_how_to_get_one_and_is_removed_all_the_same(
 
 @analyze
 @pytest.mark.parametrize("program", ["greedwd", "odd place/100%/greedwd"])
-def test_units_are_valid_and_the_system_s_is_hardened(program: str, tmp_path: Path) -> None:
+def test_units_are_valid_and_the_system_unit_is_hardened(program: str, tmp_path: Path) -> None:
     path = tmp_path / program
     path.parent.mkdir(parents=True, exist_ok=True)
     path.symlink_to(ENV)
     unit = tmp_path / "greedwd.service"
     for plan in (service.plan_for_user(path), service.plan_for_system(path)):
         text = next(iter(plan.files.values()))
-        assert "OOMPolicy=continue\n" in text, "a worker that is killed would end the daemon"
+        assert "OOMPolicy=continue\n" in text, "an OOM-killed worker would stop the daemon"
         unit.write_text(text, encoding="utf-8")
         found = systemd_analyze("verify", "--man=no", str(unit))
         assert (found.returncode, found.stderr) == (0, "")
@@ -124,7 +126,7 @@ def test_units_are_valid_and_the_system_s_is_hardened(program: str, tmp_path: Pa
 
 
 @analyze
-def test_page_s_units_are_valid_and_the_system_s_has_the_daemon_s_user_and_sandbox(
+def test_dashboard_units_are_valid_and_the_system_unit_shares_the_daemon_user_and_sandbox(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / service.WEB_UNIT
@@ -147,7 +149,7 @@ def exposure_of(unit: Path) -> float:
     return float(level[1])
 
 
-def test_system_s_service_sees_gpus_only_where_its_settings_name_one(tmp_path: Path) -> None:
+def test_system_service_sees_gpus_only_if_the_settings_name_one(tmp_path: Path) -> None:
     settings = tmp_path / "greedw.toml"
     for text, hidden in (("", "yes"), ("device = 'cpu'", "yes"), ("device = 'cuda:1'", "no")):
         settings.write_text(text)
@@ -162,7 +164,7 @@ def systemd_analyze(*arguments: str) -> "subprocess.CompletedProcess[str]":
     )  # fmt: skip
 
 
-def test_settings_that_come_with_the_service_hold_and_find_its_node(greedw: Run) -> None:
+def test_bundled_settings_are_valid_and_match_the_service_state_dir(greedw: Run) -> None:
     file = ROOT / "systemd" / "greedw.toml"
     assert greedw("config", "check", file).code == 0
     lines = file.read_text(encoding="utf-8").splitlines()
@@ -172,28 +174,28 @@ def test_settings_that_come_with_the_service_hold_and_find_its_node(greedw: Run)
     assert SYSTEM_FILE.exists() or SYSTEM_FILE in service.plan_for_system(ENV).files
 
 
-def test_firewalls_are_told_of_the_default_port() -> None:
+def test_firewall_profiles_use_the_default_port() -> None:
     assert f"ports={DEFAULT_PORT}/tcp" in (ROOT / "systemd" / "greedw.ufw").read_text()
     xml = (ROOT / "systemd" / "greedw.firewalld.xml").read_text()
     assert f'protocol="tcp" port="{DEFAULT_PORT}"' in xml
 
 
-def test_dry_run_shows_the_unit_even_where_it_could_not_run_greedwd(
+def test_dry_run_shows_the_unit_even_if_the_service_could_not_run_greedwd(
     greedw: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def unseen(_: Path) -> str:
-        return "is in /tmp, which it does not see"
+        return "is in /tmp, which is hidden from the service"
 
     monkeypatch.setattr(service, "inaccessible_reason", unseen)
     shown = greedw("service", "install", "--dry-run")
     assert f"==> {service.SYSTEM_UNITS / service.UNIT} <==" in shown.out
     assert shown.code == 1
-    assert "is in /tmp, which it does not see" in shown.err
+    assert "is in /tmp, which is hidden from the service" in shown.err
 
 
 def test_program_that_the_sandbox_hides_is_refused(tmp_path: Path) -> None:
     assert service.inaccessible_reason(ENV) == ""
-    assert "is in /home, which it does not see" in service.inaccessible_reason(
+    assert "is in /home, which is hidden from the service" in service.inaccessible_reason(
         Path("/home/me/greedwd")
     )
     if tmp_path.is_relative_to("/tmp"):  # noqa: S108 - where pytest puts it on most machines

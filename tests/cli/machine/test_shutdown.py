@@ -1,4 +1,4 @@
-"""What people are told when they end a daemon; tests/shell ends real ones."""
+"""Messages printed after stopping a daemon; tests/shell stops real daemons."""
 
 from typing import Any
 
@@ -17,18 +17,22 @@ def status(state: str = "member", *others: str, job: str = "running") -> dict[st
 @pytest.mark.parametrize(
     ("before", "words"),
     [
-        (status("member", "alive"), ["The job goes on without this machine. It comes back"]),
-        (status("member", "alive", job="finished"), ["The others go on without this machine."]),
-        (status("frozen", "alive", "failed", "failed"), ["still waits for more members"]),
-        (status("member", "failed"), ["No member of", "job-1 is interrupted: greedw resume"]),
+        (status("member", "alive"), ["The job continues without this machine. It rejoins"]),
+        (
+            status("member", "alive", job="finished"),
+            ["The other members continue without this machine."],
+        ),
+        (status("frozen", "alive", "failed", "failed"), ["is still waiting for more members"]),
+        (
+            status("member", "failed"),
+            ["No member of", "job-1 is interrupted: continue it with greedw resume"],
+        ),
         (status("member", job="finished"), ["No member of"]),
         (status("unprepared"), []),
         ({}, []),
     ],
 )
-def test_end_of_a_daemon_is_told_with_what_it_means(
-    before: dict[str, Any], words: list[str]
-) -> None:
+def test_shutdown_reports_its_consequences(before: dict[str, Any], words: list[str]) -> None:
     lines = consequences(before)
     assert len(lines) == len(words)
     assert all(word in line for word, line in zip(words, lines, strict=True))

@@ -1,4 +1,4 @@
-"""``bench allreduce``: what it asks of a daemon, what it makes of the answers, what it prints."""
+"""``bench allreduce``: its calls to the daemon, its statistics and its output."""
 
 import json
 from collections.abc import Callable
@@ -50,7 +50,7 @@ def with_part(name: str, number: int, **changes: Any) -> RoundMeasurement:
 
 
 class FakeDaemon:
-    """Answers as a daemon does of which each look sees one more round end."""
+    """A fake daemon that completes one more round at each poll."""
 
     def __init__(self, make_job: Callable[..., JobStatus]) -> None:
         self.make_job = make_job
@@ -104,7 +104,7 @@ def run(daemon: FakeDaemon, *plans: PlanStyle, nbytes: tuple[int, ...] = (400,))
     return list(bench_of(daemon).run(nbytes, plans or (PlanStyle.AUTO,), ROUNDS))
 
 
-def test_one_job_for_each_size_and_plan_in_turn_with_rounds_to_warm_up(daemon: FakeDaemon) -> None:
+def test_one_job_with_warm_up_rounds_runs_for_each_size_and_plan(daemon: FakeDaemon) -> None:
     results = run(daemon, PlanStyle.GREEDY, PlanStyle.SHARDED_STAR, nbytes=(400, 800))
     orders = [arguments for name, arguments in daemon.asked if name == "allreduce"]
     assert [(order["payload_bytes"], order["plan"]) for order in orders] == [
@@ -120,7 +120,7 @@ def test_one_job_for_each_size_and_plan_in_turn_with_rounds_to_warm_up(daemon: F
     ]
 
 
-def test_a_round_took_as_long_as_at_the_slowest_node_and_the_first_ones_do_not_count(
+def test_round_time_is_that_of_the_slowest_node_and_excludes_warm_up(
     daemon: FakeDaemon,
 ) -> None:
     (result,) = run(daemon)
@@ -133,7 +133,7 @@ def test_a_round_took_as_long_as_at_the_slowest_node_and_the_first_ones_do_not_c
     assert result.ratio(plan) == pytest.approx(5.5)
 
 
-def test_json_is_one_object_with_what_the_issue_names(daemon: FakeDaemon) -> None:
+def test_json_is_one_object_with_the_expected_keys(daemon: FakeDaemon) -> None:
     answer = json.loads(json.dumps(as_json_object(run(daemon, PlanStyle.RING, PlanStyle.MST))))
     assert set(answer) == {"schema", "nodes", "bytes", "bound_s", "plans"}
     assert (answer["schema"], answer["nodes"], answer["bytes"]) == (1, 2, 400)
@@ -153,7 +153,7 @@ def test_json_of_several_sizes_is_one_object_with_a_run_for_each(daemon: FakeDae
     assert [run["bytes"] for run in answer["runs"]] == [400, 800]
 
 
-def test_people_read_the_bound_and_a_line_for_each_plan(daemon: FakeDaemon) -> None:
+def test_text_output_has_the_lower_bound_and_a_line_per_plan(daemon: FakeDaemon) -> None:
     (result,) = run(daemon, PlanStyle.GREEDY, PlanStyle.SHARDED_STAR, nbytes=(6_650_000,))
     lines = result_lines(result)
     assert "6.65 MB on 2 nodes" in lines[0]
@@ -165,11 +165,11 @@ def test_people_read_the_bound_and_a_line_for_each_plan(daemon: FakeDaemon) -> N
     assert any(line.startswith("sharded-star") for line in lines)
 
 
-def test_changes_of_the_trees_are_told(daemon: FakeDaemon) -> None:
+def test_plan_changes_are_reported(daemon: FakeDaemon) -> None:
     daemon.round = lambda number: measured(number, plan=number // 4)
     (result,) = run(daemon)
     assert result.plans["auto"].plan_changes == 1
-    assert "auto: the trees changed 1 time meanwhile" in result_lines(result)
+    assert "auto: the trees changed 1 time during the measurement" in result_lines(result)
 
 
 def test_without_a_bound_there_is_no_ratio() -> None:
@@ -181,25 +181,25 @@ def test_without_a_bound_there_is_no_ratio() -> None:
 
 
 @pytest.mark.parametrize(
-    ("bad", "told"),
+    ("bad", "expected"),
     [
         (with_part("lab-1", 5, correct=0), "round 6 of job allreduce-1 is wrong on lab-1"),
-        (with_part("lab-1", 5, units=0, correct=0), "lab-1 took no part in round 6 of job allred"),
-        (without("lab-0", 5), "lab-0 took no part in round 6 of job allreduce-1"),
+        (with_part("lab-1", 5, units=0, correct=0), "lab-1 did not participate in round 6 of job"),
+        (without("lab-0", 5), "lab-0 did not participate in round 6 of job allreduce-1"),
         (measured(4), "round 6 of job allreduce-1 was not measured"),
     ],
 )
-def test_a_result_that_is_not_proven_right_on_every_node_fails_the_command(
-    daemon: FakeDaemon, bad: RoundMeasurement, told: str
+def test_result_not_verified_on_every_node_fails_the_command(
+    daemon: FakeDaemon, bad: RoundMeasurement, expected: str
 ) -> None:
     daemon.round = lambda number: bad if number == 5 else measured(number)
-    with pytest.raises(DaemonError, match=told) as failed:
+    with pytest.raises(DaemonError, match=expected) as failed:
         run(daemon)
     assert failed.value.exit_code == Exit.FAILED
     assert failed.value.hint
 
 
-def test_a_wrong_result_in_a_round_to_warm_up_fails_the_command_as_well(daemon: FakeDaemon) -> None:
+def test_wrong_result_in_a_warm_up_round_fails_the_command(daemon: FakeDaemon) -> None:
     daemon.round = lambda number: with_part("lab-0", number, correct=int(number > 0))
     with pytest.raises(DaemonError, match="round 1 of job allreduce-1 is wrong on lab-0"):
         run(daemon)
@@ -214,7 +214,7 @@ def test_a_job_that_does_not_finish_fails_the_command_with_its_reason(
         run(daemon)
 
 
-def test_an_interruption_ends_the_job_that_runs(daemon: FakeDaemon) -> None:
+def test_interruption_stops_the_running_job(daemon: FakeDaemon) -> None:
     def interrupt(_: float) -> None:
         raise KeyboardInterrupt
 
@@ -225,7 +225,7 @@ def test_an_interruption_ends_the_job_that_runs(daemon: FakeDaemon) -> None:
     assert daemon.asked[-1] == ("stop", {"job": "allreduce-1"})
 
 
-def test_an_interruption_while_the_job_starts_looks_for_it(daemon: FakeDaemon) -> None:
+def test_interruption_during_job_start_finds_and_stops_the_job(daemon: FakeDaemon) -> None:
     def ask(name: str, /, *, timeout_s: float, **arguments: Any) -> dict[str, Any]:
         answer = daemon(name, timeout_s=timeout_s, **arguments)
         if name == "allreduce":
@@ -239,42 +239,42 @@ def test_an_interruption_while_the_job_starts_looks_for_it(daemon: FakeDaemon) -
     assert daemon.asked[-1] == ("stop", {"job": "allreduce-1"})
 
 
-def test_nothing_is_ended_where_nothing_runs(daemon: FakeDaemon) -> None:
+def test_stop_does_nothing_without_a_running_job(daemon: FakeDaemon) -> None:
     bench_of(daemon).stop()
     assert daemon.asked == []
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "expected"),
     [
-        (["--bytes", "100 megs"], "no size"),
-        (["--bytes", "3"], "from 4 bytes"),
-        (["--bytes", "2TiB"], "from 4 bytes"),
+        (["--bytes", "100 megs"], "is not a size"),
+        (["--bytes", "3"], "at least 4 bytes"),
+        (["--bytes", "2TiB"], "at least 4 bytes"),
         (["--plan", "spiral"], "sharded-star"),
         (["--rounds", "0"], "--rounds"),
         (["--local", "1"], "--local"),
     ],
 )
-def test_wrong_usage_is_told_before_anything_is_asked(
-    greedw: Run, arguments: list[str], told: str
+def test_usage_errors_are_reported_before_calling_the_daemon(
+    greedw: Run, arguments: list[str], expected: str
 ) -> None:
     answer = greedw("bench", "allreduce", *arguments)
     assert answer.code == Exit.WRONG_USAGE
-    assert told in " ".join(answer.err.replace("│", " ").split())
+    assert expected in " ".join(answer.err.replace("│", " ").split())
     assert answer.out == ""
 
 
-def test_daemons_that_this_machine_has_no_memory_for_are_not_started(
+def test_local_daemons_are_not_started_without_enough_memory(
     greedw: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bench, "available_bytes", lambda: 2_500_000_000)
     answer = greedw("bench", "allreduce", "--local", 4, "--bytes", "100MB")
     assert answer.code == Exit.FAILED
-    assert "4 daemons that sum 100 MB need" in answer.err
-    assert "2.5 GB left" in answer.err
+    assert "4 daemons with a payload of 100 MB need" in answer.err
+    assert "only 2.5 GB is available" in answer.err
 
 
-def test_sizes_that_are_the_same_are_measured_once(
+def test_equal_sizes_are_measured_once(
     greedw: Run, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def ask(_: object, name: str, /, **arguments: Any) -> dict[str, Any]:

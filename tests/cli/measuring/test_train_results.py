@@ -1,4 +1,4 @@
-"""What ``bench train`` keeps of runs, and what it refuses to mix."""
+"""The result store of ``bench train``."""
 
 import csv
 import io
@@ -31,7 +31,7 @@ def run_of(variant: Variant) -> TrainRun:
     return TrainRun(variant, (30.0, 10.0, 20.0), idle, 1000, (2.0, 1.5, 1.25), ((1.0, 0.5),), None)
 
 
-def test_idle_is_the_part_in_which_others_still_compute() -> None:
+def test_idle_fraction_is_the_time_spent_waiting_for_other_nodes() -> None:
     def measured(*busy_s: float) -> RoundMeasurement:
         nodes = {f"n{at}": NodeMeasurement(9.0, 0, 0, 0, s) for at, s in enumerate(busy_s)}
         return RoundMeasurement(0, 0, 0, 0, 0, 0, 0, 0, nodes)
@@ -42,7 +42,7 @@ def test_idle_is_the_part_in_which_others_still_compute() -> None:
     assert idle_fractions([measured(0, 0)]) == {"n0": 0.0, "n1": 0.0}
 
 
-def test_another_command_finds_what_one_has_kept(tmp_path: Path) -> None:
+def test_stored_runs_are_loaded_by_a_new_store(tmp_path: Path) -> None:
     results = TrainResultStore(tmp_path / "new", SETTINGS, {"cores": "2"})
     results.add(run_of(RING))
     results.add(run_of(STAR))
@@ -60,9 +60,9 @@ def test_another_command_finds_what_one_has_kept(tmp_path: Path) -> None:
     assert len({len(line) for line in result_lines([run_of(RING), run_of(STAR)])}) == 1
 
 
-def test_runs_of_other_settings_are_not_mixed(tmp_path: Path) -> None:
+def test_runs_with_different_settings_are_not_mixed(tmp_path: Path) -> None:
     TrainResultStore(tmp_path, SETTINGS, {}).add(run_of(RING))
-    with pytest.raises(DaemonError, match="other settings") as refused:
+    with pytest.raises(DaemonError, match="different settings") as refused:
         TrainResultStore(tmp_path, RunSettings(4, 3, 64, 1, None, None), {})
     assert '"nodes":2' in refused.value.hint
     (tmp_path / JSON_FILE).write_text("{")

@@ -1,4 +1,4 @@
-"""``greedw export`` and ``greedw predict``: a model is of use where its data are not."""
+"""``greedw export`` and ``greedw predict``: using a model without its training data."""
 
 import json
 import re
@@ -24,7 +24,7 @@ TEXTS = ("Pay the INVOICE, Zoë!", "don't miss lunch with a friend", "what?", "b
 
 @pytest.fixture(scope="module")
 def digits(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The state directory of a node that has trained on the embedded digits."""
+    """Return the state directory of a node that trained on the embedded digits."""
     state_dir = tmp_path_factory.mktemp("digits")
     leave_model(state_dir, "mnist-2nn", 31)
     return state_dir
@@ -49,7 +49,7 @@ def table(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def texts(tmp_path_factory: pytest.TempPathFactory, table: Path) -> Path:
-    """The state directory of a node that has trained on texts which are gone now."""
+    """Return the state directory of a node whose training texts have since been moved."""
     state_dir = tmp_path_factory.mktemp("texts")
     known = load_texts(str(table))
     leave_model(state_dir, "text-cnn", 3, str(table), ModelLabels(known.classes, known.vocabulary))
@@ -58,7 +58,7 @@ def texts(tmp_path_factory: pytest.TempPathFactory, table: Path) -> Path:
 
 
 def documented(containing: str) -> str:
-    """Return the only block of Python on the page that has these words."""
+    """Return the only Python block of the documentation page that contains the text."""
     blocks = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     (block,) = (block for block in blocks if containing in block)
     return block
@@ -71,7 +71,7 @@ def labels_by(greedw: Run, *arguments: object) -> list[str]:
 
 
 def run_alone(lines: str, folder: Path) -> str:
-    """Run lines in a process that can import no greedw."""
+    """Run code in a process that cannot import greedw."""
     blocked = "import sys; sys.modules.update(greedw_p2p=None, greedw_daemon=None)\n"
     command = [sys.executable, "-c", blocked + lines]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True)
@@ -116,7 +116,7 @@ def test_exported_model_answers_as_its_checkpoint_does(
         assert (anywhere.code, anywhere.out) == (0, here.out)
 
 
-def test_texts_are_typed_or_read_from_several_files_without_the_training_data(
+def test_predict_takes_texts_from_options_or_files_without_the_training_data(
     texts: Path, greedw: Run, tmp_path: Path
 ) -> None:
     one, two = tmp_path / "one.txt", tmp_path / "two.tsv"
@@ -124,9 +124,9 @@ def test_texts_are_typed_or_read_from_several_files_without_the_training_data(
     two.write_text("bill\tan invoice\n", encoding="utf-8")
     told = greedw("predict", one, "--text", "party at the weekend", "--state-dir", texts)
     assert re.findall(r"(?m)^\w+", told.out) == ["bill", "chat", "chat"]
-    assert told.err == "By text-cnn-1 after round 3:\n"
+    assert told.err == "Predictions of text-cnn-1 after round 3:\n"
     told = greedw("predict", two, "--state-dir", texts)
-    assert told.out.startswith("1 of 1 sample right: accuracy 100.0 %")
+    assert told.out.startswith("1 of 1 sample correct: accuracy 100.0 %")
     told = greedw("predict", "pay the bank", "--state-dir", texts)
     assert told.code == 6
     assert 'greedw predict --text "the text"' in " ".join(told.err.split())
@@ -134,7 +134,7 @@ def test_texts_are_typed_or_read_from_several_files_without_the_training_data(
     assert greedw("predict", "--state-dir", texts).code == 2
 
 
-def test_words_of_an_old_checkpoint_are_taken_from_the_data_where_they_are(
+def test_checkpoint_without_a_vocabulary_takes_it_from_the_data(
     table: Path, texts: Path, greedw: Run, tmp_path: Path
 ) -> None:
     moved = table.with_name("moved.tsv")
@@ -152,14 +152,14 @@ def test_words_of_an_old_checkpoint_are_taken_from_the_data_where_they_are(
     assert labels_by(greedw, *question, "--data", moved) == wanted
     exported = greedw("export", "-o", tmp_path / "old.npz", "--state-dir", old)
     assert exported.code == 0
-    assert "neither labels nor words" in exported.err
+    assert "without labels and vocabulary" in exported.err
     bare = ("--model", tmp_path / "old.npz", "--text", TEXTS[0])
     assert "--data FILE" in greedw("predict", *bare).err
     assert labels_by(greedw, *bare, "--data", moved) == wanted
 
 
 def seven(folder: Path) -> Path:
-    """Draw a digit as people have it: large, off the middle, in colours on white."""
+    """Draw a realistic digit: large, off-center, and in color on white."""
     digit = load_digits("").held_out
     number = int(np.flatnonzero(digit.labels == 7)[0])
     ink = Image.fromarray(digit.images[number].reshape(28, 28)).resize((220, 220))
@@ -169,7 +169,7 @@ def seven(folder: Path) -> Path:
     return folder / "seven.jpg"
 
 
-def test_pictures_are_classified_and_it_is_said_what_was_done_with_them(
+def test_images_are_classified_and_their_preprocessing_is_reported(
     digits: Path, greedw: Run, tmp_path: Path
 ) -> None:
     folder = tmp_path / "scans"
@@ -184,8 +184,8 @@ def test_pictures_are_classified_and_it_is_said_what_was_done_with_them(
         [str(samples.labels[0]), str(folder / "2.png")],
         ["7", str(folder / "10.jpg")],
     ]
-    assert "1 of 2 pictures: scaled to 28 x 28, inverted\n" in told.err
-    assert "1 of 2 pictures: taken as they are\n" in told.err
+    assert "1 of 2 images: scaled to 28 x 28, inverted\n" in told.err
+    assert "1 of 2 images: used unchanged\n" in told.err
     both = (folder / "2.png", folder / "10.jpg")
     assert greedw("predict", *both, "--labels", both[0], "--state-dir", digits).code == 2
     assert len(labels_by(greedw, *both, "--state-dir", digits)) == 2
@@ -194,7 +194,7 @@ def test_pictures_are_classified_and_it_is_said_what_was_done_with_them(
     (folder / "10.jpg").rename(folder / "7" / "10.jpg")
     (folder / "2.png").unlink()
     told = greedw("predict", folder, "--state-dir", digits)
-    assert told.out.startswith("1 of 1 sample right")
+    assert told.out.startswith("1 of 1 sample correct")
     (folder / "7" / "10.jpg").write_bytes(b"\x89PNG\r\n\x1a\n cut off")
     told = greedw("predict", folder, "--state-dir", digits)
     assert told.code == 6

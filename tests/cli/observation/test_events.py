@@ -27,13 +27,13 @@ WAIT_S = 20
 
 @pytest.fixture(autouse=True)
 def _no_log() -> Generator[None]:
-    """Keep the feed's log lines out of what the command prints."""
+    """Keep the feed's log lines out of the command's output."""
     with structlog.testing.capture_logs():
         yield
 
 
 class Daemon:
-    """The part of a daemon that ``events`` needs, in a thread of its own."""
+    """The part of a daemon that ``events`` needs, running in a separate thread."""
 
     def __init__(self, directory: Path, *, keep: int = 100) -> None:
         self.feed = EventFeed(keep=keep)
@@ -87,9 +87,7 @@ def objects(text: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in text.splitlines()]
 
 
-def test_all_kept_events_are_listed_in_words_with_their_numbers(
-    greedw: Run, tmp_path: Path
-) -> None:
+def test_all_retained_events_are_listed_as_numbered_sentences(greedw: Run, tmp_path: Path) -> None:
     with daemon(tmp_path, events=12):
         answer = greedw("events", "--state-dir", tmp_path)
     assert (answer.code, answer.err) == (0, "")
@@ -99,18 +97,18 @@ def test_all_kept_events_are_listed_in_words_with_their_numbers(
     assert lines[-1].endswith("    12  lab-12 left")
 
 
-def test_details_are_left_out_unless_asked_for_and_what_matters_is_said_plainly(
+def test_default_output_omits_detail_events_and_uses_brief_texts(
     greedw: Run, tmp_path: Path
 ) -> None:
     with daemon(tmp_path) as serving:
-        serving.note("shares changed", shares="a 1, b 2", reason="the job's first")
+        serving.note("shares changed", shares="a 1, b 2", reason="initial shares of the job")
         serving.note("peer lost", peer="b", reason="it closed the connection", phase="entry 7")
         where = ("--state-dir", tmp_path)
         brief, full = greedw("events", *where), greedw("events", "--all", *where)
         program = greedw("events", "--json", *where)
     (line,) = brief.out.splitlines()
-    assert line.endswith("     2  lost the connection with b: it closed the connection")
-    assert brief.err.startswith("(1 detail left out")
+    assert line.endswith("     2  lost the connection to b: it closed the connection")
+    assert brief.err.startswith("(1 low-level event omitted")
     assert [line.partition("  ")[2].split()[1] for line in full.out.splitlines()] == [
         "shares",
         "lost",
@@ -119,24 +117,26 @@ def test_details_are_left_out_unless_asked_for_and_what_matters_is_said_plainly(
     assert [event["event"] for event in objects(program.out)] == ["shares changed", "peer lost"]
 
 
-def test_whoever_follows_gets_every_event(
+def test_follow_prints_detail_events(
     greedw: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def end(line: str) -> None:
-        assert line.endswith("shares are a 1: the job's first")
+        assert line.endswith("shares changed to a 1: initial shares of the job")
         raise KeyboardInterrupt
 
     monkeypatch.setattr(events_command, "print_line", end)
     with daemon(tmp_path) as serving:
-        serving.note("shares changed", shares="a 1", reason="the job's first")
+        serving.note("shares changed", shares="a 1", reason="initial shares of the job")
         assert greedw("events", "--follow", "--state-dir", tmp_path).code == Exit.INTERRUPTED
 
 
-def test_every_detail_and_plain_sentence_is_of_an_event_that_there_is() -> None:
+def test_detail_events_and_brief_formats_refer_to_known_events() -> None:
     assert {*event_text.DETAIL_EVENTS, *event_text._BRIEF_FORMATS} <= set(event_text._FORMATS)
 
 
-def test_json_is_one_object_a_line_and_tells_what_is_missing(greedw: Run, tmp_path: Path) -> None:
+def test_json_is_one_object_per_line_and_reports_dropped_events(
+    greedw: Run, tmp_path: Path
+) -> None:
     with daemon(tmp_path, events=30, keep=10):
         answer = greedw("events", "--json", "--since", "5", "--state-dir", tmp_path)
     gap, *events = objects(answer.out)
@@ -146,16 +146,16 @@ def test_json_is_one_object_a_line_and_tells_what_is_missing(greedw: Run, tmp_pa
     assert events[0]["fields"] == {"peer": "lab-21"}
 
 
-def test_more_events_than_one_answer_holds_are_all_listed(greedw: Run, tmp_path: Path) -> None:
+def test_events_beyond_one_response_are_all_listed(greedw: Run, tmp_path: Path) -> None:
     with daemon(tmp_path, events=1200, keep=5000):
         answer = greedw("events", "--json", "--state-dir", tmp_path)
     assert [event["sequence"] for event in objects(answer.out)] == list(range(1, 1201))
 
 
-def test_follow_prints_what_happens_and_bridges_a_restart_with_a_clear_break(
+def test_follow_continues_across_a_daemon_restart_and_marks_the_break(
     greedw: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each line that is printed makes the next thing happen, until Ctrl-C."""
+    """Each printed line triggers the next step, until Ctrl-C."""
     serving: list[Daemon] = []
     printed: list[dict[str, Any]] = []
 
@@ -171,7 +171,7 @@ def test_follow_prints_what_happens_and_bridges_a_restart_with_a_clear_break(
                 serving[-1].note("second")
             case {"event": "second"}:
                 serving[-1].stop()
-            case {"break": str(reason)} if "has stopped" in reason:
+            case {"break": str(reason)} if "daemon stopped" in reason:
                 begin("third")
             case {"event": "third"}:
                 raise KeyboardInterrupt
@@ -187,11 +187,11 @@ def test_follow_prints_what_happens_and_bridges_a_restart_with_a_clear_break(
     assert answer.code == Exit.INTERRUPTED
     told = [seen.get("event") or seen.get("break", "").partition(" ")[0] for seen in printed]
     assert told == ["first", "second", "the", "the", "third"]
-    assert "started anew" in printed[3]["break"]
+    assert "daemon restarted" in printed[3]["break"]
     assert [seen["sequence"] for seen in printed if "event" in seen] == [1, 2, 1]
 
 
-def test_follow_begins_with_the_newest_few(
+def test_follow_starts_with_the_latest_events(
     greedw: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     numbers: list[int] = []
@@ -207,7 +207,7 @@ def test_follow_begins_with_the_newest_few(
     assert numbers == list(range(31, 41))
 
 
-def test_reader_that_has_seen_enough_ends_the_command_quietly(
+def test_broken_pipe_ends_the_command_quietly(
     greedw: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def closed(_line: str) -> None:
@@ -224,19 +224,19 @@ def test_reader_that_has_seen_enough_ends_the_command_quietly(
     ("event", "fields", "text"),
     [
         ("peer left", {"peer": "pi"}, "pi left"),
-        ("woke up", {"seconds": 31.2}, "this machine woke up after standing still for 31.2 s"),
+        ("woke up", {"seconds": 31.2}, "this machine was suspended or stalled for 31.2 s"),
         (
             "frozen",
             {"reachable": 2, "members": 6, "needed": 4},
             "frozen: 2 of 6 members reachable, 4 needed",
         ),
-        ("members left out", {"members": "m1, m5"}, "members left out: m1, m5"),
+        ("members left out", {"members": "m1, m5"}, "members dropped in recovery: m1, m5"),
         ("peer left", {"who": "pi"}, "peer left (who pi)"),
         ("something new", {"figure": 3, "empty": "", "none": None}, "something new (figure 3)"),
         ("something new", {}, "something new"),
     ],
 )
-def test_event_is_a_sentence_or_told_with_its_fields(
+def test_event_is_formatted_as_a_sentence_or_falls_back_to_its_fields(
     event: str, fields: dict[str, Any], text: str
 ) -> None:
     assert full_text(event, fields) == text

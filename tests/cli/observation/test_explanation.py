@@ -32,18 +32,18 @@ def survey_of(view: View) -> ClusterSnapshot:
 
 
 class Surveyed:
-    """The part of a runtime that the calls about plans need."""
+    """The part of a runtime that the plan-related calls need."""
 
-    def __init__(self, survey: ClusterSnapshot) -> None:
-        self._survey = survey
+    def __init__(self, snapshot: ClusterSnapshot) -> None:
+        self._survey = snapshot
 
-    def survey(self) -> ClusterSnapshot:
+    def cluster_snapshot(self) -> ClusterSnapshot:
         return self._survey
 
 
 @contextmanager
 def serving(directory: Path, view: View) -> Generator[None]:
-    """Serve the calls about plans on a control socket, in a thread of its own."""
+    """Serve the plan-related calls on a control socket, in a separate thread."""
     runtime = cast("NodeRuntime", Surveyed(survey_of(view)))
     calls = NodeCalls(lambda: runtime).by_name()
     loop, stop, is_open = asyncio.new_event_loop(), asyncio.Event(), threading.Event()
@@ -82,18 +82,18 @@ def asked(
 # -- explain --------------------------------------------------------------------------------------
 
 
-def test_explanation_says_first_what_it_takes_and_what_limits_it(
+def test_explanation_starts_with_the_predicted_time_and_the_bottleneck(
     greedw: Run, tmp_path: Path
 ) -> None:
     answer = asked(greedw, tmp_path, view_of(ONE_SLOW), "--explain")
     assert (answer.code, answer.err) == (0, "")
     first, limit, bound, *rest = answer.out.splitlines()
-    assert first.startswith("The plan is one ")
-    assert " s by prediction for the 6.7 MB of a round, 1.0" in first
+    assert first.startswith("Plan: one ")
+    assert " s for 6.7 MB per round, 1.0" in first
     assert limit.startswith(
-        "The limit is the uplink of lab-5: 20 Mbit/s for 1 x what is summed, 2."
+        "Bottleneck: the uplink of lab-5, which carries 1 x the payload at 20 Mbit/s in 2."
     )
-    assert bound.endswith("the slowest node must send and receive all of it once.")
+    assert bound.endswith("the slowest node must send and receive the payload once.")
     assert any("─" in line for line in rest[:8])
     hops = [
         line.split() for line in rest if line.startswith("lab-") and line.split()[1][:4] == "lab-"
@@ -104,50 +104,53 @@ def test_explanation_says_first_what_it_takes_and_what_limits_it(
     assert hops[0][-2:] == ["100", "%"]
 
 
-def test_explanation_lists_the_alternatives_and_explains_its_words(
+def test_explanation_lists_the_alternatives_and_defines_its_terms(
     greedw: Run, tmp_path: Path
 ) -> None:
     out = asked(greedw, tmp_path, view_of(ONE_SLOW), "--explain").out
-    for name in ("(in force)", "ring", "star", "sharded-star", "chain", "2 trees"):
+    for name in ("(current)", "ring", "star", "sharded-star", "chain", "2 trees"):
         assert name in out
-    assert "probe: probes sent for nothing else" in out
-    assert "traffic: transfers that it held back itself" in out
+    assert "probe: measured with dedicated probes" in out
+    assert "traffic: measured on transfers that this link or node limited" in out
     assert "assumed:" not in out
 
 
-def test_plan_that_a_job_asks_for_is_told_as_the_reason_why_it_is_not_the_fastest(
-    greedw: Run, tmp_path: Path
-) -> None:
+def test_explanation_notes_that_the_job_requested_the_plan(greedw: Run, tmp_path: Path) -> None:
     view = view_of([(200.0, 200.0)] * 6, traffic=Traffic(NBYTES, PlanStyle.STAR))
     out = asked(greedw, tmp_path, view, "--explain").out
-    assert out.splitlines()[-1] == "The job asks for star; the other plans are there to compare."
-    assert "asks for" not in asked(greedw, tmp_path, view_of(ONE_SLOW), "--explain").out
+    assert (
+        out.splitlines()[-1]
+        == "The job requests the star plan; the others are shown for comparison."
+    )
+    assert "The job requests" not in asked(greedw, tmp_path, view_of(ONE_SLOW), "--explain").out
 
 
-def test_explanation_of_a_node_says_where_it_is_and_where_else_it_could_be(
+def test_explanation_of_a_node_shows_its_position_and_alternative_positions(
     greedw: Run, tmp_path: Path
 ) -> None:
     lines = asked(greedw, tmp_path, view_of(ONE_SLOW), "--explain", "lab-5").out.splitlines()
-    assert lines[0].startswith("lab-5 is a leaf below lab-")
-    assert lines[0].endswith("It sends 20 Mbit/s and receives 40 Mbit/s: none is slower.")
-    elsewhere = lines.index(next(line for line in lines if line.startswith("lab-5 elsewhere")))
-    assert lines[elsewhere + 1].startswith("below lab-")
+    assert lines[0].startswith("lab-5 is a leaf under lab-")
+    assert lines[0].endswith("Bandwidth: 20 Mbit/s up, 40 Mbit/s down, the lowest in the cluster.")
+    moved = lines.index(next(line for line in lines if line.startswith("lab-5 moved")))
+    assert lines[moved + 1].startswith("below lab-")
     assert not any("─" in line for line in lines)
 
 
-def test_explanation_of_several_stripes_tells_which_go_where(greedw: Run, tmp_path: Path) -> None:
+def test_explanation_of_several_stripes_shows_the_stripes_of_each_hop(
+    greedw: Run, tmp_path: Path
+) -> None:
     view = view_of([(200.0, 200.0)] * 4, traffic=Traffic(NBYTES, PlanStyle.RING))
     out = asked(greedw, tmp_path, view, "--explain").out
-    assert out.startswith("The plan is 4 ring stripes: ")
-    assert "(and 3 more like it)" in out
+    assert out.startswith("Plan: 4 ring stripes. ")
+    assert "(and 3 more with equal load)" in out
     assert "and 3 more stripes: ring" in out
     hops = [line for line in out.splitlines() if line.startswith("lab-") and " 1.50 x " in line]
     assert sum(line.endswith(" all") for line in hops) == 4
     out = asked(greedw, tmp_path, view, "--explain", "lab-1").out
-    assert out.startswith("lab-1 is the root of 1 and in the middle of 3 of 4 stripes. It sends ")
+    assert out.startswith("lab-1 is the root of 1 and an inner node of 3 of 4 stripes. Bandwidth: ")
 
 
-def test_json_of_an_explanation_is_one_object_with_everything(greedw: Run, tmp_path: Path) -> None:
+def test_json_explanation_is_one_object_with_all_sections(greedw: Run, tmp_path: Path) -> None:
     answer = asked(greedw, tmp_path, view_of(ONE_SLOW), "--explain", "--json")
     told = json.loads(answer.out)
     assert told["schema"] == 1
@@ -163,58 +166,59 @@ def test_json_of_an_explanation_is_one_object_with_everything(greedw: Run, tmp_p
 # -- plan -----------------------------------------------------------------------------------------
 
 
-def test_simulation_shows_the_plan_that_would_follow_beside_the_present_one(
-    greedw: Run, tmp_path: Path
-) -> None:
+def test_forecast_shows_the_new_plan_next_to_the_current_one(greedw: Run, tmp_path: Path) -> None:
     answer = asked(greedw, tmp_path, view_of(ONE_SLOW), "--without", "lab-5", command="plan")
     assert (answer.code, answer.err) == (0, "")
     lines = answer.out.splitlines()
     assert lines[0].startswith("If lab-5 left, the plan would be ")
     assert not any("lab-5" in line for line in lines[2:5])
-    now, then = (
-        next(line for line in lines if line.startswith(f"{word} ")) for word in ("now", "then")
+    now, after = (
+        next(line for line in lines if line.startswith(f"{word} ")) for word in ("now", "after")
     )
     assert "the uplink of lab-5, 20 Mbit/s, 1 x" in now
-    assert "lab-5" not in then
+    assert "lab-5" not in after
     assert any(line.startswith("removed ") and "lab-5" in line for line in lines)
-    assert lines[-1] == "All times are for rounds of 6.7 MB. Nothing was changed."
+    assert lines[-1] == "All times are for a payload of 6.7 MB per round. Nothing was changed."
 
 
-def test_simulation_of_several_changes_names_all_of_them_and_says_if_the_plan_stays(
+def test_forecast_lists_all_changes_and_reports_an_unchanged_plan(
     greedw: Run, tmp_path: Path
 ) -> None:
     view = view_of(ONE_SLOW, traffic=Traffic())
     changes = ["--rate", "lab-5:25", "--rate", "lab-0:190"]
     out = asked(greedw, tmp_path, view, *changes, command="plan").out
-    first = "If lab-5 had 25 Mbit/s each way and lab-0 had 190 Mbit/s each way, the plan would stay"
+    first = (
+        "If lab-5 had 25 Mbit/s in each direction and lab-0 had 190 Mbit/s in each direction, the "
+        "plan would remain"
+    )
     assert out.startswith(first)
     assert "No edge would change." in out
-    assert "a middling size. Nothing was changed." in out
+    assert "for the default payload of 8.4 MB. Nothing was changed." in out
 
 
-def test_plan_without_options_shows_the_present_one(greedw: Run, tmp_path: Path) -> None:
+def test_plan_without_options_shows_the_current_plan(greedw: Run, tmp_path: Path) -> None:
     answer = asked(greedw, tmp_path, view_of(ONE_SLOW), command="plan")
     assert (answer.code, answer.err) == (0, "")
     first, _, *lines = answer.out.splitlines()
     assert first.startswith("The plan is one ")
     assert any("─" in line for line in lines[:3])
-    assert [line.split()[0] for line in lines if line.startswith(("now", "then"))] == ["now"]
-    assert lines[-1] == "All times are for rounds of 6.7 MB."
+    assert [line.split()[0] for line in lines if line.startswith(("now", "after"))] == ["now"]
+    assert lines[-1] == "All times are for a payload of 6.7 MB per round."
 
 
-def test_prediction_for_a_new_machine_says_whom_it_cannot_connect_with(
+def test_forecast_assumes_that_an_added_machine_is_outbound_only(
     greedw: Run, tmp_path: Path
 ) -> None:
     view = view_behind_routers(view_of([(200.0, 200.0)] * 3), (1, 2))
     out = asked(greedw, tmp_path, view, "--add", "1:100", command="plan").out
-    last = "A new machine counts as one that can only dial others, as lab-1 and lab-2 can."
+    last = "Added machines are assumed to accept no inbound connections, like lab-1 and lab-2."
     assert out.splitlines()[-1] == last
     falls_apart = asked(greedw, tmp_path, view, "--without", "lab-0", command="plan")
     assert falls_apart.code == Exit.FAILED
-    assert "no tree joins lab-1, lab-2" in falls_apart.err
+    assert "no tree connects lab-1, lab-2" in falls_apart.err
 
 
-def test_json_of_a_simulation_has_both_plans_and_what_changes(greedw: Run, tmp_path: Path) -> None:
+def test_json_forecast_has_both_plans_and_the_changes(greedw: Run, tmp_path: Path) -> None:
     answer = asked(
         greedw, tmp_path, view_of(ONE_SLOW), "--without", "lab-5", "--json", command="plan"
     )
@@ -227,31 +231,31 @@ def test_json_of_a_simulation_has_both_plans_and_what_changes(greedw: Run, tmp_p
     assert ["lab-5" in pair for pair in told["removed"]].count(True) == 1
 
 
-# -- wrong usage ----------------------------------------------------------------------------------
+# -- usage errors ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("command", "arguments", "message"),
     [
-        ("topology", ("--explain", "pi"), "no member is called 'pi'"),
-        ("plan", ("--without", "pi"), "no member is called 'pi'"),
-        ("plan", ("--rate", "lab-1:fast"), "is no rate"),
-        ("plan", ("--add", "quick:100"), "is no speed"),
+        ("topology", ("--explain", "pi"), "no member is named 'pi'"),
+        ("plan", ("--without", "pi"), "no member is named 'pi'"),
+        ("plan", ("--rate", "lab-1:fast"), "is not a bandwidth"),
+        ("plan", ("--add", "quick:100"), "is not a speed"),
     ],
 )
-def test_unknown_node_or_change_is_wrong_usage_with_a_hint(
+def test_unknown_node_or_change_is_a_usage_error_with_a_hint(
     command: str, arguments: tuple[str, ...], message: str, greedw: Run, tmp_path: Path
 ) -> None:
     answer = asked(greedw, tmp_path, view_of(ONE_SLOW), *arguments, command=command)
     assert (answer.code, answer.out) == (Exit.WRONG_USAGE, "")
     assert message in answer.err
-    assert "the members are lab-0" in answer.err or "say --without NODE; --rate" in answer.err
+    assert "the members are lab-0" in answer.err or "use --without NODE; --rate" in answer.err
 
 
 @pytest.mark.parametrize(
     "arguments", [("topology", "lab-1"), ("plan", "--without"), ("plan", "lab-1")]
 )
-def test_options_that_do_not_go_together_are_refused(
+def test_invalid_option_combinations_are_rejected(
     arguments: tuple[str, ...], greedw: Run, tmp_path: Path
 ) -> None:
     answer = greedw(*arguments, "--state-dir", tmp_path)

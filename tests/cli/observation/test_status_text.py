@@ -110,95 +110,95 @@ def test_running_job_shows_progress_time_left_balance_and_tree() -> None:
         "mnist-2nn (job-1) running, loss 0.0430 in the last round, accuracy 94.1 % (round 31)"
     )
     exact = text_of(node(jobs=(job(reduction=Reduction.EXACT),)))
-    assert exact["job"].startswith("mnist-2nn (job-1) running, summed exactly, loss 0.0430")
+    assert exact["job"].startswith("mnist-2nn (job-1) running, exact all-reduce, loss 0.0430")
     packed = text_of(node(jobs=(job(reduction=Reduction.INT8),)))
-    assert packed["job"].startswith("mnist-2nn (job-1) running, summed in 8 bits, loss 0.0430")
-    assert lines["balance"] == "longest computing is pi-2 (13.0 ms, share 9 of 256)"
+    assert packed["job"].startswith("mnist-2nn (job-1) running, int8 all-reduce, loss 0.0430")
+    assert lines["balance"] == "longest compute time: pi-2 (13.0 ms, share 9 of 256)"
     assert lines["tree"].startswith("attic > pi-1, pi-2")
 
 
-def test_loss_is_the_smoothed_one_with_its_trend() -> None:
+def test_loss_is_smoothed_and_shows_its_trend() -> None:
     smoothed = SmoothedLoss(0.0512, "falling", 32)
     assert (
         "running, loss 0.0512 (falling), " in text_of(node(jobs=(job(smoothed=smoothed),)))["job"]
     )
 
 
-def test_balance_tells_computing_from_sending_and_from_waiting() -> None:
+def test_balance_separates_computing_communicating_and_waiting() -> None:
     totals = Totals(TimeBreakdown(computing=0.21, transferring=0.69, waiting=0.1))
     lines = text_of(node(jobs=(job(),), totals=totals))
     assert lines["balance"].splitlines()[0] == (
-        "21 % computing, 69 % sending and receiving, 10 % waiting for slower machines"
+        "21 % computing, 69 % communicating, 10 % waiting for stragglers"
     )
 
 
-def test_member_that_nobody_can_dial_is_named_and_is_no_trouble() -> None:
+def test_outbound_only_member_is_listed_and_the_cluster_is_healthy() -> None:
     members = (member("attic"), member("pi-1", dials_only=True))
     status = node(members=members)
-    assert text_of(status)["dials out"].startswith("pi-1 only dials out")
+    assert text_of(status)["outbound"].startswith("pi-1 accepts no inbound connections")
     assert verdict_of(status) == "healthy"
-    assert "dials out" not in text_of(node())
+    assert "outbound" not in text_of(node())
     screen = io.StringIO()
     Console(file=screen, width=200).print(node_table(members))
-    assert "alive, dials out only" in screen.getvalue()
+    assert "alive, outbound only" in screen.getvalue()
 
 
-def test_time_left_is_left_out_where_no_pace_was_seen() -> None:
+def test_time_left_is_omitted_without_a_throughput_estimate() -> None:
     assert "left" not in text_of(node(jobs=(job(),)))["healthy"]
 
 
-def test_waiting_job_says_why_and_whom_to_check() -> None:
+def test_waiting_job_shows_the_reason_and_the_member_to_check() -> None:
     reason = "pi-2 died: link attic-pi-2, reduce: waiting for chunk 3 of pi-2"
     members = (member("attic"), member("pi-1"), member("pi-2", state="failed", heard_ms=3000))
     lines = text_of(node(jobs=(job(state="waiting", reason=reason),), members=members))
     assert reason in lines["waiting"]
-    assert "pi-2 at 192.0.2.1:4 (failed, last heard 3.0 s ago)" in lines["missing"]
+    assert "pi-2 at 192.0.2.1:4 (failed, last seen 3.0 s ago)" in lines["missing"]
     assert "pi-2" in lines["next"]
 
 
-def test_missing_member_is_checked_on_and_work_goes_on_without_it() -> None:
+def test_advice_for_a_missing_member_depends_on_whether_the_cluster_can_continue() -> None:
     members = (member("attic"), member("pi-1"), member("pi-2", state="failed", heard_ms=3000))
     degraded = text_of(node(members=members))
-    assert "pi-2 at 192.0.2.1:4 (failed, last heard 3.0 s ago)" in degraded["missing"]
-    assert "check that pi-2 is up and reaches 192.0.2.14:7946" in degraded["next"]
-    assert "Work goes on without it" in degraded["next"]
+    assert "pi-2 at 192.0.2.1:4 (failed, last seen 3.0 s ago)" in degraded["missing"]
+    assert "check that pi-2 is up and can reach 192.0.2.14:7946" in degraded["next"]
+    assert "The cluster continues without it" in degraded["next"]
     assert "greedw evict pi-2" in degraded["next"]
     waiting = text_of(node(jobs=(job(state="waiting", reason="pi-2 is gone"),), members=members))
-    assert "If it cannot come back: greedw evict pi-2" in waiting["next"]
-    assert "goes on without" not in waiting["next"]
+    assert "If it cannot return: greedw evict pi-2" in waiting["next"]
+    assert "continues without" not in waiting["next"]
     frozen = text_of(node(jobs=(job(state="waiting"),), members=members, hears_quorum=False))
     assert "greedw evict" not in frozen["next"]
 
 
-def test_restarted_member_comes_back_by_itself() -> None:
+def test_restarted_member_rejoins_automatically() -> None:
     members = (member("attic"), member("pi-1"), member("pi-2", state="restarted"))
     lines = text_of(node(members=members))
-    assert "pi-2 at 192.0.2.1:4 (restarted; on its way back)" in lines["missing"]
-    assert lines["next"] == "pi-2 comes back without your help, once caught up"
+    assert "pi-2 at 192.0.2.1:4 (restarted; rejoining)" in lines["missing"]
+    assert lines["next"] == "pi-2 will rejoin automatically after catching up"
 
 
-def test_member_that_only_others_reach_is_up_and_its_link_is_to_be_mended() -> None:
+def test_indirectly_reachable_member_is_up_and_its_link_needs_repair() -> None:
     away = member("pi-2", state="indirect", through=("pi-1", "lab"), heard_ms=5000)
     lines = text_of(node(members=(member("attic"), member("pi-1"), member("lab"), away)))
-    assert "up, for pi-1 and lab reach it; the link from here is down" in lines["missing"]
-    assert lines["next"] == "mend the network between this machine and pi-2"
+    assert "up and reachable through pi-1 and lab; the direct link is down" in lines["missing"]
+    assert lines["next"] == "repair the network between this machine and pi-2"
 
 
-def test_who_catches_up_is_told_with_how_far_it_is() -> None:
+def test_members_that_are_catching_up_are_shown_with_their_lag() -> None:
     called_back = member("pi-2", can_compute=False, behind=0)
     members = (member("attic"), member("pi-1", can_compute=False, behind=37), called_back)
     pi_3 = NewcomerStatus(NodeId("pi-3"), "pi-3", 1, "192.0.2.9:7946", 60, 1240, 850.0)
     lines = text_of(node(members=members, newcomers=(pi_3,), catching_up="its state is 40 % here"))
     assert lines["behind"].splitlines() == [
         "this machine: its state is 40 % here",
-        "pi-1 takes no part yet, 37 entries behind",
-        "pi-2 takes no part yet, without a state",
+        "pi-1 is not participating yet, 37 entries behind",
+        "pi-2 is not participating yet, waiting for the job's state",
     ]
-    assert lines["newcomers"] == "pi-3 at 192.0.2.9:7946, 1,240 entries behind, 850.0 ms a round"
+    assert lines["newcomers"] == "pi-3 at 192.0.2.9:7946, 1,240 entries behind, 850.0 ms per round"
     assert verdict_of(node(catching_up="it waits for a state")) == "degraded"
 
 
-def test_copied_identity_comes_first_and_is_not_healthy() -> None:
+def test_identity_conflict_is_shown_first_and_is_not_healthy() -> None:
     reason = "two processes run as node attic"
     lines = list(status_lines(node(identity_conflict=reason), None))
     assert lines[0][0] == "degraded"
@@ -209,58 +209,63 @@ def test_copied_identity_comes_first_and_is_not_healthy() -> None:
     assert "recover" not in text_of(refused)["next"]
 
 
-def test_last_event_and_checkpoint_are_told_with_their_age() -> None:
+def test_last_event_and_checkpoint_are_shown_with_their_age() -> None:
     fields: dict[str, str | int | float | None] = {"peer": "pi-2", "address": "192.0.2.3:7946"}
     event = EventStatus(7, "2026-01-01T00:00:00+00:00", "info", "peer connected", fields, 240_000)
     saved = CheckpointStatus(JobId("job-1"), 500, 12_000, "")
     lines = text_of(node(last_event=event, checkpoint=saved))
-    assert lines["last event"] == "4 min ago: connected with pi-2 at 192.0.2.3:7946"
+    assert lines["last event"] == "4 min ago: connected to pi-2 at 192.0.2.3:7946"
     assert lines["checkpoint"] == "round 500 of job-1, 12 s ago"
     full = msgspec.structs.replace(saved, error="no space left on device")
-    assert "not written since: no space left" in text_of(node(checkpoint=full))["checkpoint"]
+    assert "latest write failed: no space left" in text_of(node(checkpoint=full))["checkpoint"]
     assert verdict_of(node(checkpoint=full)) == "degraded"
 
 
 @pytest.mark.parametrize(
-    ("states", "quorum", "words"),
+    ("states", "quorum", "expected"),
     [
         (("failed", "alive"), 2, "when m-0 returns."),
-        (("alive", "failed", "failed"), 2, "when one more returns."),
-        (("alive", "failed", "failed", "failed", "failed"), 3, "when enough of them return."),
+        (("alive", "failed", "failed"), 2, "when one more member returns."),
+        (("alive", "failed", "failed", "failed", "failed"), 3, "when enough members return."),
         (("failed", "alive", "failed", "failed"), 3, "when m-0 returns, or any 2."),
     ],
 )
-def test_frozen_says_whose_return_is_enough(
-    states: tuple[str, ...], quorum: int, words: str
+def test_frozen_status_says_which_members_must_return(
+    states: tuple[str, ...], quorum: int, expected: str
 ) -> None:
     members = tuple(member(f"m-{n}", state=state) for n, state in enumerate(states))
     lines = text_of(node(state=NodeState.FROZEN, members=members, quorum=quorum))
-    assert lines["frozen"].endswith(words)
+    assert lines["frozen"].endswith(expected)
     alive = states.count("alive")
     assert lines["frozen"].startswith(
         f"{alive} of {len(states)} members reachable, {quorum} needed"
     )
 
 
-def test_frozen_says_what_brings_a_quorum_back_and_the_last_way_out() -> None:
+def test_frozen_status_says_how_to_restore_the_quorum_and_then_how_to_force_recovery() -> None:
     members = (member("attic", state="failed"), member("pi-1"))
-    advice = "it goes on by itself when attic is back. If that cannot be: greedw recover --force"
+    advice = (
+        "the cluster resumes automatically when attic is back. If that is not possible: greedw "
+        "recover --force"
+    )
     lines = text_of(node(members=members, hears_quorum=False, advice=advice))
     assert "check that attic is up" in lines["next"]
     assert lines["next"].endswith(advice)
 
 
-def test_node_that_nobody_remembers_says_what_to_do_though_it_is_no_member() -> None:
-    lines = text_of(node(state=NodeState.JOINING, pause="nobody is in reach", advice="start attic"))
+def test_joining_node_shows_the_daemon_advice() -> None:
+    lines = text_of(
+        node(state=NodeState.JOINING, pause="no member is reachable", advice="start attic")
+    )
     assert lines["next"] == "start attic"
 
 
-def test_members_are_named_with_the_one_that_leads() -> None:
+def test_member_list_marks_the_leader() -> None:
     lines = text_of(node(members=(member("attic"), member("pi-1"))))
-    assert lines["members"] == "attic (leads), pi-1"
+    assert lines["members"] == "attic (leader), pi-1"
 
 
-def test_newcomer_is_told_in_full_what_it_waits_for_and_not_to_train() -> None:
+def test_joining_node_shows_its_full_wait_reason_and_no_next_step() -> None:
     reason = "waiting to be admitted: that happens when job mnist-2nn-3f09ac has ended"
     lines = text_of(node(state=NodeState.JOINING, pause=reason, jobs=(job(),)))
     assert lines["joining"] == f'not yet a member of "lab"\n{reason}'
@@ -275,12 +280,12 @@ def test_join_says_whether_the_machine_is_a_member_yet() -> None:
         'This machine has been accepted by "lab"; '
         "it becomes a member when job mnist-2nn-3f09ac has ended."
     )
-    reason = "waiting to be admitted; nobody answers yet (known: a at 192.0.2.1:7946)"
+    reason = "waiting to be admitted; no node has responded yet (known: a at 192.0.2.1:7946)"
     first, _ = admission_lines("lab", node(state=NodeState.JOINING, pause=reason))
     assert first == f'This machine has been accepted by "lab": {reason}.'
 
 
-def test_frozen_says_how_many_are_needed() -> None:
+def test_frozen_status_shows_the_quorum_size() -> None:
     members = (member("attic"), member("pi-1", state="failed"), member("pi-2", state="failed"))
     lines = text_of(node(hears_quorum=False, members=members))
     assert lines["frozen"].startswith("1 of 3 members reachable, 2 needed")
@@ -307,39 +312,42 @@ def test_verdict_is_one_word(changes: dict[str, Any], verdict: str) -> None:
     assert status_lines(node(**changes), None)[0][0] == verdict
 
 
-def test_lone_member_is_told_to_invite() -> None:
+def test_only_member_is_advised_to_invite() -> None:
     assert "greedw invite" in text_of(node(members=(member("attic"),)))["next"]
 
 
-def test_two_histories_are_told_for_as_long_as_there_are_two_and_are_not_healthy() -> None:
+def test_diverged_histories_are_reported_and_are_not_healthy() -> None:
     members = (member("attic"), member("pi-1"), member("pi-2", state="apart"))
-    why = "an operator recovered there by force"
+    why = "an operator forced a recovery on the other side"
     status = node(members=members, apart=("pi-2", "pi-3"), why_apart=why)
     lines = text_of(status)
     assert verdict_of(status) == "degraded"
     assert lines["degraded"].startswith("2 of 3 members")
-    assert lines["apart"] == f"pi-2, pi-3 follow another history ({why})"
+    assert lines["diverged"] == f"pi-2, pi-3 have a different history ({why})"
     assert "greedw leave, then greedw join" in lines["next"]
-    assert "up, but follows another history" in lines["missing"]
+    assert "up, but has a different history" in lines["missing"]
     alone = node(apart=("pi-2",), why_apart=why)
     assert verdict_of(alone) == "degraded"
 
 
-def test_frozen_counts_who_is_back_where_nobody_is_a_member_in_this_life() -> None:
+def test_frozen_status_counts_restarted_members_as_reachable() -> None:
     states = ("restarted", "restarted", "failed", "failed", "failed")
     members = tuple(member(f"m-{n}", state=state, is_self=False) for n, state in enumerate(states))
-    advice = "it goes on by itself when at least 1 of m-2, m-3, m-4 is back, restarted or not"
+    advice = (
+        "the cluster resumes automatically when at least 1 of m-2, m-3, m-4 is back, restarted or "
+        "not"
+    )
     lines = text_of(node(state=NodeState.FROZEN, members=members, quorum=3, advice=advice))
-    assert lines["frozen"] == "2 of 5 members reachable, 3 needed. Nothing is lost."
+    assert lines["frozen"] == "2 of 5 members reachable, 3 needed. No work is lost."
     assert [line.split()[0] for line in lines["missing"].splitlines()] == ["m-2", "m-3", "m-4"]
     assert lines["next"].endswith(advice)
 
 
-def test_member_that_is_not_reachable_is_marked_in_the_tree_and_left_out_of_the_balance() -> None:
+def test_unreachable_member_is_marked_in_the_tree_and_excluded_from_the_balance() -> None:
     members = (member("attic"), member("pi-1"), member("pi-2", state="failed", compute_ms=900.0))
     tree = msgspec.structs.replace(node().topology, unreachable=("pi-2",))
     lines = text_of(node(members=members, jobs=(job(),), topology=tree))
-    assert lines["tree"].startswith("attic > pi-1, pi-2 (not reachable)")
+    assert lines["tree"].startswith("attic > pi-1, pi-2 (unreachable)")
     assert "pi-2" not in lines["balance"]
 
 
@@ -348,7 +356,7 @@ def test_job_that_ended_early_can_be_resumed() -> None:
     assert "resume" not in text_of(node(jobs=(job(state="finished"),)))["next"]
 
 
-def test_paused_job_says_why_and_how_to_go_on_while_the_cluster_is_well() -> None:
+def test_paused_job_shows_the_reason_and_how_to_resume() -> None:
     reason = "the gradients of pi-1 were not finite; greedw resume job-1 --lr 0.01"
     lines = text_of(node(jobs=(job(state="paused", reason=reason),)))
     assert lines["paused"] == "3 of 3 members, quorum 2"
@@ -356,7 +364,7 @@ def test_paused_job_says_why_and_how_to_go_on_while_the_cluster_is_well() -> Non
     assert "greedw train starts another job" in lines["next"]
 
 
-def test_a_concern_is_shown_with_its_remedy_and_the_cluster_is_not_healthy():
+def test_health_warning_is_shown_with_its_remedy_and_degrades_the_cluster():
     late = HealthWarning("slow", "rounds take 50 times as long as they should", "restart greedwd")
     told = node(concerns=(late,))
     assert verdict_of(told) == "degraded"
@@ -371,23 +379,31 @@ def test_a_concern_is_shown_with_its_remedy_and_the_cluster_is_not_healthy():
 
 
 @pytest.mark.parametrize(
-    ("third", "ways", "expected"),
+    ("third", "mode", "expected"),
     [
-        ({}, {}, "all 3 train together: 9.0 ms a round"),
-        ({"state": "failed"}, {}, "2 of 3 train together"),
-        ({"left_out": True}, {}, "2 of 3 train together"),
-        ({"can_compute": False}, {}, "2 of 3 train together"),
-        ({"state": "failed"}, {"resting": ("pi-2",)}, "2 of 3 train together"),
-        ({"state": "failed"}, {"resting": ("pi-1",)}, "1 of 3 trains; pi-1 rests"),
-        ({"state": "failed"}, {"alone": "attic"}, "attic trains alone: 5.0 ms a round"),
-        ({"state": "failed"}, {"alone": "pi-2"}, "pi-2 was training alone and is not available"),
+        ({}, {}, "Data-parallel mode. Round time: 9.0 ms on all 3"),
+        ({"state": "failed"}, {}, "2 of 3 members are training"),
+        ({"left_out": True}, {}, "2 of 3 members are training"),
+        ({"can_compute": False}, {}, "2 of 3 members are training"),
+        ({"state": "failed"}, {"resting": ("pi-2",)}, "2 of 3 members are training"),
+        (
+            {"state": "failed"},
+            {"resting": ("pi-1",)},
+            "1 of 3 members is training; pi-1 is on standby",
+        ),
+        ({"state": "failed"}, {"alone": "attic"}, "Single-node mode on attic. Round time: 5.0 ms"),
+        (
+            {"state": "failed"},
+            {"alone": "pi-2"},
+            "pi-2 was training in single-node mode and is unavailable",
+        ),
     ],
 )
 def test_work_line_counts_only_members_that_train(
-    third: dict[str, Any], ways: dict[str, Any], expected: str
+    third: dict[str, Any], mode: dict[str, Any], expected: str
 ) -> None:
     members = member("attic"), member("pi-1"), member("pi-2", **third)
-    running = job(ways=msgspec.structs.replace(ModeStatus("", "", 5.0, 9.0), **ways))
+    running = job(ways=msgspec.structs.replace(ModeStatus("", "", 5.0, 9.0), **mode))
     assert text_of(node(members=members, jobs=(running,)))["work"] == expected
 
 

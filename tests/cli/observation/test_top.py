@@ -1,4 +1,4 @@
-"""The table of members, and what keys do to it."""
+"""The member table of ``greedw top`` and its key bindings."""
 
 import io
 from pathlib import Path
@@ -67,7 +67,7 @@ def screen() -> TopScreen:
 
 
 def names(of: TopScreen) -> list[str]:
-    """Return the members in the order in which the screen shows them."""
+    """Return the member names in display order."""
     told = io.StringIO()
     Console(file=told, width=150).print(of.render(150))
     first_words = [line.split()[0] for line in told.getvalue().splitlines() if line.strip()]
@@ -83,13 +83,13 @@ def names(of: TopScreen) -> list[str]:
         ("r", ["pi", "lab", "attic"]),
     ],
 )
-def test_figures_are_sorted_largest_first_and_names_by_the_alphabet(
+def test_metrics_sort_in_descending_order_and_names_alphabetically(
     key: str, expected: list[str]
 ) -> None:
     assert [found.name for found in sort_members(MEMBERS, BY_KEY[key])] == expected
 
 
-def test_key_sorts_and_the_same_key_turns_the_order_round() -> None:
+def test_key_sorts_and_the_same_key_reverses_the_order() -> None:
     shown = screen()
     assert names(shown) == ["attic", "lab", "pi"]
     shown.press("c")
@@ -101,20 +101,20 @@ def test_key_sorts_and_the_same_key_turns_the_order_round() -> None:
     assert names(shown) == ["pi", "lab", "attic"]
 
 
-def test_what_was_seen_stays_when_the_daemon_does_not_answer_any_more() -> None:
+def test_last_status_stays_on_screen_when_the_daemon_stops_responding() -> None:
     shown = screen()
     shown.try_poll()
     told = io.StringIO()
     Console(file=told, width=150).print(shown.render(150))
-    assert "no daemon runs on /nowhere" in told.getvalue()
+    assert "no daemon is running on /nowhere" in told.getvalue()
     assert names(shown) == ["attic", "lab", "pi"]
 
 
-def test_q_is_no_column() -> None:
+def test_quit_key_is_not_a_column_key() -> None:
     assert "q" not in {column.key for column in COLUMNS}
 
 
-def test_narrow_terminal_shows_fewer_columns_and_no_figure_without_its_unit() -> None:
+def test_narrow_terminal_drops_columns_instead_of_truncating_values() -> None:
     told = io.StringIO()
     Console(file=told, width=80).print(screen().render(80))
     header, *rows = [

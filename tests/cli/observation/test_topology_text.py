@@ -30,7 +30,7 @@ def topology(**changes: Any) -> TopologyStatus:
     return msgspec.structs.replace(usual, **changes)
 
 
-def test_single_tree_is_drawn_alone() -> None:
+def test_single_tree_is_drawn_without_a_stripe_note() -> None:
     assert draw_topology(topology()) == ["attic ─┬─ pi-1", "       └─ pi-2"]
     assert more_stripes(topology()) == ""
 
@@ -45,7 +45,7 @@ def test_first_tree_is_drawn_and_the_other_stripes_are_counted() -> None:
     )
 
 
-def test_trees_up_and_down_are_both_drawn_where_they_differ() -> None:
+def test_up_and_down_trees_are_both_drawn_if_they_differ() -> None:
     down = (
         EdgeStatus("pi-1", "pi-2", 940.0, 940.0, 0.2),
         EdgeStatus("pi-2", "attic", 46.0, 46.0, 0.4),
@@ -60,15 +60,15 @@ def test_trees_up_and_down_are_both_drawn_where_they_differ() -> None:
 def test_unreachable_nodes_are_marked_in_both_trees() -> None:
     down = (EdgeStatus("pi-2", "attic", None, None, None),)
     tree = mark_unreachable(topology(down_edges=down, unreachable=("pi-2",)))
-    assert [edge.node for edge in tree.edges] == ["pi-1", "pi-2 (not reachable)"]
-    assert [edge.node for edge in tree.down_edges] == ["pi-2 (not reachable)"]
+    assert [edge.node for edge in tree.edges] == ["pi-1", "pi-2 (unreachable)"]
+    assert [edge.node for edge in tree.down_edges] == ["pi-2 (unreachable)"]
 
 
-def test_nothing_is_drawn_or_expected_without_a_plan() -> None:
+def test_no_tree_or_prediction_is_shown_without_a_plan() -> None:
     none = topology(root=None, edges=(), predicted_ms=None)
     assert draw_topology(none) == []
     assert prediction_text(none) == ""
 
 
-def test_node_that_is_alone_expects_nothing_of_links() -> None:
+def test_single_node_has_no_all_reduce_prediction() -> None:
     assert prediction_text(topology(root="attic", edges=(), predicted_ms=0.0, bound_ms=0.0)) == ""

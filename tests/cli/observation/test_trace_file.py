@@ -1,4 +1,4 @@
-"""The file of ``greedw trace``, as Chrome's Trace Event Format has it."""
+"""The output of ``greedw trace``, in Chrome's Trace Event Format."""
 
 import json
 from collections import defaultdict
@@ -13,7 +13,7 @@ A, B = NodeId("a" * 32), NodeId("b" * 32)
 
 
 def spans_of(entry: int, at_us: int, *, sends: bool) -> tuple[Span, ...]:
-    """Return a round in which A sends two chunks to B, given to the connection at one moment."""
+    """Return the spans of a round in which A sends B two chunks, queued at the same time."""
     peer = B if sends else A
     moved = (
         [Span(SpanKind.SEND_SUM, at_us + 40, 0, entry, peer, 0, part, 100) for part in (0, 1)]
@@ -37,7 +37,7 @@ def node(name: str, number: NodeId, *, sends: bool) -> NodeTrace:
 NODES = (node("attic", A, sends=True), node("lab", B, sends=False))
 
 
-def test_each_node_has_tracks_on_which_nothing_overlaps() -> None:
+def test_spans_on_a_track_never_overlap() -> None:
     told = json.loads(json.dumps(chrome_trace(NODES)))
     named = [event["args"]["name"] for event in told["traceEvents"] if event["ph"] == "M"]
     assert named == ["attic", "round", "worker", "to lab, stripe 1",
@@ -52,7 +52,7 @@ def test_each_node_has_tracks_on_which_nothing_overlaps() -> None:
     assert told["otherData"]["nodes"]["lab"]["clock_uncertainty_us"] == 250
 
 
-def test_a_chunk_is_sent_until_it_has_come_and_the_worker_waits_between_its_tasks() -> None:
+def test_send_span_ends_on_receipt_and_wait_spans_fill_the_worker_gaps() -> None:
     events = [event for event in chrome_trace(NODES)["traceEvents"] if event["ph"] == "X"]
     sent = [(e["ts"], e["dur"]) for e in events if e["name"] == "send sum"]
     assert sent[:2] == [(40, 20), (60, 20)]
@@ -60,22 +60,22 @@ def test_a_chunk_is_sent_until_it_has_come_and_the_worker_waits_between_its_task
     assert waits == [(70, 21), (96, 6), (170, 21)]
 
 
-def test_the_summary_says_what_went_on_at_once() -> None:
+def test_summary_reports_the_overlap_of_compute_and_communication() -> None:
     told = summary(NODES)
     assert told == {"rounds": 2, "round_ms": 0.1, "compute_ms": 0.068, "early": 0.5}
     lines = summary_lines(NODES, told)
-    assert lines[1].startswith("50 % of all bytes had come before")
-    assert lines[-1] == "clocks agree to 0.25 ms"
+    assert lines[1].startswith("50 % of the bytes arrived before")
+    assert lines[-1] == "clocks aligned to within 0.25 ms"
 
 
-def test_who_trains_alone_is_told_with_its_rounds_and_who_fetches_the_state() -> None:
+def test_solo_trace_shows_the_trained_rounds_and_the_state_fetch() -> None:
     trained = (Span(SpanKind.ROUND, 100, 900, 7), Span(SpanKind.COMPUTE, 100, 800, 7, part=150))
     fetched = (
         Span(SpanKind.ROUND, 950, 50, 7),
         Span(SpanKind.RECEIVE_RESULT, 950, 50, 7, A, nbytes=100),
     )
     nodes = (NodeTrace(A, "attic", 0, 0, 0, trained), NodeTrace(B, "lab", 0, 10, 0, fetched))
-    assert "attic has trained 150 rounds alone, and told the others 1 time" in summary_lines(
+    assert "attic trained 150 rounds in single-node mode, in 1 segment" in summary_lines(
         nodes, summary(nodes)
     )
     events = {event["name"]: event["args"] for event in chrome_trace(nodes)["traceEvents"]}

@@ -17,7 +17,7 @@ def parent_maps(draw_from: st.DrawFn) -> dict[str, str | None]:
 trees = parent_maps()
 
 
-def test_drawing_shows_branches_to_the_right_deep_ones_first() -> None:
+def test_drawing_branches_to_the_right_with_the_deepest_branch_first() -> None:
     parents = {"lab-0": None, "lab-2": "lab-0", "lab-1": "lab-0", "lab-3": "lab-1"}
     assert draw("lab-0", children_of(parents)) == [
         "lab-0 ─┬─ lab-1 ─── lab-3",
@@ -51,7 +51,7 @@ def test_long_chain_is_listed_instead_of_drawn() -> None:
     parents |= {f"n{i:03}": f"n{i - 1:03}" for i in range(1, 1000)}
     lines = draw("n000", children_of(parents))
     assert len(lines) == 1000
-    assert lines[1] == "n001 below n000"
+    assert lines[1] == "n001 under n000"
 
 
 def test_one_line_gives_paths_and_groups_leaves() -> None:
@@ -64,7 +64,7 @@ def test_one_line_gives_paths_and_groups_leaves() -> None:
 def test_one_line_gives_only_the_shape_of_a_large_tree() -> None:
     parents = {f"n{i}": None if i == 0 else f"n{i // 2}" for i in range(100)}
     text = one_line("n0", children_of(parents), 16)
-    assert text == "n0 with 1 below it, 100 nodes, depth 7"
+    assert text == "root n0 with fan-out 1, 100 nodes, depth 7"
     assert len(text) < 80
 
 

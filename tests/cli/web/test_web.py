@@ -1,4 +1,4 @@
-"""The page and its words, without a browser; tests/shell has one."""
+"""The dashboard page and its texts, without a browser; tests/shell uses one."""
 
 import asyncio
 import re
@@ -72,36 +72,37 @@ def node(*jobs: JobDetails, **changes: Any) -> NodeDetails:
     return msgspec.structs.replace(usual, **changes)
 
 
-# -- words ----------------------------------------------------------------------------------------
+# -- status texts ----------------------------------------------------------------------------------
 
 
-def test_one_word_and_one_sentence_say_how_it_goes(make_job: MakeJob) -> None:
-    def told(*jobs: JobDetails, **changes: Any) -> tuple[str, str, str]:
+def test_headline_is_a_verdict_and_one_sentence(make_job: MakeJob) -> None:
+    def headline(*jobs: JobDetails, **changes: Any) -> tuple[str, str, str]:
         return tuple(status_text.headline_of(node(*jobs, **changes)))  # type: ignore[return-value]
 
-    assert told() == ("ready", "good", "3 machines are ready. Nothing runs yet.")
-    assert told(make_job()) == ("healthy", "good", "mnist-2nn trains on 3 machines.")
+    assert headline() == ("ready", "good", "3 machines are ready. No job is running.")
+    assert headline(make_job()) == ("healthy", "good", "mnist-2nn is training on 3 machines.")
     ways = ModeStatus(alone="attic", fastest="attic", alone_ms=13.0, together_ms=180.0)
-    assert told(make_job(ways=ways))[2] == (
-        "attic trains mnist-2nn alone: that is sooner, and the others follow with its state."
+    assert headline(make_job(ways=ways))[2] == (
+        "mnist-2nn is training in single-node mode on attic, which is faster. The other machines "
+        "replicate its state."
     )
     ways = ModeStatus("", "attic", 400.0, 118.0, resting=("pi",), everybody_ms=1500.0)
-    assert told(make_job(ways=ways))[2] == (
-        "mnist-2nn trains on 2 machines: pi rests, as that is sooner."
+    assert headline(make_job(ways=ways))[2] == (
+        "mnist-2nn is training on 2 machines. pi is on standby, which is faster."
     )
     away = (member("desk"), member("attic"), member("pi", state="failed"))
-    assert told(make_job(), members=away) == (
+    assert headline(make_job(), members=away) == (
         "degraded",
         "warn",
-        "mnist-2nn trains on 2 of 3 machines.",
+        "mnist-2nn is training on 2 of 3 machines.",
     )
     own = make_job(id="cifar-3f09ac", kind="program", accuracy=0.0, held_out_loss=1.5)
-    assert told(own)[2] == "cifar trains on 3 machines."
+    assert headline(own)[2] == "cifar is training on 3 machines."
     done = msgspec.structs.replace(own, state="finished")
-    assert told(done) == ("finished", "good", "cifar is done: held-out loss 1.50.")
+    assert headline(done) == ("finished", "good", "cifar finished: held-out loss 1.50.")
     ranks = make_job(id="pagerank-3f09ac", kind="pagerank", accuracy=None)
-    assert told(ranks)[2] == "pagerank runs on 3 machines."
-    assert told(make_job(state="waiting", reason="no quorum"))[::2] == ("waiting", "No quorum")
+    assert headline(ranks)[2] == "pagerank is running on 3 machines."
+    assert headline(make_job(state="waiting", reason="no quorum"))[::2] == ("waiting", "No quorum")
 
 
 @pytest.mark.parametrize(
@@ -109,12 +110,12 @@ def test_one_word_and_one_sentence_say_how_it_goes(make_job: MakeJob) -> None:
     [
         (
             {"state": "finished"},
-            "mnist-2nn is done: accuracy 94.1 %.",
+            "mnist-2nn finished: accuracy 94.1 %.",
             ["greedw export mnist-2nn-3f09ac -o model.safetensors", "greedw predict FILE"],
         ),
         (
             {"state": "finished", "kind": "pagerank", "id": "pagerank-1", "accuracy": None},
-            "pagerank is done: change 0.0430.",
+            "pagerank finished: change 0.0430.",
             ["greedw export pagerank-1 -o ranks.tsv"],
         ),
         (
@@ -125,16 +126,16 @@ def test_one_word_and_one_sentence_say_how_it_goes(make_job: MakeJob) -> None:
         (
             {
                 "state": "paused",
-                "reason": "the gradients of pi were not finite. To go on from the newest checkpoint"
+                "reason": "the gradients of pi were not finite. To continue from the newest checkpoint"
                 " with a smaller learning rate: greedw resume J --lr 0.01",
             },
             "mnist-2nn is paused after round 1,062: the gradients of pi were not finite",
             ["greedw resume J --lr 0.01", "greedw export mnist-2nn-3f09ac -o model.safetensors"],
         ),
-        ({"state": "running"}, "mnist-2nn trains on 3 machines.", []),
+        ({"state": "running"}, "mnist-2nn is training on 3 machines.", []),
     ],
 )
-def test_job_that_has_ended_says_how_and_what_to_do_with_the_result(
+def test_ended_job_shows_its_outcome_and_next_steps(
     make_job: MakeJob, changes: dict[str, Any], sentence: str, commands: list[str]
 ) -> None:
     seen = node(make_job(**changes))
@@ -142,7 +143,7 @@ def test_job_that_has_ended_says_how_and_what_to_do_with_the_result(
     assert [step.command for step in status_text.next_steps(seen)] == commands
 
 
-def test_job_without_a_checkpoint_is_to_be_started_again(make_job: MakeJob) -> None:
+def test_next_step_without_a_checkpoint_is_to_start_the_job_again(make_job: MakeJob) -> None:
     def commands(*, has_checkpoint: bool, **changes: Any) -> list[str]:
         steps = status_text.next_steps(node(make_job(**changes)), has_checkpoint=has_checkpoint)
         return [step.command for step in steps]
@@ -155,10 +156,10 @@ def test_job_without_a_checkpoint_is_to_be_started_again(make_job: MakeJob) -> N
     assert commands(**ranks, has_checkpoint=False) == ["greedw pagerank FILE"]
 
 
-def test_error_of_several_lines_is_no_part_of_the_sentence(make_job: MakeJob) -> None:
+def test_multiline_error_is_not_part_of_the_headline(make_job: MakeJob) -> None:
     seen = node(make_job(state="failed", reason='pi: TypeError\n  File "cifar.py", line 9'))
     assert status_text.headline_of(seen).sentence == "mnist-2nn failed after round 1,062."
-    assert ("why", 'pi: TypeError\n  File "cifar.py", line 9') in status_text.problems_of(
+    assert ("reason", 'pi: TypeError\n  File "cifar.py", line 9') in status_text.problems_of(
         seen, None
     )
 
@@ -184,14 +185,14 @@ def test_error_is_quoted_exactly_and_supplies_no_command(make_job: MakeJob) -> N
     assert status_text.next_steps(node(failed))[-1].command == f"greedw resume {failed.id}"
 
 
-def test_job_that_has_learnt_nothing_says_so_and_is_not_good(make_job: MakeJob) -> None:
-    seen = node(make_job(state="finished", accuracy=0.098, lesson="Learnt nothing: try another"))
+def test_job_that_learned_nothing_is_shown_as_a_warning(make_job: MakeJob) -> None:
+    seen = node(make_job(state="finished", accuracy=0.098, lesson="The model learned nothing"))
     assert status_text.headline_of(seen) == (
         "finished",
         "warn",
-        "mnist-2nn is done, but has learnt nothing: accuracy 9.8 %.",
+        "mnist-2nn finished, but the model did not learn: accuracy 9.8 %.",
     )
-    assert status_text.problems_of(seen, None) == [("result", "Learnt nothing: try another")]
+    assert status_text.problems_of(seen, None) == [("result", "The model learned nothing")]
 
 
 def test_cluster_without_a_job_says_how_to_add_a_machine_and_to_train() -> None:
@@ -212,7 +213,7 @@ def test_times_have_two_units_at_most(seconds: float, text: str) -> None:
     assert status_text.format_duration(seconds) == text
 
 
-# -- drawing --------------------------------------------------------------------------------------
+# -- charts ----------------------------------------------------------------------------------------
 
 
 def curves_of(begin_s: int, rounds: range) -> JobCurves:
@@ -222,7 +223,7 @@ def curves_of(begin_s: int, rounds: range) -> JobCurves:
     return curves
 
 
-def test_time_has_a_piece_for_each_job_and_none_for_the_days_between() -> None:
+def test_time_axis_has_a_segment_per_job_and_skips_the_gaps() -> None:
     axis = Axis([(1_000, 4_600), (90_000, 93_600)])
     assert [axis.position(at) for at in (0, 1_000, 2_800, 50_000, 93_600, 99_000)] == [
         0, 0, 25, 50, 100, 100,
@@ -235,13 +236,13 @@ def test_time_has_a_piece_for_each_job_and_none_for_the_days_between() -> None:
         TimelineEvent(50_000, "between", is_loss=True),
         TimelineEvent(93_600, "b came", is_loss=False),
     ])  # fmt: skip
-    assert [(mark.place, mark.told, mark.is_loss) for mark in marks] == [
+    assert [(mark.place, mark.tooltip, mark.is_loss) for mark in marks] == [
         (25, "lost a; a is back", True),
         (100, "b came", False),
     ]
 
 
-def test_any_length_of_a_job_has_a_few_times_under_its_curves() -> None:
+def test_time_axis_has_one_to_five_ticks_for_any_job_length() -> None:
     lengths = [1.1**power for power in range(8, 169)]  # 2 s to three months
     for length_s in lengths:
         for begin_s in range(0, int(length_s), max(1, int(length_s) // 10)):
@@ -250,7 +251,7 @@ def test_any_length_of_a_job_has_a_few_times_under_its_curves() -> None:
     assert grains == ["second", "minute", "day"]
 
 
-def test_curves_stay_in_the_picture_and_their_ticks_are_few() -> None:
+def test_curves_stay_within_the_chart_and_have_few_ticks() -> None:
     jobs = [curves_of(1_000, range(1, 400)), curves_of(90_000, range(300, 900))]
     axis = Axis([(each.rounds.points[0].begin_s, each.end_s) for each in jobs])
     loss = line_chart("Loss", [each.rounds for each in jobs], axis, lambda value: f"{value:.3g}")
@@ -279,18 +280,18 @@ def test_accuracy_axis_stays_between_0_and_100_percent(values: tuple[float, ...]
     assert chart.ticks
 
 
-def test_only_value_so_far_is_a_dash() -> None:
+def test_single_value_is_drawn_as_a_dash() -> None:
     only = curves_of(1_000, range(2, 3))
     chart = line_chart(
         "Accuracy", [only.rounds], Axis([(1_000, 1_004)]), format_accuracy, newest=0.5
     )
     assert chart is not None
     assert chart.path == "M494.0 50.0L506.0 50.0"
-    assert chart.told == "Accuracy: 50.0 %"
+    assert chart.alt_text == "Accuracy: 50.0 %"
     assert line_chart("Accuracy", [JobCurves().rounds], Axis([(0, 1)]), format_accuracy) is None
 
 
-def test_speed_is_0_where_the_job_waited_and_goes_on_where_it_was_measured() -> None:
+def test_throughput_is_zero_during_waits_but_not_during_evaluations() -> None:
     curves = JobCurves()
     for number in range(1, 101):
         waited, measured = (100 * (number > 50), 100 * (number > 70))
@@ -304,7 +305,7 @@ def test_speed_is_0_where_the_job_waited_and_goes_on_where_it_was_measured() -> 
         return next(y for x, y in steps if x >= 10 * axis.position(at_s))
 
     top = min(y for _, y in steps)
-    assert min(height(99), height(139)) > 99  # of 100, which is at the bottom
+    assert min(height(99), height(139)) > 99  # the bottom of the chart is at 100
     assert max(height(30), height(220), height(290)) - top < 1
     assert chart.newest == "10"
 
@@ -317,7 +318,7 @@ def test_any_values_have_a_scale_with_ticks_inside(values: list[float]) -> None:
     assert all(-1 <= scale.position(tick) <= 101 for tick in scale.ticks())
 
 
-def test_those_who_follow_one_machine_are_linked_with_that_one_alone() -> None:
+def test_solo_mode_links_each_follower_only_to_the_trainer() -> None:
     machines = [network.Machine(name, float(name == "b"), is_available=True) for name in "abc"]
     drawn = network.draw(machines, network.solo_links(None, "b", ["a", "c"]))
     assert {frozenset((link.a.name, link.b.name)) for link in drawn.links} == {
@@ -335,7 +336,7 @@ HOSTILE = "<img src=x onerror=alert(1)>\"'&"
 
 @contextmanager
 def daemon(directory: Path, answers: Mapping[str, Any], feed: EventFeed) -> Generator[None]:
-    """Answer calls on the socket of a daemon; all others fail."""
+    """Serve fixed responses and the feed on a control socket; all other calls fail."""
 
     async def answer(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
         if name == "events":
@@ -370,7 +371,7 @@ def answers_of(seen: NodeDetails, version: str = "1") -> dict[str, dict[str, Any
 
 @contextmanager
 def hostile_daemon(directory: Path) -> Generator[None]:
-    """Answer as a daemon may whose peers have another version, and no manners."""
+    """Serve a status in which every peer-supplied string contains HTML markup."""
     job = JobDetails(
         id=f"{HOSTILE}-1",  # type: ignore[arg-type]
         kind="program", state="failed", round=1, rounds=2, epochs=1, batch=1, samples=1,
@@ -390,7 +391,7 @@ def page_of(directory: Path) -> str:
     )().decode()
 
 
-def test_names_and_reasons_of_others_are_text_and_never_markup(tmp_path: Path) -> None:
+def test_names_and_reasons_from_peers_are_escaped(tmp_path: Path) -> None:
     with hostile_daemon(tmp_path):
         html = page_of(tmp_path)
     assert "<img" not in html
@@ -405,31 +406,34 @@ def test_events_name_the_machine_and_leave_reasons_of_peers_unchanged(tmp_path: 
         seen = DashboardView(
             tmp_path, ControlClient(tmp_path, LIMIT_S, starting_s=0)
         ).template_context()
-    assert [words for _, _, words in seen["events"]] == [
+    assert [text for _, _, text in seen["events"]] == [
         "pi cannot compute: this machine is full",
-        "desk has caught up",
+        "desk caught up",
     ]
 
 
-def test_events_of_which_nobody_was_told_before_a_restart_are_shown_after_it(
+def test_events_not_fetched_before_a_restart_are_shown_after_it(
     tmp_path: Path,
 ) -> None:
     view = DashboardView(tmp_path, ControlClient(tmp_path, LIMIT_S, starting_s=0))
-    for peers in (["attic", "pi"], ["tv"]):  # the page sees no more than the first of each life
+    for peers in (
+        ["attic", "pi"],
+        ["tv"],
+    ):  # the page polls only after each incarnation's first event
         feed = EventFeed(tmp_path)
         with closing(feed), daemon(tmp_path, answers_of(node()), feed):
             for peer in peers:
                 feed.record(Severity.WARNING, "peer heard again", peer=peer)
                 seen = view.template_context() if peer != "pi" else {}
-    told = [words for _, _, words in seen["events"]]
-    assert [name for words in told for name in ("attic", "pi", "tv") if name in words] == [
+    texts = [text for _, _, text in seen["events"]]
+    assert [name for text in texts for name in ("attic", "pi", "tv") if name in text] == [
         "tv",
         "pi",
         "attic",
     ]
 
 
-def test_page_without_a_daemon_says_so_and_names_no_directory(tmp_path: Path) -> None:
+def test_page_without_a_daemon_says_so_and_hides_the_directory(tmp_path: Path) -> None:
     html = page_of(tmp_path)
     assert "No daemon" in html
     assert str(tmp_path) not in html

@@ -1,4 +1,4 @@
-"""What serves the page: its connections, its certificate and its address."""
+"""The dashboard server: its connections, its certificate and its address."""
 
 import gzip
 import socket
@@ -53,7 +53,7 @@ def get(connection: HTTPConnection, path: str, **headers: str) -> tuple[HTTPResp
     return answer, answer.read()
 
 
-def test_one_connection_serves_the_page_and_its_files_to_whoever_knows_the_address() -> None:
+def test_page_and_files_are_served_on_one_connection_only_under_the_secret_path() -> None:
     with (
         server() as here,
         closing(HTTPConnection("127.0.0.1", here.server_port, timeout=LIMIT_S)) as connection,
@@ -73,7 +73,7 @@ def test_one_connection_serves_the_page_and_its_files_to_whoever_knows_the_addre
             assert (answer.status, b"page" in body) == (404, False)
 
 
-def test_others_get_in_while_some_say_nothing_and_not_more_than_there_is_room_for(
+def test_idle_connections_do_not_block_others_and_the_connection_limit_holds(
     tmp_path: Path,
 ) -> None:
     path, fingerprint = certificate_for(tmp_path, "127.0.0.1")
@@ -95,8 +95,8 @@ def test_others_get_in_while_some_say_nothing_and_not_more_than_there_is_room_fo
 # -- the address ----------------------------------------------------------------------------------
 
 
-def test_secret_stays_the_same_and_is_its_owner_s_alone(tmp_path: Path) -> None:
-    with pytest.raises(DaemonError, match="no node lives"):
+def test_secret_is_stable_and_readable_only_by_its_owner(tmp_path: Path) -> None:
+    with pytest.raises(DaemonError, match="there is no node in"):
         secret_of(tmp_path)
     (tmp_path / IDENTITY).touch()
     secret = secret_of(tmp_path)
@@ -105,7 +105,7 @@ def test_secret_stays_the_same_and_is_its_owner_s_alone(tmp_path: Path) -> None:
     assert (tmp_path / "web.secret").stat().st_mode & 0o777 == 0o600
 
 
-def test_address_is_known_while_the_page_is_served_and_hidden_where_it_may_be_logged(
+def test_url_is_available_while_serving_and_its_secret_is_hidden_from_logs(
     tmp_path: Path,
 ) -> None:
     address = f"http://127.0.0.1:9747/{SECRET}/"
@@ -114,7 +114,7 @@ def test_address_is_known_while_the_page_is_served_and_hidden_where_it_may_be_lo
         assert dashboard_url(tmp_path) == address
         assert display_url(tmp_path, is_private=True) == address
         assert SECRET not in display_url(tmp_path, is_private=False)
-        with pytest.raises(DaemonError, match="served already"), serving(tmp_path, address):
+        with pytest.raises(DaemonError, match="is already running"), serving(tmp_path, address):
             pass
         assert dashboard_url(tmp_path) == address
     assert dashboard_url(tmp_path) == display_url(tmp_path, is_private=False) == ""
@@ -137,16 +137,14 @@ def test_page_listens_on_addresses_and_names(
 
 
 @pytest.mark.parametrize("listen", ["", "::1", "127.0.0.1:web", "a@b", "127.0.0.1:99999", "a/b"])
-def test_what_is_no_address_is_refused_with_an_example(listen: str) -> None:
+def test_invalid_address_is_rejected_with_an_example(listen: str) -> None:
     with pytest.raises(DaemonError, match="--listen takes an address") as refused:
         resolve_listen(listen)
     assert refused.value.exit_code == 2
     assert "0.0.0.0:9747" in refused.value.hint
 
 
-def test_port_that_is_taken_is_named_with_what_to_do(
-    greedw: Callable[..., Any], tmp_path: Path
-) -> None:
+def test_port_in_use_is_reported_with_a_hint(greedw: Callable[..., Any], tmp_path: Path) -> None:
     (tmp_path / IDENTITY).touch()
     with server() as other:
         listen = f"127.0.0.1:{other.server_port}"
@@ -156,7 +154,7 @@ def test_port_that_is_taken_is_named_with_what_to_do(
     assert "--listen ADDRESS:PORT" in answer.err
 
 
-def test_command_prints_the_fingerprint_also_of_a_page_that_a_service_serves(
+def test_command_prints_the_fingerprint_of_an_already_running_dashboard(
     greedw: Callable[..., Any], tmp_path: Path
 ) -> None:
     _, fingerprint = certificate_for(tmp_path, "192.0.2.1")

@@ -1,4 +1,4 @@
-"""Edge lists as people have them: the same graph, or a refusal that names the cause."""
+"""Real-world edge list formats: each yields the same graph or an error with the cause."""
 
 import bz2
 import gzip
@@ -12,11 +12,11 @@ from greedw_p2p.data.graphs.graph import GraphFacts, graph_facts, load_graph
 from greedw_p2p.errors import DataSetError
 
 EDGES = ((1, 2), (1, 3), (2, 3), (3, 1), (4, 3), (4, 5), (5, 6), (6, 4))
-"""Some nodes have several edges, and all have one to them or from them."""
+"""Some nodes have several edges, and no node is isolated."""
 
 
 def lines(form: str, head: str = "", edges: tuple[tuple[int, int], ...] = EDGES) -> str:
-    """Write each edge by a form that knows its number in the file, and its two nodes."""
+    """Format each edge with a template: ``n`` is its index, ``s`` and ``t`` its nodes."""
     return head + "".join(
         form.format(n=number, s=source, t=target) + "\n"
         for number, (source, target) in enumerate(edges)
@@ -66,7 +66,7 @@ def facts(file: Path, text: str, **how: bool) -> GraphFacts:
         lines("{s}\N{NO-BREAK SPACE};{t}"),
     ],
 )
-def test_a_graph_is_the_same_in_every_form(file: Path, text: str) -> None:
+def test_graph_is_the_same_in_every_format(file: Path, text: str) -> None:
     plain = facts(file, lines("{s}\t{t}"))
     found = facts(file, text)
     assert (found.nodes, found.edges, found.directed) == (6, 8, True)
@@ -74,7 +74,7 @@ def test_a_graph_is_the_same_in_every_form(file: Path, text: str) -> None:
     assert load_graph(str(file), weighted=False).digest == plain.digest
 
 
-def test_a_graph_is_the_same_however_its_text_is_stored(file: Path) -> None:
+def test_graph_is_the_same_in_every_encoding_and_compression(file: Path) -> None:
     text = lines("{s}\t{t}")
     digest = facts(file, text).digest
     for stored in (
@@ -110,7 +110,7 @@ def test_a_graph_is_the_same_however_its_text_is_stored(file: Path) -> None:
         ("# Undirected graph: b\n1 2\n2 1\n2 3\n3 2\n", False, "fceb767e1862e50c578dd3e11a83e0ff"),
     ],
 )
-def test_a_graph_keeps_the_digest_that_jobs_and_checkpoints_name(
+def test_graph_digest_stored_in_jobs_and_checkpoints_is_stable(
     file: Path, text: str, weighted: bool, digest: str
 ) -> None:
     file.write_text(text)
@@ -131,23 +131,25 @@ def test_the_embedded_graph_keeps_its_digest() -> None:
         "1 -- 2\n1 -- 3\n4 -- 4\n",
     ],
 )
-def test_an_undirected_graph_counts_both_ways_where_its_file_says_so(file: Path, text: str) -> None:
+def test_edges_count_in_both_directions_if_the_file_declares_an_undirected_graph(
+    file: Path, text: str
+) -> None:
     both = facts(file, "1 2\n2 1\n1 3\n3 1\n4 4\n")
     found = facts(file, text)
     assert (found.nodes, found.edges, found.directed) == (4, 3, False)
     assert found.digest == both.digest
-    assert "undirected: each edge counts both ways" in found.notes
+    assert "undirected: each edge counts in both directions" in found.notes
     assert facts(file, "1 2\n1 3\n4 4\n", undirected=True).digest == both.digest
 
 
-def test_an_undirected_graph_that_lists_both_ways_is_not_counted_twice(file: Path) -> None:
+def test_undirected_graph_that_lists_both_directions_is_not_counted_twice(file: Path) -> None:
     text = "1 2\n2 1\n1 3\n3 1\n"
     directed, undirected = facts(file, text), facts(file, text, undirected=True)
     assert directed.digest == undirected.digest
-    assert undirected.notes == ("undirected: the file lists each edge both ways already",)
+    assert undirected.notes == ("undirected: the file already lists each edge in both directions",)
 
 
-def test_weights_count_both_ways_too(file: Path) -> None:
+def test_undirected_weights_apply_in_both_directions(file: Path) -> None:
     file.write_text("1;2;0,5\n2;3;1.000,25\n")
     graph = load_graph(str(file), weighted=True, undirected=True)
     file.write_text("1 2 0.5\n2 1 0.5\n2 3 1000.25\n3 2 1000.25")
@@ -170,7 +172,7 @@ def test_weights_are_found_and_read(file: Path, text: str, weights: list[float])
     assert read_edge_list(file, weighted=True).weights.tolist() == weights
 
 
-def test_times_and_what_has_another_name_are_no_weights(file: Path) -> None:
+def test_timestamps_and_columns_with_other_names_are_not_weights(file: Path) -> None:
     for text in (
         "1 2 1254192989\n2 3 1254192990\n",
         "from,to,sign\n1,2,-1\n2,3,1\n",
@@ -179,7 +181,7 @@ def test_times_and_what_has_another_name_are_no_weights(file: Path) -> None:
         assert not facts(file, text).weighted
 
 
-def test_numbers_with_marks_between_thousands_are_one_number(file: Path) -> None:
+def test_thousands_separators_do_not_split_a_number(file: Path) -> None:
     plain = facts(file, "1000 2000\n2000 1\n").digest
     for text in (
         "1,000\t2,000\n2,000\t1\n",
@@ -218,12 +220,12 @@ def test_nodes_may_have_names(file: Path, text: str) -> None:
     assert load_graph(str(file), weighted=False).digest != graph.digest
 
 
-def test_the_first_edge_is_shown_as_its_nodes_are_written(file: Path) -> None:
+def test_first_edge_is_shown_with_decoded_node_names(file: Path) -> None:
     file.write_bytes("Zürich,Genf\nGenf,Aarau\n".encode("cp1252"))
     assert any("'Zürich' to 'Genf'" in note for note in graph_facts(str(file)).notes)
 
 
-def test_nodes_that_are_called_like_columns_are_nodes(file: Path) -> None:
+def test_nodes_named_like_columns_are_not_a_header(file: Path) -> None:
     file.write_text("node1 node2\nnode2 node3\n")
     assert load_graph(str(file), weighted=False).names == ("node1", "node2", "node3")
 
@@ -247,7 +249,7 @@ def test_nodes_that_are_called_like_columns_are_nodes(file: Path) -> None:
             "%%MatrixMarket matrix coordinate pattern general\n2 3 2\n1 3\n2 1\n",
             "a bipartite graph",
         ),
-        ("%%MatrixMarket matrix array real general\n2 2\n1\n2\n3\n4\n", "with all of its values"),
+        ("%%MatrixMarket matrix array real general\n2 2\n1\n2\n3\n4\n", "in array format"),
         ("1\tAnna\n2\tBen\n", "numbers in one column and names in the other"),
         ("c small\np sp 3 2\na 1 2 7\na 2 3 7\n", "DIMACS"),
         ('*Vertices 2\n1 "a"\n2 "b"\n*Arcs\n1 2\n', "Pajek"),
@@ -256,17 +258,19 @@ def test_nodes_that_are_called_like_columns_are_nodes(file: Path) -> None:
         ('{"nodes": [], "links": []}\n', "JSON"),
         (
             "Source,Target,Type\n1,2,Directed\n2,3,Undirected\n",
-            "directed edges and undirected ones",
+            "mixes directed and undirected edges",
         ),
-        ("1 2 2\n1 3 0\n2 1 1\n", "line 2 is no edge with a weight above 0: '1 3 0'"),
+        ("1 2 2\n1 3 0\n2 1 1\n", "line 2 is not a valid edge with a weight above 0: '1 3 0'"),
         (
             "%%MatrixMarket matrix coordinate pattern general\n3 3 3\n1 3\n2 1\n",
-            "announces 3 edges",
+            "declares 3 edges",
         ),
-        ("Not a graph at all, but a text.\nIt has lines\n", "line 1 is no edge"),
+        ("Not a graph at all, but a text.\nIt has lines\n", "line 1 is not a valid edge"),
     ],
 )
-def test_what_is_no_list_of_edges_is_refused_by_its_name(file: Path, text: str, cause: str) -> None:
+def test_file_that_is_not_an_edge_list_is_rejected_with_its_format(
+    file: Path, text: str, cause: str
+) -> None:
     with pytest.raises(DataSetError) as error:
         facts(file, text)
     assert cause in str(error.value)
@@ -274,15 +278,15 @@ def test_what_is_no_list_of_edges_is_refused_by_its_name(file: Path, text: str, 
     assert error.value.hint
 
 
-def test_what_was_decided_about_a_file_is_told(file: Path) -> None:
+def test_parsing_decisions_are_reported_as_notes(file: Path) -> None:
     found = facts(file, lines("{n}\t{s}\t{t}"))
-    assert found.notes == ("the first column numbers the rows, and is passed over",)
+    assert found.notes == ("the first column holds row numbers and is skipped",)
     assert found.summary == "6 nodes, 8 edges, directed"
     found = facts(file, "person,friend\nAnna,Ben\n")
-    assert found.notes == ("nodes have names; the first edge leads from 'person' to 'friend'",)
+    assert found.notes == ("nodes have names; the first edge is from 'person' to 'friend'",)
     found = facts(file, "1 2 5\n2 3 5\n3 4 5\n")
-    assert "if it numbers the rows, leave it out" in found.notes[0]
-    assert found.notes[1] == "its weights count with --weighted"
+    assert "if it holds row numbers, remove it" in found.notes[0]
+    assert found.notes[1] == "its weights are used only with --weighted"
     found = facts(file, "3 4\n1 2\n2 3\n3 1\n1 3\n")
-    assert "if it tells how many nodes and edges there are" in found.notes[0]
+    assert "if it holds the node and edge counts" in found.notes[0]
     assert facts(file, "1.000;2.000\n2.000;1.000\n").notes == ("1.000 is read as 1",)

@@ -35,37 +35,37 @@ def test_each_node_gets_its_own_name(file: Path, text: str, encoding: str) -> No
     assert read_names(str(file)) == NAMES
 
 
-def test_a_line_without_a_name_counts(file: Path) -> None:
+def test_blank_line_is_a_node_without_a_name(file: Path) -> None:
     file.write_text("one\n\nthree of\tthree\n\n\n")
     assert read_names(str(file)) == ("one", "", "three of three", "", "")
 
 
-def test_what_was_decided_is_noted(file: Path) -> None:
+def test_parsing_decisions_are_reported_as_notes(file: Path) -> None:
     notes: Notes = []
     file.write_text("name\none\n")
     assert read_names(str(file), notes) == ("one",)
-    assert notes == ["line 1, 'name', names the column and no node"]
+    assert notes == ["line 1, 'name', is read as a header, not as a node name"]
     notes.clear()
     file.write_text("3,one\n1,two\n")
     assert read_names(str(file), notes) == ("", "two", "", "one")
     assert notes == [
-        "column 1 has the ids of the nodes, the other one their names",
+        "column 1 holds the node ids, and the other column their names",
         "2 nodes up to 3 have no name",
     ]
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
-        ("id,label\n1,one\n1,two\n", "line 3: the node 1 has a name already"),
-        ("Towns of May\n0\tone\n1\ttwo\n2\tthree\n", "line 1: it has no whole number"),
-        ("id,label\nn1,one\nn2,two\n", "line 2: it has no whole number for a node: 'n1 one'"),
+        ("id,label\n1,one\n1,two\n", "line 3: node 1 already has a name"),
+        ("Towns of May\n0\tone\n1\ttwo\n2\tthree\n", "line 1: expected an integer node id"),
+        ("id,label\nn1,one\nn2,two\n", "line 2: expected an integer node id and a name: 'n1 one'"),
         ("id,label\n1000000000000000000,one\n", "1 names for nodes up to 1,000,000,000"),
     ],
 )
-def test_ids_that_name_no_node_are_refused(file: Path, text: str, told: str) -> None:
+def test_invalid_node_ids_are_rejected(file: Path, text: str, expected: str) -> None:
     file.write_text(text)
-    with pytest.raises(DataSetError, match=told):
+    with pytest.raises(DataSetError, match=expected):
         read_names(str(file))
 
 

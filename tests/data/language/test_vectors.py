@@ -37,18 +37,16 @@ def vectors(file: Path) -> list[list[float]]:
         PLAIN.encode() + b"caf\xe9 7 7\nis it 7 7\n. . . 7 7\n 7 7\n",
     ],
 )
-def test_words_get_their_vectors_however_they_are_written(file: Path, content: bytes) -> None:
+def test_vectors_are_the_same_in_every_format(file: Path, content: bytes) -> None:
     file.write_bytes(content)
     assert vectors(file) == [[-1, 0.001], [0, 0], [1, 2.5]]
 
 
-def test_a_file_is_told_with_the_words_that_it_has(file: Path) -> None:
+def test_vector_facts_count_words_and_note_skipped_lines(file: Path) -> None:
     file.write_text(PLAIN + "New York 1 1\n")
     facts = vector_facts(str(file), WORDS)
     assert (facts.words, facts.dimension, facts.found) == (3, 2, 2)
-    assert facts.notes == (
-        "left out lines without a word, or with several: 1; the first is line 4",
-    )
+    assert facts.notes == ("skipped lines with no word or several words: 1; the first is line 4",)
     assert vector_facts(str(file), ()).words == 3
 
 
@@ -57,12 +55,12 @@ def test_vectors_for_none_of_the_words_are_refused(file: Path, words: str) -> No
     file.write_text(words)
     with pytest.raises(DataSetError, match="none of the 3 words") as refused:
         vectors(file)
-    assert "lower case" in refused.value.hint
+    assert "lowercase" in refused.value.hint
 
 
-def test_what_is_no_text_with_vectors_is_refused(file: Path) -> None:
+def test_binary_or_malformed_vector_file_is_rejected(file: Path) -> None:
     file.write_bytes(b"3 2\nis " + np.ones(2, np.float32).tobytes() + b"\n")
-    with pytest.raises(DataSetError, match="word2vec's binary form") as refused:
+    with pytest.raises(DataSetError, match="word2vec's binary format") as refused:
         dimension_of(str(file))
     assert "gensim" in refused.value.hint
     file.write_text("is 1 2\nthese are no vectors\n")
@@ -71,7 +69,7 @@ def test_what_is_no_text_with_vectors_is_refused(file: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["is 0,1 0,2\n", "2 2\nother 1 2\nis 0,1 0,2\n"])
-def test_numbers_with_a_decimal_comma_are_refused_by_their_line(file: Path, text: str) -> None:
+def test_decimal_comma_is_rejected_with_its_line(file: Path, text: str) -> None:
     file.write_text(text)
-    with pytest.raises(DataSetError, match=r"line [13]: '0,1' is no number"):
+    with pytest.raises(DataSetError, match=r"line [13]: '0,1' is not a number"):
         vector_facts(str(file), WORDS)
