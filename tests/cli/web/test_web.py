@@ -126,8 +126,8 @@ def test_headline_is_a_verdict_and_one_sentence(make_job: MakeJob) -> None:
         (
             {
                 "state": "paused",
-                "reason": "the gradients of pi were not finite. To continue from the newest checkpoint"
-                " with a smaller learning rate: greedw resume J --lr 0.01",
+                "reason": "the gradients of pi were not finite. To continue from the newest"
+                " checkpoint with a smaller learning rate: greedw resume J --lr 0.01",
             },
             "mnist-2nn is paused after round 1,062: the gradients of pi were not finite",
             ["greedw resume J --lr 0.01", "greedw export mnist-2nn-3f09ac -o model.safetensors"],
