@@ -91,7 +91,7 @@ def test_simulator_detects_job_that_stalls_although_a_quorum_could_continue() ->
     for one, other in ((0, 1), (1, 2), (2, 0)):
         cluster.unblock(one, other)
     cluster.loses = lambda _host, _send: True
-    with pytest.raises(JobStalledError, match="though a quorum could go on"):
+    with pytest.raises(JobStalledError, match="although a quorum could continue"):
         watch(2 * STALL_US_MAX)
 
 

@@ -50,7 +50,7 @@ def test_crashing_program_is_restarted_three_times() -> None:
     cluster.hosts[2].program.failure_mode = ProgramFailureMode.CRASHES
     cluster.run_until(lambda: "worker failed" in events_of(cluster, 2), within_us=20 * SECOND_US)
     (reason,) = [n.fields["reason"] for n in cluster.hosts[2].notes if n.event == "worker failed"]
-    assert f"started again {RESTARTS_MAX} times" in str(reason)
+    assert f"restarted {RESTARTS_MAX} times" in str(reason)
     assert goes_on(cluster)
 
 

@@ -193,7 +193,7 @@ def test_attempt_with_different_view_is_refused_with_the_reason(voter: Voter) ->
     broken = answers(told, AttemptFailureReport)
     assert len(broken) == 1
     assert isinstance(broken[0], AttemptFailureReport)
-    assert "derives another view" in broken[0].reason
+    assert "derives a different view" in broken[0].reason
 
 
 def start_after(voter: Voter) -> Start:

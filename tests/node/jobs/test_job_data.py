@@ -116,5 +116,5 @@ def test_refusal_names_member_that_has_not_answered_by_the_timeout() -> None:
     cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=LOADING_WAIT_US)
     assert cluster.hosts[0].replies[0].error.splitlines()[:2] == [
         "host-1 cannot run it: no data",
-        "Not checked, for lack of an answer in time: host-2",
+        "Not checked (no answer in time): host-2",
     ]

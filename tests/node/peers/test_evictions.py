@@ -55,7 +55,7 @@ def test_training_continues_after_evicting_members_that_crashed_at_random_times(
 def test_member_that_is_alive_is_not_evicted() -> None:
     cluster = SimCluster.formed(3, seed=3)
     cluster.evict(0, 1)
-    assert "is alive and heard; run greedw leave there" in cluster.hosts[0].replies[-1].error
+    assert "is alive and reachable; run greedw leave there" in cluster.hosts[0].replies[-1].error
 
 
 def test_evicting_unknown_name_fails_and_lists_the_members() -> None:
@@ -114,7 +114,7 @@ def test_minority_cannot_evict() -> None:
     asked = next(n for n in range(4) if cluster.hosts[n].is_up)
     cluster.evict(asked, senior)
     cluster.run_until(lambda: cluster.hosts[asked].replies != [], within_us=30 * SECOND_US)
-    assert "does not hear a quorum" in cluster.hosts[asked].replies[-1].error
+    assert "does not reach a quorum" in cluster.hosts[asked].replies[-1].error
     assert len(cluster.status(asked).members) == 4
 
 

@@ -15,7 +15,7 @@ def test_survivors_and_one_restarted_member_recover_without_the_absent_members()
     before = max(round_of(cluster, n) for n in (fourth, fifth))
     cluster.run_for(30 * SECOND_US)
     assert cluster.status(fourth).state is NodeState.FROZEN, "it waits for absent members"
-    assert "go on by themselves" in cluster.status(fourth).advice
+    assert "then resume automatically" in cluster.status(fourth).advice
     cluster.run_until(
         lambda: all(round_of(cluster, n) > before + 3 for n in (second, fourth, fifth)),
         within_us=120 * SECOND_US,

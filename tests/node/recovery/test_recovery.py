@@ -345,8 +345,10 @@ def test_forced_recovery_preview_names_members_that_this_incarnation_has_not_met
     cluster.run_for(5 * SECOND_US)
     told = ask_to_recover(cluster, left, confirmed=False).text
     gone = sorted(cluster.hosts[n].name for n in range(3) if n != left)
-    behind = next(line for line in told.splitlines() if line.startswith("left behind: "))
-    names = behind.removeprefix("left behind: ").removesuffix(", and all that only they know")
+    behind = next(line for line in told.splitlines() if line.startswith("dropped members: "))
+    names = behind.removeprefix("dropped members: ").removesuffix(
+        " (progress known only to them is lost)"
+    )
     assert sorted(names.split(", ")) == gone
 
 
@@ -361,7 +363,7 @@ def test_forced_recovery_resumes_from_the_surviving_state() -> None:
     assert out.fields["members"] == ", ".join(names)
     removed = noted(cluster.hosts[left], "member removed")
     assert sorted(str(note.fields["member"]) for note in removed) == names
-    assert {note.fields["reason"] for note in removed} == {"given up by greedw recover --force"}
+    assert {note.fields["reason"] for note in removed} == {"removed by greedw recover --force"}
     for number in gone:
         cluster.restart(number)
     ended_well(cluster, range(3))
@@ -385,7 +387,7 @@ def test_forced_recovery_is_refused_when_automatic_recovery_is_possible() -> Non
         cluster.restart(number)
     cluster.run_for(2 * SECOND_US)
     reply = ask_to_recover(cluster, 0, confirmed=True)
-    assert "go on by itself" in reply.error
+    assert "recover automatically" in reply.error
     cluster.run_until(lambda: are_members(cluster, 0, 1), within_us=40 * SECOND_US)
 
 
@@ -421,7 +423,7 @@ def test_both_lineages_continue_and_report_the_split_when_old_quorum_survives() 
     assert all(noted(cluster.hosts[n], "history forced apart") for n in rest)
     forced, old = cluster.status(0), cluster.status(2)
     assert forced.apart == ("host-2", "host-3", "host-4")
-    assert forced.why_apart == "an operator recovered here by force"
+    assert forced.why_apart == "an operator forced a recovery on this side"
     assert old.apart == ("host-0", "host-1")
-    assert old.why_apart == "an operator recovered there by force"
+    assert old.why_apart == "an operator forced a recovery on the other side"
     assert [member.state for member in old.members].count("alive") == len(rest)

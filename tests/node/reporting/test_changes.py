@@ -60,7 +60,7 @@ def test_takeover_is_reported_with_reason_and_excluded_member() -> None:
     since = cluster.hosts[other].notes[before:]
     changed = [note for note in since if note.event == "leader changed"]
     assert changed
-    assert changed[0].fields["reason"] == f"host-{leader} is gone"
+    assert changed[0].fields["reason"] == f"host-{leader} is unreachable or has left"
     repeated = [note for note in since if note.event == "attempt repeated"]
     assert repeated
     assert repeated[0].fields["who"] == f"without host-{leader}"
@@ -87,8 +87,8 @@ def test_tree_and_shares_are_reported_only_on_change_and_with_measurements() -> 
             within_us=20 * SECOND_US,
         )
     newest = told(cluster, 0, "shares changed")[-1].fields
-    assert "host-1 was " in str(newest["reason"])
-    assert "ms a sample" in str(newest["reason"])
+    assert "host-1 went from " in str(newest["reason"])
+    assert "ms per sample" in str(newest["reason"])
     assert "host-1 " in str(newest["shares"])
 
 

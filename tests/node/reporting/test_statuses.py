@@ -93,17 +93,17 @@ def test_restarted_member_without_quorum_reports_reason_and_advice() -> None:
     cluster.restart(2)
     cluster.run_for(5 * SECOND_US)
     status = cluster.status(2)
-    assert "nobody answers yet" in status.pause
+    assert "no node has responded yet" in status.pause
     assert status.state is NodeState.FROZEN
     assert status.quorum == 2
     assert sorted(member.state for member in status.members) == ["failed", "failed", "restarted"]
     missing = [f"{cluster.hosts[n].name} at {cluster.hosts[n].address}" for n in (0, 1)]
     assert all(name in status.advice for name in missing)
-    assert "goes on by itself when at least 1 of host-" in status.advice
+    assert "resumes automatically when at least 1 of host-" in status.advice
     cluster.restart(1)
     cluster.run_for(2 * SECOND_US)
-    assert "are choosing how to go on" in cluster.status(2).advice
-    assert "no member that remembers the cluster is in reach" in cluster.status(2).pause
+    assert "are agreeing on how to resume" in cluster.status(2).advice
+    assert "no member that has the cluster's state is reachable" in cluster.status(2).pause
     cluster.run_for(40 * SECOND_US)
     assert cluster.status(2).advice == ""
 
@@ -131,7 +131,7 @@ def test_job_start_wait_resume_and_peer_departure_are_each_logged_once() -> None
     told = [note.event for note in cluster.hosts[0].notes]
     for event in ("job started", "job waits", "job goes on", "peer left"):
         assert told.count(event) == 1, told
-    assert "host-1 is silent" in next(
+    assert "host-1 is not responding" in next(
         str(note.fields["reason"]) for note in cluster.hosts[0].notes if note.event == "job waits"
     )
 
@@ -145,13 +145,13 @@ def test_survivor_of_oldest_member_explains_automatic_and_forced_recovery() -> N
     cluster.run_for(SECOND_US)
     advice = cluster.status(1 - senior).advice
     address = cluster.hosts[senior].address
-    assert f"goes on by itself when host-{senior} at {address} is back" in advice
-    assert "greedw recover --force, which goes on from round" in advice
+    assert f"resumes automatically when host-{senior} at {address} is back" in advice
+    assert "greedw recover --force, which resumes from round" in advice
     cluster.evict(1 - senior, senior)
-    assert "does not hear a quorum" in cluster.hosts[1 - senior].replies[-1].error
+    assert "does not reach a quorum" in cluster.hosts[1 - senior].replies[-1].error
     cluster.restart(senior)
     cluster.run_for(SECOND_US)
-    assert "are choosing how to go on" in cluster.status(1 - senior).advice
+    assert "are agreeing on how to resume" in cluster.status(1 - senior).advice
     cluster.run_for(10 * SECOND_US)
     assert cluster.status(1 - senior).advice == ""
 
@@ -167,7 +167,7 @@ def test_stop_request_at_a_non_member_is_refused() -> None:
     cluster.restart(1 - leader)
     cluster.run_for(3 * SECOND_US)
     cluster.stop_job(1 - leader, JobId(cluster.jobs(leader)[-1].id))
-    assert "no member yet" in cluster.hosts[1 - leader].replies[-1].error
+    assert "not a member yet" in cluster.hosts[1 - leader].replies[-1].error
 
 
 def test_idle_member_logs_quorum_loss_and_return_once_each() -> None:

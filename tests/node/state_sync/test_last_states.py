@@ -182,7 +182,7 @@ def test_next_job_does_not_wait_for_missing_final_state_which_is_logged_once() -
     assert last_states(cluster, job) == [None] * HOSTS
     (told,) = notes(cluster.hosts[LAST], "last state missing")
     assert told.fields["job"] == job
-    assert "another job has begun" in str(told.fields["reason"])
+    assert "another job has started" in str(told.fields["reason"])
 
 
 def test_unavailable_final_state_is_logged_once_and_fetched_from_returning_member() -> None:
@@ -191,7 +191,7 @@ def test_unavailable_final_state_is_logged_once_and_fetched_from_returning_membe
     stands_still(cluster)
     cluster.run_for(RETRY_PERIOD_US + 20 * SECOND_US)
     (told,) = notes(cluster.hosts[LAST], "last state missing")
-    assert "it did not answer" in str(told.fields["reason"])
+    assert "it did not respond" in str(told.fields["reason"])
     asked: list[MemberId] = []
 
     def look(host: SimHost, send: effects.Send) -> bool:

@@ -52,7 +52,7 @@ def test_member_with_diverged_replica_fetches_correct_state_and_continues(
     assert not cluster.hosts[bad].is_corrupted
     assert all(host.is_up for host in cluster.hosts)
     (concern,) = cluster.status(bad).concerns
-    assert f"host-{bad} has dropped its copy" in concern.text
+    assert f"host-{bad} has discarded its replica" in concern.text
     assert [cluster.status(n).concerns for n in range(hosts) if n != bad] == [()] * (hosts - 1)
 
 

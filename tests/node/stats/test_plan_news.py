@@ -99,10 +99,10 @@ def test_membership_and_job_changes_have_their_own_reasons() -> None:
     three = view((stripe((0, 0, 0)),), members=(A, B, C))
     assert plan_change_reason(view(), three, name_of) == MEMBERS_CHANGED
     idle = view(traffic=Traffic())
-    assert plan_change_reason(view(), idle, name_of) == "no job runs any more"
+    assert plan_change_reason(view(), idle, name_of) == "no job is running"
     larger = view(traffic=Traffic(6_650_000, PlanStyle.RING))
     assert plan_change_reason(idle, larger, name_of) == (
-        "each round sums 6,650,000 bytes now, along ring as asked for"
+        "the payload is now 6,650,000 bytes per round, with the requested plan style ring"
     )
 
 

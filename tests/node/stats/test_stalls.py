@@ -255,7 +255,7 @@ def test_leave_without_quorum_fails_and_names_the_leader() -> None:
         cluster.crash(number)
     cluster.leave(leaver)
     cluster.run_until(lambda: errors_of(cluster, leaver) != [], within_us=20 * SECOND_US)
-    assert f"the leader (host-{leader}) is not reachable" in errors_of(cluster, leaver)[0]
+    assert f"the leader (host-{leader}) has been unreachable" in errors_of(cluster, leaver)[0]
     assert cluster.hosts[leaver].replies[0].fault is RequestFault.UNREACHABLE
     assert cluster.status(leaver).state.value == "frozen"
 

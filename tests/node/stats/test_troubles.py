@@ -80,7 +80,7 @@ def test_every_member_warns_when_rounds_take_far_longer_than_predicted() -> None
     for concerns in concerns_of(cluster):
         (concern,) = concerns
         assert concern.subject == "rounds"
-        assert "by the speeds of machines and links" in concern.text
+        assert "machine and link speeds predict" in concern.text
     cluster.loses = lambda _host, _send: False
     set_pace(cluster, 200_000)
     cluster.run_for(70 * SECOND_US)
@@ -131,7 +131,7 @@ def test_warning_names_member_that_responds_but_sends_no_heartbeats() -> None:
     cluster.run_for(40 * SECOND_US)
     for number in (0, 2):
         texts = [concern.text for concern in cluster.status(number).concerns]
-        assert any("host-1 answers, but has not said how it is" in text for text in texts)
+        assert any("host-1 responds but has sent no heartbeat" in text for text in texts)
 
 
 def test_daemon_warns_when_its_own_tick_loop_has_stalled() -> None:
@@ -139,7 +139,7 @@ def test_daemon_warns_when_its_own_tick_loop_has_stalled() -> None:
     node = cluster.hosts[1].node
     assert node is not None
     (concern,) = node.status(cluster.agenda.now_us + 60 * SECOND_US).concerns[:1]
-    assert "greedwd on host-1 has stood still" in concern.text
+    assert "greedwd on host-1 has been stalled" in concern.text
     assert concern.advice.startswith("restart greedwd on host-1")
 
 
@@ -151,9 +151,9 @@ def test_failed_worker_is_reported_by_its_node_and_the_leader_and_later_by_all()
     cluster.hosts[idle].kill_worker(job, "worker died: signal 9\nits last lines")
     cluster.run_for(30 * SECOND_US)
     (own,) = cluster.status(idle).concerns
-    assert own.text == f"job {job} goes on without host-{idle}: worker died: signal 9"
+    assert own.text == f"job {job} continues without host-{idle}: worker died: signal 9"
     (told,) = cluster.status(leader).concerns
-    assert told.text == f"the job goes on without host-{idle}: worker died: signal 9"
+    assert told.text == f"the job continues without host-{idle}: worker died: signal 9"
     assert cluster.status(third).concerns == ()
     cluster.run_for(40 * SECOND_US)
     (concern,) = cluster.status(third).concerns
