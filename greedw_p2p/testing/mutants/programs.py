@@ -17,14 +17,14 @@ from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 # ruff: noqa: SLF001 - mutants patch private members
 
 
-def _restarts_after_exceptions(self: JobExecutor, reason: str, *, for_good: bool) -> None:
-    del for_good
+def _restarts_after_exceptions(self: JobExecutor, reason: str, *, is_permanent: bool) -> None:
+    del is_permanent
     _original_lose_worker(self, reason, is_permanent=False)
 
 
-def _does_not_count_restarts(self: JobExecutor, reason: str, *, for_good: bool) -> None:
+def _does_not_count_restarts(self: JobExecutor, reason: str, *, is_permanent: bool) -> None:
     before = self._restarts_left
-    _original_lose_worker(self, reason, is_permanent=for_good)
+    _original_lose_worker(self, reason, is_permanent=is_permanent)
     self._restarts_left = before
 
 

@@ -77,9 +77,9 @@ def _never_reincarnates(_self: Reincarnation) -> None:
 def _patch_all_imports(name: str, replacement: object) -> Patch:
     """Patch a function of ``succession`` in every module that imports it by name."""
     modules = (succession, proposer, recovery, reincarnation, stall_reason)
-    return combine_patches(
-        *(patch_attribute(module, name, replacement) for module in modules if name in vars(module))
-    )
+    patches = [patch_attribute(m, name, replacement) for m in modules if name in vars(m)]
+    assert patches, f"at least one module defines or imports {name}"
+    return combine_patches(*patches)
 
 
 def _requires_no_proof(configs: tuple[Config, ...], _incarnations: Incarnations) -> bool:

@@ -7,7 +7,7 @@ import msgspec
 
 from greedw_p2p.executor.job_executor import JobExecutor
 from greedw_p2p.executor.state_copies import PendingApply, StateCopies
-from greedw_p2p.ids import Ballot, EntryId, EntryIndex, NodeId, StateDigest
+from greedw_p2p.ids import EntryId, NodeId, StateDigest
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import Ledger
@@ -18,7 +18,8 @@ from greedw_p2p.node.state_sync.catch_up import StateCatchUp
 from greedw_p2p.plan import planner
 from greedw_p2p.plan.plan import NodeUnits
 from greedw_p2p.plan.shares import allocation
-from greedw_p2p.testing.attempt import SimAttempt, SimStripe
+from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt, SimStripe
+from greedw_p2p.testing.data_plane import SimBulk
 from greedw_p2p.testing.mutants.mutant import Mutant, combine_patches, patch_attribute
 from greedw_p2p.testing.worker import SimWorker
 from greedw_p2p.view import Speed
@@ -27,9 +28,15 @@ from greedw_p2p.wire.messages import Ack, Snapshot
 # pyright: reportPrivateUsage=false
 # ruff: noqa: SLF001 - mutants patch private members
 
+_original_on_item: Final = SimBulk.on_item
 
-def _key_without_ballot(self: SimAttempt) -> tuple[EntryIndex, Ballot]:
-    return self.attempt_spec.index, Ballot(0, NodeId("0" * 32))
+
+def _ignores_ballot_of_item(self: SimBulk, sender: NodeId, key: AttemptKey, item: BulkItem) -> None:
+    """Match an item to the running attempt by lineage and entry index only."""
+    running = self._attempt
+    if running is not None and running.key[:2] == key[:2]:
+        key = running.key
+    _original_on_item(self, sender, key, item)
 
 
 _original_combine: Final = SimAttempt.combine
@@ -152,7 +159,7 @@ ROUNDS: Final = (
     Mutant(
         "sums-not-keyed-by-ballot",
         "partial sums of an earlier attempt are used in the current attempt",
-        patch_attribute(SimAttempt, "key", property(_key_without_ballot)),
+        patch_attribute(SimBulk, "on_item", _ignores_ballot_of_item),
     ),
     Mutant(
         "child-added-twice",
