@@ -59,7 +59,7 @@ def test_body_of_wrong_length_is_rejected_and_the_link_is_dropped(
 
 
 FAULTS: dict[str, tuple[bytes, str]] = {
-    "garbage": (b"GET / HTTP/1.1\r\n\r\n", "MalformedFrameError: not a frame of greedw"),
+    "garbage": (b"GET / HTTP/1.1\r\n\r\n", "MalformedFrameError: not a greedw frame"),
     "a huge header": (pack_prefix(65, 2**31, 0), "FrameTooLargeError"),
     "a huge body": (pack_prefix(65, 100, 2**32 - 1), "FrameTooLargeError"),
     "no header": (pack_prefix(65, 0, 0), "MalformedMessageError"),

@@ -107,7 +107,7 @@ class Around:
         self.announced.append(message)
 
     async def fetch(
-        self, holder: NodeId, digest: bytes, target: memoryview, *, has_had: bool = False
+        self, holder: NodeId, digest: bytes, target: memoryview, *, was_available: bool = False
     ) -> None:
         self.fetches.append((holder, digest))
         self._news.set()
@@ -123,12 +123,12 @@ class Around:
         digest: bytes,
         target: memoryview,
         *,
-        has_had: bool = False,
+        was_available: bool = False,
         part: ContentPart | None = None,
     ) -> None:
         whole = part or ContentPart(0, len(target), FetchWindow())
         content = memoryview(bytearray(whole.total))
-        await self.fetch(holder, digest, content, has_had=has_had)
+        await self.fetch(holder, digest, content, was_available=was_available)
         target[:] = content[whole.start : whole.start + len(target)]
 
     async def load_state(self, digest: StateDigest) -> memoryview | None:

@@ -263,7 +263,7 @@ def test_listing_contains_only_files_that_the_reader_uses(tmp_path: Path) -> Non
     assert paths["train.txt"] == tmp_path / "train.txt" / "train.txt"
     assert listing.nbytes == 15
     assert unpack_listing("text-cnn", pack_listing(listing)) == listing
-    with pytest.raises(DataSetError, match="0 files"):
+    with pytest.raises(DataSetError, match="0 data files"):
         list_data_files("pagerank", str(tmp_path))
 
 

@@ -78,7 +78,7 @@ def test_reassigned_samples_are_computed_separately_and_added(
             await life.until_answered()
             life.begin(((0, 30), (30, 20), (50, 4), (54, 10)), ballot=1)
             finished = await life.around.next(AttemptFinished)
-            figures = [done.samples for done in life.hosted._executor._attempts._share.done]
+            figures = [part.samples for part in life.hosted._executor._attempts._share.replies]
             assert figures == [34, 30]
             expected = gradient(job, state, 0, 30)
             for run_ in ((50, 4), (30, 20), (54, 10)):

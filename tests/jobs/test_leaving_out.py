@@ -38,7 +38,7 @@ def test_members_are_resolved_by_name_or_id_and_added_to_earlier_exclusions() ->
 @pytest.mark.parametrize(
     ("excluded", "count", "here", "message", "hint"),
     [
-        ("lab-9", 3, 0, "no member is named 'lab-9'", "the members are lab-1, lab-2, lab-3"),
+        ("lab-9", 3, 0, "no member is called 'lab-9'", "the members are lab-1, lab-2, lab-3"),
         ("lab-1", 3, 0, "the job is submitted on lab-1", "on a member that takes part"),
         ("lab-1", 2, 1, "needs 2, or half with lab-1", "greedw invite"),
     ],

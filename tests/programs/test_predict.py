@@ -100,7 +100,7 @@ def test_predict_handles_held_out_samples_files_and_standard_input(
     wanted = 1 / (1 + np.exp(-(rows @ model["weights"] + model["bias"])))
     done = predict()
     assert done.returncode == 0, done.stderr
-    assert done.stderr == "By train-1 after round 2:\n"
+    assert done.stderr == "Predictions of train-1 after round 2:\n"
     np.testing.assert_allclose(list(map(float, done.stdout.split())), wanted, rtol=1e-5)
 
     first, second = tmp_path / "first \udcff.txt", tmp_path / "second.txt"

@@ -67,7 +67,7 @@ def test_oversized_model_is_rejected_before_it_is_created(make_program: MakeProg
 
 def large_spec(make_program: MakeProgram, **changes: object) -> JobSpec:
     """Return a job with a gradient of 100 MiB and a state of 200 MiB."""
-    told = {"payload_bytes": 100 * MIB, "trains_alone": True} | changes
+    told = {"payload_bytes": 100 * MIB, "solo_enabled": True} | changes
     spec = spec_of(make_program(HUNGRY), optimizer=OptimizerSettings(OptimizerKind.MOMENTUM))
     return msgspec.structs.replace(spec, **told)
 
@@ -87,7 +87,7 @@ def test_large_model_allows_solo_mode_only_if_all_members_have_enough_memory(
     assert "--together" in caught.value.hint
 
 
-@pytest.mark.parametrize("changes", [{"trains_alone": False}, {"payload_bytes": MIB}])
+@pytest.mark.parametrize("changes", [{"solo_enabled": False}, {"payload_bytes": MIB}])
 @pytest.mark.parametrize("mib", [1, 99_000])
 def test_spec_is_unchanged_if_solo_mode_is_off_or_the_model_is_small(
     make_program: MakeProgram, changes: dict[str, object], mib: int
