@@ -1,8 +1,8 @@
 """A process that is killed while it writes a checkpoint; run by test_checkpoints.
 
-It reads lines ``DIRECTORY STEP`` and forks a child for each: the child writes checkpoint 2 into the
-state directory and sends itself SIGKILL before its step number STEP. One line tells how it ended:
-the step it died at, or "done".
+The process reads ``DIRECTORY STEP`` lines and forks a child for each. The child writes checkpoint 2
+into the state directory and sends itself SIGKILL before disk step number STEP. The child prints one
+line: the step at which it died, or "done".
 """
 
 import os
@@ -36,13 +36,13 @@ JOB = JobId("job-1")
 LINEAGE = LineageId("a" * 32)
 ARRAYS = (StateArray("weights", (30, 8), 64), StateArray("velocity.weights", (30, 8), 1088))
 STATE_BYTES = 2112
-"""The arrays, of 960 bytes each, with gaps of 64 bytes around them."""
+"""Size of two arrays of 960 bytes each, plus the 64-byte gaps around them."""
 
 WRITE_BYTES = 600
 
 
 def state_bytes(index: int) -> bytes:
-    """Return a state that differs for each index, zero outside the arrays."""
+    """Return a state that is unique to the index and is zero outside the arrays."""
     state = bytearray(STATE_BYTES)
     for array in ARRAYS:
         for place in range(array.offset, array.offset + array.nbytes, 4):
@@ -53,7 +53,7 @@ def state_bytes(index: int) -> bytes:
 def checkpoint_at(
     index: int, *, job: JobId | None = JOB, lineage: LineageId = LINEAGE
 ) -> Checkpoint:
-    """Return the checkpoint after an entry, whose state is ``state_bytes(index)``."""
+    """Return the checkpoint for an entry index; its state is ``state_bytes(index)``."""
     config = Config((Member(NodeId("1" * 32), Incarnation(3), "a", Address("127.0.0.1", 7946)),))
     state = StateDigest(xxhash.xxh3_128(state_bytes(index)).digest() if job else b"")
     entry = msgspec.structs.replace(
@@ -101,7 +101,7 @@ def _die(state_dir: Path, at: int, tell: int) -> None:
 
 
 def main() -> None:
-    """Serve until the end of the input."""
+    """Handle requests until the end of standard input."""
     for line in sys.stdin:
         directory, step = line.split()
         child = os.fork()

@@ -1,4 +1,4 @@
-"""Meshes over real sockets on loopback, each with its listener, in one event loop."""
+"""Test fixtures: meshes and listeners on real loopback sockets, in one event loop."""
 
 import asyncio
 import contextlib
@@ -33,7 +33,7 @@ Event = tuple[str, Any]
 
 
 class Host:
-    """A node's mesh and listener, and all that the mesh told."""
+    """A node's mesh and listener, with a record of all mesh callbacks."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class Host:
     async def expect(self, *events: Event) -> None:
         assert [await self.next() for _ in events] == list(events)
 
-    # Door
+    # Listener callbacks
 
     def refuse(self, hello: Hello) -> Refused | None:
         return self.mesh.refuse(hello)
@@ -146,19 +146,19 @@ async def connected(a: Host, b: Host) -> None:
     await b.expect(("connected", a.id))
 
 
-Scene = Callable[[], Coroutine[Any, Any, None]]
-Play = Callable[[Scene], None]
+Scenario = Callable[[], Coroutine[Any, Any, None]]
+RunScenario = Callable[[Scenario], None]
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])
-def play(request: pytest.FixtureRequest) -> Play:
-    """Run a scene in one loop or the other: they differ where transports are handed over."""
+def run_scenario(request: pytest.FixtureRequest) -> RunScenario:
+    """Run a scenario on asyncio and on uvloop, which differ in transport handover."""
     run: Callable[..., object] = asyncio.run if request.param == "asyncio" else uvloop.run
 
-    def bounded(scene: Scene) -> None:
+    def bounded(scenario: Scenario) -> None:
         async def main() -> None:
             async with asyncio.timeout(30):
-                await scene()
+                await scenario()
 
         run(main())
 
@@ -167,7 +167,7 @@ def play(request: pytest.FixtureRequest) -> Play:
 
 @contextlib.asynccontextmanager
 async def talking(host: Host, to: Host) -> AsyncGenerator[None]:
-    """Let a host speak often, as heartbeats do."""
+    """Send frequent messages from a host, as heartbeats do."""
 
     async def talk() -> None:
         while True:
@@ -183,5 +183,5 @@ async def talking(host: Host, to: Host) -> AsyncGenerator[None]:
 
 async def until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(WAIT_S):
-        while not condition():  # noqa: ASYNC110 - it is no event of ours
+        while not condition():  # noqa: ASYNC110 - there is no event to wait on
             await asyncio.sleep(0.005)

@@ -1,4 +1,4 @@
-"""Nodes of a cluster as their state directories have them, with real keys and certificates."""
+"""State directories of a cluster's nodes, with real keys and certificates."""
 
 import datetime
 import ssl
@@ -19,12 +19,12 @@ from greedw_p2p.wire.messages import Credentials
 
 
 def nowhere(_host: str) -> bool:
-    """Let no host be safe, so that TLS is spoken on loopback, too."""
+    """Treat no host as safe, so that TLS is also used on loopback."""
     return False
 
 
 class Authority:
-    """The authority of one cluster, and the directories of its nodes below one folder."""
+    """A cluster's certificate authority, with the state directories of its nodes."""
 
     def __init__(self, folder: Path, name: str = "lab") -> None:
         self.folder = folder / name
@@ -41,7 +41,7 @@ class Authority:
         return self.record.cluster
 
     def member(self, name: str) -> tuple[Path, NodeId]:
-        """Make a node with a certificate, and return its directory and its id."""
+        """Create a node with a certificate, and return its directory and its id."""
         with StateDir.open(self.folder / name) as directory:
             certificate = certify(public_key_of(directory.node_key()), self.key)
             credentials = Credentials(certificate, self.certificate, self.key)
@@ -49,7 +49,7 @@ class Authority:
             return directory.path, directory.identity.node
 
     def end_certificate(self, directory: Path, at: datetime.datetime) -> None:
-        """Sign a node's certificate anew, with an end."""
+        """Sign a node's certificate again with the given expiry time."""
         old = x509.load_pem_x509_certificate((directory / CERTIFICATE).read_bytes())
         builder = x509.CertificateBuilder(
             old.issuer,
@@ -68,7 +68,7 @@ class Authority:
 def guard_of(
     directory: Path, *, evicted: NodeId | None = None, invites: bool = False
 ) -> TlsAuthenticator:
-    """Return a member's guard, that speaks TLS on loopback, too."""
+    """Return a member's authenticator, which uses TLS even on loopback."""
     guard = TlsAuthenticator(
         is_safe=nowhere,
         exclusions=Exclusions(() if evicted is None else (evicted,)),
@@ -79,7 +79,7 @@ def guard_of(
 
 
 def dialling_context(directory: Path) -> ssl.SSLContext:
-    """Return what a member dials with, to be changed."""
+    """Return a member's client TLS context, for a test to modify."""
     contexts = TlsContexts.of(directory)
     assert contexts is not None
     return contexts.dialling

@@ -1,4 +1,4 @@
-"""Daemons as processes of their own, for tests of what concerns one or two of them."""
+"""Daemon subprocesses, for tests that involve only a few daemons."""
 
 import contextlib
 import fcntl
@@ -20,19 +20,19 @@ WAIT_S = 20.0
 
 
 class Process:
-    """One ``greedwd`` with a state directory, and its calls."""
+    """One ``greedwd`` process with its state directory and control calls."""
 
     def __init__(
         self, directory: Path, *options: str, terminal: int | None = None, **environment: str
     ) -> None:
-        """``terminal`` controls the process; without it none does, wherever the tests run."""
+        """Start the daemon with ``terminal`` as its controlling terminal, or with none."""
         self.directory = directory
         command = [sys.executable, "-P", "-m", "greedw_daemon", "--state-dir", str(directory)]
         command += options if "--listen" in options else ("--listen", "127.0.0.1:0", *options)
         take = None if terminal is None else partial(fcntl.ioctl, terminal, termios.TIOCSCTTY, 0)
         self.process: subprocess.Popen[str] = ForkedPopen(
             command,
-            # A run of the tests that is killed leaves no daemon behind.
+            # The daemon exits with the test process, even if that process is killed.
             env=os.environ
             | {"GREEDW_DIE_WITH_PARENT": str(os.getpid()), "GREEDW_THREADS": "1"}
             | environment,
@@ -48,7 +48,7 @@ class Process:
     def started(self) -> "Process":
         wait_for(lambda: self.process.poll() is not None or self._answers())
         assert self.process.poll() is None, self.process.communicate()
-        self.call("status")  # it answers when it is ready
+        self.call("status")  # blocks until the daemon is ready
         return self
 
     def _answers(self) -> bool:
@@ -74,7 +74,7 @@ Start = Callable[..., Process]
 
 @contextlib.contextmanager
 def starting() -> Iterator[Start]:
-    """Start daemons; whatever is left of them at the end is killed."""
+    """Yield a function that starts daemons; kill the remaining ones on exit."""
     started: list[Process] = []
 
     def make(directory: Path, *options: str, **keywords: Any) -> Process:
@@ -91,4 +91,4 @@ def wait_for(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + WAIT_S
     while not condition():
         assert time.monotonic() < deadline
-        time.sleep(0.05)  # each look may be a call, which costs the daemon time to start in
+        time.sleep(0.05)  # each poll may be a control call, which slows the daemon's startup

@@ -1,8 +1,8 @@
-"""Run a program as ``systemd/greedwd.service`` would, where no systemd runs; as root.
+"""Run a program as ``systemd/greedwd.service`` would, without systemd. Needs root.
 
-What could stop a daemon is done for real: an own user without privileges, a file system of which
-nothing can be written but the unit's folders, no homes, an empty /tmp, and the unit's filter of
-system calls. Start it in a mount namespace of its own::
+The restrictions that could break a daemon are really applied: a dedicated unprivileged user, a file
+system that is read-only except for the unit's directories, no home directories, an empty /tmp, and
+the unit's system call filter. Start the script in its own mount namespace::
 
     unshare --mount --propagation private python sandbox.py UNIT STATE CACHE PROGRAM...
 """
@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 USER = 61_184
-"""The first that systemd gives to a dynamic user."""
+"""The first user id that systemd assigns to a dynamic user."""
 
 HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108
 FAMILIES = {"AF_UNIX": 1, "AF_INET": 2, "AF_INET6": 10}
@@ -36,7 +36,7 @@ class _Comparison(ctypes.Structure):
 
 
 def main() -> None:
-    """Put this process into the sandbox, and become the program."""
+    """Sandbox this process, and then execute the program."""
     unit, state, cache, *program = sys.argv[1:]
     settings = [line.partition("=")[::2] for line in Path(unit).read_text().splitlines()]
     code = {sys.prefix, sys.base_prefix, str(Path(__file__).parents[2])}
@@ -45,16 +45,19 @@ def main() -> None:
     close_file_system(visible=code, writable={state, cache})
     os.setgroups([])
     os.setresgid(USER, USER, USER)
-    os.setresuid(USER, USER, USER)  # which drops all capabilities
+    os.setresuid(USER, USER, USER)  # drops all capabilities
     assert ctypes.CDLL(None).prctl(_NO_NEW_PRIVILEGES, 1, 0, 0, 0) == 0
     calls = [value for name, value in settings if name == "SystemCallFilter"]
     families = next(value for name, value in settings if name == "RestrictAddressFamilies")
     filter_calls(calls, [FAMILIES[family] for family in families.split()])
-    os.execv(program[0], program)  # noqa: S606 - that is what it is for
+    os.execv(program[0], program)  # noqa: S606 - the purpose of this script
 
 
 def close_file_system(*, visible: set[str], writable: set[str]) -> None:
-    """Hide what the unit hides, but for some folders, and let only some of those be written."""
+    """Hide the paths that the unit hides, and make the file system read-only.
+
+    The ``visible`` directories stay readable, and the ``writable`` directories stay writable.
+    """
     mount("-t", "tmpfs", "tmpfs", "/media")
     kept = {f"/media/{number}": path for number, path in enumerate(sorted(visible | writable))}
     for stand_in, path in kept.items():
@@ -75,7 +78,7 @@ def close_file_system(*, visible: set[str], writable: set[str]) -> None:
 
 
 def mount_at(path: str) -> str | None:
-    """Return the number of the mount that a path leads to: others may lie hidden below it."""
+    """Return the id of the topmost mount at a path, which may hide other mounts."""
     try:
         descriptor = os.open(path, os.O_PATH)
     except OSError:
@@ -93,7 +96,7 @@ def mount(*arguments: str) -> None:
 
 
 def filter_calls(lines: list[str], families: list[int]) -> None:
-    """Refuse what the lines of SystemCallFilter do, sockets of other families, and namespaces."""
+    """Apply the SystemCallFilter lines, and deny namespaces and other socket families."""
     allowed = set[str]()
     for line in lines:
         names = expanded(line.removeprefix("~").split())
@@ -104,7 +107,7 @@ def filter_calls(lines: list[str], families: list[int]) -> None:
 
     def rule(action: int, name: str, *comparisons: _Comparison) -> None:
         number = library.seccomp_syscall_resolve_name(name.encode())
-        if number >= 0:  # this processor has it
+        if number >= 0:  # the call exists on this architecture
             array = (_Comparison * len(comparisons))(*comparisons)
             count = len(comparisons)
             assert library.seccomp_rule_add_array(context, action, number, count, array) == 0, name
@@ -114,12 +117,12 @@ def filter_calls(lines: list[str], families: list[int]) -> None:
     for family in families:
         rule(_ALLOW, "socket", _Comparison(0, _EQUAL, family, 0))
     rule(_ALLOW, "clone", _Comparison(0, _MASKED_EQUAL, NAMESPACES, 0))
-    rule(_NO_SUCH_CALL, "clone3")  # its flags cannot be looked at: libc then takes clone
+    rule(_NO_SUCH_CALL, "clone3")  # seccomp cannot inspect its flags; libc falls back to clone
     assert library.seccomp_load(context) == 0
 
 
 def expanded(names: list[str]) -> set[str]:
-    """Return the system calls of these names, and of the sets of systemd's among them."""
+    """Return the named system calls, with systemd's ``@`` sets expanded."""
     found = {name for name in names if not name.startswith("@")}
     if sets := [name for name in names if name.startswith("@")]:
         told = subprocess.run(

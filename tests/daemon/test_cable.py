@@ -1,4 +1,7 @@
-"""Real interfaces in a network namespace: a veth pair whose other end is down has no carrier."""
+"""Link warnings for real interfaces in a network namespace.
+
+A veth pair whose other end is down has no carrier.
+"""
 
 import json
 import os
@@ -17,14 +20,14 @@ MISSED = [*ALONE, {"is_self": False, "state": "failed"}]
 
 LOOK = """
 import json, sys
-from greedw_daemon.network.link_state import cable_concerns
+from greedw_daemon.network.link_state import link_warnings
 host, members = json.loads(sys.argv[1])
-print(json.dumps([[c.text, c.advice] for c in cable_concerns(host, members)]))
+print(json.dumps([[c.text, c.advice] for c in link_warnings(host, members)]))
 """
 
 
 def seen(host, *commands):
-    """Return what is said of a machine after these commands of ``ip``."""
+    """Return the link warnings after running the given ``ip`` commands."""
     steps = [f"ip {command}" for command in commands]
     script = "\n".join(["set -e", *steps, "mount -t sysfs none /sys", 'exec "$0" -c "$1" "$2"'])
     done = subprocess.run(
@@ -37,22 +40,24 @@ def seen(host, *commands):
     return json.loads(done.stdout)
 
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root makes interfaces")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create interfaces")
 PAIR = "link add eth0 type veth peer name far"
 ADDRESS = f"address add {HOST}/24 dev eth0"
 SECOND = "address add 2001:db8::7/64 dev eth0 nodad"
 
 
 @needs_root
-def test_cable_that_is_out_is_named_with_the_interface_and_a_remedy():
+def test_unplugged_cable_is_reported_with_the_interface_and_advice():
     for host in (HOST, "2001:db8::7"):
         ((text, advice),) = seen(host, PAIR, ADDRESS, SECOND, "link set eth0 up")
-        assert text == f"eth0, which has the address {host}, has no carrier: is the cable in?"
+        assert (
+            text == f"eth0, which has the address {host}, has no carrier: is the cable plugged in?"
+        )
         assert "check both ends of the cable" in advice
 
 
 @needs_root
-def test_interface_that_is_off_and_an_address_that_is_lost_are_named():
+def test_disabled_interface_and_lost_address_are_reported():
     ((text, advice),) = seen(HOST, PAIR, ADDRESS)
     assert text.endswith("is switched off")
     assert "ip link set eth0 up" in advice
@@ -62,17 +67,17 @@ def test_interface_that_is_off_and_an_address_that_is_lost_are_named():
 
 
 @needs_root
-def test_nothing_is_said_of_a_cable_that_is_in():
+def test_connected_cable_causes_no_warning():
     assert seen(HOST, PAIR, ADDRESS, "link set eth0 up", "link set far up") == []
 
 
-def test_nothing_is_said_while_every_member_is_heard_or_all_are_on_this_machine():
+def test_no_warning_while_all_members_are_reachable_or_local():
     assert list(link_warnings("203.0.113.9", ALONE)) == []
     assert list(link_warnings("127.0.0.1", MISSED)) == []
     assert list(link_warnings("203.0.113.9", MISSED)) != []
 
 
-def test_address_of_a_router_that_forwards_here_is_not_called_lost(tmp_path):
+def test_port_forwarding_address_is_not_reported_as_lost(tmp_path):
     told = {"state-dir": str(tmp_path), "advertise": "203.0.113.9:7946"}
     status = {"address": "203.0.113.9:7946", "members": MISSED}
     assert connection_warnings(status, read_settings(collect_raw_settings(told))) == ()

@@ -1,4 +1,4 @@
-"""Checkpoints are written beside the work: one at a time, and then the newest that is wanted."""
+"""Checkpoints are written in the background, one at a time, skipping to the newest."""
 
 import asyncio
 import errno
@@ -22,7 +22,7 @@ LIMIT_S = 10.0
 
 
 class Gate:
-    """Holds up a writing thread at its first step until it is opened."""
+    """A hook that blocks the writer thread at its first disk step until it is opened."""
 
     def __init__(self) -> None:
         self.reached = threading.Event()
@@ -41,7 +41,7 @@ def store_of(state_dir: Path, on_step: Callable[[DiskStep, Path], None]) -> Chec
     return CheckpointStore(state_dir, arrays_of=lambda _: ARRAYS, on_step=on_step)
 
 
-def test_newest_that_is_wanted_replaces_those_that_wait_and_all_are_told(tmp_path: Path) -> None:
+def test_newest_request_replaces_queued_ones_and_all_are_reported_as_ended(tmp_path: Path) -> None:
     gate = Gate()
     store = store_of(tmp_path, gate)
     told: list[CheckpointEnded] = []
@@ -62,7 +62,9 @@ def test_newest_that_is_wanted_replaces_those_that_wait_and_all_are_told(tmp_pat
     assert [stored.checkpoint.index for stored in store.list_checkpoints(JOB)] == [4, 1]
 
 
-def test_disk_that_fails_is_told_of_and_the_next_checkpoint_is_tried_anew(tmp_path: Path) -> None:
+def test_disk_failure_is_reported_and_the_next_checkpoint_is_still_attempted(
+    tmp_path: Path,
+) -> None:
     is_full = True
 
     def fail(step: DiskStep, _path: Path) -> None:
@@ -85,13 +87,13 @@ def test_disk_that_fails_is_told_of_and_the_next_checkpoint_is_tried_anew(tmp_pa
     assert [ended.index for ended in told] == [1, 2]
     assert str(tmp_path / "checkpoints") in told[0].error
     assert "No space left on device" in told[0].error
-    assert "does not stop training" in told[0].error
-    assert "make room" in told[0].error
+    assert "Training continues" in told[0].error
+    assert "free up space" in told[0].error
     assert told[1].error == ""
     assert [stored.checkpoint.index for stored in store.list_checkpoints(JOB)] == [2]
 
 
-def test_last_state_of_a_job_that_has_ended_is_written_when_there_is_room_again(
+def test_final_checkpoint_is_retried_when_disk_space_is_available_again(
     tmp_path: Path,
 ) -> None:
     is_full = True
@@ -124,7 +126,7 @@ def test_last_state_of_a_job_that_has_ended_is_written_when_there_is_room_again(
     assert stored.checkpoint == last
 
 
-def test_writing_holds_up_nothing_else(tmp_path: Path) -> None:
+def test_writing_does_not_block_the_event_loop(tmp_path: Path) -> None:
     gate = Gate()
 
     async def run() -> int:
@@ -143,7 +145,7 @@ def test_writing_holds_up_nothing_else(tmp_path: Path) -> None:
     assert asyncio.run(run()) == 100
 
 
-def test_checkpoint_carries_what_its_numbers_stand_for_also_where_the_data_are_gone(
+def test_checkpoint_keeps_its_labels_when_the_data_is_no_longer_available(
     tmp_path: Path,
 ) -> None:
     store = CheckpointStore(tmp_path, arrays_of=lambda _: ARRAYS)
@@ -168,7 +170,7 @@ def test_checkpoint_carries_what_its_numbers_stand_for_also_where_the_data_are_g
     assert (guesses[JOB].classes, guesses[JOB].share) == (2, 0.7)
 
 
-def test_last_checkpoint_of_a_job_is_not_replaced_while_it_waits(tmp_path: Path) -> None:
+def test_queued_final_checkpoint_of_a_job_is_not_replaced(tmp_path: Path) -> None:
     gate = Gate()
     store = store_of(tmp_path, gate)
     running = checkpoint_at(2)
@@ -191,7 +193,7 @@ def test_last_checkpoint_of_a_job_is_not_replaced_while_it_waits(tmp_path: Path)
     assert [stored.checkpoint.index for stored in store.list_checkpoints(JOB)] == [3, 2, 1]
 
 
-def test_copies_that_end_out_of_order_are_written_in_order(tmp_path: Path) -> None:
+def test_copies_that_finish_out_of_order_are_written_in_order(tmp_path: Path) -> None:
     store = store_of(tmp_path, lambda _step, _path: None)
 
     async def run() -> None:

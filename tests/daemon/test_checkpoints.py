@@ -41,7 +41,7 @@ OnStep = Callable[[DiskStep, Path], None]
 Arrays = tuple[StateArray, ...]
 
 OLD_FIELDS = 15
-"""Fields of a JobSpec up to version 3 of the protocol."""
+"""Number of JobSpec fields up to protocol version 3."""
 
 
 def open_store(state_dir: Path, on_step: OnStep = no_hook) -> CheckpointStore:
@@ -63,10 +63,10 @@ def newest_index(store: CheckpointStore, **which: Any) -> int | None:
     return found.checkpoint.index
 
 
-# -- what is written -------------------------------------------------------------------------------
+# -- contents --------------------------------------------------------------------------------------
 
 
-def test_checkpoint_comes_back_with_the_very_bytes_and_the_record(tmp_path: Path) -> None:
+def test_checkpoint_round_trips_its_state_and_record(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     path = write(store, 7)
     stored = open_store(tmp_path).newest(job=JOB)
@@ -78,7 +78,7 @@ def test_checkpoint_comes_back_with_the_very_bytes_and_the_record(tmp_path: Path
     assert store.state_of(StateDigest(b"other")) is None
 
 
-def test_state_file_can_be_read_by_others_as_named_arrays(tmp_path: Path) -> None:
+def test_state_file_is_readable_by_the_safetensors_library(tmp_path: Path) -> None:
     path = write(open_store(tmp_path), 7)
     arrays = safetensors.numpy.load_file(path / STATE)  # pyright: ignore[reportUnknownMemberType]
     assert sorted(arrays) == ["velocity.weights", "weights"]
@@ -88,7 +88,7 @@ def test_state_file_can_be_read_by_others_as_named_arrays(tmp_path: Path) -> Non
     assert arrays["weights"].tobytes() == state_bytes(7)[offset : offset + 960]
 
 
-def test_manifest_says_in_readable_form_what_it_is_a_checkpoint_of(tmp_path: Path) -> None:
+def test_manifest_describes_the_checkpoint_in_readable_form(tmp_path: Path) -> None:
     path = write(open_store(tmp_path), 25)
     manifest = json.loads((path / MANIFEST).read_text())
     job = manifest["job"]
@@ -107,7 +107,7 @@ def with_spec(checkpoint: Checkpoint, **changes: object) -> Checkpoint:
     return msgspec.structs.replace(checkpoint, entry=entry)
 
 
-def test_manifest_names_the_optimizer_unless_it_is_the_usual_one(tmp_path: Path) -> None:
+def test_manifest_records_a_non_default_optimizer(tmp_path: Path) -> None:
     adam = OptimizerSettings(OptimizerKind.ADAM, weight_decay=0.25)
     path = open_store(tmp_path).write(with_spec(checkpoint_at(1), optimizer=adam), state_bytes(1))
     options = json.loads((path / MANIFEST).read_text())["job"]["options"]
@@ -116,17 +116,17 @@ def test_manifest_names_the_optimizer_unless_it_is_the_usual_one(tmp_path: Path)
     assert open_store(tmp_path).read(path).checkpoint.entry.job is not None
 
 
-def test_manifest_says_that_sums_are_exact(tmp_path: Path) -> None:
+def test_manifest_records_exact_reduction(tmp_path: Path) -> None:
     exact = with_spec(checkpoint_at(1), reduction=Reduction.EXACT, micro_batch_size=16)
     path = open_store(tmp_path).write(exact, state_bytes(1))
     options = json.loads((path / MANIFEST).read_text())["job"]["options"]
     assert options == {"reduction": {"kind": "exact", "micro_batch": 16}}
 
 
-def test_checkpoint_of_a_version_without_the_newer_fields_of_a_job_is_read(tmp_path: Path) -> None:
+def test_checkpoint_without_the_newer_job_spec_fields_is_readable(tmp_path: Path) -> None:
     path = write(open_store(tmp_path), 7)
     manifest = json.loads((path / MANIFEST).read_text())
-    # That version's record: entry, then job, then spec, which ended with ``payload_bytes``.
+    # The old record nests entry, job and spec; the spec's last field is ``payload_bytes``.
     fields = msgspec.msgpack.decode(bytes.fromhex(manifest["record"]), type=list[Any])
     spec = fields[0][10][0]
     assert spec[OLD_FIELDS - 1] == 0
@@ -143,7 +143,7 @@ def test_checkpoint_of_a_version_without_the_newer_fields_of_a_job_is_read(tmp_p
     assert open_store(tmp_path).load(stored) == state_bytes(7)
 
 
-def test_files_are_the_owners_alone(tmp_path: Path) -> None:
+def test_checkpoint_files_are_accessible_only_to_the_owner(tmp_path: Path) -> None:
     path = write(open_store(tmp_path), 1)
     assert [oct(p.stat().st_mode & 0o777) for p in (path, path / STATE, path / MANIFEST)] == [
         "0o700",
@@ -152,7 +152,7 @@ def test_files_are_the_owners_alone(tmp_path: Path) -> None:
     ]
 
 
-def test_arrays_of_a_real_job_cover_its_state_but_for_zeros() -> None:
+def test_arrays_of_a_real_job_cover_its_state_except_for_zero_padding() -> None:
     checkpoint = checkpoint_at(1)
     assert checkpoint.entry.job is not None
     spec = checkpoint.entry.job.spec
@@ -162,7 +162,7 @@ def test_arrays_of_a_real_job_cover_its_state_but_for_zeros() -> None:
     for array in arrays:
         state[array.offset : array.offset + array.nbytes] = 1 + array.offset % 7
     header, *pieces = to_safetensors(state.data, arrays, {"of": "\u00e9t\u00e9"})
-    assert all(np.shares_memory(piece, state) for piece in pieces), "nothing is copied"
+    assert all(np.shares_memory(piece, state) for piece in pieces), "the arrays must not be copied"
     data = b"".join([header, *pieces])
     for save in (safetensors.numpy.save, save_safetensors):
         assert data == save(named_arrays(state.data, arrays), {"of": "\u00e9t\u00e9"})
@@ -173,16 +173,16 @@ def test_arrays_of_a_real_job_cover_its_state_but_for_zeros() -> None:
 
 
 @pytest.mark.parametrize("place", [0, 63, 1024, victim.STATE_BYTES - 1])
-def test_state_with_something_outside_its_arrays_is_refused(place: int) -> None:
+def test_state_with_nonzero_bytes_outside_its_arrays_is_rejected(place: int) -> None:
     state = bytearray(victim.STATE_BYTES)
     state[place] = 1
     with pytest.raises(CheckpointError, match="arrays"):
         to_safetensors(memoryview(state), ARRAYS, {})
 
 
-def test_other_state_than_the_record_names_is_not_written(tmp_path: Path) -> None:
+def test_state_that_does_not_match_the_digest_is_not_written(tmp_path: Path) -> None:
     store = open_store(tmp_path)
-    with pytest.raises(CheckpointError, match="not the one of the checkpoint"):
+    with pytest.raises(CheckpointError, match="does not match the checkpoint's digest"):
         store.write(checkpoint_at(1), state_bytes(2))
     assert newest_index(store) is None
 
@@ -197,10 +197,10 @@ def test_node_without_a_job_has_a_checkpoint_without_a_state(tmp_path: Path) -> 
     assert store.jobs() == ()
 
 
-# -- which one is the newest -----------------------------------------------------------------------
+# -- ordering of checkpoints -----------------------------------------------------------------------
 
 
-def test_newest_of_a_job_is_the_one_written_last_whatever_its_entry(tmp_path: Path) -> None:
+def test_newest_checkpoint_is_the_last_written_regardless_of_entry_index(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     other = LineageId("b" * 32)
     for index, lineage in ((5, LINEAGE), (9, LINEAGE), (7, other)):
@@ -214,7 +214,7 @@ def test_newest_of_a_job_is_the_one_written_last_whatever_its_entry(tmp_path: Pa
     assert store.jobs() == (JOB, JobId("job-2"))
 
 
-def test_only_the_newest_of_each_job_are_kept(tmp_path: Path) -> None:
+def test_only_the_newest_checkpoints_of_each_job_are_kept(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     for index in range(1, 7):
         write(store, index, keep=2)
@@ -224,7 +224,7 @@ def test_only_the_newest_of_each_job_are_kept(tmp_path: Path) -> None:
     assert len(list(store.list_checkpoints(JobId("job-2")))) == 3
 
 
-def test_clock_that_is_turned_back_does_not_change_what_is_newest(
+def test_setting_the_clock_back_does_not_change_checkpoint_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = open_store(tmp_path)
@@ -242,7 +242,7 @@ def test_clock_that_is_turned_back_does_not_change_what_is_newest(
 def test_jobs_of_the_first_release_are_older_than_later_ones_and_ordered_by_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its numbers began with 1 in each job."""
+    """The first release numbered each job's checkpoints from 1."""
     store = open_store(tmp_path)
     with monkeypatch.context() as first_release:
         for index, job, number, clock in ((1, "a", 50, 1e9), (2, "b", 1, 2e9), (3, "c", 9, 5e8)):
@@ -256,17 +256,19 @@ def test_jobs_of_the_first_release_are_older_than_later_ones_and_ordered_by_time
     assert [s.checkpoint.index for s in store.list_checkpoints()] == [5, 3, 4, 2, 1]
 
 
-def test_checkpoint_that_is_there_is_not_written_again(tmp_path: Path) -> None:
+def test_existing_checkpoint_is_not_written_again(tmp_path: Path) -> None:
     write(open_store(tmp_path), 4)
     steps: list[DiskStep] = []
     write(open_store(tmp_path, lambda step, _path: steps.append(step)), 4)
     assert steps == []
 
 
-# -- the order of steps ----------------------------------------------------------------------------
+# -- order of disk steps ---------------------------------------------------------------------------
 
 
-def test_files_are_synced_before_the_rename_and_old_ones_removed_after_all(tmp_path: Path) -> None:
+def test_files_are_synced_before_the_rename_and_old_checkpoints_are_removed_last(
+    tmp_path: Path,
+) -> None:
     write(open_store(tmp_path), 1)
     steps: list[tuple[DiskStep, str]] = []
     target = write(open_store(tmp_path, lambda s, p: steps.append((s, p.name))), 2, keep=1)
@@ -281,7 +283,7 @@ def test_files_are_synced_before_the_rename_and_old_ones_removed_after_all(tmp_p
     assert min(removals) > renamed + 1
 
 
-def test_next_start_loads_a_good_checkpoint_whatever_step_of_writing_was_killed(
+def test_intact_checkpoint_is_loaded_after_a_kill_at_any_write_step(
     tmp_path: Path,
 ) -> None:
     sample = tmp_path / "sample"
@@ -316,20 +318,20 @@ def test_next_start_loads_a_good_checkpoint_whatever_step_of_writing_was_killed(
     assert died_at.count("write") > 6
 
 
-# -- what a disk does ------------------------------------------------------------------------------
+# -- disk failures ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("code", "advice"),
     [
-        (errno.ENOSPC, "make room"),
-        (errno.EDQUOT, "make room"),
+        (errno.ENOSPC, "free up space"),
+        (errno.EDQUOT, "free up space"),
         (errno.EIO, "disk"),
         (errno.EROFS, "read-only"),
         (errno.EACCES, "permissions"),
     ],
 )
-def test_failing_disk_is_told_with_what_to_do_and_harms_no_checkpoint_at_any_step(
+def test_disk_error_at_any_step_is_reported_with_advice_and_damages_no_checkpoint(
     tmp_path: Path, code: int, advice: str
 ) -> None:
     write(open_store(tmp_path), 1)
@@ -352,7 +354,7 @@ def test_failing_disk_is_told_with_what_to_do_and_harms_no_checkpoint_at_any_ste
         write(store, 1)
 
 
-def test_old_ones_that_cannot_be_removed_are_told_of_and_the_new_one_is_there(
+def test_failure_to_remove_old_checkpoints_is_reported_and_keeps_the_new_one(
     tmp_path: Path,
 ) -> None:
     write(open_store(tmp_path), 1)
@@ -396,7 +398,7 @@ def _replace_by_a_directory(file: Path) -> None:
     [_truncate, _empty, _lengthen, _zero_the_end, Path.unlink, _replace_by_a_directory],
     ids=lambda damage: damage.__name__,
 )
-def test_damaged_checkpoint_is_named_and_the_one_before_it_loaded(
+def test_damaged_checkpoint_is_reported_and_the_previous_one_is_loaded(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     name: str,
@@ -432,13 +434,13 @@ def test_no_flipped_bit_is_loaded(
     file.write_bytes(content)
     found = store.newest(job=JOB)
     assert found is not None
-    # A manifest may lose a character of no meaning: then all that it says is still true.
+    # A flip in an insignificant character of the manifest leaves the checkpoint valid.
     assert found.checkpoint in (checkpoint_at(1), checkpoint_at(2))
     assert store.load(found) == state_bytes(found.checkpoint.index)
     capsys.readouterr()
 
 
-def test_damaged_checkpoints_are_removed_once_there_is_a_sound_one(tmp_path: Path) -> None:
+def test_damaged_checkpoints_are_removed_once_an_intact_one_exists(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     for index in (1, 2):
         _truncate(write(store, index) / MANIFEST)
@@ -447,7 +449,7 @@ def test_damaged_checkpoints_are_removed_once_there_is_a_sound_one(tmp_path: Pat
     assert list(path.parent.iterdir()) == [path]
 
 
-def test_checkpoint_of_another_schema_is_named_as_such(tmp_path: Path) -> None:
+def test_checkpoint_with_an_unknown_schema_is_reported(tmp_path: Path) -> None:
     path = write(open_store(tmp_path), 1)
     manifest = json.loads((path / MANIFEST).read_text())
     (path / MANIFEST).write_text(json.dumps(manifest | {"schema": 9}))
@@ -455,7 +457,7 @@ def test_checkpoint_of_another_schema_is_named_as_such(tmp_path: Path) -> None:
         open_store(tmp_path).read(path)
 
 
-def test_checkpoint_of_a_job_with_other_arrays_is_refused(tmp_path: Path) -> None:
+def test_checkpoint_with_mismatched_arrays_is_rejected(tmp_path: Path) -> None:
     path = write(open_store(tmp_path), 1)
     others: tuple[Arrays, ...] = (
         ARRAYS[:1],
@@ -479,7 +481,7 @@ def test_state_directory_without_checkpoints_has_none(tmp_path: Path) -> None:
         store.read(tmp_path)
 
 
-# -- early results ---------------------------------------------------------------------------------
+# -- provisional results ---------------------------------------------------------------------------
 
 
 def ended_at(index: int, phase: JobPhase, lineage: LineageId = LINEAGE) -> Checkpoint:
@@ -494,7 +496,7 @@ def write_early(store: CheckpointStore, index: int) -> None:
     store.write_provisional(checkpoint, memoryview(state_bytes(index)))
 
 
-def test_early_result_is_the_newest_of_its_job_and_no_cluster_goes_on_from_it(
+def test_provisional_result_is_the_newest_of_its_job_but_belongs_to_no_lineage(
     tmp_path: Path,
 ) -> None:
     store = open_store(tmp_path)
@@ -509,7 +511,7 @@ def test_early_result_is_the_newest_of_its_job_and_no_cluster_goes_on_from_it(
 
 
 @pytest.mark.parametrize("comes_first", [True, False])
-def test_last_state_of_a_job_takes_the_place_of_its_early_result(
+def test_final_checkpoint_replaces_the_provisional_result(
     tmp_path: Path, comes_first: bool
 ) -> None:
     store = open_store(tmp_path)

@@ -1,4 +1,4 @@
-"""Whose programs run on a machine: what its owner says, by a setting or once for good."""
+"""Program permission, which the machine's owner grants by a setting or persistently."""
 
 import os
 from pathlib import Path
@@ -17,7 +17,7 @@ def programs(directory: Path, *options: str, **variables: str) -> str:
     return parse_settings(options, environment).programs
 
 
-def test_programs_of_members_run_only_where_the_owner_says_so(tmp_path: Path) -> None:
+def test_programs_of_members_run_only_with_the_owners_permission(tmp_path: Path) -> None:
     assert programs(tmp_path) == "own"
     write_program_permission(tmp_path, allowed=True)
     assert programs(tmp_path) == "members"
@@ -30,13 +30,13 @@ def test_programs_of_members_run_only_where_the_owner_says_so(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("text", ["", "{}", '{"schema":1,"programs":"all"}'])
-def test_consent_that_cannot_be_read_is_none(tmp_path: Path, text: str) -> None:
+def test_unreadable_permission_file_grants_nothing(tmp_path: Path, text: str) -> None:
     (tmp_path / PROGRAM_PERMISSION).write_text(text)
     assert programs(tmp_path) == "own"
     assert programs(tmp_path, "--programs", "members") == "members"
 
 
-def test_consent_ends_with_the_cluster_that_it_was_given_to(tmp_path: Path) -> None:
+def test_permission_is_revoked_when_the_node_leaves_the_cluster(tmp_path: Path) -> None:
     node = tmp_path / "node"
     with StateDir.open(node) as directory:
         environment = {"GREEDW_CONFIG": os.devnull, "GREEDW_STATE_DIR": str(node)}

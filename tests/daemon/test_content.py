@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from greedw_daemon.network import content as content
+from greedw_daemon.network import content
 from greedw_daemon.network.content import (
     PIECE_BYTES_MAX,
     QUEUE_US_MAX,
@@ -27,7 +27,7 @@ CONTENT = bytes(range(256)) * 1025
 
 
 class Wire:
-    """Carries messages between a server and a client, and may lose some."""
+    """An in-memory link between a content server and a client that can drop messages."""
 
     def __init__(self, *, lose: Callable[[ContentMessage], bool] = lambda _: False) -> None:
         self.stored: dict[bytes, memoryview] = {DIGEST: memoryview(CONTENT)}
@@ -55,10 +55,10 @@ class Wire:
             asyncio.get_running_loop().call_soon(self.client.arrived, HOLDER, message, body)
 
 
-def run(scene: Coroutine[Any, Any, None]) -> None:
+def run(scenario: Coroutine[Any, Any, None]) -> None:
     async def main() -> None:
         async with asyncio.timeout(20):
-            await scene
+            await scenario
 
     asyncio.run(main())
 
@@ -69,8 +69,8 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(content, "RETRY_S", 0.01)
 
 
-def test_content_arrives_whole_in_pieces_that_do_not_overlap() -> None:
-    async def scene() -> None:
+def test_content_is_fetched_completely_in_disjoint_pieces() -> None:
+    async def scenario() -> None:
         wire = Wire()
         assert await wire.fetch() == CONTENT
         asked = sorted((request.offset, request.size) for request in wire.requests)
@@ -79,20 +79,20 @@ def test_content_arrives_whole_in_pieces_that_do_not_overlap() -> None:
         assert ends[-1] == len(CONTENT)
         assert wire.client.progress == len(CONTENT)
 
-    run(scene())
+    run(scenario())
 
 
-def test_nothing_is_asked_for_where_nothing_is_to_come() -> None:
-    async def scene() -> None:
+def test_fetch_of_empty_content_sends_no_request() -> None:
+    async def scenario() -> None:
         wire = Wire()
         assert await wire.fetch(0) == b""
         assert wire.requests == []
 
-    run(scene())
+    run(scenario())
 
 
-def test_lost_requests_and_answers_are_asked_for_again() -> None:
-    async def scene() -> None:
+def test_lost_requests_and_responses_are_retried() -> None:
+    async def scenario() -> None:
         lost: set[tuple[str, int]] = set()
 
         def lose_each_once(message: ContentMessage) -> bool:
@@ -106,58 +106,58 @@ def test_lost_requests_and_answers_are_asked_for_again() -> None:
         assert await wire.fetch() == CONTENT
         assert {kind for kind, _ in lost} == {"GetBytes", "Bytes"}
 
-    run(scene())
+    run(scenario())
 
 
-def test_holder_that_never_answers_is_given_up() -> None:
-    async def scene() -> None:
+def test_fetch_fails_when_the_holder_never_responds() -> None:
+    async def scenario() -> None:
         wire = Wire(lose=lambda _: True)
         with pytest.raises(PeerError, match="did not answer"):
             await wire.fetch()
 
-    run(scene())
+    run(scenario())
 
 
-def test_holder_without_the_content_is_asked_a_few_times() -> None:
-    async def scene() -> None:
+def test_fetch_retries_a_few_times_when_the_holder_lacks_the_content() -> None:
+    async def scenario() -> None:
         wire = Wire()
         wire.stored.clear()
-        with pytest.raises(PeerError, match="it does not have it, asked 5 times"):
+        with pytest.raises(PeerError, match="the peer does not have it, asked 5 times"):
             await wire.fetch()
-        # It may have it a moment later.
+        # The holder may obtain the content between retries.
         fetching = asyncio.ensure_future(wire.fetch())
         await asyncio.sleep(0)
         wire.stored[DIGEST] = memoryview(CONTENT)
         assert await fetching == CONTENT
 
-    run(scene())
+    run(scenario())
 
 
-def test_content_of_another_size_than_expected_is_refused() -> None:
-    async def scene() -> None:
+def test_content_of_unexpected_size_is_rejected() -> None:
+    async def scenario() -> None:
         wire = Wire()
-        wrong = f"it has {len(CONTENT)} bytes there, 1000 were expected"
+        wrong = f"the peer has {len(CONTENT)} bytes, 1000 were expected"
         with pytest.raises(PeerError, match=wrong):
             await wire.fetch(1000)
 
-    run(scene())
+    run(scenario())
 
 
-def test_loss_of_the_holder_ends_the_fetch_with_the_reason() -> None:
-    async def scene() -> None:
+def test_losing_the_holder_fails_the_fetch_with_the_reason() -> None:
+    async def scenario() -> None:
         wire = Wire(lose=lambda _: True)
         fetching = asyncio.ensure_future(wire.fetch())
         await asyncio.sleep(0)
-        wire.client.peer_lost(FETCHER, "somebody else")
+        wire.client.peer_lost(FETCHER, "an unrelated peer")
         wire.client.peer_lost(HOLDER, "it closed the connection")
         with pytest.raises(PeerError, match="it closed the connection"):
             await fetching
 
-    run(scene())
+    run(scenario())
 
 
-def test_holder_that_loses_the_content_meanwhile_is_given_up_at_once() -> None:
-    async def scene() -> None:
+def test_fetch_fails_immediately_when_the_holder_discards_the_content() -> None:
+    async def scenario() -> None:
         wire = Wire()
 
         def forget(message: ContentMessage) -> bool:
@@ -167,14 +167,14 @@ def test_holder_that_loses_the_content_meanwhile_is_given_up_at_once() -> None:
             return False
 
         wire.lose = forget
-        with pytest.raises(PeerError, match="it has it no more"):
+        with pytest.raises(PeerError, match="the peer no longer has it"):
             await wire.fetch()
 
-    run(scene())
+    run(scenario())
 
 
-def test_a_piece_is_as_the_content_was_when_it_was_asked_for() -> None:
-    async def scene() -> None:
+def test_piece_is_a_snapshot_of_the_content_at_request_time() -> None:
+    async def scenario() -> None:
         sent: list[bytes] = []
         memory = bytearray(b"before")
         server = ContentServer(lambda _to, _message, body: sent.append(body), lambda _: memory_view)
@@ -183,11 +183,11 @@ def test_a_piece_is_as_the_content_was_when_it_was_asked_for() -> None:
         memory[:] = b"behind"
         assert sent == [b"before"]
 
-    run(scene())
+    run(scenario())
 
 
-def test_nothing_is_written_after_a_fetch_was_cancelled_and_it_can_begin_anew() -> None:
-    async def scene() -> None:
+def test_cancelled_fetch_writes_nothing_more_and_can_be_restarted() -> None:
+    async def scenario() -> None:
         wire = Wire()
         target = bytearray(len(CONTENT))
         fetching = asyncio.ensure_future(wire.client.fetch(HOLDER, DIGEST, memoryview(target)))
@@ -198,20 +198,20 @@ def test_nothing_is_written_after_a_fetch_was_cancelled_and_it_can_begin_anew() 
         assert await wire.fetch() == CONTENT
         assert target == before
 
-    run(scene())
+    run(scenario())
 
 
-def test_two_fetches_of_the_same_content_both_get_it() -> None:
-    async def scene() -> None:
+def test_concurrent_fetches_of_the_same_content_both_succeed() -> None:
+    async def scenario() -> None:
         wire = Wire()
         both = await asyncio.gather(wire.fetch(), wire.fetch())
         assert list(both) == [CONTENT, CONTENT]
 
-    run(scene())
+    run(scenario())
 
 
 class Link:
-    """A holder behind a link of so many bytes a second, in virtual time."""
+    """A holder behind a link with a given bandwidth in bytes/s, in virtual time."""
 
     def __init__(self, rate: float, rtt_us: int) -> None:
         self.rate, self.rtt_us = rate, rtt_us
@@ -222,7 +222,7 @@ class Link:
         self.queues_us: list[float] = []
 
     def run(self, seconds: float) -> float:
-        """Keep the window full; return the bytes a second that came in the last half."""
+        """Keep the window full; return the bytes/s received in the second half of the run."""
         came, began = 0, seconds * 1e6 / 2
         while self.now_us < seconds * 1e6:
             while self.under_way_bytes < self.window.size:
@@ -252,10 +252,10 @@ def test_window_fills_a_link_without_a_queue_that_would_delay_a_heartbeat(
     link = Link(mbit * 125_000, rtt_us)
     assert link.run(20.0) > 0.85 * mbit * 125_000
     assert max(link.queues_us[len(link.queues_us) // 2 :]) < 1.5 * QUEUE_US_MAX
-    assert max(link.queues_us) < 250_000, "a heartbeat waited for a whole tick"
+    assert max(link.queues_us) < 250_000, "a heartbeat was delayed by a whole tick"
 
 
-def test_window_of_a_slow_link_is_the_least_and_pieces_are_small() -> None:
+def test_slow_link_uses_the_minimum_window_and_small_pieces() -> None:
     link = Link(125_000, 30_000)  # 1 Mbit/s
     assert link.run(30.0) > 0.9 * 125_000
     assert link.window.size == WINDOW_BYTES_MIN
@@ -274,7 +274,7 @@ def test_window_shrinks_when_the_link_becomes_slow_and_grows_again() -> None:
     assert link.window.size > wide / 2
 
 
-def test_window_never_leaves_its_bounds() -> None:
+def test_window_stays_within_its_bounds() -> None:
     window = FetchWindow()
     assert window.size == WINDOW_BYTES_INITIAL
     for _ in range(1000):
@@ -285,8 +285,8 @@ def test_window_never_leaves_its_bounds() -> None:
     assert window.size == WINDOW_BYTES_MIN
 
 
-def test_piece_that_nobody_asked_for_is_dropped() -> None:
-    async def scene() -> None:
+def test_unrequested_piece_is_dropped() -> None:
+    async def scenario() -> None:
         wire = Wire()
         wire.client.arrived(HOLDER, Bytes(DIGEST, 0, 5), b"bytes")
         fetching = asyncio.ensure_future(wire.fetch())
@@ -295,11 +295,11 @@ def test_piece_that_nobody_asked_for_is_dropped() -> None:
         wire.client.arrived(HOLDER, Bytes(DIGEST, 7, len(CONTENT)), bytes(PIECE_BYTES_MAX))
         assert await fetching == CONTENT
 
-    run(scene())
+    run(scenario())
 
 
-def test_request_beyond_the_end_is_answered_with_nothing() -> None:
-    async def scene() -> None:
+def test_request_beyond_the_end_gets_an_empty_response() -> None:
+    async def scenario() -> None:
         sent: list[tuple[ContentMessage, bytes]] = []
         server = ContentServer(
             lambda _, message, body: sent.append((message, body)), lambda _: memoryview(b"abc")
@@ -308,4 +308,4 @@ def test_request_beyond_the_end_is_answered_with_nothing() -> None:
         server.handle_request(FETCHER, GetBytes(DIGEST, 1, 65_536))
         assert sent == [(Bytes(DIGEST, 3, 0), b""), (Bytes(DIGEST, 1, 3), b"bc")]
 
-    run(scene())
+    run(scenario())

@@ -18,7 +18,7 @@ from greedw_daemon.control.client import ControlClient, prepare_init, prepare_jo
 from greedw_daemon.control.server import LINE_BYTES_MAX, ControlServer
 from greedw_p2p.errors import ConfigError, DaemonError
 
-Scene = Callable[[ControlServer], Coroutine[Any, Any, None]]
+Scenario = Callable[[ControlServer], Coroutine[Any, Any, None]]
 
 
 async def answer(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -36,13 +36,13 @@ async def answer(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
     raise AssertionError
 
 
-def serve(directory: Path, scene: Scene) -> None:
+def serve(directory: Path, scenario: Scenario) -> None:
     async def main() -> None:
         server = ControlServer(directory, answer)
         await server.open()
         try:
             async with asyncio.timeout(20):
-                await scene(server)
+                await scenario(server)
         finally:
             await server.close()
 
@@ -62,7 +62,7 @@ async def raises(calling: Awaitable[Any]) -> DaemonError:
 
 
 def error_of_a_close_during(directory: Path, name: str) -> DaemonError:
-    """Return what a call is told whose server closes while it works on it."""
+    """Return the error of a call whose server closes while handling it."""
 
     async def main() -> DaemonError:
         begun = asyncio.Event()
@@ -83,33 +83,33 @@ def error_of_a_close_during(directory: Path, name: str) -> DaemonError:
     return uvloop.run(main())
 
 
-def test_answer_is_the_handlers(tmp_path: Path) -> None:
-    async def scene(_: ControlServer) -> None:
+def test_call_returns_the_handlers_result(tmp_path: Path) -> None:
+    async def scenario(_: ControlServer) -> None:
         assert await call(tmp_path, "echo", text="grüß\nGott", number=3) == {
             "text": "grüß\nGott",
             "number": 3,
         }
 
-    serve(tmp_path, scene)
+    serve(tmp_path, scenario)
 
 
 def test_errors_keep_message_hint_and_exit_code(tmp_path: Path) -> None:
-    async def scene(_: ControlServer) -> None:
+    async def scenario(_: ControlServer) -> None:
         refused = await raises(call(tmp_path, "refuse"))
         assert (str(refused), refused.hint, refused.exit_code) == ("refused here", "try there", 5)
         wrong = await raises(call(tmp_path, "misconfigured"))
         assert (str(wrong), wrong.hint, wrong.exit_code) == ("set wrongly", "set it rightly", 1)
 
-    serve(tmp_path, scene)
+    serve(tmp_path, scenario)
 
 
-def test_bug_in_a_handler_is_answered_and_the_server_goes_on(tmp_path: Path) -> None:
-    async def scene(_: ControlServer) -> None:
+def test_handler_bug_is_returned_as_an_error_and_the_server_continues(tmp_path: Path) -> None:
+    async def scenario(_: ControlServer) -> None:
         error = await raises(call(tmp_path, "bug"))
         assert "internal error of the daemon: ZeroDivisionError" in str(error)
         assert await call(tmp_path, "echo", still=1) == {"still": 1}
 
-    serve(tmp_path, scene)
+    serve(tmp_path, scenario)
 
 
 def test_socket_is_private_and_works_below_a_path_longer_than_a_socket_address(
@@ -119,17 +119,17 @@ def test_socket_is_private_and_works_below_a_path_longer_than_a_socket_address(
     directory.mkdir(parents=True)
     assert len(str(directory / CONTROL_SOCKET)) > 120
 
-    async def scene(_: ControlServer) -> None:
+    async def scenario(_: ControlServer) -> None:
         found = (directory / CONTROL_SOCKET).stat()
         assert stat.S_ISSOCK(found.st_mode)
         assert stat.S_IMODE(found.st_mode) == 0o600
         assert await call(directory, "echo", far=True) == {"far": True}
 
-    serve(directory, scene)
+    serve(directory, scenario)
 
 
-def test_slow_call_holds_up_no_other(tmp_path: Path) -> None:
-    async def scene(_: ControlServer) -> None:
+def test_slow_call_does_not_block_other_calls(tmp_path: Path) -> None:
+    async def scenario(_: ControlServer) -> None:
         slow = asyncio.ensure_future(raises(call(tmp_path, "slow", timeout_s=1.0)))
         for number in range(5):
             assert await call(tmp_path, "echo", number=number) == {"number": number}
@@ -138,10 +138,10 @@ def test_slow_call_holds_up_no_other(tmp_path: Path) -> None:
         assert error.exit_code == 4
         assert "did not answer 'slow' within 1 s" in str(error)
 
-    serve(tmp_path, scene)
+    serve(tmp_path, scenario)
 
 
-def test_call_that_waits_for_a_daemon_that_starts_is_told_what_it_is_doing(tmp_path: Path) -> None:
+def test_timeout_during_startup_reports_the_daemons_progress(tmp_path: Path) -> None:
     doing = ["greedwd is compiling its kernels, the first time only: 2 of 5"]
 
     async def work(name: str, _: dict[str, Any]) -> dict[str, Any]:
@@ -164,13 +164,16 @@ def test_call_that_waits_for_a_daemon_that_starts_is_told_what_it_is_doing(tmp_p
     uvloop.run(main())
 
 
-def test_closing_server_cancels_calls_and_clients_learn_of_it(tmp_path: Path) -> None:
+def test_closing_the_server_cancels_calls_and_fails_their_clients(tmp_path: Path) -> None:
     error = error_of_a_close_during(tmp_path, "slow")
-    assert (str(error), error.exit_code) == ("the daemon hung up before it answered", 3)
+    assert (str(error), error.exit_code) == (
+        "the daemon closed the connection before responding",
+        3,
+    )
 
 
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "expected"),
     [
         (b"not json\n", "cannot be read"),
         (b"[1, 2]\n", "cannot be read"),
@@ -180,36 +183,36 @@ def test_closing_server_cancels_calls_and_clients_learn_of_it(tmp_path: Path) ->
         (b"x" * (2 * LINE_BYTES_MAX) + b"\n", "too long"),
     ],
 )
-def test_request_that_is_none_is_answered_with_an_error(
-    tmp_path: Path, line: bytes, words: str
+def test_malformed_request_gets_an_error_response(
+    tmp_path: Path, line: bytes, expected: str
 ) -> None:
-    async def scene(_: ControlServer) -> None:
+    async def scenario(_: ControlServer) -> None:
         reader, writer = await asyncio.open_unix_connection(str(tmp_path / CONTROL_SOCKET))
         writer.write(line)
         error = json.loads(await reader.readline())
         assert error["ok"] is False
-        assert words in error["error"]["message"]
+        assert expected in error["error"]["message"]
         writer.close()
         assert await call(tmp_path, "echo") == {}
 
-    serve(tmp_path, scene)
+    serve(tmp_path, scenario)
 
 
 def test_idle_connection_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control_server, "IDLE_S", 0.05)
 
-    async def scene(_: ControlServer) -> None:
+    async def scenario(_: ControlServer) -> None:
         reader, writer = await asyncio.open_unix_connection(str(tmp_path / CONTROL_SOCKET))
         assert await reader.read() == b""
         writer.close()
 
-    serve(tmp_path, scene)
+    serve(tmp_path, scenario)
 
 
 def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control_server, "CONNECTIONS_MAX", 2)
 
-    async def scene(_: ControlServer) -> None:
+    async def scenario(_: ControlServer) -> None:
         opened = [
             await asyncio.open_unix_connection(str(tmp_path / CONTROL_SOCKET)) for _ in range(3)
         ]
@@ -219,27 +222,29 @@ def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         for pair in opened:
             pair[1].close()
 
-    serve(tmp_path, scene)
+    serve(tmp_path, scenario)
 
 
-def test_command_is_told_that_a_job_may_be_lost_with_the_daemon_that_prepared_it(
+def test_train_call_warns_that_the_job_may_be_lost_when_the_daemon_exits(
     tmp_path: Path,
 ) -> None:
     error = error_of_a_close_during(tmp_path, "train")
-    assert "whether the job has begun" in str(error)
-    assert "start the job again" in error.hint
+    assert "confirm that the job had started" in str(error)
+    assert "start it again" in error.hint
 
 
-def test_user_other_than_ours_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scene(_: ControlServer) -> None:
+def test_connection_from_another_user_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(_: ControlServer) -> None:
         monkeypatch.setattr(os, "geteuid", lambda: 12_345)
         monkeypatch.setattr(control_server, "ROOT", 12_346)
         error = await raises(call(tmp_path, "echo"))
-        assert "hung up" in str(error)
+        assert "closed the connection" in str(error)
         monkeypatch.undo()
         assert await call(tmp_path, "echo") == {}
 
-    serve(tmp_path, scene)
+    serve(tmp_path, scenario)
 
 
 def test_stale_socket_of_a_killed_daemon_is_replaced(tmp_path: Path) -> None:
@@ -251,27 +256,27 @@ def test_stale_socket_of_a_killed_daemon_is_replaced(tmp_path: Path) -> None:
         client.call("status")
     assert caught.value.exit_code == 3
 
-    async def scene(_: ControlServer) -> None:
+    async def scenario(_: ControlServer) -> None:
         assert await call(tmp_path, "echo", new=1) == {"new": 1}
 
-    serve(tmp_path, scene)
+    serve(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("place", ["missing", "missing/deeper", "file"])
-def test_command_without_a_daemon_says_how_to_start_it(tmp_path: Path, place: str) -> None:
+def test_call_without_a_daemon_explains_how_to_start_one(tmp_path: Path, place: str) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(DaemonError, match=f"no daemon runs on {tmp_path / place}") as caught:
+    with pytest.raises(DaemonError, match=f"no daemon is running on {tmp_path / place}") as caught:
         ControlClient(tmp_path / place, 1).call("status")
     assert caught.value.exit_code == 3
     assert caught.value.hint == f"start it: greedwd --state-dir {tmp_path / place}"
 
 
-def test_answer_that_is_nonsense_is_an_error_about_versions(tmp_path: Path) -> None:
+def test_unparsable_response_is_reported_as_a_version_mismatch(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as other:
         other.bind(str(tmp_path / CONTROL_SOCKET))
         other.listen()
 
-        async def scene() -> None:
+        async def scenario() -> None:
             calling = asyncio.ensure_future(raises(call(tmp_path, "status")))
             connection, _ = await asyncio.to_thread(other.accept)
             connection.sendall(b'{"fine": true}\n')
@@ -280,13 +285,13 @@ def test_answer_that_is_nonsense_is_an_error_about_versions(tmp_path: Path) -> N
             assert "another version" in error.hint
             connection.close()
 
-        asyncio.run(scene())
+        asyncio.run(scenario())
 
 
-def test_init_without_a_daemon_prepares_once(tmp_path: Path) -> None:
+def test_init_without_a_daemon_succeeds_only_once(tmp_path: Path) -> None:
     made = prepare_init(tmp_path, "the-lab", name="a")
     assert (made["cluster_name"], made["name"]) == ("the-lab", "a")
-    with pytest.raises(DaemonError, match="belongs to the cluster the-lab already") as caught:
+    with pytest.raises(DaemonError, match="already belongs to the cluster the-lab") as caught:
         prepare_init(tmp_path, "other")
     assert caught.value.exit_code == 6
     assert str(tmp_path) in str(caught.value)
@@ -298,8 +303,8 @@ def test_init_without_a_daemon_prepares_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "the lab", "lab\n", "\x1b[31mlab", "-lab", "a" * 65])
-def test_cluster_name_that_would_have_to_be_changed_is_refused(tmp_path: Path, name: str) -> None:
-    with pytest.raises(DaemonError, match="cannot be the name of a cluster") as caught:
+def test_invalid_cluster_name_is_rejected(tmp_path: Path, name: str) -> None:
+    with pytest.raises(DaemonError, match="is not a valid cluster name") as caught:
         prepare_init(tmp_path, name)
     assert caught.value.exit_code == 2
     assert "letters, digits" in caught.value.hint
@@ -309,7 +314,7 @@ def test_cluster_name_that_would_have_to_be_changed_is_refused(tmp_path: Path, n
         assert directory.cluster() is None
 
 
-def test_preparing_beside_a_running_process_is_refused(
+def test_offline_init_is_refused_while_a_process_holds_the_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control_client, "STARTING_S", 0.2)
@@ -317,7 +322,7 @@ def test_preparing_beside_a_running_process_is_refused(
         prepare_init(tmp_path, "lab")
 
 
-def test_join_with_a_mistyped_token_touches_nothing_but_the_directory(tmp_path: Path) -> None:
+def test_join_with_a_mistyped_token_fails_quickly_and_writes_no_cluster(tmp_path: Path) -> None:
     begin = time.monotonic()
     with pytest.raises(DaemonError) as caught:
         prepare_join(tmp_path, "gw1-qqqq")
@@ -327,7 +332,7 @@ def test_join_with_a_mistyped_token_touches_nothing_but_the_directory(tmp_path: 
         assert directory.cluster() is None
 
 
-def test_abandoned_call_ends_and_others_are_finished(tmp_path: Path) -> None:
+def test_client_disconnect_cancels_only_abandonable_calls(tmp_path: Path) -> None:
     begun, ended, finished = (asyncio.Event() for _ in range(3))
 
     async def wait(name: str, _: dict[str, Any]) -> dict[str, Any]:
@@ -357,7 +362,7 @@ def test_abandoned_call_ends_and_others_are_finished(tmp_path: Path) -> None:
     uvloop.run(main())
 
 
-def test_call_that_may_take_hours_gives_signs_of_life(
+def test_long_running_call_sends_keepalives(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control_server, "KEEPALIVE_S", 0.05)

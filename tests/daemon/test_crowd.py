@@ -1,10 +1,10 @@
-"""What strangers may cost: handshakes under way, and failures, by source."""
+"""Per-source limits on the pending and failed handshakes of unauthenticated clients."""
 
 import asyncio
 
 import pytest
 
-from greedw_daemon.network import handshake_limiter as crowd_module
+from greedw_daemon.network import handshake_limiter
 from greedw_daemon.network.handshake import connect, greet
 from greedw_daemon.network.handshake_limiter import (
     FAILURES_MAX,
@@ -26,20 +26,20 @@ HONEST, FLOOD = "192.0.2.1", "198.51.100.7"
 
 
 def come(crowd: HandshakeLimiter[int], visitor: int, source: str) -> int | None:
-    """Let one come as the listener does, and return who had to go."""
+    """Add a handshake as the listener does, and return the evicted one, if any."""
     crowded_out = crowd.make_room(source, 0.0)
     crowd.add(visitor, source)
     return crowded_out
 
 
-def test_one_source_has_so_many_handshakes_and_loses_its_oldest() -> None:
+def test_source_at_its_handshake_limit_loses_its_oldest_handshake() -> None:
     crowd: HandshakeLimiter[int] = HandshakeLimiter()
     come(crowd, -1, HONEST)
     gone = [come(crowd, visitor, FLOOD) for visitor in range(HANDSHAKES_PER_SOURCE_MAX + 2)]
     assert gone == [None] * HANDSHAKES_PER_SOURCE_MAX + [0, 1]
 
 
-def test_many_sources_push_out_only_whoever_has_most() -> None:
+def test_global_limit_evicts_from_the_source_with_the_most_handshakes() -> None:
     crowd: HandshakeLimiter[int] = HandshakeLimiter()
     come(crowd, -1, HONEST)
     for visitor in range(HANDSHAKES_MAX - 1):
@@ -47,7 +47,7 @@ def test_many_sources_push_out_only_whoever_has_most() -> None:
     assert [come(crowd, 1000 + more, HONEST) for more in range(3)] == [0, 2, 1]
 
 
-def test_source_that_fails_too_often_is_shut_out_for_a_while() -> None:
+def test_source_with_too_many_failures_is_blocked_temporarily() -> None:
     crowd: HandshakeLimiter[int] = HandshakeLimiter()
     for number in range(FAILURES_MAX):
         assert not crowd.is_blocked(FLOOD, 1.0)
@@ -59,7 +59,7 @@ def test_source_that_fails_too_often_is_shut_out_for_a_while() -> None:
     assert not crowd.is_blocked(FLOOD, 1.0 + FAILURES_WINDOW_S)
 
 
-def test_flood_that_never_ends_its_handshakes_is_shut_out_and_a_member_is_forgiven() -> None:
+def test_flood_of_unfinished_handshakes_blocks_the_source_until_one_succeeds() -> None:
     crowd: HandshakeLimiter[int] = HandshakeLimiter()
     for visitor in range(HANDSHAKES_PER_SOURCE_MAX + FAILURES_MAX):
         assert not crowd.is_blocked(FLOOD, 0.0)
@@ -69,14 +69,14 @@ def test_flood_that_never_ends_its_handshakes_is_shut_out_and_a_member_is_forgiv
     assert not crowd.is_blocked(FLOOD, 0.0)
 
 
-def test_daemons_of_one_machine_do_not_shut_each_other_out() -> None:
+def test_loopback_source_is_never_blocked() -> None:
     crowd: HandshakeLimiter[int] = HandshakeLimiter()
     for _ in range(2 * FAILURES_MAX):
         crowd.record_failure("127.0.0.1", 0.0)
     assert not crowd.is_blocked("127.0.0.1", 0.0)
 
 
-def test_failures_of_a_bounded_number_of_sources_are_remembered() -> None:
+def test_failures_are_tracked_for_a_bounded_number_of_sources() -> None:
     crowd: HandshakeLimiter[int] = HandshakeLimiter()
     for _ in range(FAILURES_MAX):
         crowd.record_failure(FLOOD, 0.0)
@@ -99,13 +99,13 @@ def test_all_addresses_of_one_ipv6_network_are_one_source(host: str, source: str
     assert source_of(host) == source
 
 
-def test_source_that_is_shut_out_gets_no_answer_and_the_door_opens_again(
+def test_blocked_source_gets_no_response_until_the_block_expires(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(crowd_module, "FAILURES_WINDOW_S", 600.0)
-    monkeypatch.setattr(crowd_module, "is_loopback", nowhere)
+    monkeypatch.setattr(handshake_limiter, "FAILURES_WINDOW_S", 600.0)
+    monkeypatch.setattr(handshake_limiter, "is_loopback", nowhere)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with Host(1) as host, Host(2) as other:
             address = host.member.address
             for _ in range(FAILURES_MAX):
@@ -116,12 +116,12 @@ def test_source_that_is_shut_out_gets_no_answer_and_the_door_opens_again(
                 stranger.close()
             with pytest.raises(PeerError):
                 await greet(address, hello_of(other))
-            monkeypatch.setattr(crowd_module, "FAILURES_WINDOW_S", 0.5)
+            monkeypatch.setattr(handshake_limiter, "FAILURES_WINDOW_S", 0.5)
             async with asyncio.timeout(WAIT_S):
                 while not await is_let_in(address, hello_of(other)):  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
 
 
 async def is_let_in(address: Address, hello: Hello) -> bool:

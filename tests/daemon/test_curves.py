@@ -1,4 +1,4 @@
-"""A job's curves stay small, and lose neither its beginning nor what was done in all."""
+"""A job's curves have a bounded size and preserve the first round and the totals."""
 
 import json
 from pathlib import Path
@@ -22,7 +22,7 @@ def curves_of(*lines: bytes) -> JobCurves:
 
 
 @pytest.mark.parametrize("rounds", [10, POINTS_MAX, 20 * POINTS_MAX])
-def test_any_job_fits_and_its_points_have_all_of_its_rounds(rounds: int) -> None:
+def test_curve_is_bounded_and_covers_all_rounds(rounds: int) -> None:
     curve = curves_of(*(round_line(n / 7, n, float(n)) for n in range(1, rounds + 1))).rounds
     assert min(rounds, POINTS_MAX / 6) <= len(curve.points) <= POINTS_MAX
     assert sum(point.count for point in curve.points) == rounds
@@ -33,30 +33,30 @@ def test_any_job_fits_and_its_points_have_all_of_its_rounds(rounds: int) -> None
     assert all(point.end_s - point.begin_s <= curve.span_s for point in curve.points)
 
 
-def test_rounds_that_end_at_one_moment_are_one_point_that_says_how_many_are_done() -> None:
+def test_rounds_with_the_same_timestamp_merge_into_one_point() -> None:
     (first, second) = curves_of(*(round_line(1 + n // 4, n) for n in range(1, 8))).rounds.points
     assert (first.begun, first.round, first.count) == (3, 3, 3)
     assert (second.begun, second.round, second.count) == (7, 7, 4)
 
 
-def test_clock_that_is_turned_back_makes_no_time_run_backwards() -> None:
+def test_curve_time_is_monotonic_when_the_clock_is_set_back() -> None:
     points = curves_of(round_line(100, 1), round_line(40, 2), round_line(101, 3)).rounds.points
     assert [(point.begin_s, point.end_s) for point in points] == [(100, 100), (101, 101)]
 
 
-def test_damaged_lines_and_losses_that_are_no_numbers_are_left_out() -> None:
+def test_damaged_lines_and_non_numeric_losses_are_skipped() -> None:
     curves = curves_of(b'{"event":"rou', b"\xff\n", b"[]\n", round_line(1, 1, None), b'{"a":1}')
     assert curves == JobCurves()
 
 
-def test_evaluations_have_curves_of_their_own() -> None:
+def test_evaluations_have_separate_curves() -> None:
     line = b'{"event":"evaluation","time":3,"round":32,"samples":20,"loss":0.25,"accuracy":0.9}'
     curves = curves_of(line)
     assert (curves.accuracy.points[0].mean, curves.held_out.points[0].mean) == (0.9, 0.25)
     assert curves.rounds.points == []
 
 
-def test_time_of_evaluations_is_known_at_each_point() -> None:
+def test_each_point_records_the_cumulative_evaluation_time() -> None:
     def evaluation(time_s: float) -> bytes:
         told = {"event": "evaluation", "time": time_s, "round": 2, "loss": 1, "accuracy": 0.5}
         return json.dumps(told).encode()
@@ -68,7 +68,7 @@ def test_time_of_evaluations_is_known_at_each_point() -> None:
     assert curves.measured_s == 7
 
 
-def test_file_has_all_of_it_and_a_damaged_one_is_none(tmp_path: Path) -> None:
+def test_curves_round_trip_through_a_file_and_a_damaged_file_reads_as_empty(tmp_path: Path) -> None:
     path = tmp_path / "job-1.thin.jsonl"
     assert JobCurves.read(path) == JobCurves()
     curves = curves_of(*(round_line(n, n) for n in range(1, 9)))

@@ -1,4 +1,4 @@
-"""A node finds out whether anybody can dial it, by asking peers now and then."""
+"""A node detects whether it can be dialed by periodically asking peers to dial back."""
 
 import asyncio
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ async def _dial(_: NodeId, __: int) -> asyncio.Transport:
 
 
 class Asking:
-    """An examiner whose peers answer at once, each look with other words for all."""
+    """A link checker whose peers respond immediately, with scripted results per check."""
 
     def __init__(self, answers: Sequence[dict[MemberId, str]]) -> None:
         self.asked: list[MemberId] = []
@@ -42,7 +42,7 @@ class Asking:
         )
 
     async def look(self) -> list[bool]:
-        """Tick until every answer was used; return what was believed after each."""
+        """Run every scripted check; return the value of ``dials_only`` after each."""
         believed: list[bool] = []
         for look in range(len(self._answers)):
             self._look = look
@@ -62,19 +62,19 @@ def _at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_check, "REACHABLE_CHECK_INTERVAL_S", 0.0)
 
 
-def test_node_that_no_peer_can_dial_twice_in_a_row_dials_out_only_until_one_gets_through() -> None:
+def test_node_is_outbound_only_after_two_failed_checks_until_a_dial_back_succeeds() -> None:
     open_to_all = dict.fromkeys((peer.id for peer in PEERS), "")
     asking = Asking([{}, {}, open_to_all, {}])
     assert asyncio.run(asking.look()) == [False, True, False, False]
 
 
-def test_one_peer_that_gets_through_is_enough_and_all_have_their_turn() -> None:
+def test_one_successful_dial_back_suffices_and_all_peers_are_asked_in_turn() -> None:
     asking = Asking([{peer.id: "" for peer in PEERS[:3]}] * 4)
     assert asyncio.run(asking.look()) == [False] * 4
     assert {*asking.asked} == {peer.id for peer in PEERS}
 
 
-def test_question_that_comes_while_the_peer_still_dials_for_another_one_is_answered_too() -> None:
+def test_request_that_arrives_during_a_dial_back_is_also_answered() -> None:
     answered: list[int] = []
     all_answered = asyncio.Event()
 

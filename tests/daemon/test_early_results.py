@@ -1,4 +1,4 @@
-"""What becomes of a result that was shown before the others had it."""
+"""Handling of a provisional result once the cluster commits the final result."""
 
 from pathlib import Path
 
@@ -20,13 +20,15 @@ def finished_at(index, **options):
     return replace(checkpoint, entry=replace(checkpoint.entry, job=job))
 
 
-@pytest.mark.parametrize(("agreed", "told"), [(9, []), (8, [("result replaced", JOB)])])
-def test_people_are_warned_once_if_the_others_have_come_to_other_bits(
-    tmp_path: Path, agreed, told
+@pytest.mark.parametrize(("agreed", "expected_events"), [(9, []), (8, [("result replaced", JOB)])])
+def test_user_is_warned_once_if_the_committed_result_differs(
+    tmp_path: Path, agreed, expected_events
 ) -> None:
     store, feed = CheckpointStore(tmp_path, arrays_of=lambda _: ARRAYS), EventFeed()
     store.write_provisional(finished_at(9, lineage=NO_LINEAGE), memoryview(state_bytes(9)))
-    results = ProvisionalResults(None, store, None, MetricsLog(tmp_path), feed)  # it asks neither
+    results = ProvisionalResults(
+        None, store, None, MetricsLog(tmp_path), feed
+    )  # neither None argument is used
     for checkpoint in (checkpoint_at(7), finished_at(agreed), finished_at(agreed)):
         results.on_checkpoint_written(checkpoint)
-    assert [(event.event, event.fields["job"]) for event in feed.newest_first()] == told
+    assert [(event.event, event.fields["job"]) for event in feed.newest_first()] == expected_events

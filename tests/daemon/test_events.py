@@ -1,4 +1,4 @@
-"""The event feed, and how it is asked."""
+"""The event feed and its control call."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -34,10 +34,10 @@ def numbers(answer: dict[str, Any]) -> list[int]:
     return [event["sequence"] for event in answer["events"]]
 
 
-def play(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
         async with asyncio.timeout(20):
-            await scene()
+            await scenario()
 
     asyncio.run(main())
 
@@ -48,7 +48,7 @@ def play(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
     since=st.integers(0, 80),
     limit=st.integers(1, 9),
 )
-def test_pages_hold_each_event_once_in_order_and_count_what_is_missing(
+def test_pages_contain_each_event_once_in_order_and_count_dropped_events(
     count: int, keep: int, since: int, limit: int
 ) -> None:
     feed = feed_of(count, keep=keep)
@@ -64,7 +64,7 @@ def test_pages_hold_each_event_once_in_order_and_count_what_is_missing(
     assert page.newest == count
 
 
-def test_debugging_is_not_fed() -> None:
+def test_debug_events_are_not_added_to_the_feed() -> None:
     feed = feed_of(0)
     feed.record(Severity.DEBUG, "dial failed")
     feed.record(Severity.WARNING, "peer lost", reason="silent", round=3, rate=1.5, why=None)
@@ -74,7 +74,7 @@ def test_debugging_is_not_fed() -> None:
     assert datetime.fromisoformat(event["time"]).timestamp() == WALL_S
 
 
-def test_answer_begins_after_the_number_or_with_the_newest_that_are_asked_for() -> None:
+def test_response_starts_after_since_or_contains_the_last_events() -> None:
     feed = feed_of(5)
     assert numbers(ask(feed)) == [1, 2, 3, 4, 5]
     assert numbers(ask(feed, since=3)) == [4, 5]
@@ -85,7 +85,7 @@ def test_answer_begins_after_the_number_or_with_the_newest_that_are_asked_for() 
     assert len(ask(feed_of(2 * RESPONSE_EVENTS_MAX, keep=5000))["events"]) == RESPONSE_EVENTS_MAX
 
 
-def test_numbers_of_another_feed_mean_nothing_and_are_said_to() -> None:
+def test_sequence_number_of_another_feed_is_ignored_and_reported_as_a_restart() -> None:
     feed, other = feed_of(3), feed_of(9)
     answer = ask(feed, feed=other.id, since=9)
     assert answer["restarted"]
@@ -94,8 +94,8 @@ def test_numbers_of_another_feed_mean_nothing_and_are_said_to() -> None:
     assert not ask(feed, feed=feed.id, since=1)["restarted"]
 
 
-def test_waiting_call_ends_with_the_next_event() -> None:
-    async def scene() -> None:
+def test_waiting_call_returns_on_the_next_event() -> None:
+    async def scenario() -> None:
         feed = feed_of(2)
         waiting = [
             asyncio.ensure_future(handle_events_call(feed, {"since": since, "wait_s": 15}))
@@ -107,28 +107,28 @@ def test_waiting_call_ends_with_the_next_event() -> None:
         assert [numbers(await call) for call in waiting] == [[3], [3], [3]]
         assert numbers(await handle_events_call(feed, {"since": 1, "wait_s": 15})) == [2, 3]
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_waiting_call_ends_without_an_event_when_its_time_is_up() -> None:
+def test_waiting_call_returns_no_events_on_timeout() -> None:
     feed = feed_of(1)
     assert numbers(asyncio.run(handle_events_call(feed, {"since": 1, "wait_s": 0}))) == []
 
-    async def scene() -> None:
+    async def scenario() -> None:
         page = await feed.wait_after(1, 0.01)
         assert (page.events, page.newest) == ((), 1)
 
-    play(scene)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("wrong", [{"since": "3"}, {"since": -1}, {"wait_s": 1.5}, {"last": True}])
-def test_wrong_argument_is_refused_by_name(wrong: dict[str, Any]) -> None:
+def test_invalid_argument_is_rejected_by_name(wrong: dict[str, Any]) -> None:
     with pytest.raises(DaemonError, match=next(iter(wrong))) as caught:
         ask(feed_of(1), **wrong)
     assert caught.value.exit_code == 2
 
 
-def test_last_event_has_its_age_though_the_clock_was_set_since() -> None:
+def test_age_of_the_last_event_is_independent_of_the_wall_clock() -> None:
     assert last_event(feed_of(0)) is None
     event = last_event(feed_of(2))
     assert event is not None
@@ -136,7 +136,7 @@ def test_last_event_has_its_age_though_the_clock_was_set_since() -> None:
     assert 0 <= event["age_ms"] < 60_000
 
 
-def test_last_event_is_none_of_those_that_the_status_shows_anyhow() -> None:
+def test_last_event_skips_events_that_the_status_already_shows() -> None:
     feed = feed_of(3)
     for _ in range(5):
         feed.record(Severity.INFO, "shares changed", shares="a 1, b 2")
@@ -170,7 +170,7 @@ def test_events_of_earlier_processes_are_listed_and_do_not_count_as_new(tmp_path
     assert last == listed[-1]
 
 
-def test_files_of_events_are_bounded_and_damaged_lines_left_out(
+def test_event_files_are_bounded_and_damaged_lines_are_skipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_file, "FILE_BYTES_MAX", 10)
@@ -190,7 +190,7 @@ def test_files_of_events_are_bounded_and_damaged_lines_left_out(
     assert (tmp_path / event_file.FILE).stat().st_mode & 0o777 == 0o600
 
 
-def test_disk_that_takes_no_events_is_told_of_once(
+def test_failure_to_write_events_is_logged_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     feed = EventFeed(tmp_path / "missing")

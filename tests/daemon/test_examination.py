@@ -1,4 +1,4 @@
-"""Peers that dial back and tell their clocks, wired to each other without a network."""
+"""Link checks (dial-back and clock offset) between peers connected in memory."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -25,7 +25,7 @@ class Closable(asyncio.Transport):
 
 
 class Pair:
-    """One examiner asks another one, which dials by ``dial`` and has a clock of its own."""
+    """Two link checkers; the responder dials with ``dial`` and has its own clock."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Pair:
         return asyncio.run(main())
 
 
-def test_peer_dials_the_address_of_whoever_asks_and_tells_its_clock() -> None:
+def test_peer_dials_the_requester_back_and_reports_its_clock() -> None:
     dialled: list[NodeId] = []
 
     async def dial(node: NodeId, _: int) -> asyncio.Transport:
@@ -75,21 +75,21 @@ def test_peer_dials_the_address_of_whoever_asks_and_tells_its_clock() -> None:
     ]
 
 
-def test_peer_says_why_it_cannot_dial_back() -> None:
+def test_peer_reports_why_it_cannot_dial_back() -> None:
     async def dial(_: NodeId, __: int) -> asyncio.Transport:
         raise PeerError("connection refused")
 
     assert Pair(dial).examine().refusal == "connection refused"
 
 
-def test_peer_that_does_not_answer_is_not_waited_for_for_ever() -> None:
+def test_check_of_an_unresponsive_peer_times_out() -> None:
     async def dial(_: NodeId, __: int) -> asyncio.Transport:
         return await asyncio.Future()
 
     assert Pair(dial).examine() == LinkCheckResult(refusal=None, ahead_ms=None)
 
 
-def test_peer_that_asks_again_and_again_makes_one_dial_at_a_time() -> None:
+def test_repeated_requests_cause_only_one_dial_at_a_time() -> None:
     dialled: list[NodeId] = []
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""Evictions, as the members' connections carry them out and spread the word."""
+"""Enforcement and propagation of evictions over the members' connections."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -16,13 +16,13 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import EVICTED_MAX
 from greedw_p2p.wire.messages import Evicted
 
-from .conftest import LINEAGE, Host, Play, connected, until
+from .conftest import LINEAGE, Host, RunScenario, connected, until
 
 A, B = NodeId("a" * 32), NodeId("b" * 32)
 
 
 class Member(Host):
-    """A node that carries evictions out, as the runtime does."""
+    """A node that enforces evictions, as the runtime does."""
 
     def __init__(self, number: int) -> None:
         super().__init__(number, guard=TlsAuthenticator(exclusions=Exclusions()))
@@ -49,8 +49,8 @@ class Member(Host):
         self.evictor.received(message)
 
 
-def test_evicted_node_loses_all_connections_and_gets_no_new_one(play: Play) -> None:
-    async def scene() -> None:
+def test_evicted_node_loses_all_connections_and_cannot_reconnect(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Member(1) as a, Member(2) as b, Member(3) as out, Member(4) as late:
             await connected(a, b)
             await connected(a, out)
@@ -59,7 +59,7 @@ def test_evicted_node_loses_all_connections_and_gets_no_new_one(play: Play) -> N
             await until(lambda: not out.mesh.members())
             assert a.mesh.members() == (b.member,)
             await until(lambda: b.lost == [out.id.node])
-            # One that was not there is told when it connects, and tells others.
+            # A member that was absent learns of the eviction when it connects, and forwards it.
             late.dial(b)
             await until(lambda: late.lost == [out.id.node])
             for member in (a, b, late):
@@ -72,10 +72,10 @@ def test_evicted_node_loses_all_connections_and_gets_no_new_one(play: Play) -> N
             assert out.member not in a.mesh.members()
             assert any(is_mine for _, is_mine in out.conflicts)
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_evictions_outlive_a_restart_and_end_with_the_cluster(tmp_path: Path) -> None:
+def test_evictions_survive_a_restart_and_are_cleared_with_the_cluster(tmp_path: Path) -> None:
     with StateDir.open(tmp_path) as directory:
         exclusions = Exclusions(directory.evicted(), directory.write_evicted)
         assert exclusions.add((B, A, B)) == (B, A)
@@ -86,7 +86,7 @@ def test_evictions_outlive_a_restart_and_end_with_the_cluster(tmp_path: Path) ->
         assert directory.evicted() == ()
 
 
-def test_eviction_that_cannot_be_kept_is_not_done() -> None:
+def test_eviction_that_cannot_be_persisted_is_not_applied() -> None:
     def fail(_: tuple[NodeId, ...]) -> None:
         raise StateDirError("no space")
 

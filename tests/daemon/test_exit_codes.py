@@ -1,4 +1,4 @@
-"""How a daemon that cannot start ends: by that, systemd knows whether to start it again."""
+"""Exit codes of failed starts, which systemd uses to decide whether to restart."""
 
 import os
 import subprocess
@@ -22,7 +22,7 @@ needs_root = pytest.mark.skipif(
 )
 
 
-def test_wrong_setting_must_be_changed_and_the_journal_learns_that_it_is_an_error(
+def test_invalid_setting_exits_with_78_and_is_logged_at_error_priority(
     tmp_path: Path,
 ) -> None:
     with (tmp_path / "journal").open("w+", encoding="utf-8") as journal:
@@ -40,7 +40,7 @@ def test_wrong_setting_must_be_changed_and_the_journal_learns_that_it_is_an_erro
 
 
 @needs_root
-def test_full_disk_needs_another_start_and_no_other_setting(tmp_path: Path) -> None:
+def test_full_disk_exits_with_1_so_that_the_start_is_retried(tmp_path: Path) -> None:
     inside = ["unshare", "--mount", "--propagation", "private", "sh", "-c", FILL, "sh", tmp_path]
     ended = subprocess.run(
         [*inside, *GREEDWD, "--state-dir", tmp_path / "a"],

@@ -1,4 +1,4 @@
-"""Models and ranks leave their checkpoints with the numbers that they have there."""
+"""Exported models and ranks have the same values as their checkpoints."""
 
 import json
 from pathlib import Path
@@ -28,7 +28,7 @@ NAMES = ("w3", "b3", "w2", "b2", "w1", "b1")
 
 @pytest.fixture
 def stored(tmp_path: Path) -> tuple[StoredCheckpoint, bytearray]:
-    """A checkpoint of a job with Adam; each array is full of its place in the state."""
+    """A checkpoint of an Adam job; each array is filled with its position in the state."""
     checkpoint = checkpoint_at(30)
     job = checkpoint.entry.job
     assert job is not None
@@ -48,7 +48,7 @@ def stored(tmp_path: Path) -> tuple[StoredCheckpoint, bytearray]:
 
 
 def loaded(path: Path) -> dict[str, Any]:
-    """Return the arrays; a .npz file has one more, which describes the others."""
+    """Return the arrays of an export, without the metadata array of a .npz file."""
     if path.suffix == ".npz":
         with np.load(path) as file:
             arrays = dict(file)
@@ -59,7 +59,7 @@ def loaded(path: Path) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ["model.safetensors", "model.npz"])
-def test_export_holds_the_parameters_and_only_on_demand_what_the_optimizer_keeps(
+def test_export_contains_the_parameters_and_optimizer_state_only_on_request(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path, name: str
 ) -> None:
     output = tmp_path / name
@@ -76,7 +76,7 @@ def test_export_holds_the_parameters_and_only_on_demand_what_the_optimizer_keeps
 
 
 @pytest.mark.parametrize("name", ["model.safetensors", "model.npz"])
-def test_exports_of_one_state_have_the_same_bytes(
+def test_exports_of_the_same_state_are_byte_identical(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path, name: str
 ) -> None:
     contents: set[bytes] = set()
@@ -87,7 +87,7 @@ def test_exports_of_one_state_have_the_same_bytes(
 
 
 @pytest.mark.parametrize("name", ["model.safetensors", "model.npz"])
-def test_export_says_what_its_numbers_stand_for(
+def test_export_includes_labels_and_model_metadata(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path, name: str
 ) -> None:
     export(*stored, tmp_path / name, full_state=True, legend=ModelLabels(tuple("0123456789")))
@@ -102,18 +102,18 @@ def test_export_says_what_its_numbers_stand_for(
         assert about["scale"] == 255
 
 
-def test_words_too_long_for_a_header_cost_no_checkpoint(
+def test_labels_too_large_for_the_header_do_not_prevent_a_checkpoint(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path
 ) -> None:
     legend = ModelLabels(("x" * 90_000_000,))
     store = CheckpointStore(tmp_path / "other")
     again = store.read(store.write(stored[0].checkpoint, stored[1], legend=encode_labels(legend)))
     assert store.read_labels(again) is None
-    with pytest.raises(CheckpointError, match=r"too long for a file that ends with \.safetensors"):
+    with pytest.raises(CheckpointError, match=r"too large for a \.safetensors file"):
         export(*stored, tmp_path / "model.safetensors", full_state=False, legend=legend)
 
 
-def test_export_of_an_older_greedw_is_known_by_its_arrays(tmp_path: Path) -> None:
+def test_export_of_an_older_version_is_recognized_by_its_arrays(tmp_path: Path) -> None:
     np.savez(tmp_path / "old.npz", **{name: np.zeros(1) for name in NAMES})
     found = read_export(tmp_path / "old.npz")
     assert (found.kind, found.job, found.round, found.legend) == ("mnist-2nn", None, None, None)
@@ -123,17 +123,17 @@ def test_export_of_an_older_greedw_is_known_by_its_arrays(tmp_path: Path) -> Non
             read_export(tmp_path / name)
 
 
-def test_file_that_cannot_be_written_is_named(
+def test_unwritable_output_file_is_reported(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path
 ) -> None:
     with pytest.raises(CheckpointError, match=r"nowhere/model\.npz cannot be written"):
         export(*stored, tmp_path / "nowhere" / "model.npz", full_state=False)
 
 
-def test_table_is_of_ranks_the_highest_first_and_never_of_a_model(
+def test_table_export_lists_ranks_in_descending_order_and_rejects_models(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path
 ) -> None:
-    with pytest.raises(CheckpointError, match="only ranks make a table"):
+    with pytest.raises(CheckpointError, match="only ranks can be exported as a table"):
         export(*stored, tmp_path / "model.tsv", full_state=False)
     checkpoint = checkpoint_at(7)
     job = checkpoint.entry.job

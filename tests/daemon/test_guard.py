@@ -1,7 +1,7 @@
-"""Mutual TLS on real sockets: who comes in, and who does not get as far as our parser.
+"""Mutual TLS on real sockets: which clients are admitted or rejected before parsing.
 
-Strangers here say a proper Hello. Would it be read, the host's mesh would be asked about it, and
-the answer be Welcome or a reason; what they get instead is the end of the connection.
+The unauthenticated clients in these tests send a valid Hello. If the host parsed it, the mesh would
+respond with Welcome or a refusal reason. Instead, the host closes the connection.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.wire.messages import RefusalCode
 
-from .conftest import WAIT_S, Host, Play, connected, hello_of, message
+from .conftest import WAIT_S, Host, RunScenario, connected, hello_of, message
 from .membership import Authority, dialling_context, guard_of, nowhere
 
 EXPIRED = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
@@ -43,8 +43,10 @@ def host(authority: Authority, number: int, evicted: NodeId | None = None) -> Ho
     return Host(number, cluster=authority.cluster, guard=guard, node=node)
 
 
-def test_members_talk_over_control_and_bulk_connections(authority: Authority, play: Play) -> None:
-    async def scene() -> None:
+def test_members_communicate_over_control_and_bulk_connections(
+    authority: Authority, run_scenario: RunScenario
+) -> None:
+    async def scenario() -> None:
         async with host(authority, 1) as a, host(authority, 2) as b:
             await connected(a, b)
             for number in range(100):
@@ -61,13 +63,13 @@ def test_members_talk_over_control_and_bulk_connections(authority: Authority, pl
                 assert secured.version() == "TLSv1.3"
                 transport.abort()
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_nodes_that_dial_each_other_at_once_over_tls_lose_nothing(
-    authority: Authority, play: Play
+def test_simultaneous_dials_over_tls_lose_no_messages(
+    authority: Authority, run_scenario: RunScenario
 ) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         async with host(authority, 1) as a, host(authority, 2) as b:
             a.dial(b)
             b.dial(a)
@@ -77,13 +79,15 @@ def test_nodes_that_dial_each_other_at_once_over_tls_lose_nothing(
             b.say(a, 2)
             await a.expect(("message", (b.id, message(2))))
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_member_cannot_speak_as_another_one(authority: Authority, play: Play) -> None:
+def test_member_cannot_impersonate_another_member(
+    authority: Authority, run_scenario: RunScenario
+) -> None:
     directory, _ = authority.member("liar")
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with host(authority, 1) as a, host(authority, 2) as b:
             with pytest.raises(PeerError):
                 await greet(
@@ -91,19 +95,21 @@ def test_member_cannot_speak_as_another_one(authority: Authority, play: Play) ->
                     hello_of(b, cluster=authority.cluster),
                     dial=guard_of(directory).connect,
                 )
-            # Nor does one get in that answers at another's address.
+            # A member that answers at another member's address is also rejected.
             a.mesh.dial(authority.founder, b.member.address)
             kind, (_, reason) = await a.next()
             assert kind == "dial failed"
             assert "another node" in reason
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_evicted_node_is_told_so_and_not_heard(authority: Authority, play: Play) -> None:
+def test_evicted_node_is_refused_with_the_reason_before_its_data_is_parsed(
+    authority: Authority, run_scenario: RunScenario
+) -> None:
     directory, node = authority.member("evicted")
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with host(authority, 1, evicted=node) as a:
             stream = await guard_of(directory).connect(a.member.address)
             stream.transport.write(b"no frame at all")
@@ -114,30 +120,32 @@ def test_evicted_node_is_told_so_and_not_heard(authority: Authority, play: Play)
     async def answered(stream: HandshakeStream) -> HandshakeStream:
         return stream
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_dial_to_a_stranger_ends_before_a_word_is_said(authority: Authority, play: Play) -> None:
-    async def scene() -> None:
+def test_dial_to_a_non_member_fails_before_any_message_is_sent(
+    authority: Authority, run_scenario: RunScenario
+) -> None:
+    async def scenario() -> None:
         other = Authority(authority.folder, "other")
         async with host(authority, 1) as a, host(other, 2) as b, Host(3) as plain:
-            with pytest.raises(PeerError, match="certificate is not one of this cluster"):
+            with pytest.raises(PeerError, match="certificate does not belong to this cluster"):
                 await a.guard.connect(b.member.address)
             with pytest.raises(PeerError, match="TLS"):
                 await a.guard.connect(plain.member.address)
             with pytest.raises(PeerError):
                 await greet(a.member.address, hello_of(plain))
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_node_that_joined_without_tls_says_what_to_do(play: Play) -> None:
-    async def scene() -> None:
+def test_node_that_joined_without_tls_advises_joining_again(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a:
             with pytest.raises(PeerError, match="join again with a new invitation"):
                 await TlsAuthenticator(is_safe=nowhere).connect(a.member.address)
 
-    play(scene)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(
@@ -146,12 +154,12 @@ def test_node_that_joined_without_tls_says_what_to_do(play: Play) -> None:
         (False, ["127.0.0.1", "127.0.0.1"], True),
         (False, ["::1"], True),
         (False, ["192.0.2.1"], False),
-        (False, ["0.0.0.0", "192.0.2.1"], False),  # noqa: S104 - said, not bound
+        (False, ["0.0.0.0", "192.0.2.1"], False),  # noqa: S104 - configured, not bound
         (False, ["127.0.0.1", "192.0.2.1"], False),
         (True, ["192.0.2.1"], True),
     ],
 )
-def test_plain_tcp_is_for_loopback_alone_unless_insecure(
+def test_plain_tcp_is_accepted_only_on_loopback_unless_insecure(
     *, insecure: bool, hosts: list[str], is_plain: bool
 ) -> None:
     guard = TlsAuthenticator(insecure=insecure)
@@ -160,15 +168,15 @@ def test_plain_tcp_is_for_loopback_alone_unless_insecure(
     assert guard.accepts_plain is is_plain
 
 
-def test_silence_and_slow_handshakes_end_after_three_seconds(authority: Authority) -> None:
+def test_silent_and_slow_handshakes_time_out_after_three_seconds(authority: Authority) -> None:
     directory, _ = authority.member("slow")
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with host(authority, 1) as a:
             address = a.member.address
             begin_s = time.monotonic()
             silent = await asyncio.open_connection(address.host, address.port)
-            # The first bytes of a ClientHello, and never the rest.
+            # Send only the first bytes of a ClientHello.
             slow = await asyncio.open_connection(address.host, address.port)
             slow[1].write(b"\x16\x03\x01\x02\x00\x01\x00")
             mute = await asyncio.open_connection(
@@ -179,7 +187,7 @@ def test_silence_and_slow_handshakes_end_after_three_seconds(authority: Authorit
                 assert 2.9 < time.monotonic() - begin_s < 6
                 writer.transport.abort()
 
-    uvloop.run(asyncio.wait_for(scene(), WAIT_S))
+    uvloop.run(asyncio.wait_for(scenario(), WAIT_S))
 
 
 def expire(authority: Authority, directory: Path) -> ssl.SSLContext:
@@ -196,7 +204,7 @@ def speak_tls_1_2(_: Authority, directory: Path) -> ssl.SSLContext:
 def come_from_another_cluster(authority: Authority, _: Path) -> ssl.SSLContext:
     other = Authority(authority.folder, "other")
     context = dialling_context(other.folder / "founder")
-    context.verify_mode = ssl.CERT_NONE  # it would not talk to us either
+    context.verify_mode = ssl.CERT_NONE  # otherwise the client would reject the host first
     return context
 
 
@@ -207,25 +215,25 @@ def show_no_certificate(_: Authority, __: Path) -> ssl.SSLContext:
 
 
 @pytest.mark.parametrize(
-    ("disguise", "words"),
+    ("make_context", "expected"),
     [
         (expire, "certificate has expired"),
-        (speak_tls_1_2, "it speaks no TLS 1.3"),
-        (come_from_another_cluster, "its certificate is not one of this cluster"),
+        (speak_tls_1_2, "it does not support TLS 1.3"),
+        (come_from_another_cluster, "its certificate does not belong to this cluster"),
         (show_no_certificate, "it has no certificate, and no invitation is open here"),
     ],
 )
-def test_stranger_is_refused_before_our_parser(
+def test_unauthenticated_client_is_refused_before_the_frame_parser(
     authority: Authority,
-    play: Play,
-    disguise: Callable[[Authority, Path], ssl.SSLContext],
-    words: str,
+    run_scenario: RunScenario,
+    make_context: Callable[[Authority, Path], ssl.SSLContext],
+    expected: str,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     directory, node = authority.member("stranger")
 
-    async def scene() -> None:
-        tls = disguise(authority, directory)
+    async def scenario() -> None:
+        tls = make_context(authority, directory)
         async with host(authority, 1) as a:
             stranger = Host(2, cluster=authority.cluster, node=node)
             stranger.member = a.member
@@ -234,5 +242,5 @@ def test_stranger_is_refused_before_our_parser(
                     a.member.address, hello_of(stranger), dial=lambda address: connect(address, tls)
                 )
 
-    play(scene)
-    assert words in capsys.readouterr().out
+    run_scenario(scenario)
+    assert expected in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""Who may speak for a node: lives that follow each other, and copies of an identity."""
+"""Node identity checks: successive incarnations, and copies of an identity."""
 
 import asyncio
 
@@ -13,35 +13,41 @@ from greedw_p2p.wire.messages import (
 
 from .conftest import (
     Host,
-    Play,
+    RunScenario,
     connected,
     hello_of,
     talking,
 )
 
 
-def test_newer_life_replaces_the_older_which_is_refused_from_then_on(play: Play) -> None:
-    async def scene() -> None:
+def test_newer_incarnation_replaces_the_older_one_which_is_then_refused(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2, life=3) as old, Host(2, life=4) as new:
             await connected(old, a)
             a.mesh.disconnect(old.id, "enough")
             await a.expect(("disconnected", (old.id, "enough")))
             await connected(new, a)
-            with pytest.raises(RefusedError, match=r"a newer life \(4\) of this node was met"):
+            with pytest.raises(
+                RefusedError, match=r"a newer incarnation \(4\) of this node was seen"
+            ):
                 await greet(a.member.address, hello_of(old))
-            # Nor is it dialled at the address where it still listens.
+            # Dialing the older incarnation, which is still listening, also fails.
             await new.mesh.close()
             assert (await a.next())[0] == "disconnected"
             a.dial(old)
             kind, (node, reason) = await a.next()
             assert (kind, node) == ("dial failed", old.member.node)
-            assert "older life" in reason
+            assert "older incarnation" in reason
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_second_process_of_a_node_that_is_heard_is_refused_and_both_are_named(play: Play) -> None:
-    async def scene() -> None:
+def test_second_process_of_a_reachable_node_is_refused_with_both_addresses(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2, life=3) as one, Host(2, life=4) as copy:
             await connected(one, a)
             async with talking(one, a):
@@ -54,11 +60,13 @@ def test_second_process_of_a_node_that_is_heard_is_refused_and_both_are_named(pl
             assert [is_mine for _, is_mine in a.conflicts] == [False]
             assert a.mesh.members() == (one.member,)
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_second_process_of_one_life_is_refused_also_when_the_first_is_gone(play: Play) -> None:
-    async def scene() -> None:
+def test_second_process_of_one_incarnation_is_refused_even_after_the_first_exits(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2, life=3) as one, Host(2, life=3) as copy:
             await connected(one, a)
             await one.mesh.close()
@@ -67,57 +75,59 @@ def test_second_process_of_one_life_is_refused_also_when_the_first_is_gone(play:
                 await greet(a.member.address, hello_of(copy))
             assert caught.value.code is RefusalCode.IDENTITY
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_copy_that_is_dialled_is_not_taken_for_the_node_that_is_heard(play: Play) -> None:
-    async def scene() -> None:
+def test_dialed_copy_is_not_mistaken_for_the_connected_node(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2, life=3) as one, Host(2, life=3) as copy:
             await connected(one, a)
-            # As when both happen at once: its own dial comes to an end after it was dialled.
+            # Simulate simultaneous dials: the outgoing dial completes after the incoming one.
             await a.mesh._dial(copy.member.node, copy.member.address)  # pyright: ignore[reportPrivateUsage]
             [(reason, is_mine)] = a.conflicts
             assert str(copy.member.address) in reason
             assert not is_mine
             assert a.mesh.members() == (one.member,)
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_restarted_node_gets_in_while_the_end_of_its_old_connection_is_on_its_way(
-    play: Play,
+def test_restarted_node_is_admitted_when_its_old_connection_closes_late(
+    run_scenario: RunScenario,
 ) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2, life=3) as old, Host(2, life=4) as new:
             await connected(old, a)
             new.dial(a)
-            await asyncio.sleep(0.05)  # the Hello is there before the end of the old connection
+            await asyncio.sleep(0.05)  # the Hello arrives before the old connection closes
             assert a.mesh.members() == (old.member,)
             await old.mesh.close()
             assert (await a.next())[0] == "disconnected"
             await a.expect(("connected", new.id))
             assert a.conflicts == new.conflicts == []
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_node_that_lost_power_without_a_word_gets_in_when_its_old_life_was_silent(
-    play: Play, monkeypatch: pytest.MonkeyPatch
+def test_node_is_admitted_after_a_power_loss_once_its_old_incarnation_times_out(
+    run_scenario: RunScenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(identities, "SILENCE_TIMEOUT_S", 0.4)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2, life=3) as old, Host(2, life=4) as new:
             await connected(old, a)
             new.dial(a)
             await a.expect(("disconnected", (old.id, "it was restarted")), ("connected", new.id))
             assert a.conflicts == []
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_next_life_in_the_same_process_replaces_the_one_before_at_once(play: Play) -> None:
-    async def scene() -> None:
+def test_next_incarnation_in_the_same_process_replaces_the_previous_one_immediately(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2, life=3) as old, Host(2, life=4) as new:
             await connected(old, a)
             async with talking(old, a):
@@ -128,25 +138,27 @@ def test_next_life_in_the_same_process_replaces_the_one_before_at_once(play: Pla
             assert a.conflicts == []
             stream.close()
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_node_that_meets_its_own_id_in_another_process_refuses_and_tells(play: Play) -> None:
-    async def scene() -> None:
+def test_node_refuses_and_reports_another_process_with_its_own_id(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(2, life=3) as one, Host(2, life=4) as copy:
             with pytest.raises(RefusedError, match="two processes run as node lab-2") as caught:
                 await greet(one.member.address, hello_of(copy))
             assert caught.value.code is RefusalCode.IDENTITY
             assert [is_mine for _, is_mine in one.conflicts] == [True]
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_bulk_connection_of_a_copy_is_refused(play: Play) -> None:
-    async def scene() -> None:
+def test_bulk_connection_of_a_copy_is_refused(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as one, Host(2) as copy:
             await connected(one, a)
-            with pytest.raises(RefusedError, match="no control connection to this life"):
+            with pytest.raises(RefusedError, match="no control connection to this incarnation"):
                 await greet(a.member.address, hello_of(copy, Channel.BULK))
 
-    play(scene)
+    run_scenario(scenario)

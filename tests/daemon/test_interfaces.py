@@ -1,4 +1,4 @@
-"""Which of a machine's addresses peers are told."""
+"""Selection of the interface address that is advertised to peers."""
 
 import ipaddress
 
@@ -10,7 +10,7 @@ LASTING, TEMPORARY = "2001:db8::1", "2001:db8::c0de"
 
 
 def table(*entries: tuple[str, int, str]) -> str:
-    """Write addresses with their flags as the kernel does in /proc/net/if_inet6."""
+    """Format addresses and their flags as in /proc/net/if_inet6."""
     return "".join(
         f"{ipaddress.IPv6Address(host).packed.hex()} 02 40 00 {flags:02x} {interface:>8}\n"
         for host, flags, interface in entries
@@ -23,7 +23,7 @@ def best(way_out: str | None, *entries: tuple[str, int, str]) -> str:
 
 
 @pytest.mark.parametrize("flags", [0x01, 0x20, 0x21])
-def test_lasting_address_is_told_rather_than_a_temporary_or_a_deprecated_one(flags: int) -> None:
+def test_stable_address_is_preferred_to_a_temporary_or_deprecated_one(flags: int) -> None:
     entries = (
         ("fd00::1", 0x80, "eth0"), (TEMPORARY, flags, "eth0"), (LASTING, 0x00, "eth0"),
         ("2001:db8:1::1", 0x80, "eth1"),
@@ -33,11 +33,11 @@ def test_lasting_address_is_told_rather_than_a_temporary_or_a_deprecated_one(fla
 
 
 @pytest.mark.parametrize("flags", [0x40, 0x48])
-def test_address_that_the_kernel_still_checks_is_none_yet(flags: int) -> None:
+def test_tentative_address_is_ignored(flags: int) -> None:
     assert ipv6_addresses(table((LASTING, flags, "eth0"))) == []
 
 
-def test_address_towards_elsewhere_comes_first_and_those_of_this_machine_alone_never() -> None:
+def test_default_route_address_ranks_first_and_host_local_addresses_are_excluded() -> None:
     hosts = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth0": "192.0.2.1", "wlan0": "192.0.2.2"}
     found = [
         InterfaceAddress(interface, ipaddress.ip_address(host), is_stable=True)

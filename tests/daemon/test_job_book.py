@@ -1,4 +1,4 @@
-"""Jobs that ended are remembered across lives of the daemon, with what was counted of them."""
+"""The job history and its audit trails persist across daemon restarts."""
 
 import asyncio
 from collections.abc import Iterable
@@ -28,7 +28,7 @@ def record(
     phase: JobPhase = JobPhase.STOPPED,
     has_trail: bool = True,
 ) -> JobRecord:
-    """Return a job after four rounds, of which ``rounds`` were counted."""
+    """Return a job after four rounds, of which ``rounds`` are in the audit trail."""
     state = checkpoint_at(4, job=JobId(job)).entry.job
     assert state is not None
     trail = AuditTrail(JobId(job))
@@ -56,7 +56,7 @@ def directory(tmp_path: Path) -> Iterable[StateDir]:
         yield opened
 
 
-def test_next_life_knows_the_jobs_and_their_audits(directory: StateDir) -> None:
+def test_jobs_and_audits_survive_a_restart(directory: StateDir) -> None:
     noted(directory, record("job-1"), record("job-2", rounds=(0, 1, 3)))
     book = JobHistoryStore(directory)
     assert [job["id"] for job in book.status_entries(set())] == ["job-1", "job-2"]
@@ -67,20 +67,20 @@ def test_next_life_knows_the_jobs_and_their_audits(directory: StateDir) -> None:
     assert whole["nodes"] == ({"node": NODE, "name": "a", "samples": 40},)
 
 
-def test_job_that_ran_when_its_node_stopped_is_interrupted(directory: StateDir) -> None:
+def test_job_running_when_its_node_stopped_is_listed_as_interrupted(directory: StateDir) -> None:
     noted(directory, record(phase=JobPhase.RUNNING))
     (job,) = JobHistoryStore(directory).status_entries(set())
     assert (job["state"], job["round"]) == ("interrupted", 4)
     assert "greedw resume" in job["reason"]
 
 
-def test_what_the_node_knows_goes_before_what_the_book_says(directory: StateDir) -> None:
+def test_live_record_takes_precedence_over_the_stored_history(directory: StateDir) -> None:
     book = noted(directory, record(rounds=(0,), phase=JobPhase.RUNNING))
     assert book.audit("job-1", [record()], str)["complete"]
     assert not book.audit("job-1", [], str)["complete"]
 
 
-def test_trail_is_kept_where_a_later_life_knows_only_how_the_job_ended(
+def test_stored_trail_is_kept_when_a_later_record_has_no_trail(
     directory: StateDir,
 ) -> None:
     poor = record(has_trail=False)
@@ -97,7 +97,7 @@ def test_only_the_newest_jobs_are_kept(directory: StateDir) -> None:
     assert ids == [f"job-{number}" for number in range(5, JOB_HISTORY_MAX + 5)]
 
 
-def test_end_of_a_job_is_noted_once(directory: StateDir) -> None:
+def test_end_of_a_job_is_recorded_once(directory: StateDir) -> None:
     asked: list[JobState] = []
 
     async def run() -> None:
@@ -119,7 +119,7 @@ def test_end_of_a_job_is_noted_once(directory: StateDir) -> None:
     assert len(JobHistoryStore(directory).status_entries(set())) == 1
 
 
-def test_damaged_history_is_named_and_begun_anew(
+def test_damaged_history_is_reported_and_reset(
     directory: StateDir, capsys: pytest.CaptureFixture[str]
 ) -> None:
     noted(directory, record())
@@ -131,7 +131,7 @@ def test_damaged_history_is_named_and_begun_anew(
     assert [job["id"] for job in JobHistoryStore(directory).status_entries(set())] == ["job-2"]
 
 
-def test_history_that_cannot_be_written_is_told_once_and_harms_nothing(
+def test_failure_to_write_the_history_is_logged_once_and_keeps_it_in_memory(
     directory: StateDir, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (directory.path / f".{HISTORY}.new").mkdir()
@@ -140,19 +140,19 @@ def test_history_that_cannot_be_written_is_told_once_and_harms_nothing(
     assert "".join(capsys.readouterr()).count("history of jobs not written") == 1
 
 
-def test_audit_of_an_unknown_job_says_so(directory: StateDir) -> None:
+def test_audit_of_an_unknown_job_raises_an_error(directory: StateDir) -> None:
     with pytest.raises(DaemonError, match="does not know the job 'job-9'"):
         JobHistoryStore(directory).audit("job-9", (), str)
 
 
-def test_state_before_the_first_round_is_complete(directory: StateDir) -> None:
+def test_audit_before_the_first_round_is_complete(directory: StateDir) -> None:
     state = JobState.started(record().state.spec, StateDigest(b"s"))
     begun = JobRecord(state, AuditTrail(state.spec.id))
     audit = JobHistoryStore(directory).audit("job-1", [begun], str)
     assert (audit["complete"], audit["samples"], audit["expected"]) == (True, 0, 0)
 
 
-def test_next_life_tells_what_was_found_in_the_data_of_a_job(directory: StateDir) -> None:
+def test_data_description_survives_a_restart(directory: StateDir) -> None:
     async def begin() -> None:
         book = JobHistoryStore(directory)
         book.set_data_description(JobId("job-1"), ["24 texts in 2 classes", "read as Windows-1252"])

@@ -1,4 +1,4 @@
-"""Redeeming invitations against a real listener, which answers as a daemon's door does."""
+"""Redeeming invitations against a real listener with a daemon's admission logic."""
 
 import asyncio
 import dataclasses
@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 import pytest
 import uvloop
 
-from greedw_daemon.cluster import join as join
+from greedw_daemon.cluster import join
 from greedw_daemon.cluster.invites import WRONG_GUESSES_MAX, InviteStore
 from greedw_daemon.cluster.join import read_token, redeem
 from greedw_daemon.cluster.registrar import Registrar
@@ -41,12 +41,12 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(join, "RETRY_S", 0.01)
 
 
-Scene = Callable[["Inviter"], Awaitable[None]]
-Run = Callable[[Scene], None]
+Scenario = Callable[["Inviter"], Awaitable[None]]
+Run = Callable[[Scenario], None]
 
 
 class Inviter:
-    """A member that answers newcomers, over plain TCP or over TLS."""
+    """A member that handles join requests, over plain TCP or over TLS."""
 
     def __init__(self, directory: Path, *, is_safe: Callable[[str], bool]) -> None:
         self.state = StateDir.open(directory / "inviter")
@@ -114,16 +114,16 @@ class Newcomer:
 
 @pytest.fixture(params=[is_loopback, nowhere], ids=["plain", "tls"])
 def run(request: pytest.FixtureRequest, tmp_path: Path) -> Run:
-    """Play a scene with an inviter, over plain TCP and over TLS."""
+    """Run a scenario with an inviter, over plain TCP and over TLS."""
 
-    def play(scene: Scene) -> None:
+    def run_scenario(scenario: Scenario) -> None:
         async def main() -> None:
             async with asyncio.timeout(20), Inviter(tmp_path, is_safe=request.param) as inviter:
-                await scene(inviter)
+                await scenario(inviter)
 
         uvloop.run(main())
 
-    return play
+    return run_scenario
 
 
 async def raises(redeeming: Awaitable[Any]) -> DaemonError:
@@ -132,18 +132,18 @@ async def raises(redeeming: Awaitable[Any]) -> DaemonError:
     return caught.value
 
 
-def test_invitation_that_holds_gives_cluster_lineage_and_members(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+def test_valid_invitation_returns_cluster_lineage_and_members(run: Run) -> None:
+    async def scenario(inviter: Inviter) -> None:
         accepted = await inviter.newcomer.redeem(inviter.invite())
         assert (accepted.cluster, accepted.lineage) == (inviter.record.cluster, LINEAGE)
         assert inviter.member in accepted.members
         assert inviter.asked == 1
 
-    run(scene)
+    run(scenario)
 
 
-def test_two_newcomers_at_once_cannot_both_use_one_invitation(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+def test_concurrent_newcomers_cannot_both_use_a_single_use_invitation(run: Run) -> None:
+    async def scenario(inviter: Inviter) -> None:
         invitation = inviter.invite()
         racing = (inviter.newcomer.redeem(invitation), inviter.other.redeem(invitation))
         ends = await asyncio.gather(*racing, return_exceptions=True)
@@ -151,11 +151,11 @@ def test_two_newcomers_at_once_cannot_both_use_one_invitation(run: Run) -> None:
         refused = next(end for end in ends if isinstance(end, DaemonError))
         assert "the invitation is used up" in str(refused)
 
-    run(scene)
+    run(scenario)
 
 
-def test_guessed_secret_is_refused_and_voids_the_invitation_after_a_few(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+def test_wrong_secret_is_refused_and_repeated_guesses_void_the_invitation(run: Run) -> None:
+    async def scenario(inviter: Inviter) -> None:
         invitation = inviter.invite()
         guessed = dataclasses.replace(invitation, secret=bytes(16))
         for _ in range(WRONG_GUESSES_MAX):
@@ -164,11 +164,11 @@ def test_guessed_secret_is_refused_and_voids_the_invitation_after_a_few(run: Run
         error = await raises(inviter.newcomer.redeem(invitation))
         assert error.exit_code == 5
 
-    run(scene)
+    run(scenario)
 
 
 def test_expired_invitation_is_refused(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scene(inviter: Inviter) -> None:
+    async def scenario(inviter: Inviter) -> None:
         invitation, later = inviter.invite(), time.time() + 61
         monkeypatch.setattr("time.time", lambda: later)
         error = await raises(inviter.newcomer.redeem(invitation))
@@ -176,20 +176,20 @@ def test_expired_invitation_is_refused(run: Run, monkeypatch: pytest.MonkeyPatch
         assert "expired" in str(error)
         assert inviter.newcomer.state.cluster() is None
 
-    run(scene)
+    run(scenario)
 
 
-def test_newcomer_cannot_have_anothers_key_signed(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+def test_newcomer_cannot_get_another_nodes_key_signed(run: Run) -> None:
+    async def scenario(inviter: Inviter) -> None:
         newcomer, public_key = inviter.newcomer, public_key_of(inviter.other.state.node_key())
         joining = redeem(inviter.invite(), newcomer.member, public_key, newcomer.guard)
-        assert "does not belong to its key" in str(await raises(joining))
+        assert "does not match its key" in str(await raises(joining))
 
-    run(scene)
+    run(scenario)
 
 
 def test_refused_invitation_is_tried_once_and_exits_with_5(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+    async def scenario(inviter: Inviter) -> None:
         unknown = dataclasses.replace(inviter.invite(), token_id=bytes(8))
         error = await raises(inviter.newcomer.redeem(unknown))
         assert error.exit_code == 5
@@ -197,39 +197,39 @@ def test_refused_invitation_is_tried_once_and_exits_with_5(run: Run) -> None:
         assert "greedw invite" in error.hint
         assert inviter.asked == 1
 
-    run(scene)
+    run(scenario)
 
 
 def test_inviter_of_another_version_exits_with_6(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+    async def scenario(inviter: Inviter) -> None:
         inviter.refusal = Refused(RefusalCode.VERSION, "it speaks version 3")
         error = await raises(inviter.newcomer.redeem(inviter.invite()))
         assert error.exit_code == 6
         assert "version 3" in str(error)
 
-    run(scene)
+    run(scenario)
 
 
-def test_busy_inviter_is_asked_again(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
-        inviter.refusal = Refused(RefusalCode.BUSY, "too many wrong invitations")
+def test_busy_inviter_is_retried(run: Run) -> None:
+    async def scenario(inviter: Inviter) -> None:
+        inviter.refusal = Refused(RefusalCode.BUSY, "too many invalid invitations")
         error = await raises(inviter.newcomer.redeem(inviter.invite()))
         assert (error.exit_code, inviter.asked) == (4, join.TRIES)
-        assert "too many wrong invitations" in str(error)
+        assert "too many invalid invitations" in str(error)
 
-    run(scene)
+    run(scenario)
 
 
 def test_second_address_is_used_when_the_first_does_not_answer(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+    async def scenario(inviter: Inviter) -> None:
         accepted = await inviter.newcomer.redeem(inviter.invite(Address("127.0.0.1", 1)))
         assert accepted.cluster == inviter.record.cluster
 
-    run(scene)
+    run(scenario)
 
 
-def test_addresses_that_do_not_answer_are_each_named_with_the_reason(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+def test_each_unreachable_address_is_reported_with_the_reason(run: Run) -> None:
+    async def scenario(inviter: Inviter) -> None:
         invitation = inviter.invite(Address("127.0.0.1", 1))
         await inviter.listener.close()
         error = await raises(inviter.newcomer.redeem(invitation))
@@ -238,22 +238,22 @@ def test_addresses_that_do_not_answer_are_each_named_with_the_reason(run: Run) -
         assert f"{inviter.member.address}: connection refused" in str(error)
         assert "firewall" in error.hint
 
-    run(scene)
+    run(scenario)
 
 
-def test_token_that_leads_back_to_the_newcomers_own_machine_is_explained(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
-        inviter.refusal = Refused(RefusalCode.CLUSTER, "it is in no cluster")
+def test_token_address_that_refers_to_the_newcomers_own_machine_is_explained(run: Run) -> None:
+    async def scenario(inviter: Inviter) -> None:
+        inviter.refusal = Refused(RefusalCode.CLUSTER, "it is not in a cluster")
         error = await raises(inviter.newcomer.redeem(inviter.invite()))
         assert error.exit_code == 5
-        assert "this machine itself" in error.hint
+        assert "refers to this machine" in error.hint
         assert "--listen" in error.hint
 
-    run(scene)
+    run(scenario)
 
 
 @pytest.mark.parametrize("is_plain", [False, True], ids=["tls", "plain"])
-def test_inviter_that_encrypts_otherwise_than_the_newcomer_is_named_as_such(
+def test_tls_mismatch_between_inviter_and_newcomer_is_reported(
     tmp_path: Path, *, is_plain: bool
 ) -> None:
     async def main() -> None:
@@ -262,64 +262,64 @@ def test_inviter_that_encrypts_otherwise_than_the_newcomer_is_named_as_such(
             inviter.newcomer.guard = TlsAuthenticator(insecure=not is_plain, is_safe=nowhere)
             error = await raises(inviter.newcomer.redeem(inviter.invite()))
             assert error.exit_code == 6
-            expected = "it speaks no TLS" if is_plain else "it speaks TLS, and this node does not"
+            expected = "it does not use TLS" if is_plain else "it uses TLS and this node does not"
             assert expected in str(error)
             assert "--insecure" in error.hint
 
     uvloop.run(main())
 
 
-def test_daemon_that_is_in_no_cluster_any_more_is_named_as_such(tmp_path: Path) -> None:
+def test_inviter_that_has_left_its_cluster_is_reported_as_such(tmp_path: Path) -> None:
     async def main() -> None:
         async with asyncio.timeout(20), Inviter(tmp_path, is_safe=nowhere) as inviter:
             invitation = inviter.invite()
             inviter.guard.set_contexts(None)
             error = await raises(inviter.newcomer.redeem(invitation))
             assert error.exit_code == 5
-            assert "in no cluster" in str(error)
+            assert "not in a cluster" in str(error)
             assert "expired" not in str(error)
 
     uvloop.run(main())
 
 
-def test_answer_for_another_cluster_than_the_tokens_is_refused(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+def test_response_for_a_different_cluster_than_the_token_is_rejected(run: Run) -> None:
+    async def scenario(inviter: Inviter) -> None:
         inviter.answers_for = ClusterId("f" * 32)
         error = await raises(inviter.newcomer.redeem(inviter.invite()))
         assert error.exit_code == 5
-        assert "another cluster" in str(error)
+        assert "different cluster" in str(error)
 
-    run(scene)
+    run(scenario)
 
 
 def test_node_of_another_cluster_at_the_address_refuses(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+    async def scenario(inviter: Inviter) -> None:
         other = dataclasses.replace(inviter.invite(), cluster=ClusterId("f" * 32))
         error = await raises(inviter.newcomer.redeem(other))
         assert (error.exit_code, "another cluster" in str(error)) == (5, True)
 
-    run(scene)
+    run(scenario)
 
 
 def test_joining_writes_the_cluster_and_joining_again_is_refused(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+    async def scenario(inviter: Inviter) -> None:
         invitation, newcomer = inviter.invite(uses=2), inviter.newcomer
         made = await newcomer.join(invitation)
         assert (made["cluster"], made["cluster_name"]) == (inviter.record.cluster, "lab")
         record = newcomer.state.cluster()
         assert record is not None
-        # The node is no contact of itself, though the inviter named it.
+        # The node is not its own contact, although the inviter listed it.
         assert record.contacts == (inviter.member,)
         assert not record.founder
         error = await raises(newcomer.join(invitation))
         assert (error.exit_code, inviter.asked) == (6, 1)
-        assert "belongs to that cluster, lab, already" in str(error)
+        assert "already belongs to that cluster, lab" in str(error)
 
-    run(scene)
+    run(scenario)
 
 
-def test_whoever_joined_can_invite_and_is_let_in_by_all(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+def test_joined_node_has_the_authority_key_and_is_accepted_over_tls(run: Run) -> None:
+    async def scenario(inviter: Inviter) -> None:
         await inviter.newcomer.join(inviter.invite())
         assert inviter.newcomer.state.authority() == inviter.state.authority()
         guard = TlsAuthenticator(is_safe=nowhere)
@@ -330,11 +330,11 @@ def test_whoever_joined_can_invite_and_is_let_in_by_all(run: Run) -> None:
             assert stream.node == inviter.state.identity.node
             stream.close()
 
-    run(scene)
+    run(scenario)
 
 
-def test_keys_and_certificates_are_for_their_owner_alone_and_go_with_the_cluster(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+def test_keys_and_certificates_are_private_and_are_removed_with_the_cluster(run: Run) -> None:
+    async def scenario(inviter: Inviter) -> None:
         await inviter.newcomer.join(inviter.invite())
         directory = inviter.newcomer.state.path
         files = [file for file in directory.iterdir() if file.suffix in {".key", ".crt"}]
@@ -343,33 +343,33 @@ def test_keys_and_certificates_are_for_their_owner_alone_and_go_with_the_cluster
         inviter.newcomer.state.clear_cluster()
         assert [file.name for file in files if file.exists()] == ["node.key"]
 
-    run(scene)
+    run(scenario)
 
 
 def test_member_of_another_cluster_cannot_join(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+    async def scenario(inviter: Inviter) -> None:
         found_cluster(inviter.newcomer.state, "mine")
         error = await raises(inviter.newcomer.join(inviter.invite()))
         assert (error.exit_code, inviter.asked) == (6, 0)
-        assert "belongs to the cluster mine already" in str(error)
+        assert "already belongs to the cluster mine" in str(error)
 
-    run(scene)
+    run(scenario)
 
 
 def test_failed_join_leaves_the_directory_free(run: Run) -> None:
-    async def scene(inviter: Inviter) -> None:
+    async def scenario(inviter: Inviter) -> None:
         invitation, state = inviter.invite(), inviter.newcomer.state
         await inviter.listener.close()
         await raises(inviter.newcomer.join(invitation))
         assert state.cluster() is None
-        # The life that spoke is used up.
+        # The failed attempt consumed an incarnation.
         assert state.next_incarnation() == 2
 
-    run(scene)
+    run(scenario)
 
 
 @pytest.mark.parametrize(("text", "code"), [("gw1-qqqq", 5), ("gw9-qqqq", 6), ("hello", 5)])
-def test_token_that_cannot_be_read_has_its_exit_code(text: str, code: int) -> None:
+def test_unparsable_token_has_the_expected_exit_code(text: str, code: int) -> None:
     with pytest.raises(DaemonError) as caught:
         read_token(text)
     assert caught.value.exit_code == code

@@ -1,4 +1,4 @@
-"""What greedwd tells of its kernels, while a first start compiles them."""
+"""Progress reports of greedwd while its first start compiles the kernels."""
 
 import json
 import os
@@ -18,22 +18,22 @@ from greedw_daemon.process.kernels import Kernels
 
 log_setup.configure(node="a", log_format="text", level="info")
 kernels = Kernels(Path(sys.argv[1]))
-loading, told = threading.Thread(target=kernels.load), []
+loading, responses = threading.Thread(target=kernels.load), []
 loading.start()
 while True:
-    is_over = not loading.is_alive()
-    answer = asyncio.run(kernels.answer({}))
-    if answer not in told:
-        told.append(answer)
-    if is_over:
+    is_finished = not loading.is_alive()
+    answer = asyncio.run(kernels.handle_starting({}))
+    if answer not in responses:
+        responses.append(answer)
+    if is_finished:
         break
     loading.join(0.01)
-print(json.dumps(told))
+print(json.dumps(responses))
 """
 
 
 def load(tmp_path: Path) -> tuple[list[dict[str, object]], str]:
-    """Load them where nothing but the state directory can be written; return answers and log."""
+    """Load the kernels with only the state directory writable; return responses and log."""
     nowhere = tmp_path / "file" / "kernels"
     done = subprocess.run(
         [sys.executable, "-P", "-c", LOAD, str(tmp_path)],
@@ -43,26 +43,26 @@ def load(tmp_path: Path) -> tuple[list[dict[str, object]], str]:
     return json.loads(done.stdout), done.stderr
 
 
-def test_program_brings_no_compiler_before_it_loads_its_kernels() -> None:
+def test_importing_the_daemon_does_not_import_numba() -> None:
     program = "import sys, greedw_daemon.__main__; sys.exit('numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-P", "-c", program], check=False).returncode == 0
 
 
 @pytest.mark.slow
-def test_first_start_tells_how_many_kernels_are_compiled_and_the_next_one_finds_them(
+def test_first_start_reports_compilation_progress_and_the_next_uses_the_cache(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "file").touch()
-    told, log = load(tmp_path)
-    assert [answer["compiling"] for answer in told] == [0, *range(1, KERNEL_COUNT + 1), 0]
+    responses, log = load(tmp_path)
+    assert [answer["compiling"] for answer in responses] == [0, *range(1, KERNEL_COUNT + 1), 0]
     what = "greedwd is compiling its kernels, the first time only"
-    assert told[1]["text"] == f"{what}: 1 of {KERNEL_COUNT}"
-    assert (told[0]["text"], told[-1]["text"]) == ("greedwd is starting", "")
+    assert responses[1]["text"] == f"{what}: 1 of {KERNEL_COUNT}"
+    assert (responses[0]["text"], responses[-1]["text"]) == ("greedwd is starting", "")
     first, last = log.splitlines()
     assert 'event="compiling kernels"' in first
     assert 'event="kernels compiled"' in last
     assert len(list((tmp_path / CACHE_DIRECTORY).iterdir())) == KERNEL_COUNT
 
-    told, log = load(tmp_path)
-    assert [answer["text"] for answer in told] == ["greedwd is starting", ""]
+    responses, log = load(tmp_path)
+    assert [answer["text"] for answer in responses] == ["greedwd is starting", ""]
     assert log == ""

@@ -1,4 +1,4 @@
-"""What strangers may do to the listening port, and what a dial may meet there."""
+"""The listener's handling of unauthenticated clients, and failures of dials."""
 
 import asyncio
 import os
@@ -32,7 +32,7 @@ WAIT_S = 10.0
 
 
 class Door:
-    """Lets everyone in, and says goodbye."""
+    """An admission handler that welcomes each peer and then closes the connection."""
 
     def __init__(self) -> None:
         self.admitted = 0
@@ -51,17 +51,17 @@ class Door:
         await stream.finish(Welcome(hello.member, b"process2"))
 
 
-Scene = Callable[[Door, Address], Awaitable[None]]
+Scenario = Callable[[Door, Address], Awaitable[None]]
 
 
-def play(scene: Scene) -> None:
+def run_scenario(scenario: Scenario) -> None:
     async def main() -> None:
         door = Door()
         listener = Listener(door, handshake_s=HANDSHAKE_S)
         address = await listener.open("127.0.0.1", 0)
         try:
             async with asyncio.timeout(WAIT_S):
-                await scene(door, address)
+                await scenario(door, address)
         finally:
             await listener.close()
 
@@ -81,8 +81,8 @@ async def has_ended(reading: Awaitable[bytes]) -> bool:
         return True
 
 
-def test_hello_that_comes_byte_by_byte_is_taken() -> None:
-    async def scene(door: Door, address: Address) -> None:
+def test_hello_sent_byte_by_byte_is_accepted() -> None:
+    async def scenario(door: Door, address: Address) -> None:
         stream = await connect(address)
         for byte in encode(HELLO):
             stream.transport.write(bytes((byte,)))
@@ -91,7 +91,7 @@ def test_hello_that_comes_byte_by_byte_is_taken() -> None:
         assert door.admitted == 1
         stream.close()
 
-    play(scene)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(
@@ -108,8 +108,8 @@ def test_hello_that_comes_byte_by_byte_is_taken() -> None:
         encode(Welcome(MEMBER, b"process2")),
     ],
 )
-def test_stranger_that_says_nothing_or_nonsense_is_dropped_in_time(first: bytes) -> None:
-    async def scene(door: Door, address: Address) -> None:
+def test_silent_or_malformed_client_is_dropped_in_time(first: bytes) -> None:
+    async def scenario(door: Door, address: Address) -> None:
         reader, writer = await asyncio.open_connection(address.host, address.port)
         writer.write(first)
         await enter(address)
@@ -118,29 +118,29 @@ def test_stranger_that_says_nothing_or_nonsense_is_dropped_in_time(first: bytes)
         writer.close()
         assert door.admitted == 1
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_flood_of_silent_strangers_does_not_keep_an_honest_one_out(
+def test_flood_of_silent_clients_does_not_block_a_legitimate_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("greedw_daemon.network.handshake_limiter.HANDSHAKES_MAX", 8)
 
-    async def scene(_: Door, address: Address) -> None:
+    async def scenario(_: Door, address: Address) -> None:
         opened = [await asyncio.open_connection(address.host, address.port) for _ in range(20)]
         await enter(address)
-        # The oldest were dropped to make room, before their time was over.
+        # The oldest connections were evicted before their handshake timeout.
         async with asyncio.timeout(HANDSHAKE_S / 2):
             assert await has_ended(opened[0][0].read())
         for pair in opened:
             pair[1].close()
 
-    play(scene)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("after_hello", [b"", b"more that nobody reads" * 1000])
-def test_refused_peer_reads_why_even_if_it_has_sent_more(after_hello: bytes) -> None:
-    async def scene(door: Door, address: Address) -> None:
+def test_refused_peer_receives_the_reason_even_if_it_sent_more_data(after_hello: bytes) -> None:
+    async def scenario(door: Door, address: Address) -> None:
         door.refusal = Refused(RefusalCode.BUSY, "come back later")
         stream = await connect(address)
         stream.transport.write(encode(HELLO) + after_hello)
@@ -148,51 +148,51 @@ def test_refused_peer_reads_why_even_if_it_has_sent_more(after_hello: bytes) -> 
         assert b"come back later" in frame.header
         stream.close()
 
-    play(scene)
+    run_scenario(scenario)
 
 
 def test_peer_of_another_version_is_refused_before_anything_else() -> None:
-    async def scene(door: Door, address: Address) -> None:
+    async def scenario(door: Door, address: Address) -> None:
         newer = PROTOCOL_VERSION + 1
         other = Hello(newer, Channel.CONTROL, ClusterId("e" * 32), MEMBER, 0, b"process1")
-        words = f"version {PROTOCOL_VERSION} of the protocol, you speak {newer}"
-        with pytest.raises(RefusedError, match=words) as caught:
+        expected = f"version {PROTOCOL_VERSION} of the protocol, you speak {newer}"
+        with pytest.raises(RefusedError, match=expected) as caught:
             await greet(address, other)
         assert caught.value.code is RefusalCode.VERSION
         assert parse_refusal_version(str(caught.value)) == PROTOCOL_VERSION
         assert (door.admitted, door.others) == (0, [newer])
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_dial_to_a_peer_that_never_answers_fails_in_time() -> None:
-    async def scene(_: Door, __: Address) -> None:
-        # The kernel completes the connection, nobody ever reads it.
+def test_dial_to_a_peer_that_never_responds_times_out() -> None:
+    async def scenario(_: Door, __: Address) -> None:
+        # The kernel completes the connection, but the server never reads from it.
         with socket.create_server(("127.0.0.1", 0)) as silent:
             address = Address("127.0.0.1", silent.getsockname()[1])
             with pytest.raises(PeerError, match=r"no answer within 0\.2 s"):
                 await greet(address, HELLO, timeout_s=0.2)
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_dial_to_something_else_than_greedw_names_it() -> None:
+def test_dial_to_a_non_greedw_service_reports_the_protocol_mismatch() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(b"220 mail.example.org ESMTP\r\n")
         writer.close()
 
-    async def scene(_: Door, __: Address) -> None:
+    async def scenario(_: Door, __: Address) -> None:
         server = await asyncio.start_server(serve, "127.0.0.1", 0)
         address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
-        with pytest.raises(PeerError, match="not a frame of greedw"):
+        with pytest.raises(PeerError, match="not a greedw frame"):
             await greet(address, HELLO)
         server.close()
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_listening_where_it_is_not_possible_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_listen_reports_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     def see_nothing(_kind: str) -> list[object]:
         return []
 

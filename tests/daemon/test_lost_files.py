@@ -24,7 +24,7 @@ def start() -> Iterator[Start]:
 
 
 @pytest.mark.slow
-def test_daemon_ends_with_an_error_when_its_directory_is_removed(
+def test_daemon_exits_with_an_error_when_its_directory_is_removed(
     tmp_path: Path, start: Start
 ) -> None:
     path = tmp_path / "a"
@@ -43,20 +43,20 @@ def test_daemon_ends_with_an_error_when_its_directory_is_removed(
 
 
 @pytest.mark.slow
-def test_files_that_are_cleaned_away_are_written_back_and_missed_by_no_later_daemon(
+def test_deleted_files_are_restored_and_usable_by_the_next_daemon(
     tmp_path: Path, start: Start
 ) -> None:
     path = tmp_path / "a"
     daemon = start(path, "--name", "a").started()
     (path / IDENTITY).unlink()
     wait_for(lambda: daemon.call("status")["concerns"])
-    assert IDENTITY in daemon.call("status")["concerns"][0]["text"]  # in no cluster yet
+    assert IDENTITY in daemon.call("status")["concerns"][0]["text"]  # not in a cluster yet
     daemon.call("init", name="lab")
     daemon.call("invite")
     wait_for(lambda: daemon.members() == ["a"])
     before = daemon.call("status")
     for file in path.iterdir():
-        if file.is_file():  # as cleaners do: no directories, and no live socket
+        if file.is_file():  # like temporary-file cleaners, skip directories and the live socket
             file.unlink()
     wait_for(lambda: NODE_KEY in daemon.call("status")["concerns"][0]["text"])
     assert len(daemon.call("invites")["invites"]) == 1
@@ -72,7 +72,7 @@ def test_files_that_are_cleaned_away_are_written_back_and_missed_by_no_later_dae
 
 
 @pytest.mark.slow
-def test_node_that_cannot_write_its_directory_stops_and_says_why_in_one_line(
+def test_node_that_cannot_write_its_directory_stops_and_logs_the_reason_in_one_line(
     tmp_path: Path, start: Start
 ) -> None:
     a = start(tmp_path / "a", "--name", "a").started()
@@ -80,12 +80,12 @@ def test_node_that_cannot_write_its_directory_stops_and_says_why_in_one_line(
     a.call("init", name="lab")
     b.call("join", token=a.call("invite")["token"])
     wait_for(lambda: a.members() == b.members() == ["a", "b"])
-    # As on a full disk: every write to a file fails from now on.
+    # Simulate a full disk: every later write to a file fails.
     resource.prlimit(b.process.pid, resource.RLIMIT_FSIZE, (0, 0))
     with pytest.raises(DaemonError) as caught:
         b.call("invite")
-    # Something else may have had to be written a moment before; then the node has stopped already.
-    if "hung up" not in str(caught.value):
+    # If another write failed first, the node has already stopped.
+    if "closed the connection" not in str(caught.value):
         assert "cannot write" in str(caught.value)
         assert "free space" in caught.value.hint
     a.process.send_signal(signal.SIGTERM)

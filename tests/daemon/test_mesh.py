@@ -31,7 +31,7 @@ from .conftest import (
     LINEAGE,
     WAIT_S,
     Host,
-    Play,
+    RunScenario,
     connected,
     hello_of,
     message,
@@ -39,8 +39,8 @@ from .conftest import (
 )
 
 
-def test_messages_go_both_ways_in_order(play: Play) -> None:
-    async def scene() -> None:
+def test_messages_are_delivered_in_order_in_both_directions(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             await connected(a, b)
             for number in range(100):
@@ -50,12 +50,12 @@ def test_messages_go_both_ways_in_order(play: Play) -> None:
             await a.expect(*(("message", (b.id, message(n))) for n in range(100)))
             assert a.mesh.members() == (b.member,)
 
-    play(scene)
+    run_scenario(scenario)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the kernel tells of it on Linux alone")
-def test_the_kernel_tells_of_connections_to_peers(play: Play) -> None:
-    async def scene() -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="TCP_INFO is available only on Linux")
+def test_tcp_info_is_available_for_connected_peers(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b, Host(3) as c:
             await connected(a, b)
             await connected(a, c)
@@ -64,11 +64,11 @@ def test_the_kernel_tells_of_connections_to_peers(play: Play) -> None:
             assert 0 < info.min_rtt_us < 1_000_000
             assert b.mesh.tcp_info(c.member.node) is None
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_probe_and_content_carry_their_bodies(play: Play) -> None:
-    async def scene() -> None:
+def test_probe_and_content_carry_their_bodies(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             await connected(a, b)
             probe = ProbeChunk(7, 0, 2, 65_536)
@@ -80,11 +80,13 @@ def test_probe_and_content_carry_their_bodies(play: Play) -> None:
             a.mesh.send(b.id, LINEAGE, piece, b"bytes")
             await b.expect(("content", (a.id, piece, b"bytes")))
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_one_message_to_everybody_reaches_each_whatever_was_sent_between(play: Play) -> None:
-    async def scene() -> None:
+def test_broadcast_reaches_each_peer_when_interleaved_with_other_messages(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b, Host(3) as c:
             await connected(a, b)
             await connected(a, c)
@@ -94,11 +96,13 @@ def test_one_message_to_everybody_reaches_each_whatever_was_sent_between(play: P
             await b.expect(("message", (a.id, told)), ("message", (a.id, other)))
             await c.expect(*(("message", (a.id, said)) for said in (told, told, other)))
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_commit_names_the_entry_that_was_proposed_before_it_or_any_other(play: Play) -> None:
-    async def scene() -> None:
+def test_commit_is_delivered_intact_whether_or_not_its_entry_was_just_proposed(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             await connected(a, b)
             proposed = genesis(LINEAGE, Config((a.member, b.member)))
@@ -109,13 +113,13 @@ def test_commit_names_the_entry_that_was_proposed_before_it_or_any_other(play: P
                 a.mesh.send(b.id, LINEAGE, told)
             await b.expect(*(("message", (a.id, told)) for told in said))
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_nodes_that_dial_each_other_at_once_keep_one_connection_and_lose_nothing(
-    play: Play,
+def test_simultaneous_dials_keep_one_connection_and_lose_no_messages(
+    run_scenario: RunScenario,
 ) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         for _ in range(20):
             async with Host(1) as a, Host(2) as b:
                 a.dial(b)
@@ -129,7 +133,7 @@ def test_nodes_that_dial_each_other_at_once_keep_one_connection_and_lose_nothing
                 for host, peer in ((b, a), (a, b)):
                     received = {repr(await host.next()) for _ in range(5)}
                     assert received == {repr(("message", (peer.id, message(n)))) for n in range(5)}
-                # Once both dials are over, one connection carries everything, in order.
+                # After both dials finish, one connection carries all messages in order.
                 await until(lambda: not (a.mesh.is_dialling or b.mesh.is_dialling))
                 for number in range(10, 20):
                     a.say(b, number)
@@ -137,24 +141,24 @@ def test_nodes_that_dial_each_other_at_once_keep_one_connection_and_lose_nothing
                 assert a.events.empty()
                 assert b.events.empty()
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_node_that_connects_anew_is_told_as_such(play: Play) -> None:
-    async def scene() -> None:
+def test_reconnecting_node_is_reported_as_reconnected(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             await connected(b, a)
             stream, _ = await greet(a.member.address, hello_of(b))
-            await a.expect(("disconnected", (b.id, "it connected anew")), ("connected", b.id))
+            await a.expect(("disconnected", (b.id, "it reconnected")), ("connected", b.id))
             stream.close()
             kind, (peer, _) = await a.next()
             assert (kind, peer) == ("disconnected", b.id)
 
-    play(scene)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(
-    ("changes", "code", "words"),
+    ("changes", "code", "expected"),
     [
         (
             {"version": PROTOCOL_VERSION + 1},
@@ -162,51 +166,55 @@ def test_node_that_connects_anew_is_told_as_such(play: Play) -> None:
             f"version {PROTOCOL_VERSION} of the protocol",
         ),
         ({"cluster": ClusterId("e" * 32)}, RefusalCode.CLUSTER, "another cluster"),
-        ({"channel": Channel.BULK}, RefusalCode.IDENTITY, "no control connection to this life"),
+        (
+            {"channel": Channel.BULK},
+            RefusalCode.IDENTITY,
+            "no control connection to this incarnation",
+        ),
     ],
 )
-def test_stranger_is_refused_with_the_reason(
-    play: Play, changes: dict[str, Any], code: RefusalCode, words: str
+def test_invalid_hello_is_refused_with_the_reason(
+    run_scenario: RunScenario, changes: dict[str, Any], code: RefusalCode, expected: str
 ) -> None:
-    async def scene() -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
-            with pytest.raises(RefusedError, match=words) as caught:
+            with pytest.raises(RefusedError, match=expected) as caught:
                 await greet(a.member.address, hello_of(b, **changes))
             assert caught.value.code is code
             noted = [a.events.get_nowait() for _ in range(a.events.qsize())]
             refused = [("refused for its version", version) for version in changes.values()]
             assert noted == (refused if "version" in changes else [])
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_node_that_dials_itself_is_told_so(play: Play) -> None:
-    async def scene() -> None:
+def test_dial_to_self_fails_with_the_reason(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a:
             a.dial(a)
             kind, (_, reason) = await a.next()
             assert kind == "dial failed"
             assert "same node id" in reason
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_address_that_belongs_to_another_node_now_is_named(play: Play) -> None:
-    async def scene() -> None:
+def test_address_taken_over_by_another_node_is_reported(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b, Host(3) as c:
             a.mesh.dial(c.member.node, b.member.address)
             kind, (node, reason) = await a.next()
             assert (kind, node) == ("dial failed", c.member.node)
-            assert f"{b.member.address} is the address of another node now: lab-2" in reason
-            # The other end saw a handshake, and then the end of it.
+            assert f"{b.member.address} now belongs to another node: lab-2" in reason
+            # The other node sees a completed handshake and then a disconnect.
             await b.expect(("connected", a.id))
             assert (await b.next())[0] == "disconnected"
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_dial_to_a_port_where_nobody_listens_fails_with_the_reason(play: Play) -> None:
-    async def scene() -> None:
+def test_dial_to_a_closed_port_fails_with_the_reason(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             await b.listener.close()
             a.dial(b)
@@ -214,38 +222,42 @@ def test_dial_to_a_port_where_nobody_listens_fails_with_the_reason(play: Play) -
                 ("dial failed", (b.member.node, f"{b.member.address}: connection refused"))
             )
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_nonsense_after_the_handshake_ends_the_connection_and_is_named(play: Play) -> None:
-    async def scene() -> None:
+def test_invalid_frame_after_the_handshake_closes_the_connection_with_the_reason(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             stream, _ = await greet(a.member.address, hello_of(b))
             await a.expect(("connected", b.id))
             stream.transport.write(b"GET / HTTP/1.1\r\n\r\n")
             kind, (peer, reason) = await a.next()
             assert (kind, peer) == ("disconnected", b.id)
-            assert "not a frame of greedw" in reason
+            assert "not a greedw frame" in reason
             stream.close()
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_message_of_another_channel_ends_the_connection_and_is_named(play: Play) -> None:
-    async def scene() -> None:
+def test_message_of_another_channel_closes_the_connection_with_the_reason(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             stream, _ = await greet(a.member.address, hello_of(b))
             await a.expect(("connected", b.id))
             stream.write(hello_of(b))
             _, (_, reason) = await a.next()
-            assert "a Hello is not taken here" in reason
+            assert "a Hello is not allowed here" in reason
             stream.close()
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_bytes_that_follow_a_handshake_at_once_are_not_lost(play: Play) -> None:
-    async def scene() -> None:
+def test_bytes_sent_immediately_after_the_handshake_are_not_lost(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             stream = await connect(a.member.address)
             frames = [encode(hello_of(b))]
@@ -256,15 +268,15 @@ def test_bytes_that_follow_a_handshake_at_once_are_not_lost(play: Play) -> None:
             )
             stream.close()
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_peer_that_does_not_read_is_disconnected_and_named(
-    play: Play, monkeypatch: pytest.MonkeyPatch
+def test_peer_that_does_not_read_is_disconnected_with_the_reason(
+    run_scenario: RunScenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "QUEUE_BYTES_MAX", 1 << 20)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             stream, _ = await greet(a.member.address, hello_of(b))
             await a.expect(("connected", b.id))
@@ -273,14 +285,14 @@ def test_peer_that_does_not_read_is_disconnected_and_named(
                 a.mesh.send(b.id, LINEAGE, piece, bytes(65_536))
             kind, (peer, reason) = await a.next()
             assert (kind, peer) == ("disconnected", b.id)
-            assert "does not read" in reason
+            assert "is not reading" in reason
             stream.close()
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_message_to_an_older_life_is_not_delivered_to_the_newer(play: Play) -> None:
-    async def scene() -> None:
+def test_message_to_a_different_incarnation_is_not_delivered(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             await connected(a, b)
             earlier = MemberId(b.id.node, Incarnation(b.id.incarnation + 1))
@@ -288,11 +300,13 @@ def test_message_to_an_older_life_is_not_delivered_to_the_newer(play: Play) -> N
             a.say(b, 2)
             await b.expect(("message", (a.id, message(2))))
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_closed_mesh_tells_its_peers_by_closing_and_itself_nothing(play: Play) -> None:
-    async def scene() -> None:
+def test_closing_a_mesh_disconnects_its_peers_without_local_callbacks(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             await connected(a, b)
             a.say(b, 1)
@@ -302,13 +316,13 @@ def test_closed_mesh_tells_its_peers_by_closing_and_itself_nothing(play: Play) -
                 ("disconnected", (a.id, "it closed the connection")),
             )
             assert a.events.empty()
-            with pytest.raises(RefusedError, match="on its way out"):
+            with pytest.raises(RefusedError, match="shutting down"):
                 await greet(a.member.address, hello_of(b))
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_bulk_connection_is_handed_over_paused_and_whole(play: Play) -> None:
+def test_bulk_connection_is_handed_over_paused_with_no_data_lost(run_scenario: RunScenario) -> None:
     class Reader(asyncio.Protocol):
         def __init__(self) -> None:
             self.data = b""
@@ -319,7 +333,7 @@ def test_bulk_connection_is_handed_over_paused_and_whole(play: Play) -> None:
             if len(self.data) == 200_000:
                 self.whole.set()
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             await connected(a, b)
             for dialler, acceptor in ((a, b), (b, a)):
@@ -339,20 +353,20 @@ def test_bulk_connection_is_handed_over_paused_and_whole(play: Play) -> None:
                 dialled.close()
                 accepted.close()
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_bulk_dial_without_a_control_connection_fails(play: Play) -> None:
-    async def scene() -> None:
+def test_bulk_dial_without_a_control_connection_fails(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             with pytest.raises(HandshakeError, match="no control connection"):
                 await a.mesh.dial_bulk(b.member.node, 0)
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_bulk_hello_may_be_ahead_of_its_control_connection(play: Play) -> None:
-    async def scene() -> None:
+def test_bulk_hello_may_arrive_before_its_control_connection(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             early = asyncio.ensure_future(greet(a.member.address, hello_of(b, Channel.BULK)))
             await asyncio.sleep(0.05)
@@ -363,17 +377,19 @@ def test_bulk_hello_may_be_ahead_of_its_control_connection(play: Play) -> None:
             stream.close()
             accepted.close()
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_peer_whose_address_leads_back_to_this_node_is_not_reached_there(play: Play) -> None:
-    async def scene() -> None:
+def test_bulk_dial_fails_when_the_peers_address_refers_to_this_node(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
-            # As on two machines that both listen on the same port of loopback.
+            # Simulate two machines that listen on the same loopback port.
             a.member = msgspec.structs.replace(a.member, address=b.member.address)
             a.mesh = Mesh(a.member, CLUSTER, a, process=a.process, greet=a.guard.greet)
             await connected(a, b)
             with pytest.raises(HandshakeError, match="you dialled yourself"):
                 await b.mesh.dial_bulk(a.node, 0)
 
-    play(scene)
+    run_scenario(scenario)

@@ -1,4 +1,4 @@
-"""Each round and each evaluation of a job leaves a line, and the disk is never full of them."""
+"""The metrics log has one line per round and evaluation, and bounded disk usage."""
 
 import asyncio
 import json
@@ -27,7 +27,7 @@ SCHEDULE = ScheduleSettings(ScheduleKind.STEP, step_rounds=10, step_factor=0.5)
 
 
 def entry(done: int, kind: EntryKind = EntryKind.ROUND, job: str = "job-1") -> Entry:
-    """Return the entry after which so many rounds of ten samples are done, by two nodes."""
+    """Return the entry after ``done`` rounds of ten samples, computed by two nodes."""
     found = checkpoint_at(done, job=JobId(job)).entry
     assert found.job is not None
     spec = msgspec.structs.replace(found.job.spec, schedule=SCHEDULE)
@@ -57,7 +57,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def test_totals_keep_the_loss_of_a_job_at_which_nobody_looked_while_it_ran() -> None:
+def test_totals_keep_the_loss_of_a_job_that_was_never_queried_while_running() -> None:
     totals = RoundTotals()
     for one in (entry(1), entry(2), entry(1, job="job-2")):
         totals.on_commit(one, NodeId("1" * 32))
@@ -67,7 +67,7 @@ def test_totals_keep_the_loss_of_a_job_at_which_nobody_looked_while_it_ran() -> 
     }
 
 
-def test_lines_curves_and_totals_weigh_losses_by_the_weights_of_the_program(tmp_path: Path) -> None:
+def test_log_curves_and_totals_weight_losses_by_the_programs_weights(tmp_path: Path) -> None:
     one = msgspec.structs.replace(entry(1), outcome=Tally(10, 100.0, 0, weight=100.0, skipped=2))
     packed = {"losses": struct.pack("<2f", 9, 9), "weights": struct.pack("<2f", 1, 1)}
     stretch = msgspec.structs.replace(entry(3, EntryKind.SEGMENT), **packed)
@@ -84,7 +84,7 @@ def test_lines_curves_and_totals_weigh_losses_by_the_weights_of_the_program(tmp_
     assert totals.snapshot().losses[JobId("job-1")].mean == 118 / 102
 
 
-def test_a_line_says_what_came_of_a_round_or_an_evaluation(tmp_path: Path) -> None:
+def test_line_records_the_result_of_a_round_or_an_evaluation(tmp_path: Path) -> None:
     write(tmp_path, entry(12), entry(20, EntryKind.EVALUATION), entry(20, EntryKind.CONFIG))
     write(tmp_path, entry(21))
     first, second, third = lines(tmp_path / DIRECTORY / "job-1.jsonl")
@@ -102,7 +102,7 @@ def test_a_line_says_what_came_of_a_round_or_an_evaluation(tmp_path: Path) -> No
     assert (third["round"], third["learning_rate"]) == (21, 0.025)
 
 
-def test_rounds_that_one_node_trained_alone_share_the_time_since_the_entry_before(
+def test_rounds_of_a_solo_segment_are_spread_over_the_time_since_the_previous_entry(
     tmp_path: Path,
 ) -> None:
     stretch = msgspec.structs.replace(
@@ -114,11 +114,11 @@ def test_rounds_that_one_node_trained_alone_share_the_time_since_the_entry_befor
     assert [line["round"] for line in told[:5]] == [10, 11, 12, 13, 14]
     assert [line["time"] for line in told[:5]] == [100, 102, 104, 106, 108]
     assert [line["loss"] for line in told[1:5]] == [4, 3, 2, 1]
-    # The job had waited: none is as long as that.
+    # The job was idle in between, so the segment's duration is capped.
     assert told[5]["time"] >= 8000 - SEGMENT_US_MAX / 1e6
 
 
-def test_a_line_of_ranks_says_how_much_they_change(tmp_path: Path) -> None:
+def test_pagerank_line_records_the_change_in_ranks(tmp_path: Path) -> None:
     ranks = entry(12)
     assert ranks.job is not None
     spec = msgspec.structs.replace(ranks.job.spec, kind="pagerank")
@@ -141,7 +141,7 @@ def test_files_are_bounded_in_size_and_number(
     (kept,) = JobCurves.read(directory / "job-1.thin.jsonl").rounds.points
     assert (kept.round, kept.mean) == (1, 0.5)
     for path in directory.iterdir():
-        os.utime(path, (4e9, 4e9))  # by a clock that has been turned back since
+        os.utime(path, (4e9, 4e9))  # as if the clock had since been set back
     for number in range(JOBS_KEPT):
         write(tmp_path, entry(1, job=f"other-{number}"))
     assert sorted(path.name for path in directory.iterdir()) == sorted(
@@ -149,14 +149,14 @@ def test_files_are_bounded_in_size_and_number(
     )
 
 
-def test_a_disk_that_takes_no_metrics_is_told_of_once(
+def test_failure_to_write_metrics_is_logged_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / DIRECTORY).touch()
 
     async def main() -> None:
         log = MetricsLog(tmp_path)
-        await log.flush()  # so that each line is written at once
+        await log.flush()  # so that each line is written immediately
         for done in (1, 2):
             log.on_commit(entry(done))
             await log.flush()

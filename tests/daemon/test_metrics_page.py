@@ -1,6 +1,6 @@
-"""The page of metrics lists what is served; dashboard and alert rules ask for nothing else.
+"""The monitoring page, dashboard and alert rules match the metrics that are served.
 
-After a change of a metric, write the page's table anew: python tests/daemon/test_metrics_page.py
+After changing a metric, regenerate the page's table: python tests/daemon/test_metrics_page.py
 """
 
 import json
@@ -33,7 +33,7 @@ def test_page_lists_every_metric_as_it_is_served() -> None:
 
 
 @pytest.mark.parametrize("name", ["grafana-dashboard.json", "alerts.yml"])
-def test_dashboard_and_alerts_ask_for_metrics_that_there_are(name: str) -> None:
+def test_dashboard_and_alerts_use_only_existing_metrics(name: str) -> None:
     asked = set(re.findall(r"\bgreedw_[a-z_]+", (DOCS / name).read_text(encoding="utf-8")))
     assert len(asked) > 5
     assert asked - set(re.findall(r"`(greedw_[a-z_]+)", generated())) == set()
@@ -46,7 +46,7 @@ def test_dashboard_can_be_imported() -> None:
 
 
 def main() -> None:
-    """Write the page's table anew."""
+    """Regenerate the page's table."""
     before, header, _ = PAGE.read_text(encoding="utf-8").partition(HEADER)
     PAGE.write_text(before + header + generated(), encoding="utf-8")
 

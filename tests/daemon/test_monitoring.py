@@ -1,4 +1,4 @@
-"""Metrics as Prometheus gets them."""
+"""The metrics endpoint, as scraped by Prometheus."""
 
 import asyncio
 import os
@@ -53,7 +53,7 @@ class Clock:
 
 
 def scrape(*shown: Mapping[str, Any] | None, feed: EventFeed | None = None) -> list[Family]:
-    """Show statuses one after the other, and return what an HTTP client gets after that."""
+    """Publish the statuses in order, and then scrape the endpoint over HTTP."""
 
     async def main() -> str:
         clock = Clock()
@@ -71,13 +71,13 @@ def scrape(*shown: Mapping[str, Any] | None, feed: EventFeed | None = None) -> l
 
 
 def _read(url: str) -> str:
-    with urllib.request.urlopen(url, timeout=10) as answer:  # noqa: S310 - our own
+    with urllib.request.urlopen(url, timeout=10) as answer:  # noqa: S310 - the test's own endpoint
         text: str = answer.read().decode()
         return text
 
 
 def values_of(families: list[Family]) -> Values:
-    """Return the values by name, and then by the label's."""
+    """Return the sample values by metric name and then by label value."""
     found: Values = {}
     for family in families:
         for sample in family.samples:
@@ -85,7 +85,7 @@ def values_of(families: list[Family]) -> Values:
     return found
 
 
-def test_status_and_events_are_shown_in_base_units() -> None:
+def test_status_and_events_are_exported_in_base_units() -> None:
     feed = EventFeed()
     feed.record(Severity.WARNING, "worker lost", job="mnist-2nn-3f09ac", reason="it died")
     feed.record(Severity.WARNING, "frozen")
@@ -115,21 +115,21 @@ def test_status_and_events_are_shown_in_base_units() -> None:
     assert isnan(single["greedw_job_accuracy_ratio"])
 
 
-def test_every_series_is_there_before_the_daemon_is_in_any_cluster() -> None:
+def test_every_series_exists_before_the_daemon_joins_a_cluster() -> None:
     before, after = values_of(scrape()), values_of(scrape(STATUS))
     assert {name: set(labels) for name, labels in before.items()} == {
         name: set(labels) for name, labels in after.items()
     }
 
 
-def test_names_begin_alike_and_counters_end_alike() -> None:
+def test_metric_names_have_the_greedw_prefix_and_counters_the_total_suffix() -> None:
     for family in scrape():
         assert family.name.startswith("greedw_")
         for sample in family.samples:
             assert (family.type == "counter") == sample.name.endswith("_total")
 
 
-def test_totals_count_each_round_once_and_only_the_own_part_of_it() -> None:
+def test_totals_count_each_round_once_and_only_this_nodes_part() -> None:
     me, other = NodeId("a" * 32), NodeId("b" * 32)
     reports = tuple(RoundReport(node, 1, 10, 0, 2, 5, 100) for node in (me, other))
     entry = checkpoint_at(3).entry
@@ -150,7 +150,7 @@ def test_totals_count_each_round_once_and_only_the_own_part_of_it() -> None:
     )
 
 
-def test_connection_that_asks_for_nothing_is_closed_without_a_word(
+def test_idle_connection_is_closed_silently(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("greedw_daemon.monitoring.endpoint._Handler.timeout", 0.05)
@@ -170,7 +170,7 @@ def test_connection_that_asks_for_nothing_is_closed_without_a_word(
     assert "Traceback" not in capfd.readouterr().err
 
 
-def test_address_in_use_is_named() -> None:
+def test_address_in_use_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy:
         port = busy.getsockname()[1]
         with pytest.raises(DaemonError, match=f"in use by .* .process {os.getpid()}") as used:
@@ -179,7 +179,7 @@ def test_address_in_use_is_named() -> None:
     assert "--metrics-listen" in used.value.hint
 
 
-def test_metrics_are_off_and_stay_on_this_machine_unless_told_otherwise() -> None:
+def test_metrics_endpoint_is_disabled_by_default_and_uses_the_configured_address() -> None:
     assert parse_settings([], UNTOLD).metrics_listen is None
     told = parse_settings([], UNTOLD | {"GREEDW_METRICS_LISTEN": "127.0.0.1:9746"})
     assert told.metrics_listen == ("127.0.0.1", 9746)

@@ -1,4 +1,4 @@
-"""Who is at the other end of a connection within one machine, by the kernel's table of sockets."""
+"""Identifying the user at the other end of a local connection from the socket table."""
 
 import asyncio
 import contextlib
@@ -19,10 +19,10 @@ from greedw_p2p.invitation import Invitation
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import JoinChallenge, Welcome
 
-from .conftest import CLUSTER, Host, Play, hello_of
+from .conftest import CLUSTER, Host, RunScenario, hello_of
 
 OTHER = 61_183
-"""A user that no machine has."""
+"""A user id that is not assigned on any machine."""
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 
@@ -35,7 +35,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as 
         (socket.AF_INET6, "::", "127.0.0.1"),
     ],
 )
-def test_both_ends_of_a_connection_belong_to_who_opened_them(
+def test_both_ends_of_a_connection_belong_to_the_user_that_opened_them(
     family: socket.AddressFamily, listens: str, dials: str
 ) -> None:
     with ExitStack() as stack:
@@ -52,11 +52,11 @@ def test_both_ends_of_a_connection_belong_to_who_opened_them(
         assert owner_of(ours, theirs) == os.geteuid()
         assert owner_of(Address("127.0.0.1", 1), ours) is None
         dialler.close()
-        # The kernel still lists it, as root's.
+        # The kernel still lists the closed socket, with root as its owner.
         assert owner_of(theirs, ours) is None
 
 
-# They import all that they need while they may still read it.
+# The scripts import all modules before setuid, while the files are still readable.
 DIAL = """
 import encodings.idna, os, socket, sys
 os.setuid(int(sys.argv[1]))
@@ -79,7 +79,7 @@ with socket.create_server(("127.0.0.1", 0)) as listener:
 
 @contextlib.asynccontextmanager
 async def another_runs(program: str, argument: str) -> AsyncGenerator[asyncio.StreamReader]:
-    """Run a program as another user, and yield what it prints."""
+    """Run a program as another user, and yield its standard output."""
     command = (sys.executable, "-I", "-c", program, str(OTHER), argument)
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     assert process.stdout is not None
@@ -92,19 +92,21 @@ async def another_runs(program: str, argument: str) -> AsyncGenerator[asyncio.St
 
 
 @needs_root
-def test_program_of_another_user_is_told_so_and_not_heard(play: Play) -> None:
-    async def scene() -> None:
+def test_client_of_another_user_is_refused_with_the_reason_before_its_data_is_parsed(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, another_runs(DIAL, str(a.member.address.port)) as printed:
             answer = await printed.read()
         assert b"the other by the user 61183" in answer
         assert b"greedwd --listen 0.0.0.0:PORT" in answer
 
-    play(scene)
+    run_scenario(scenario)
 
 
 @needs_root
-def test_another_user_cannot_answer_for_a_member(play: Play) -> None:
-    async def scene() -> None:
+def test_another_user_cannot_impersonate_a_member(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         async with Host(1) as a, Host(2) as gone:
             welcome = encode(Welcome(gone.member, gone.process))
             async with another_runs(ANSWER, welcome.hex()) as printed:
@@ -112,17 +114,17 @@ def test_another_user_cannot_answer_for_a_member(play: Play) -> None:
                 with pytest.raises(PeerError, match="the other by the user 61183"):
                     await a.guard.greet(address, hello_of(a))
 
-    play(scene)
+    run_scenario(scenario)
 
 
 @needs_root
-def test_another_user_cannot_take_a_newcomer_in(play: Play) -> None:
-    async def scene() -> None:
+def test_another_user_cannot_admit_a_newcomer(run_scenario: RunScenario) -> None:
+    async def scenario() -> None:
         challenge = encode(JoinChallenge(bytes(NONCE_BYTES)))
         async with Host(1) as a, another_runs(ANSWER, challenge.hex()) as printed:
             address = Address("127.0.0.1", int(await printed.readline()))
             invitation = Invitation(CLUSTER, b"i" * 8, b"s" * 16, (address,))
-            with pytest.raises(DaemonError, match=r"do not talk: one is run by .*--listen"):
+            with pytest.raises(DaemonError, match=r"cannot communicate: one is run by .*--listen"):
                 await redeem(invitation, a.member, b"a key", a.guard)
 
-    play(scene)
+    run_scenario(scenario)

@@ -1,4 +1,4 @@
-"""How much of its speed a machine gives: by setting, by hour, and by the load of others."""
+"""The CPU throttle: share by setting, by time of day, and by the load of other programs."""
 
 import os
 from dataclasses import dataclass
@@ -33,7 +33,7 @@ def at(hour: int, minute: int = 0) -> int:
     ("minute", "percent"),
     [(at(7, 59), 50), (at(8), 25), (at(17, 59), 25), (at(18), 50), (at(22), 100), (at(5, 59), 100)],
 )
-def test_the_first_hours_that_hold_say_the_share_also_past_midnight(
+def test_first_matching_time_range_sets_the_share_even_across_midnight(
     minute: int, percent: int
 ) -> None:
     hours = parse_hours("08:00-18:00 = 0.25, 22:00-06:00=1")
@@ -41,7 +41,7 @@ def test_the_first_hours_that_hold_say_the_share_also_past_midnight(
     assert CpuThrottle(wishes, minute_of_day=lambda: minute).percent == percent
 
 
-def test_settings_are_told_by_file_variable_and_option(tmp_path: Path) -> None:
+def test_throttle_settings_are_read_from_file_variable_and_option(tmp_path: Path) -> None:
     file = tmp_path / "greedw.toml"
     file.write_text('share = 0.5\nshare-hours = "8:00-24:00 = 0.25"\npause-load = 1\n')
     environment = {"GREEDW_CONFIG": str(file)}
@@ -60,17 +60,17 @@ def test_settings_are_told_by_file_variable_and_option(tmp_path: Path) -> None:
         ("share-hours", "08:00-08:00 = 1"),
     ],
 )  # fmt: skip
-def test_a_share_that_makes_no_sense_is_refused_by_name(option: str, value: str) -> None:
+def test_invalid_throttle_setting_is_rejected_by_name(option: str, value: str) -> None:
     with pytest.raises(ConfigError, match=f"--{option}"):
         parse_settings([f"--{option}={value}"], {"GREEDW_CONFIG": os.devnull})
 
 
-def test_a_load_of_others_that_lasts_makes_a_pause_and_its_end_ends_it() -> None:
+def test_sustained_external_load_pauses_the_node_until_the_load_drops() -> None:
     polite = CpuThrottle(Wishes(share=80, pause_load=50))
     seconds = busy = 0.0
 
     def percents(*loads: float) -> list[int]:
-        """Return the share after each look at so much load of others; greedw itself adds 0.4."""
+        """Return the share after each sample of external load; greedw itself adds 0.4."""
         nonlocal seconds, busy
         found: list[int] = []
         for load in loads:
@@ -81,12 +81,12 @@ def test_a_load_of_others_that_lasts_makes_a_pause_and_its_end_ends_it() -> None
         return found
 
     assert percents(0, 0.6, 0.6, 0.1, 0.6, 0.6, 0.6) == [80] * 6 + [0]
-    # Between the two bounds it stays as it is.
+    # Hysteresis: between the two thresholds the state does not change.
     assert percents(0.45, 0.45, 0.45, 0.45, 0.45, 0.45) == [0] * 6
     assert percents(0.1, 0.1, 0.1, 0.1, 0.1) == [0] * 4 + [80]
 
 
-def test_what_this_process_does_is_no_load_of_others() -> None:
+def test_own_cpu_time_does_not_count_as_external_load() -> None:
     before = read_busy_times()
     total = 0
     while read_busy_times().own_s - before.own_s < 0.2:
@@ -96,7 +96,7 @@ def test_what_this_process_does_is_no_load_of_others() -> None:
     assert 0 <= now.percent_of_others_since(before) <= 100
 
 
-def test_a_host_that_computes_alone_rests_as_long_as_it_has_computed_at_half_its_speed() -> None:
+def test_busy_worker_at_half_share_sleeps_as_long_as_it_computes() -> None:
     rests, now_us, busy_us = DutyCycle(), 0, 0
     for _ in range(50):
         now_us += rests.required_sleep_us(now_us)
@@ -105,7 +105,7 @@ def test_a_host_that_computes_alone_rests_as_long_as_it_has_computed_at_half_its
     assert busy_us / now_us == pytest.approx(0.5, abs=0.05)
 
 
-def test_a_host_that_waits_for_others_anyway_does_not_rest() -> None:
+def test_worker_that_already_waits_for_peers_does_not_sleep() -> None:
     rests, now_us = DutyCycle(), 0
     for wait_us in (90_000, 110_000, 80_000, 120_000) * 10:
         now_us += 100_000
@@ -114,7 +114,7 @@ def test_a_host_that_waits_for_others_anyway_does_not_rest() -> None:
         assert rests.required_sleep_us(now_us) == 0
 
 
-def test_rests_are_bounded_and_a_host_that_gives_all_never_rests() -> None:
+def test_sleep_is_bounded_and_a_worker_at_full_share_never_sleeps() -> None:
     rests = DutyCycle()
     rests.record_work(10**9, 10**9, 0)
     assert rests.required_sleep_us(10**9) == SLEEP_US_MAX

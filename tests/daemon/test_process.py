@@ -1,4 +1,4 @@
-"""Whole daemons as processes: what the service manager, a starter and an operator rely on."""
+"""Daemon processes, as seen by the service manager, a parent process and an operator."""
 
 import os
 import signal
@@ -33,16 +33,16 @@ def start() -> Iterator[Start]:
 
 @pytest.fixture(scope="module")
 def unprepared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
-    """Serve the tests that only ask, with a daemon that is in no cluster."""
+    """A daemon that is not in a cluster, shared by read-only tests."""
     daemon = Process(tmp_path_factory.mktemp("unprepared")).started()
     yield daemon
     assert daemon.end()[0] == 0
 
 
 @pytest.fixture(scope="module")
-def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
-    """Serve the tests that only ask, with a daemon that is the one member of its cluster."""
-    directory = tmp_path_factory.mktemp("alone")
+def single_member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
+    """A daemon that is the only member of its cluster, shared by read-only tests."""
+    directory = tmp_path_factory.mktemp("single_member")
     prepare_init(directory, "lab", name="a")
     daemon = Process(directory).started()
     wait_for(lambda: daemon.members() == ["a"])
@@ -50,7 +50,9 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
     assert daemon.end()[0] == 0
 
 
-def test_service_manager_hears_of_start_life_and_stop(tmp_path: Path, start: Start) -> None:
+def test_service_manager_is_notified_of_readiness_liveness_and_shutdown(
+    tmp_path: Path, start: Start
+) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
         manager.settimeout(WAIT_S)
@@ -71,7 +73,7 @@ def test_service_manager_hears_of_start_life_and_stop(tmp_path: Path, start: Sta
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_unprepared_daemon_ends_cleanly(
+def test_unprepared_daemon_exits_cleanly(
     tmp_path: Path, start: Start, number: signal.Signals
 ) -> None:
     daemon = start(tmp_path / "a").started()
@@ -82,13 +84,13 @@ def test_unprepared_daemon_ends_cleanly(
     StateDir.open(tmp_path / "a").close()  # the lock is free
 
 
-def test_shutdown_call_ends_the_daemon(tmp_path: Path, start: Start) -> None:
+def test_shutdown_call_stops_the_daemon(tmp_path: Path, start: Start) -> None:
     daemon = start(tmp_path / "a").started()
     assert daemon.call("shutdown") == {"schema": 1}
     assert daemon.process.wait(WAIT_S) == 0
 
 
-def test_daemon_ends_with_its_starter_if_asked_to(tmp_path: Path) -> None:
+def test_daemon_exits_with_its_parent_when_configured_to(tmp_path: Path) -> None:
     program = (
         "import os, subprocess, sys, time\n"
         "subprocess.Popen([sys.executable, '-P', '-m', 'greedw_daemon', '--state-dir', sys.argv[1],"
@@ -106,33 +108,37 @@ def test_daemon_ends_with_its_starter_if_asked_to(tmp_path: Path) -> None:
 
 
 def test_status_of_an_unprepared_daemon_has_the_same_keys_as_of_a_member(
-    unprepared: Process, alone: Process
+    unprepared: Process, single_member: Process
 ) -> None:
-    before, after = unprepared.call("status"), alone.call("status")
+    before, after = unprepared.call("status"), single_member.call("status")
     assert (before["state"], before["prepared"], before["members"]) == ("unprepared", False, [])
     assert unprepared.call("jobs") == {"schema": 1, "jobs": []}
     assert after["prepared"] is True
     assert before.keys() == after.keys()
     assert before["topology"].keys() == after["topology"].keys()
-    assert alone.call("topology").keys() == after["topology"].keys() | {"schema"}
+    assert single_member.call("topology").keys() == after["topology"].keys() | {"schema"}
 
 
-def test_daemon_explains_its_plan_and_says_who_there_is(alone: Process) -> None:
-    name = alone.call("status")["name"]
-    answer = alone.call("explain", node=name)
+def test_daemon_explains_its_plan_and_lists_the_members_for_an_unknown_name(
+    single_member: Process,
+) -> None:
+    name = single_member.call("status")["name"]
+    answer = single_member.call("explain", node=name)
     assert (answer["schema"], answer["node"], answer["members"]) == (1, name, 1)
     assert answer["alternatives"][0]["is_in_force"]
-    with pytest.raises(DaemonError, match="no member is called 'nobody'") as caught:
-        alone.call("foresee", changes=["drop=nobody"])
+    with pytest.raises(DaemonError, match="no member is named 'nobody'") as caught:
+        single_member.call("foresee", changes=["drop=nobody"])
     assert (caught.value.exit_code, caught.value.hint) == (2, f"the members are {name}")
     with pytest.raises(DaemonError, match="changes must be a list") as caught:
-        alone.call("foresee", changes="drop=nobody")
+        single_member.call("foresee", changes="drop=nobody")
     assert caught.value.exit_code == 2
 
 
 @pytest.mark.parametrize("call", ["invite", "leave", "train", "stop", "explain", "foresee"])
-def test_call_that_needs_a_cluster_says_how_to_get_one(unprepared: Process, call: str) -> None:
-    with pytest.raises(DaemonError, match="in no cluster yet") as caught:
+def test_call_that_needs_a_cluster_explains_how_to_create_one(
+    unprepared: Process, call: str
+) -> None:
+    with pytest.raises(DaemonError, match="not in a cluster yet") as caught:
         unprepared.call(call, **({"kind": "mnist-2nn"} if call == "train" else {}))
     assert caught.value.exit_code == 6
     assert "greedw init" in caught.value.hint
@@ -154,9 +160,7 @@ def test_ipv6_works_from_end_to_end(tmp_path: Path, start: Start) -> None:
     assert a.call("status")["address"].startswith("[::1]:")
 
 
-def test_daemon_stopped_by_a_signal_comes_back_as_a_member_when_it_starts_again(
-    tmp_path: Path, start: Start
-) -> None:
+def test_daemon_stopped_by_a_signal_rejoins_on_restart(tmp_path: Path, start: Start) -> None:
     a = start(tmp_path / "a", "--name", "a").started()
     a.call("init", name="lab")
     token = a.call("invite")["token"]
@@ -168,17 +172,17 @@ def test_daemon_stopped_by_a_signal_comes_back_as_a_member_when_it_starts_again(
     wait_for(lambda: a.members() == ["a"])
     b = start(tmp_path / "b").started()
     wait_for(lambda: a.members() == b.members() == ["a", "b"])
-    assert b.call("status")["incarnation"] == 3  # the join offline was a life too
+    assert b.call("status")["incarnation"] == 3  # the offline join also used an incarnation
 
 
-def test_killed_member_is_replaced_by_its_next_life(tmp_path: Path, start: Start) -> None:
+def test_killed_member_is_replaced_by_its_next_incarnation(tmp_path: Path, start: Start) -> None:
     names = ["a", "b", "c"]
     daemons = {name: start(tmp_path / name, "--name", name).started() for name in names}
     daemons["a"].call("init", name="lab")
     for name in ("b", "c"):
         daemons[name].call("join", token=daemons["a"].call("invite")["token"])
     wait_for(lambda: all(daemon.members() == names for daemon in daemons.values()))
-    # Not the leader: this version does not yet replace one that dies.
+    # Kill a follower: leader takeover is not the subject of this test.
     leader = daemons["a"].call("status")["leader"]
     victim = next(name for name in ("b", "c") if name != leader)
     daemons[victim].end(signal.SIGKILL)
@@ -188,7 +192,7 @@ def test_killed_member_is_replaced_by_its_next_life(tmp_path: Path, start: Start
     wait_for(lambda: all(daemon.members() == names for daemon in daemons.values()))
 
 
-def test_command_leave_frees_the_directory_and_the_daemon_goes_on(
+def test_leave_frees_the_directory_and_keeps_the_daemon_running(
     tmp_path: Path, start: Start
 ) -> None:
     a = start(tmp_path / "a", "--name", "a").started()
@@ -199,7 +203,7 @@ def test_command_leave_frees_the_directory_and_the_daemon_goes_on(
     assert b.call("leave")["cluster_name"] == "lab"
     assert b.call("status")["state"] == "unprepared"
     wait_for(lambda: a.members() == ["a"])
-    # The same process can come back, as a new life of the same node.
+    # The same process can rejoin as a new incarnation of the same node.
     b.call("join", token=a.call("invite")["token"])
     wait_for(lambda: a.members() == b.members() == ["a", "b"])
     b.call("leave")
@@ -207,7 +211,7 @@ def test_command_leave_frees_the_directory_and_the_daemon_goes_on(
     wait_for(lambda: b.members() == ["b"])
 
 
-def test_training_alone_runs_to_the_end_and_its_worker_goes(tmp_path: Path, start: Start) -> None:
+def test_single_node_training_finishes_and_its_worker_exits(tmp_path: Path, start: Start) -> None:
     a = start(tmp_path / "a", "--name", "a").started()
     a.call("init", name="lab")
     a.call("train", kind="mnist-2nn", epochs=1, batch=1000)
@@ -225,46 +229,48 @@ def test_training_alone_runs_to_the_end_and_its_worker_goes(tmp_path: Path, star
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "expected"),
     [
-        ({"kind": "mnist-9nn"}, "no job called 'mnist-9nn'"),
+        ({"kind": "mnist-9nn"}, "unknown job kind 'mnist-9nn'"),
         ({"kind": "mnist-2nn", "epochs": 0}, "epochs"),
         ({"kind": "mnist-2nn", "learning_rate": "fast"}, "learning_rate"),
         ({"kind": "mnist-2nn", "colour": 1}, "colour"),
     ],
 )
-def test_train_with_a_wrong_argument_is_wrong_usage(
-    alone: Process, arguments: dict[str, object], words: str
+def test_train_with_an_invalid_argument_is_a_usage_error(
+    single_member: Process, arguments: dict[str, object], expected: str
 ) -> None:
-    with pytest.raises(DaemonError, match=words) as caught:
-        alone.call("train", **arguments)
+    with pytest.raises(DaemonError, match=expected) as caught:
+        single_member.call("train", **arguments)
     assert caught.value.exit_code == 2
 
 
-def test_train_without_its_data_is_wrong_configuration(alone: Process, tmp_path: Path) -> None:
+def test_train_without_its_data_is_a_configuration_error(
+    single_member: Process, tmp_path: Path
+) -> None:
     (tmp_path / "file").touch()
-    for place, words in (("missing", "no data folder"), ("file", "is a file")):
-        with pytest.raises(DaemonError, match=words) as caught:
-            alone.call("train", kind="mnist-2nn", data_dir=str(tmp_path / place))
+    for place, expected in (("missing", "data directory .* does not exist"), ("file", "is a file")):
+        with pytest.raises(DaemonError, match=expected) as caught:
+            single_member.call("train", kind="mnist-2nn", data_dir=str(tmp_path / place))
         assert caught.value.exit_code == 6
 
 
-def test_interrupted_train_command_leaves_no_job(alone: Process) -> None:
+def test_interrupted_train_command_leaves_no_job(single_member: Process) -> None:
     with pytest.raises(DaemonError) as caught:
-        ControlClient(alone.directory, 0.05).call("train", kind="mnist-2nn")
+        ControlClient(single_member.directory, 0.05).call("train", kind="mnist-2nn")
     assert caught.value.exit_code == 4
-    wait_for(lambda: not alone.workers() and alone.call("jobs")["jobs"] == [])
+    wait_for(lambda: not single_member.workers() and single_member.call("jobs")["jobs"] == [])
 
 
-def test_second_signal_stops_at_once(tmp_path: Path, start: Start) -> None:
+def test_second_signal_stops_the_daemon_immediately(tmp_path: Path, start: Start) -> None:
     a = start(tmp_path / "a", "--name", "a").started()
     b = start(tmp_path / "b", "--name", "b").started()
     a.call("init", name="lab")
     b.call("join", token=a.call("invite")["token"])
     wait_for(lambda: a.members() == b.members() == ["a", "b"])
     (b.directory / CONSENSUS_STATE).unlink()
-    wait_for((b.directory / CONSENSUS_STATE).exists)  # it is written back from what the node knows
-    # Without the senior member b has no quorum that could agree to its leave.
+    wait_for((b.directory / CONSENSUS_STATE).exists)  # restored from the node's in-memory state
+    # Without the oldest member, b has no quorum to commit its departure.
     a.process.kill()
     a.process.wait(WAIT_S)
     begin = time.monotonic()
@@ -281,7 +287,7 @@ def test_commands_right_after_the_start_find_the_daemon(
     tmp_path: Path, start: Start, delay_s: float
 ) -> None:
     daemon = start(tmp_path / "a")
-    time.sleep(delay_s)  # whatever stage of its start that meets
+    time.sleep(delay_s)  # reach the daemon at different stages of its startup
     client = ControlClient(tmp_path / "a", WAIT_S)
     if client.is_running():
         client.call("init", name="lab")
@@ -292,25 +298,27 @@ def test_commands_right_after_the_start_find_the_daemon(
     assert daemon.end()[0] == 0
 
 
-def test_daemon_takes_up_a_directory_that_is_prepared_while_it_starts(
+def test_daemon_uses_a_directory_that_is_prepared_while_it_starts(
     tmp_path: Path, start: Start
 ) -> None:
     with StateDir.open(tmp_path / "a") as directory:
         daemon = start(tmp_path / "a")
         found_cluster(directory, "lab")
-        time.sleep(0.5)  # it tries the lock meanwhile
+        time.sleep(0.5)  # the daemon retries the lock meanwhile
     assert daemon.call("status")["members"] != []
     assert daemon.end()[0] == 0
 
 
-def test_second_daemon_for_a_directory_ends_at_once(alone: Process, start: Start) -> None:
-    second = start(alone.directory)
+def test_second_daemon_for_a_directory_exits_immediately(
+    single_member: Process, start: Start
+) -> None:
+    second = start(single_member.directory)
     _, log = second.process.communicate(timeout=WAIT_S)
     assert second.process.returncode == 78
-    assert f"in use by process {alone.process.pid}" in log
+    assert f"in use by process {single_member.process.pid}" in log
 
 
-def test_closed_terminal_lets_the_daemon_leave_and_end(tmp_path: Path, start: Start) -> None:
+def test_closing_the_terminal_shuts_the_daemon_down_cleanly(tmp_path: Path, start: Start) -> None:
     screen, terminal = os.openpty()
     daemon = start(tmp_path / "a", terminal=terminal).started()
     daemon.call("init", name="lab")
@@ -322,7 +330,7 @@ def test_closed_terminal_lets_the_daemon_leave_and_end(tmp_path: Path, start: St
     assert 'event="daemon stopped" reason="as asked"' in log
 
 
-def test_hangup_without_a_terminal_reloads_what_can_be_and_names_the_rest(
+def test_sighup_without_a_terminal_reloads_settings_and_lists_those_needing_a_restart(
     tmp_path: Path, start: Start
 ) -> None:
     file = tmp_path / "greedw.toml"
@@ -339,7 +347,7 @@ def test_hangup_without_a_terminal_reloads_what_can_be_and_names_the_rest(
     code, log = daemon.end()
     assert code == 0, log
     assert 'event="settings not reloaded"' in refused
-    assert "greedw.toml:2: keep-checkpoints '0' is no whole number" in refused
+    assert "greedw.toml:2: keep-checkpoints '0' is not an integer" in refused
     assert 'event="settings reloaded" log_level=info keep_checkpoints=9' in taken
     assert "level=warning" in waiting
     assert "need a restart" in waiting
@@ -347,7 +355,7 @@ def test_hangup_without_a_terminal_reloads_what_can_be_and_names_the_rest(
     assert 'event="daemon stopped"' in log
 
 
-def test_daemon_goes_on_when_nobody_reads_its_log(tmp_path: Path, start: Start) -> None:
+def test_daemon_continues_when_its_log_pipe_is_closed(tmp_path: Path, start: Start) -> None:
     daemon = start(tmp_path / "a").started()
     assert daemon.process.stderr is not None
     daemon.process.stderr.close()
@@ -357,7 +365,7 @@ def test_daemon_goes_on_when_nobody_reads_its_log(tmp_path: Path, start: Start) 
     assert daemon.process.wait(WAIT_S) == 0
 
 
-def test_port_in_use_is_named_and_may_be_retried(tmp_path: Path, start: Start) -> None:
+def test_port_in_use_is_reported_with_a_retryable_exit_code(tmp_path: Path, start: Start) -> None:
     first = start(tmp_path / "first").started()
     port = first.call("status")["listening"].rpartition(":")[2]
     daemon = start(tmp_path / "a", "--listen", f"127.0.0.1:{port}")
@@ -368,7 +376,7 @@ def test_port_in_use_is_named_and_may_be_retried(tmp_path: Path, start: Start) -
     assert "Traceback" not in log
 
 
-def test_peers_of_one_name_are_examined_by_the_names_that_the_status_gives(
+def test_peers_with_the_same_name_are_examined_by_their_names_in_the_status(
     tmp_path: Path, start: Start
 ) -> None:
     a, b = (start(tmp_path / place, "--name", "vm").started() for place in ("a", "b"))

@@ -1,4 +1,4 @@
-"""Names in tables of ranks: exact in ``.tsv``, never a formula in ``.csv``."""
+"""Names in rank tables: verbatim in ``.tsv``, and never a formula in ``.csv``."""
 
 import csv
 import io

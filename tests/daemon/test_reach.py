@@ -1,4 +1,4 @@
-"""Nodes that others are to dial at an address of loopback."""
+"""Nodes that advertise a loopback address to their peers."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -26,18 +26,18 @@ CONTACT = Member(NodeId("a" * 32), Incarnation(1), "attic", ELSEWHERE)
         (ELSEWHERE, [HERE, ELSEWHERE], False),
     ],
 )
-def test_node_on_loopback_is_cut_off_from_members_elsewhere(
+def test_node_on_loopback_is_unreachable_for_remote_members(
     own: Address, others: list[Address], *, expected: bool
 ) -> None:
     members = [{"address": str(other)} for other in others]
     assert is_loopback_only({"address": str(own), "members": members}, ()) is expected
 
 
-def test_node_that_is_not_admitted_yet_is_judged_by_its_contacts() -> None:
+def test_node_not_yet_admitted_is_checked_against_its_contacts() -> None:
     assert is_loopback_only({"address": str(HERE), "members": []}, (CONTACT,))
 
 
-def test_daemon_on_loopback_joins_nobody_elsewhere() -> None:
+def test_daemon_on_loopback_cannot_join_a_remote_cluster() -> None:
     with pytest.raises(DaemonError, match=r"192\.0\.2\.14:7946 could not dial this") as caught:
         check_dialable("127.0.0.1", INVITATION, is_running=True)
     assert caught.value.exit_code == 6
@@ -46,11 +46,11 @@ def test_daemon_on_loopback_joins_nobody_elsewhere() -> None:
     check_dialable("127.0.0.1", replace(INVITATION, addresses=(HERE,)), is_running=True)
 
 
-def test_directory_is_not_prepared_for_a_daemon_that_nobody_could_dial(
+def test_offline_join_is_refused_if_the_daemon_would_be_unreachable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("GREEDW_LISTEN", raising=False)
     monkeypatch.setenv("GREEDW_CONFIG", "/dev/null")
-    with pytest.raises(DaemonError, match="by its settings") as caught:
+    with pytest.raises(DaemonError, match="with the current settings") as caught:
         prepare_join(tmp_path, format_token(INVITATION))
     assert "greedw.toml" in caught.value.hint

@@ -1,4 +1,4 @@
-"""Requests of users that wait for the node's answer."""
+"""User requests that wait for the node's reply."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from greedw_p2p.node.effects import Reply
 from greedw_p2p.node.events import Event, Leave
 
 
-def test_request_may_take_longer_than_its_limit_as_long_as_something_moves() -> None:
+def test_request_may_exceed_its_time_limit_while_it_makes_progress() -> None:
     async def main() -> None:
         posted: list[Event] = []
         looks = iter((True, True))
@@ -24,7 +24,7 @@ def test_request_may_take_longer_than_its_limit_as_long_as_something_moves() -> 
 
         assert (await requests.make(Leave, 0.01, moves)).text == "done"
         assert posted == [Leave(1)]
-        with pytest.raises(DaemonError, match="did not carry it out") as late:
+        with pytest.raises(DaemonError, match="did not complete the request") as late:
             await requests.make(Leave, 0.01)
         assert late.value.exit_code == Exit.UNREACHABLE
 

@@ -1,4 +1,4 @@
-"""Going on from a checkpoint: the same bits as without a stop, or an error that says what to do."""
+"""Resuming from a checkpoint gives bit-identical results or an actionable error."""
 
 import os
 from collections.abc import Callable
@@ -41,7 +41,7 @@ def write(store: CheckpointStore, index: int, job: JobId = JOB) -> Path:
     return store.write(checkpoint_at(index, job=job), state_bytes(index))
 
 
-# -- bit for bit -----------------------------------------------------------------------------------
+# -- bit-identical results -------------------------------------------------------------------------
 
 
 def new_state(job: Job) -> StateBytes:
@@ -49,7 +49,7 @@ def new_state(job: Job) -> StateBytes:
 
 
 def train(job: Job, spec: JobSpec, state: StateBytes, first: int, stop: int) -> StateBytes:
-    """Return the state after the rounds [first, stop) of a node that trains alone."""
+    """Return the state after a single node trains the rounds [first, stop)."""
     other = new_state(job)
     gradient = aligned_floats(job.layout.gradient.elements)
     for number in range(first, stop):
@@ -73,7 +73,7 @@ def train(job: Job, spec: JobSpec, state: StateBytes, first: int, stop: int) -> 
         (16, OptimizerKind.SGD),
     ],
 )
-def test_job_that_goes_on_from_its_checkpoint_ends_with_the_same_bits(
+def test_resumed_job_is_bit_identical_to_an_uninterrupted_job(
     tmp_path: Path, cut: int, optimizer: OptimizerKind
 ) -> None:
     order = JobRequest(kind=MNIST_2NN, epochs=2, batch=500, seed=3, optimizer=optimizer)
@@ -105,11 +105,11 @@ def real_checkpoint(spec: JobSpec, done: int, state: StateBytes) -> Checkpoint:
     return msgspec.structs.replace(checkpoint, entry=entry, state=digest)
 
 
-# -- which checkpoint ------------------------------------------------------------------------------
+# -- checkpoint selection --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("clocks", [(1, 2, 3), (3, 2, 1)], ids=["on", "back"])
-def test_job_is_meant_by_its_id_or_the_beginning_of_it_or_is_the_newest_whatever_the_clock_says(
+def test_job_is_selected_by_id_prefix_or_recency_regardless_of_the_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clocks: tuple[int, ...]
 ) -> None:
     store = open_store(tmp_path)
@@ -128,7 +128,7 @@ def test_job_is_meant_by_its_id_or_the_beginning_of_it_or_is_the_newest_whatever
     assert "job-1, job-10" in caught.value.hint
 
 
-def test_damaged_checkpoint_is_passed_over_and_a_job_without_a_sound_one_named(
+def test_damaged_checkpoint_is_skipped_and_a_job_without_an_intact_one_is_reported(
     tmp_path: Path,
 ) -> None:
     store = open_store(tmp_path)
@@ -145,7 +145,7 @@ def test_damaged_checkpoint_is_passed_over_and_a_job_without_a_sound_one_named(
         choose_checkpoint(store, ResumeRequest(job=JOB))
 
 
-def test_missing_checkpoint_is_named_with_where_it_was_looked_for(tmp_path: Path) -> None:
+def test_missing_checkpoint_is_reported_with_the_searched_directory(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     for job, message in (("", "there is no checkpoint in"), ("job-9", "of a job 'job-9'")):
         with pytest.raises(DaemonError, match=message) as caught:
@@ -154,7 +154,7 @@ def test_missing_checkpoint_is_named_with_where_it_was_looked_for(tmp_path: Path
         assert "another member" in caught.value.hint
 
 
-def test_directory_that_a_user_names_is_used_if_it_is_a_sound_checkpoint_of_the_job(
+def test_explicit_directory_is_used_if_it_is_an_intact_checkpoint_of_the_job(
     tmp_path: Path,
 ) -> None:
     path = write(open_store(tmp_path / "elsewhere"), 7)
@@ -168,16 +168,16 @@ def test_directory_that_a_user_names_is_used_if_it_is_a_sound_checkpoint_of_the_
     os.truncate(path / STATE, 10)
     with pytest.raises(DaemonError, match="damaged"):
         choose_checkpoint(store, order)
-    with pytest.raises(DaemonError, match="holds no checkpoint"):
+    with pytest.raises(DaemonError, match="contains no checkpoint"):
         choose_checkpoint(store, ResumeRequest(checkpoint=str(tmp_path)))
 
 
-# -- what follows from it --------------------------------------------------------------------------
+# -- the resumed job -------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def stored_at(tmp_path: Path) -> Callable[..., StoredCheckpoint]:
-    """A checkpoint of a job of ten epochs of ten rounds each."""
+    """A factory of checkpoints for a job with ten epochs of ten rounds each."""
 
     def store(done: int, target_accuracy: float = 0.0, **changes: object) -> StoredCheckpoint:
         checkpoint = checkpoint_at(done)
@@ -195,7 +195,7 @@ def stored_at(tmp_path: Path) -> Callable[..., StoredCheckpoint]:
     return store
 
 
-def test_resumed_job_is_the_same_but_for_its_id_and_where_it_begins(
+def test_resumed_job_differs_only_in_its_id_and_starting_point(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
     stored = stored_at(37)
@@ -211,7 +211,7 @@ def test_resumed_job_is_the_same_but_for_its_id_and_where_it_begins(
     assert not state.evaluation_due
 
 
-def test_job_goes_on_with_another_learning_rate_if_it_has_one(
+def test_resume_can_change_the_learning_rate_if_the_job_has_one(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
     spec = resumed_spec(stored_at(37), ResumeRequest(learning_rate=0.01))
@@ -219,12 +219,12 @@ def test_job_goes_on_with_another_learning_rate_if_it_has_one(
     job = stored_at(37).checkpoint.entry.job
     assert job is not None
     ranking = stored_at(38, spec=msgspec.structs.replace(job.spec, kind="pagerank"))
-    with pytest.raises(DaemonError, match="pagerank has no learning rate") as caught:
+    with pytest.raises(DaemonError, match="a pagerank job has no learning rate") as caught:
         resumed_spec(ranking, ResumeRequest(learning_rate=0.01))
     assert caught.value.exit_code == 2
 
 
-def test_resumed_job_that_stood_further_or_has_a_damaged_checkpoint_is_warned_of(
+def test_resume_warns_of_lost_rounds_and_damaged_checkpoints(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
     order = ResumeRequest()
@@ -232,18 +232,21 @@ def test_resumed_job_that_stood_further_or_has_a_damaged_checkpoint_is_warned_of
     assert resume_warnings(spec, order, {}, completed_rounds=37) == ()
     damage, behind = resume_warnings(spec, order, {"/x": "/x is damaged"}, completed_rounds=52)
     assert "/x is damaged" in damage
-    assert "stood at round 52; the newest sound checkpoint here is of round 37" in behind
-    assert "another member may have a newer one: greedw resume there" in behind
+    assert (
+        "had reached round 52, but the newest intact checkpoint on this machine is from round 37"
+        in behind
+    )
+    assert "another member may have a newer one: run greedw resume there" in behind
 
 
-def test_resumed_job_measures_the_accuracy_first_at_the_end_of_an_epoch(
+def test_job_resumed_at_the_end_of_an_epoch_evaluates_first(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
     spec = resumed_spec(stored_at(40), ResumeRequest())
     assert JobState.started(spec, StateDigest(b"")).evaluation_due
 
 
-def test_job_whose_last_accuracy_was_not_measured_has_that_left_to_do(
+def test_job_resumed_before_its_final_evaluation_runs_only_that_evaluation(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
     spec = resumed_spec(stored_at(100, evaluated=90), ResumeRequest())
@@ -252,7 +255,7 @@ def test_job_whose_last_accuracy_was_not_measured_has_that_left_to_do(
     assert state.after_evaluation(0.9).phase is JobPhase.FINISHED
 
 
-def test_job_that_has_reached_its_target_goes_on_only_if_told_for_how_long(
+def test_job_at_its_target_accuracy_resumes_only_with_explicit_epochs(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
     stored = stored_at(40, evaluated=40, accuracy=0.9, target_accuracy=0.9)
@@ -268,7 +271,7 @@ def test_job_that_has_reached_its_target_goes_on_only_if_told_for_how_long(
 @pytest.mark.parametrize(
     ("done", "evaluated", "epochs", "above"), [(100, 100, None, 10), (37, 30, 3, 4)]
 )
-def test_nothing_left_to_do_is_said_with_how_to_train_on(
+def test_resuming_a_complete_job_explains_how_to_train_longer(
     stored_at: Callable[..., StoredCheckpoint],
     done: int,
     evaluated: int,
@@ -284,7 +287,9 @@ def test_nothing_left_to_do_is_said_with_how_to_train_on(
 
 
 @pytest.mark.parametrize("arguments", [{"epochs": 0}, {"epochs": "two"}, {"round": 3}, {"job": 5}])
-def test_order_with_a_value_out_of_range_is_wrong_usage(arguments: dict[str, object]) -> None:
+def test_resume_request_with_an_invalid_value_is_a_usage_error(
+    arguments: dict[str, object],
+) -> None:
     with pytest.raises(DaemonError, match="resume") as caught:
         ResumeRequest.parse(arguments)
     assert caught.value.exit_code == 2

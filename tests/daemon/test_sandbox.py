@@ -1,4 +1,4 @@
-"""The daemon under the restrictions of its unit, as near as that can be had without systemd."""
+"""The daemon under the restrictions of its systemd unit, emulated without systemd."""
 
 import ctypes.util
 import os
@@ -17,7 +17,7 @@ from tests.compiled import keep_most_kernels, kernels_are_kept
 SANDBOX = Path(__file__).with_name("sandbox.py")
 UNIT = Path(__file__).parents[2] / "systemd" / "greedwd.service"
 WAIT_S = 120.0
-"""Where no kernel is compiled yet, all of them are, in the unit's own folder."""
+"""Long enough to compile all kernels into the unit's cache directory."""
 
 PROBE = """
 import os, socket, sys
@@ -40,13 +40,13 @@ NETWORK = """
 ip link set lo up && ip link add eth0 type veth peer name switch && ip link set eth0 up &&
 ip address add 198.18.0.5/24 dev eth0 && exec "$@"
 """
-"""Makes a network for the daemon alone."""
+"""Script that sets up a private network for the daemon."""
 
 SETTINGS = {
     "GREEDW_LISTEN": "0.0.0.0:7946", "GREEDW_METRICS_LISTEN": "0.0.0.0:9746",
     "GREEDW_SHARE_HOURS": "00:00-24:00 = 1", "GREEDW_PAUSE_LOAD": "1",
 }  # fmt: skip
-"""What the manual recommends, or something like it that changes nothing here."""
+"""The settings that the manual recommends, or equivalents with no effect on the test."""
 
 UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
 
@@ -86,13 +86,13 @@ def wait_for(condition: Callable[[], object], process: "subprocess.Popen[str]") 
         time.sleep(0.05)
 
 
-def test_sandbox_keeps_in(tmp_path: Path) -> None:
+def test_sandbox_enforces_its_restrictions(tmp_path: Path) -> None:
     out, _ = start(tmp_path, "-c", PROBE, str(tmp_path / "state")).communicate(timeout=WAIT_S)
     assert out.split() == ["True"] * 8
 
 
 @pytest.mark.slow
-def test_daemon_trains_under_the_unit_s_restrictions(tmp_path: Path) -> None:
+def test_daemon_trains_under_the_restrictions_of_the_unit(tmp_path: Path) -> None:
     daemon = start(tmp_path, "-m", "greedw_daemon")
     try:
         client = ControlClient(tmp_path / "state", WAIT_S)

@@ -84,15 +84,15 @@ def test_new_directory_is_private_with_private_files(tmp_path: Path) -> None:
         assert {mode_of(path) for path in directory.path.iterdir()} == {0o600}
 
 
-def test_open_directory_is_closed_to_others(tmp_path: Path) -> None:
+def test_existing_directory_is_made_private(tmp_path: Path) -> None:
     path = tmp_path / "node"
     path.mkdir(mode=0o755)
     with StateDir.open(path):
         assert mode_of(path) == 0o700
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make files for another user")
-def test_files_that_root_makes_belong_to_the_directorys_user(tmp_path: Path) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create files for another user")
+def test_files_created_by_root_belong_to_the_directory_owner(tmp_path: Path) -> None:
     path = tmp_path / "node"
     path.mkdir(mode=0o700)
     os.chown(path, NOBODY, NOBODY)
@@ -104,7 +104,7 @@ def test_files_that_root_makes_belong_to_the_directorys_user(tmp_path: Path) -> 
     assert set(made.values()) == {(NOBODY, NOBODY)}
 
 
-def test_identity_stays_and_name_can_change(tmp_path: Path) -> None:
+def test_node_id_persists_and_name_can_change(tmp_path: Path) -> None:
     with StateDir.open(tmp_path, name="lab-a") as directory:
         first = directory.identity
     with StateDir.open(tmp_path) as directory:
@@ -119,14 +119,14 @@ def test_two_directories_are_two_nodes(tmp_path: Path) -> None:
         assert a.identity.node != b.identity.node
 
 
-def test_incarnation_rises_with_each_life_across_restarts(tmp_path: Path) -> None:
+def test_incarnation_increases_across_restarts(tmp_path: Path) -> None:
     with StateDir.open(tmp_path) as directory:
         assert [directory.next_incarnation() for _ in range(2)] == [1, 2]
     with StateDir.open(tmp_path) as directory:
         assert directory.next_incarnation() == 3
 
 
-def test_second_process_is_refused_with_the_first_ones_id(tmp_path: Path) -> None:
+def test_second_process_is_refused_with_the_pid_of_the_first(tmp_path: Path) -> None:
     with StateDir.open(tmp_path):
         with pytest.raises(StateDirError, match=f"in use by process {os.getpid()}$"):
             StateDir.open(tmp_path)
@@ -139,7 +139,7 @@ def test_second_process_is_refused_with_the_first_ones_id(tmp_path: Path) -> Non
     StateDir.open(tmp_path).close()
 
 
-def test_lock_ends_with_its_process_however_it_ends(tmp_path: Path) -> None:
+def test_lock_is_released_when_its_process_is_killed(tmp_path: Path) -> None:
     program = (
         "import os; from greedw_daemon.cluster.state_dir import *;"
         f"StateDir.open(Path({str(tmp_path)!r})); os.kill(os.getpid(), 9)"
@@ -150,22 +150,22 @@ def test_lock_ends_with_its_process_however_it_ends(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", ["/proc/greedw", "/dev/null/greedw"])
-def test_directory_that_cannot_be_made_is_named(place: str) -> None:
+def test_directory_that_cannot_be_created_is_reported(place: str) -> None:
     with pytest.raises(StateDirError, match=f"cannot create the state directory {place}") as caught:
         StateDir.open(Path(place))
     assert "--state-dir" in caught.value.hint
 
 
-def test_file_in_the_place_of_the_directory_is_named(tmp_path: Path) -> None:
+def test_file_in_place_of_the_directory_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "node"
     path.write_text("not a directory")
     with pytest.raises(StateDirError, match="is not a directory"):
         StateDir.open(path)
 
 
-def test_directory_without_permission_is_named_as_not_writable() -> None:
-    # Not in pytest's folder, which nobody but its owner may enter; and root may write anywhere, so
-    # the test gives up its rights for the moment.
+def test_directory_without_permission_is_reported_as_not_writable() -> None:
+    # Only the owner can enter pytest's temporary directory, so use a different one. Root can write
+    # anywhere, so the test temporarily drops its privileges.
     with tempfile.TemporaryDirectory() as folder:
         Path(folder).chmod(0o755)
         path = Path(folder) / "node"
@@ -181,29 +181,29 @@ def test_directory_without_permission_is_named_as_not_writable() -> None:
             os.seteuid(user)
 
 
-def test_shared_directory_is_refused_and_left_as_it_is(tmp_path: Path) -> None:
+def test_shared_directory_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "shared"
     path.mkdir()
     path.chmod(0o1777)
-    with pytest.raises(StateDirError, match="shared with others"):
+    with pytest.raises(StateDirError, match="shared with other users"):
         StateDir.open(path)
     assert mode_of(path) == 0o1777
     assert list(path.iterdir()) == []
 
 
-def test_directory_with_the_files_of_others_is_refused_and_left_as_it_is(tmp_path: Path) -> None:
+def test_directory_with_unrelated_files_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "srv"
     path.mkdir()
     path.chmod(0o755)
     (path / "www").mkdir()
-    with pytest.raises(StateDirError, match="is no node's state directory"):
+    with pytest.raises(StateDirError, match="is not a node's state directory"):
         StateDir.open(path)
     assert mode_of(path) == 0o755
     assert [file.name for file in path.iterdir()] == ["www"]
     (path / "www").rename(path / "lost+found")
-    StateDir.open(path).close()  # an empty disk
+    StateDir.open(path).close()  # an empty file system
     (path / "notes").touch()
-    StateDir.open(path).close()  # a node's, whatever else is in it
+    StateDir.open(path).close()  # an existing state directory may contain other files
 
 
 def test_records_read_back_as_written(tmp_path: Path) -> None:
@@ -218,7 +218,7 @@ def test_records_read_back_as_written(tmp_path: Path) -> None:
         assert directory.consensus_state() == AGREEMENT
 
 
-def test_forgetting_the_cluster_keeps_identity_and_lives(tmp_path: Path) -> None:
+def test_clearing_the_cluster_keeps_identity_and_incarnation(tmp_path: Path) -> None:
     with StateDir.open(tmp_path) as directory:
         identity = directory.identity
         directory.next_incarnation()
@@ -234,7 +234,7 @@ def test_forgetting_the_cluster_keeps_identity_and_lives(tmp_path: Path) -> None
         assert directory.next_incarnation() == 2
 
 
-def test_new_cluster_does_not_inherit_an_old_agreement(tmp_path: Path) -> None:
+def test_new_cluster_does_not_inherit_the_old_consensus_state(tmp_path: Path) -> None:
     with StateDir.open(tmp_path) as directory:
         directory.write_cluster(RECORD, CREDENTIALS)
         directory.write_consensus_state(AGREEMENT)
@@ -243,7 +243,7 @@ def test_new_cluster_does_not_inherit_an_old_agreement(tmp_path: Path) -> None:
 
 
 @given(data=st.data())
-def test_any_damage_to_the_agreement_is_found(
+def test_any_damage_to_the_consensus_state_is_detected(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     path = tmp_path_factory.mktemp("node")
@@ -269,7 +269,7 @@ def test_any_damage_to_the_agreement_is_found(
         (files.IDENTITY, b"[" * 100_000),
     ],
 )
-def test_damaged_identity_is_named_and_not_replaced(
+def test_damaged_identity_is_reported_and_not_replaced(
     tmp_path: Path, name: str, content: bytes
 ) -> None:
     (tmp_path / name).write_bytes(content)
@@ -277,10 +277,10 @@ def test_damaged_identity_is_named_and_not_replaced(
         StateDir.open(tmp_path)
     assert (tmp_path / name).read_bytes() == content
     (tmp_path / name).unlink()
-    StateDir.open(tmp_path).close()  # the failed one has let the lock go
+    StateDir.open(tmp_path).close()  # the failed open released the lock
 
 
-def test_damaged_cluster_record_and_incarnation_are_named(tmp_path: Path) -> None:
+def test_damaged_cluster_record_and_incarnation_are_reported(tmp_path: Path) -> None:
     with StateDir.open(tmp_path) as directory:
         (tmp_path / files.CLUSTER).write_text('{"schema": 1}')
         with pytest.raises(StateDirError, match=r"cluster\.json is damaged"):
@@ -292,14 +292,16 @@ def test_damaged_cluster_record_and_incarnation_are_named(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("name", [files.NODE_KEY, files.AUTHORITY_KEY])
 @pytest.mark.parametrize("size", [0, 100])
-def test_key_that_is_cut_short_is_named(name: str, size: int, tmp_path: Path) -> None:
+def test_truncated_key_is_reported(name: str, size: int, tmp_path: Path) -> None:
     prepare_init(tmp_path, "lab")
     with StateDir.open(tmp_path) as directory:
         directory.check_keys()
         os.truncate(tmp_path / name, size)
         use = directory.node_key if name == files.NODE_KEY else directory.authority
         for read in (directory.check_keys, use):
-            with pytest.raises(StateDirError, match=f"{name} is damaged: it holds no private key"):
+            with pytest.raises(
+                StateDirError, match=f"{name} is damaged: it contains no private key"
+            ):
                 read()
 
 
@@ -320,7 +322,7 @@ def test_failed_write_leaves_the_old_file_and_no_other(
         assert sorted(path.name for path in tmp_path.iterdir()) == before
 
 
-def test_votes_and_lives_are_written_on_a_full_disk(
+def test_votes_and_incarnations_are_written_on_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sync = os.fsync
@@ -386,7 +388,7 @@ def checkpoint_of(lineage: str, index: int) -> Checkpoint:
         ((("a", 5), ("b", 99), ("d", 2)), ("d", 2)),
     ],
 )
-def test_life_begins_with_the_newest_checkpoint_of_its_newest_lineage_that_has_one(
+def test_boot_uses_the_newest_checkpoint_of_the_newest_lineage_that_has_one(
     written: tuple[tuple[str, int], ...], found: tuple[str, int] | None, tmp_path: Path
 ) -> None:
     older = (
@@ -404,7 +406,9 @@ def test_life_begins_with_the_newest_checkpoint_of_its_newest_lineage_that_has_o
     assert boot.lineage == LineageId("d" * 32)
 
 
-def test_life_knows_whom_to_dial_from_every_config_that_it_may_need(tmp_path: Path) -> None:
+def test_boot_contacts_include_the_members_of_committed_and_accepted_configs(
+    tmp_path: Path,
+) -> None:
     change = AcceptedConfig(EntryIndex(8), Ballot(0, member(1).node), Config((member(3),)))
     with StateDir.open(tmp_path / "node") as directory:
         directory.write_consensus_state(msgspec.structs.replace(AGREEMENT, accepted=change))
@@ -412,8 +416,10 @@ def test_life_knows_whom_to_dial_from_every_config_that_it_may_need(tmp_path: Pa
     assert [contact.name for contact in boot.contacts] == ["lab-1", "lab-3"]
 
 
-def test_lock_that_another_machine_holds_names_it_and_a_remedy(tmp_path: Path) -> None:
-    """A container with the same volume, or a machine with the same home: other process ids."""
+def test_lock_held_by_another_machine_is_reported_with_its_hostname_and_advice(
+    tmp_path: Path,
+) -> None:
+    """A container sharing the volume, or a machine sharing the home, has its own pids."""
     program = (
         "import os, sys; from greedw_daemon.cluster.state_dir import *;"
         "StateDir.open(Path(sys.argv[1])); print(os.getpid(), flush=True); sys.stdin.read()"
@@ -428,15 +434,17 @@ def test_lock_that_another_machine_holds_names_it_and_a_remedy(tmp_path: Path) -
         assert other.stdout is not None
         pid = other.stdout.readline().strip()
         if not pid:
-            pytest.skip("this system makes no namespaces of process ids for this user")
+            pytest.skip("this user cannot create PID namespaces on this system")
         with pytest.raises(StateDirError, match=f"in use by process {pid} on another") as caught:
             StateDir.open(tmp_path)
-        assert not isinstance(caught.value, StateDirInUseError), "nobody waits for it"
+        assert not isinstance(caught.value, StateDirInUseError), (
+            "callers must not wait for a remote holder"
+        )
         assert "attic" in str(caught.value)
         assert "on a local disk" in caught.value.hint
         assert str(remote_holder_error(tmp_path)) == str(caught.value)
         other.communicate("")
-    # It ended; what its lock says of another machine is stale, as in a copy of the directory.
+    # The holder exited, so the recorded hostname is stale, as in a copy of the directory.
     assert b"attic" in (tmp_path / HOST).read_bytes()
     assert remote_holder_error(tmp_path) is None
     with StateDir.open(tmp_path):
@@ -454,7 +462,7 @@ def test_lock_of_the_first_release_is_read(tmp_path: Path) -> None:
             StateDir.open(tmp_path)
 
 
-def test_file_system_without_locks_is_named_as_such(
+def test_file_system_without_locks_is_reported_as_such(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:

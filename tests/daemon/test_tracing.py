@@ -1,4 +1,4 @@
-"""Notes of several nodes on one clock, wired to each other without a network."""
+"""Aligning the trace spans of nodes, connected in memory, to one clock."""
 
 import asyncio
 import itertools
@@ -26,7 +26,7 @@ AHEAD_US = 7_000_000
 
 
 class Pair:
-    """A node that traces and a peer whose clock is ahead; messages take a while, unevenly."""
+    """A tracing node and a peer whose clock is ahead, with varying message latency."""
 
     def __init__(self) -> None:
         self.now_us = 1_000_000
@@ -54,11 +54,11 @@ class Pair:
     async def _fetch(self, _: NodeId, digest: bytes, target: memoryview) -> None:
         content = self.asked.content(digest)
         if content is None:
-            raise PeerError("it does not have it")
+            raise PeerError("the peer does not have it")
         target[:] = content
 
     async def run_rounds(self) -> None:
-        """Let rounds go by at both, the peer one entry behind at first."""
+        """Run rounds on both nodes, with the peer initially one entry behind."""
         for entry in itertools.count(1):
             await asyncio.sleep(0)
             for ahead_us, recorder in zip((0, AHEAD_US), self.recorders, strict=True):
@@ -89,7 +89,7 @@ def traced(
     return asyncio.run(main())
 
 
-def test_notes_of_the_same_rounds_come_from_all_on_the_clock_of_who_asks() -> None:
+def test_spans_of_the_same_rounds_are_collected_and_aligned_to_the_requesters_clock() -> None:
     pair = Pair()
     mine, theirs = traced(pair, pair.run_rounds)
     assert (mine.name, theirs.name, theirs.missing) == ("lab-1", "lab-2", "")
@@ -100,23 +100,23 @@ def test_notes_of_the_same_rounds_come_from_all_on_the_clock_of_who_asks() -> No
         assert abs(one.start_us - other.start_us) <= theirs.exact_us
 
 
-def test_a_peer_that_has_lost_its_notes_is_named_with_the_reason() -> None:
+def test_peer_that_lost_its_spans_is_reported_with_the_reason() -> None:
     pair = Pair()
     pair.asked.content = lambda _: None  # type: ignore[assignment, method-assign]
     mine, theirs = traced(pair, pair.run_rounds)
     assert len(mine.spans) == 3
-    assert (theirs.spans, theirs.missing) == ((), "it does not have it")
+    assert (theirs.spans, theirs.missing) == ((), "the peer does not have it")
 
 
-def test_where_no_round_begins_that_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trace_fails_when_no_round_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracing, "IDLE_TIMEOUT_S", 0.1)
     pair = Pair()
-    with pytest.raises(DaemonError, match="no round has begun"):
+    with pytest.raises(DaemonError, match="no round has started"):
         traced(pair, lambda: asyncio.sleep(1))
     assert not pair.recorders[0].is_recording
 
 
-def test_an_evaluation_may_take_as_long_as_it_likes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evaluation_does_not_trigger_the_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracing, "IDLE_TIMEOUT_S", 0.1)
     pair = Pair()
     evaluating = True
@@ -134,7 +134,7 @@ def test_an_evaluation_may_take_as_long_as_it_likes(monkeypatch: pytest.MonkeyPa
     assert len(mine.spans) == 3
 
 
-def test_notes_are_bounded_and_say_how_many_were_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spans_are_bounded_and_dropped_spans_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spans, "SPANS_MAX", 5)
     recorder = SpanRecorder()
     recorder.start(1)

@@ -1,4 +1,4 @@
-"""Who may restart together, and what a person is told who left a machine behind."""
+"""Upgrade readiness: which machines may restart together, and the messages printed."""
 
 import pytest
 
@@ -28,47 +28,47 @@ def prospect(**trials):
 
 
 def test_machines_that_have_the_same_build_restart_together():
-    found = prospect(attic=READY, submission=READY, pi=READY)
+    found = prospect(attic=READY, desk=READY, pi=READY)
     assert found.target == "0.3.0 (bb)"
     assert found.is_needed
     assert [machine.readiness for machine in found.machines] == [Readiness.READY] * 3
     check_readiness(found, CONFIG, leave_out=False)
 
 
-def test_nothing_is_news_where_all_run_what_is_installed():
-    assert not prospect(attic=LEFT_BEHIND, submission=LEFT_BEHIND, pi=LEFT_BEHIND).is_needed
+def test_no_upgrade_is_needed_when_all_run_the_installed_build():
+    assert not prospect(attic=LEFT_BEHIND, desk=LEFT_BEHIND, pi=LEFT_BEHIND).is_needed
 
 
-def test_a_machine_with_another_build_is_named_and_may_be_left_out():
-    found = prospect(attic=READY, submission=READY, pi=LEFT_BEHIND)
+def test_machine_with_a_different_build_is_reported_and_can_be_left_out():
+    found = prospect(attic=READY, desk=READY, pi=LEFT_BEHIND)
     with pytest.raises(DaemonError, match=r"pi has 0\.2\.0 \(aa\)") as refused:
         check_readiness(found, CONFIG, leave_out=False)
     assert "--leave-out" in refused.value.hint
     check_readiness(found, CONFIG, leave_out=True)
 
 
-def test_a_machine_that_is_off_holds_nobody_up():
-    found = prospect(attic=READY, submission=READY)
+def test_offline_machine_does_not_block_the_upgrade():
+    found = prospect(attic=READY, desk=READY)
     assert [machine.name for machine in found.with_readiness(Readiness.SILENT)] == ["pi"]
     check_readiness(found, CONFIG, leave_out=False)
 
 
 @pytest.mark.parametrize("leave_out", [False, True])
-def test_nothing_restarts_where_the_new_build_does_not_start(leave_out):
-    found = prospect(attic=READY, submission=BROKEN, pi=READY)
+def test_upgrade_is_refused_when_the_new_build_does_not_start(leave_out):
+    found = prospect(attic=READY, desk=BROKEN, pi=READY)
     with pytest.raises(DaemonError, match="desk: No module named numba"):
         check_readiness(found, CONFIG, leave_out=leave_out)
 
 
-def test_nothing_restarts_that_could_not_go_on_without_the_rest():
-    found = prospect(attic=READY, submission=LEFT_BEHIND, pi=LEFT_BEHIND)
-    with pytest.raises(DaemonError, match="could not go on without the others: desk, pi"):
+def test_upgrade_is_refused_when_the_ready_machines_are_not_a_quorum():
+    found = prospect(attic=READY, desk=LEFT_BEHIND, pi=LEFT_BEHIND)
+    with pytest.raises(DaemonError, match="would have no quorum without: desk, pi"):
         check_readiness(found, CONFIG, leave_out=True)
 
 
-def test_check_fails_where_a_damaged_installation_has_another_digest():
+def test_check_fails_when_a_damaged_installation_has_a_different_digest():
     damaged = Trial("0.2.0 (aa)", "0.3.0 (cc)", "SyntaxError")
-    found = prospect(attic=READY, submission=READY, pi=damaged)
+    found = prospect(attic=READY, desk=READY, pi=damaged)
     with pytest.raises(DaemonError, match="pi: SyntaxError"):
         check_trials(found, leave_out=False)
     check_trials(found, leave_out=True)
@@ -78,11 +78,11 @@ def test_check_fails_where_a_damaged_installation_has_another_digest():
 @pytest.mark.parametrize(
     ("trials", "expected"),
     [
-        ((READY, READY, READY), "greedw upgrade does it"),
-        ((LEFT_BEHIND,) * 3, "All machines run greedw 0.2.0 (aa) already, which is what is"),
-        ((LEFT_BEHIND,) * 2, "All machines that answer run"),
-        ((READY, READY, LEFT_BEHIND), "pi has another version installed"),
-        ((LEFT_BEHIND, READY, READY), "desk and pi have another version installed"),
+        ((READY, READY, READY), "run greedw upgrade to restart"),
+        ((LEFT_BEHIND,) * 3, "All machines already run greedw 0.2.0 (aa), which is the installed"),
+        ((LEFT_BEHIND,) * 2, "All machines that answer already run"),
+        ((READY, READY, LEFT_BEHIND), "pi has a different version installed"),
+        ((LEFT_BEHIND, READY, READY), "desk and pi have a different version installed"),
     ],
 )
 def test_summary_recommends_an_upgrade_only_if_it_would_restart_the_machines(trials, expected):
@@ -90,9 +90,9 @@ def test_summary_recommends_an_upgrade_only_if_it_would_restart_the_machines(tri
     assert expected in summary_of(found, leave_out=False)
 
 
-def test_failure_that_machines_share_is_printed_once():
+def test_failure_shared_by_several_machines_is_printed_once():
     broken = Trial(READY.running, READY.installed, "SyntaxError")
-    found = prospect(attic=broken, submission=READY, pi=broken)
+    found = prospect(attic=broken, desk=READY, pi=broken)
     with pytest.raises(DaemonError, match="attic, pi: SyntaxError") as caught:
         check_trials(found, leave_out=False)
     assert "\n".join([*lines_of(found.machines), str(caught.value)]).count("SyntaxError") == 1

@@ -1,4 +1,4 @@
-"""What is installed below a running process is noticed, and nothing begins on it."""
+"""A running process detects a changed installation and refuses to start jobs."""
 
 import os
 import shutil
@@ -16,35 +16,37 @@ from greedw_daemon.upgrading.installation import Installation, installed_build
 from greedw_p2p.errors import DaemonError
 
 installation = Installation()
-folder = Path(sys.argv[1])
+directory = Path(sys.argv[1])
 assert not installation.has_changed()
 installation.check()
 
-touched = folder / "greedw_p2p" / "ids.py"
+touched = directory / "greedw_p2p" / "ids.py"
 touched.touch()
-assert not installation.has_changed(), "the same code, written anew"
+assert not installation.has_changed(), "rewriting identical code is not a change"
 
 touched.write_text(touched.read_text() + "\\n# newer\\n")
 assert installation.has_changed()
 assert installation.running != installed_build()
-(concern,) = installation.concerns()
-assert installation.running in concern.text and installed_build() in concern.text
+(warning,) = installation.health_warnings()
+assert installation.running in warning.text and installed_build() in warning.text
 try:
     installation.check()
 except DaemonError as error:
     assert "greedw upgrade" in error.hint
 else:
-    raise AssertionError("it lets a job begin")
+    raise AssertionError("check() must refuse to start a job")
 
 touched.write_text(touched.read_text().removesuffix("\\n# newer\\n"))
-assert not installation.has_changed(), "the old version is back"
+assert not installation.has_changed(), "the original code was restored"
 """
 
 
-def test_replaced_code_is_noticed_and_lets_no_job_begin_until_it_is_back(tmp_path):
+def test_replaced_code_is_detected_and_blocks_new_jobs_until_it_is_restored(tmp_path):
     for package in (greedw_p2p, greedw_daemon):
-        folder = Path(str(package.__file__)).parent
-        shutil.copytree(folder, tmp_path / folder.name, ignore=shutil.ignore_patterns("*.nb?"))
+        directory = Path(str(package.__file__)).parent
+        shutil.copytree(
+            directory, tmp_path / directory.name, ignore=shutil.ignore_patterns("*.nb?")
+        )
     done = subprocess.run(
         [sys.executable, "-P", "-c", SCRIPT, tmp_path],
         env=os.environ | {"PYTHONPATH": str(tmp_path), "PYTHONDONTWRITEBYTECODE": "1"},

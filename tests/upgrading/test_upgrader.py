@@ -1,4 +1,4 @@
-"""Trials on peers: asked for again where a message is lost, and not waited for without end."""
+"""Upgrade trials on peers: lost messages are resent, and waits time out."""
 
 import asyncio
 
@@ -20,7 +20,7 @@ A, B = member(1), member(2)
 
 
 class Pair:
-    """Two upgraders whose messages reach each other on the next turn; some may be lost."""
+    """Two upgraders whose messages arrive in the next loop iteration or are dropped."""
 
     def __init__(self, *, lose=(), start=None, answer_s=5.0):
         self.lost = list(lose)
@@ -46,7 +46,7 @@ def run(work):
     return asyncio.run(work())
 
 
-def test_a_peer_answers_which_build_it_has():
+def test_peer_reports_its_build():
     async def work():
         pair = Pair()
         answers = await pair.a.request_trials([B])
@@ -57,7 +57,7 @@ def test_a_peer_answers_which_build_it_has():
     run(work)
 
 
-def test_a_question_that_was_lost_is_asked_again(monkeypatch):
+def test_lost_request_is_resent(monkeypatch):
     monkeypatch.setattr("greedw_daemon.upgrading.upgrader.RESEND_S", 0.01)
 
     async def work():
@@ -68,7 +68,7 @@ def test_a_question_that_was_lost_is_asked_again(monkeypatch):
     run(work)
 
 
-def test_a_peer_that_says_nothing_is_not_waited_for_for_ever():
+def test_request_to_an_unresponsive_peer_times_out():
     async def work():
         pair = Pair(lose=[UpgradeCheck] * 100, answer_s=0.05)
         assert await pair.a.request_trials([B]) == {B.node: None}
@@ -76,7 +76,7 @@ def test_a_peer_that_says_nothing_is_not_waited_for_for_ever():
     run(work)
 
 
-def test_the_word_to_restart_reaches_both_with_the_same_entry():
+def test_restart_message_reaches_both_nodes_with_the_same_entry():
     async def work():
         pair = Pair()
         pair.a.restart_all([B.id], EntryIndex(17))
@@ -87,11 +87,11 @@ def test_the_word_to_restart_reaches_both_with_the_same_entry():
 
 
 @pytest.mark.slow
-def test_what_is_installed_starts_as_a_trial():
+def test_installed_build_passes_its_trial():
     assert asyncio.run(start_installed()) == ""
 
 
-def test_what_does_not_start_is_told_with_its_last_words(monkeypatch, tmp_path):
+def test_failed_trial_reports_its_last_output(monkeypatch, tmp_path):
     (tmp_path / "greedw_daemon").mkdir()
     (tmp_path / "greedw_daemon" / "__init__.py").touch()
     (tmp_path / "greedw_daemon" / "trial.py").write_text("raise SystemExit('no numba here')")
@@ -100,7 +100,7 @@ def test_what_does_not_start_is_told_with_its_last_words(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("asked", [1, 3])
-def test_one_trial_serves_all_who_ask_meanwhile(asked, monkeypatch):
+def test_concurrent_requests_share_one_trial(asked, monkeypatch):
     started = []
 
     async def start(_kinds):

@@ -1,4 +1,4 @@
-"""A daemon that is started without its options comes back where its node was."""
+"""A daemon restarted without options reuses the node's previous address and name."""
 
 import os
 from pathlib import Path
@@ -12,7 +12,7 @@ from greedw_daemon.configuration.settings import read_settings
 from greedw_p2p.errors import ConfigError
 
 OTHER = 61_183
-"""A user that no machine has."""
+"""A user id that is not assigned on any machine."""
 
 DEFAULT = ("127.0.0.1:7946", "default")
 
@@ -26,7 +26,7 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def start(
     directory: Path, *options: str, **variables: str
 ) -> tuple[tuple[str, str] | None, tuple[str, str] | None]:
-    """Be told settings as a daemon is, and remember them; return listen and advertise."""
+    """Parse and save the settings as a daemon does; return listen and advertise."""
     environment = {"GREEDW_STATE_DIR": str(directory)} | variables
     told = parse_raw_settings(options, environment)
     read_settings(told)
@@ -39,7 +39,7 @@ def start(
     return listen, advertise
 
 
-def test_address_that_an_option_told_holds_until_another_one_is_told(tmp_path: Path) -> None:
+def test_address_from_option_persists_until_another_address_is_given(tmp_path: Path) -> None:
     node = tmp_path / "node"
     kept = str(node / ADDRESS)
     assert start(node) == (DEFAULT, None)
@@ -47,28 +47,28 @@ def test_address_that_an_option_told_holds_until_another_one_is_told(tmp_path: P
     start(node, "--listen", "192.0.2.5:80", "--advertise", "192.0.2.7")
     for _ in range(2):
         assert start(node) == (("192.0.2.5:80", kept), ("192.0.2.7", kept))
-    # What peers were told belongs to the address before.
+    # The advertised address is discarded with the previous listen address.
     assert start(node, GREEDW_LISTEN="192.0.2.8")[1] is None
     assert start(node) == (("192.0.2.8", kept), None)
     assert start(node, "--listen", "127.0.0.1:7946")[0] == ("127.0.0.1:7946", "--listen")
     assert start(node) == (("127.0.0.1:7946", kept), None)
 
 
-def test_address_in_a_file_that_every_start_reads_ends_with_its_line(tmp_path: Path) -> None:
+def test_address_from_default_settings_file_is_not_persisted(tmp_path: Path) -> None:
     node, file = tmp_path / "node", tmp_path / "greedw.toml"
     start(node, "--listen", "192.0.2.5", "--advertise", "192.0.2.7")
     file.write_text("listen = '192.0.2.8'", encoding="utf-8")
     assert start(node) == (("192.0.2.8", f"{file}:1"), ("192.0.2.7", str(node / ADDRESS)))
     file.unlink()
     assert start(node)[0] == DEFAULT
-    # A file that only a variable names is not read without it.
+    # A file named only by a variable is not read without that variable, so its address is saved.
     named = tmp_path / "named.toml"
     named.write_text("listen = '192.0.2.9'", encoding="utf-8")
     start(node, GREEDW_CONFIG=str(named))
     assert start(node) == (("192.0.2.9", str(node / ADDRESS)), None)
 
 
-def test_name_is_the_one_that_the_node_has(tmp_path: Path) -> None:
+def test_name_defaults_to_the_name_in_the_state_directory(tmp_path: Path) -> None:
     with StateDir.open(tmp_path / "node", name="attic"):
         pass
     environment = {"GREEDW_STATE_DIR": str(tmp_path / "node")}
@@ -80,7 +80,9 @@ def test_name_is_the_one_that_the_node_has(tmp_path: Path) -> None:
     assert said.text == "cellar"
 
 
-def test_damaged_file_is_named_and_replaced_when_an_address_is_told(tmp_path: Path) -> None:
+def test_damaged_address_file_is_reported_and_replaced_when_an_address_is_given(
+    tmp_path: Path,
+) -> None:
     node = tmp_path / "node"
     start(node, "--listen", "192.0.2.5")
     (node / ADDRESS).write_bytes(b"{}")
@@ -91,20 +93,20 @@ def test_damaged_file_is_named_and_replaced_when_an_address_is_told(tmp_path: Pa
     assert start(node)[0] == ("192.0.2.5", str(node / ADDRESS))
 
 
-def test_address_that_cannot_be_kept_keeps_no_daemon_from_starting(tmp_path: Path) -> None:
+def test_failure_to_save_the_address_does_not_prevent_startup(tmp_path: Path) -> None:
     node = tmp_path / "node"
     StateDir.open(node).close()
-    (node / f".{ADDRESS}.new").mkdir()  # in the way, as a full disk would be
+    (node / f".{ADDRESS}.new").mkdir()  # makes the write fail, as a full disk would
     assert start(node, "--listen", "192.0.2.5")[0] == ("192.0.2.5", "--listen")
     assert start(node)[0] == DEFAULT
 
 
-def test_directory_of_another_user_tells_nothing(tmp_path: Path) -> None:
+def test_unreadable_state_directory_of_another_user_supplies_no_settings(tmp_path: Path) -> None:
     node = tmp_path / "node"
     start(node, "--listen", "192.0.2.5")
     node.chmod(0)
     me = os.geteuid()
-    os.seteuid(me or OTHER)  # root would read it all the same
+    os.seteuid(me or OTHER)  # root ignores the permissions
     try:
         told = parse_raw_settings([], {"GREEDW_STATE_DIR": str(node)})
     finally:

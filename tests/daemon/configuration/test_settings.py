@@ -19,7 +19,7 @@ from greedw_p2p.errors import ConfigError, DaemonError
 
 ANY = "0.0.0.0"  # noqa: S104 - parsed, not bound
 UNTOLD = {"GREEDW_CONFIG": os.devnull, "GREEDW_STATE_DIR": "/nowhere"}
-"""An environment that says nothing else, and keeps this machine's files and node out."""
+"""An environment that excludes this machine's settings files and state directory."""
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ UNTOLD = {"GREEDW_CONFIG": os.devnull, "GREEDW_STATE_DIR": "/nowhere"}
         (" 0.0.0.0:65535 ", ANY, 65_535),
     ],
 )
-def test_listen_takes_numeric_addresses_of_both_families(text: str, host: str, port: int) -> None:
+def test_listen_accepts_numeric_ipv4_and_ipv6_addresses(text: str, host: str, port: int) -> None:
     assert parse_listen(text, "--listen") == (host, port)
 
 
@@ -42,56 +42,56 @@ def test_listen_takes_numeric_addresses_of_both_families(text: str, host: str, p
     "text", ["", ":7946", "example.org:7946", "127.0.0.1:65536", "127.0.0.1:-1", "127.0.0.1:http",
              "[::1", "1.2.3:80", "[::1]x:80", "127.0.0.1:\u0663"],
 )  # fmt: skip
-def test_listen_that_is_no_numeric_address_is_refused(text: str) -> None:
+def test_listen_rejects_anything_but_a_numeric_address(text: str) -> None:
     with pytest.raises(ConfigError, match="--listen"):
         parse_listen(text, "--listen")
 
 
 @pytest.mark.parametrize(
-    ("host", "words"),
+    ("host", "expected"),
     [
         ("fe80::1", "is a link-local address"),
         ("fe80::1%eth0", "is a link-local address"),
-        ("::ffff:127.0.0.1", "is an IPv4 address in the form of IPv6"),
-        ("ff02::1", "is no address that a machine can have"),
-        ("224.0.0.1", "is no address that a machine can have"),
-        ("255.255.255.255", "is no address that a machine can have"),
+        ("::ffff:127.0.0.1", "is an IPv4-mapped IPv6 address"),
+        ("ff02::1", "is not an address that a machine can have"),
+        ("224.0.0.1", "is not an address that a machine can have"),
+        ("255.255.255.255", "is not an address that a machine can have"),
     ],
 )
-def test_address_that_no_socket_takes_is_refused_in_words(host: str, words: str) -> None:
-    with pytest.raises(ConfigError, match=f"--listen: .* {words}"):
+def test_unbindable_address_is_rejected_with_the_reason(host: str, expected: str) -> None:
+    with pytest.raises(ConfigError, match=f"--listen: .* {expected}"):
         parse_listen(f"[{host}]:7946" if ":" in host else host, "--listen")
 
 
 @pytest.mark.parametrize("host", [ANY, "::", "192.0.2.1"])
-def test_address_that_others_reach_is_secured_unless_told_otherwise(host: str) -> None:
+def test_non_loopback_address_is_secure_by_default(host: str) -> None:
     listen = f"[{host}]:0" if ":" in host else f"{host}:0"
     assert not parse_settings(["--listen", listen], UNTOLD).insecure
     assert parse_settings(["--listen", listen, "--insecure"], UNTOLD).insecure
     assert parse_settings(["--listen", listen], UNTOLD | {"GREEDW_INSECURE": "1"}).insecure
 
 
-def test_loopback_is_not_told_to_peers_of_an_address_that_others_reach() -> None:
+def test_advertising_loopback_for_a_non_loopback_listen_address_is_rejected() -> None:
     told = ["--listen", "192.0.2.1:0", "--advertise", "127.0.0.1"]
-    with pytest.raises(ConfigError, match="this machine alone"):
+    with pytest.raises(ConfigError, match="reachable only from this machine"):
         parse_settings(told, UNTOLD)
     parse_settings([*told, "--insecure"], UNTOLD)
     parse_settings(["--listen", "127.0.0.1:0", "--advertise", "192.0.2.1"], UNTOLD)
 
 
-def test_number_of_checkpoints_kept_is_three_unless_told_otherwise() -> None:
+def test_keep_checkpoints_defaults_to_three() -> None:
     assert parse_settings([], UNTOLD).keep_checkpoints == 3
     assert parse_settings(["--keep-checkpoints", "7"], UNTOLD).keep_checkpoints == 7
     assert parse_settings([], UNTOLD | {"GREEDW_KEEP_CHECKPOINTS": "1"}).keep_checkpoints == 1
 
 
 @pytest.mark.parametrize("number", ["0", "-1", "many", "1001", "\u0663"])
-def test_number_of_checkpoints_that_makes_no_sense_is_refused(number: str) -> None:
+def test_invalid_keep_checkpoints_is_rejected(number: str) -> None:
     with pytest.raises(ConfigError, match="--keep-checkpoints"):
         parse_settings([f"--keep-checkpoints={number}"], UNTOLD)
 
 
-def test_options_win_over_environment_and_environment_over_defaults() -> None:
+def test_options_override_environment_and_environment_overrides_defaults() -> None:
     environment = {"GREEDW_STATE_DIR": "/srv/greedw", "GREEDW_LISTEN": "127.0.0.1:1"}
     assert parse_settings([], UNTOLD).listen == ("127.0.0.1", DEFAULT_PORT)
     told = parse_settings([], UNTOLD | environment)
@@ -106,21 +106,21 @@ def test_options_win_over_environment_and_environment_over_defaults() -> None:
         (["--state-dir", ""], {}),
         (["--state-dir", "~nobody9/x"], {}),
         (["--name", ""], {}),
-        (["--name", "two words"], {}),
+        (["--name", "two expected"], {}),
         (["--name", "\x1b[31m"], {}),
         (["--log-format", "xml"], {}),
         (["--log-level", "loud"], {}),
         ([], {"GREEDW_INSECURE": "perhaps"}),
     ],
 )
-def test_setting_that_cannot_be_used_is_a_config_error(
+def test_invalid_setting_raises_config_error(
     arguments: list[str], environment: dict[str, str]
 ) -> None:
     with pytest.raises(ConfigError):
         parse_settings(arguments, UNTOLD | environment)
 
 
-def test_peers_are_told_what_is_listened_on_unless_told_otherwise() -> None:
+def test_advertised_address_defaults_to_the_listen_address() -> None:
     bound = Address("127.0.0.1", 4000)
     assert address_for_peers(bound, None) == bound
     assert address_for_peers(bound, "192.0.2.7:80") == Address("192.0.2.7", 80)
@@ -129,12 +129,12 @@ def test_peers_are_told_what_is_listened_on_unless_told_otherwise() -> None:
     assert address_for_peers(bound, "2001:db8::1") == Address("2001:db8::1", 4000)
 
 
-def test_address_that_cannot_be_dialled_is_not_advertised() -> None:
-    with pytest.raises(ConfigError, match="no address that a peer can dial"):
+def test_undialable_address_is_not_advertised() -> None:
+    with pytest.raises(ConfigError, match="not an address that a peer can dial"):
         address_for_peers(Address("127.0.0.1", 4000), "0.0.0.0:4000")
 
 
-def test_unspecified_address_is_replaced_by_one_of_an_interface() -> None:
+def test_unspecified_address_is_replaced_by_an_interface_address() -> None:
     try:
         told = address_for_peers(Address(ANY, 4000), None)
     except DaemonError as error:
@@ -145,7 +145,7 @@ def test_unspecified_address_is_replaced_by_one_of_an_interface() -> None:
     assert not is_loopback(told.host)
 
 
-def test_log_lines_carry_the_node_and_key_values() -> None:
+def test_log_lines_include_the_node_name_and_key_value_pairs() -> None:
     stream = io.StringIO()
     log_setup.configure(node="lab-a", log_format="text", level="info", stream=stream)
     log_setup.get_logger().info("peer lost", peer="lab-b", reason="it closed the connection")
@@ -156,7 +156,7 @@ def test_log_lines_carry_the_node_and_key_values() -> None:
     assert 'level=warning node=lab-a event="attempt broken entry=7"' in second
 
 
-def test_journal_learns_how_severe_each_line_is(
+def test_journal_lines_have_a_priority_prefix(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with (tmp_path / "journal").open("w+", encoding="utf-8") as stream:
@@ -170,7 +170,7 @@ def test_journal_learns_how_severe_each_line_is(
             int("boom")
         except ValueError:
             log.exception("node failed")
-        # A terminal or a file that the daemon was sent to instead is for people.
+        # Output redirected to a terminal or a file is human-readable and has no prefix.
         monkeypatch.setenv("JOURNAL_STREAM", f"{found.st_dev}:{found.st_ino + 1}")
         log_setup.configure(node="lab-a", log_format="auto", level="debug", stream=stream)
         log.error("a line")
@@ -179,7 +179,7 @@ def test_journal_learns_how_severe_each_line_is(
     assert begins == ["<7>", "<6>", "<4>", "<3>", "<3>", "tim"]
 
 
-def test_json_log_lines_are_objects_with_the_trace_inside() -> None:
+def test_json_log_lines_are_objects_that_include_the_traceback() -> None:
     stream = io.StringIO()
     log_setup.configure(node="lab-a", log_format="json", level="debug", stream=stream)
     try:

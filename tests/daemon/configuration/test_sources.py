@@ -1,4 +1,4 @@
-"""Settings from all who may tell them: options, variables, the user's file, the system's."""
+"""Sources of settings: options, variables, the user's file and the system file."""
 
 import os
 import re
@@ -24,7 +24,7 @@ from greedw_p2p.errors import ConfigError
 
 @pytest.fixture
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
-    """The places of the user's and the system's file; neither is there yet."""
+    """Paths of the user's and the system settings file; neither exists yet."""
     system = tmp_path / "etc" / "greedw.toml"
     system.parent.mkdir()
     monkeypatch.setattr(sources, "SYSTEM_FILE", system)
@@ -37,7 +37,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
     return user, system
 
 
-def test_option_wins_over_variable_over_user_s_file_over_system_s_over_default(
+def test_precedence_is_option_variable_user_file_system_file_default(
     files: tuple[Path, Path],
 ) -> None:
     user, system = files
@@ -74,7 +74,9 @@ def test_every_setting_has_an_origin(files: tuple[Path, Path]) -> None:
     )
 
 
-def test_named_file_is_read_alone_and_must_be_there(files: tuple[Path, Path]) -> None:
+def test_explicit_settings_file_must_exist_and_is_the_only_one_read(
+    files: tuple[Path, Path],
+) -> None:
     user, _ = files
     user.write_text("log-level = 'debug'", encoding="utf-8")
     other = user.with_name("other.toml")
@@ -86,34 +88,39 @@ def test_named_file_is_read_alone_and_must_be_there(files: tuple[Path, Path]) ->
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected"),
     [
-        ("\nlistn = 'x'", ":2: there is no 'listn'; did you mean 'listen'?"),
-        ("state_dir = '/x'", ":1: there is no 'state_dir'; did you mean 'state-dir'?"),
-        ("[daemon]\nlisten = '::1'", ":1: there is no 'daemon'; there are: state-dir, listen, "),
-        ("qqq = 1", ":1: there is no 'qqq'; there are: "),
-        ("\nlisten = ?", " is no TOML: Invalid value (at line 2, column 10)"),
-        ("\nkeep-checkpoints = 0", ":2: keep-checkpoints '0' is no whole number from 1 to 1000"),
-        ("threads = 'all'", ":1: threads 'all' is no whole number from 1 to 256, nor auto"),
-        ("listen = ['::1']", ":1: listen takes a text, a number, true or false"),
+        ("\nlistn = 'x'", ":2: unknown key 'listn'; did you mean 'listen'?"),
+        ("state_dir = '/x'", ":1: unknown key 'state_dir'; did you mean 'state-dir'?"),
+        ("[daemon]\nlisten = '::1'", ":1: unknown key 'daemon'; valid keys: state-dir, listen, "),
+        ("qqq = 1", ":1: unknown key 'qqq'; valid keys: "),
+        ("\nlisten = ?", " is not valid TOML: Invalid value (at line 2, column 10)"),
+        ("\nkeep-checkpoints = 0", ":2: keep-checkpoints '0' is not an integer from 1 to 1000"),
+        ("threads = 'all'", ":1: threads 'all' is not an integer from 1 to 256 or auto"),
+        ("listen = ['::1']", ":1: listen takes a string, a number, true or false"),
         ("listen = 'example.org'", ":1: listen takes a numeric address and a port, not 'exam"),
         ("advertise = 'example.org'", ":1: advertise takes a numeric address"),
         ("state-dir = ''", ":1: state-dir is empty"),
-        ("state-dir = '~nobody9/x'", ":1: state-dir '~nobody9/x' begins with a home that"),
+        (
+            "state-dir = '~nobody9/x'",
+            ":1: state-dir '~nobody9/x' starts with a home directory that",
+        ),
         ("insecure = 1", ":1: insecure takes true or false, not 1"),
         ("insecure = 'yes'", ":1: insecure takes true or false, not 'yes'"),
     ],
 )
-def test_what_is_wrong_in_a_file_is_told_with_its_line(
-    files: tuple[Path, Path], text: str, words: str
+def test_settings_file_error_is_reported_with_its_line_number(
+    files: tuple[Path, Path], text: str, expected: str
 ) -> None:
     user, _ = files
     user.write_text(text, encoding="utf-8")
-    with pytest.raises(ConfigError, match=re.escape(f"{user}{words}")):
+    with pytest.raises(ConfigError, match=re.escape(f"{user}{expected}")):
         parse_settings([], {})
 
 
-def test_state_directory_of_a_file_begins_at_the_file(files: tuple[Path, Path]) -> None:
+def test_relative_state_directory_is_resolved_against_the_settings_file(
+    files: tuple[Path, Path],
+) -> None:
     user, _ = files
     assert default_state_dir({}).name == "greedw"
     user.write_text("state-dir = 'node'", encoding="utf-8")
@@ -121,7 +128,7 @@ def test_state_directory_of_a_file_begins_at_the_file(files: tuple[Path, Path]) 
     assert default_state_dir({"GREEDW_STATE_DIR": "/srv/node"}) == Path("/srv/node")
 
 
-def test_variable_that_nobody_reads_is_told_with_the_one_that_may_be_meant() -> None:
+def test_unknown_variable_is_reported_with_a_suggestion() -> None:
     environment = {
         "GREEDW_NMAE": "attic", "GREEDW_PORT_7946_TCP": "tcp://10.0.0.1", "GREEDW_EMPTY": "",
         "GREEDW_NAME": "attic", "GREEDW_CONFIG": os.devnull, "HOME": "/root",
@@ -132,7 +139,7 @@ def test_variable_that_nobody_reads_is_told_with_the_one_that_may_be_meant() -> 
     ]
 
 
-def test_variables_of_greedw_that_are_no_settings_are_known() -> None:
+def test_internal_variables_are_not_reported_as_unknown() -> None:
     used = {
         CONFIG_VARIABLE, DIE_WITH_PARENT, LAB_VARIABLE, FAULT_VARIABLE, TAG_VARIABLE,
     }  # fmt: skip
@@ -140,7 +147,7 @@ def test_variables_of_greedw_that_are_no_settings_are_known() -> None:
     assert list(sources.unknown_variables(list(all_settings()), environment)) == []
 
 
-def test_home_of_another_user_has_no_say(
+def test_inaccessible_home_directory_supplies_no_settings_file(
     files: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(_: Path) -> bool:

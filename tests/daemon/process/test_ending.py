@@ -3,7 +3,7 @@ import signal
 from greedw_daemon.process.shutdown import Shutdown
 
 
-def test_signal_during_a_restart_ends_the_daemon_for_good_and_a_second_one_at_once() -> None:
+def test_signal_cancels_a_restart_and_a_second_signal_forces_shutdown() -> None:
     ending = Shutdown()
     ending.restart()
     ending._handle_signal(signal.SIGTERM)

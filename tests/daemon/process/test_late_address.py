@@ -1,4 +1,4 @@
-"""A daemon that is started before its machine has an address, in a network of its own."""
+"""A daemon started before its machine has an address, in its own network namespace."""
 
 import contextlib
 import os
@@ -18,7 +18,7 @@ from greedw_p2p.errors import DaemonError
 
 WAIT_S = 60.0
 WATCHDOG_S = 30
-"""The unit's."""
+"""The watchdog timeout of the systemd unit."""
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0
@@ -30,9 +30,9 @@ pytestmark = pytest.mark.skipif(
 
 
 MOVED = """
-from greedw_daemon.network.addresses import moved_address
+from greedw_daemon.network.addresses import replacement_address
 from greedw_p2p.config import Address
-print(moved_address(Address("0.0.0.0", 7946), None, Address("198.18.0.5", 7946)))
+print(replacement_address(Address("0.0.0.0", 7946), None, Address("198.18.0.5", 7946)))
 """
 
 
@@ -49,7 +49,7 @@ with socket.create_server(("", 7946)):
 
 
 class Machine:
-    """A network namespace with one cable, and the daemon that runs in it."""
+    """A network namespace with one veth pair, and the daemon that runs in it."""
 
     def __init__(self, folder: Path, holder: int, notified: socket.socket) -> None:
         self.state_dir = folder / "a"
@@ -88,7 +88,7 @@ class Machine:
         return ControlClient(self.state_dir, WAIT_S).call(name, **arguments)
 
     def expect(self, line: str) -> float:
-        """Wait until the service manager is told that; return how long no sign of life came."""
+        """Wait for a notification; return the longest gap between watchdog keepalives."""
         longest_s, heard_s = 0.0, time.monotonic()
         while line not in (told := self.notified.recv(4096).decode()):
             if told == "WATCHDOG=1":
@@ -122,7 +122,7 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 
 
 @pytest.mark.slow
-def test_daemon_waits_for_its_address_and_says_so(machine: Machine) -> None:
+def test_daemon_waits_for_its_address_and_reports_the_wait(machine: Machine) -> None:
     with machine.daemon("--listen", "0.0.0.0:7946") as daemon:
         machine.expect("READY=1")
         machine.expect("STATUS=waiting for an address: no interface has an IPv4 address for peers")
@@ -130,18 +130,19 @@ def test_daemon_waits_for_its_address_and_says_so(machine: Machine) -> None:
         assert (status["state"], status["prepared"]) == ("unprepared", False)
         (concern,) = status["concerns"]
         assert "no interface has an IPv4 address" in concern["text"]
-        with pytest.raises(DaemonError, match="still waits for an address") as refused:
+        with pytest.raises(DaemonError, match="still waiting for an address") as refused:
             machine.call("init", name="lab")
         assert refused.value.exit_code == 4
-        daemon.send_signal(signal.SIGHUP)  # settings are read again, and nothing ends
+        daemon.send_signal(signal.SIGHUP)  # reloads the settings and does not stop the daemon
         machine.ip("address", "add", "198.18.0.5/24", "dev", "eth0")
-        # The manager believes it ready all the time, and would end a daemon that is silent now.
-        assert machine.expect("STATUS=in no cluster yet") < WATCHDOG_S / 2
+        # The service manager already considers the daemon ready and would kill it without
+        # keepalives.
+        assert machine.expect("STATUS=not in a cluster yet") < WATCHDOG_S / 2
         assert machine.call("status")["address"] == "198.18.0.5:7946"
         machine.call("init", name="lab")
         daemon.terminate()
         assert daemon.wait(WAIT_S) == 0
-    # The next start is told nothing, and comes back where the node was: here at no address yet.
+    # Without options, the next start reuses the saved listen address and waits again.
     machine.ip("address", "flush", "dev", "eth0")
     with machine.daemon() as daemon:
         machine.expect("STATUS=waiting for an address")
@@ -151,11 +152,11 @@ def test_daemon_waits_for_its_address_and_says_so(machine: Machine) -> None:
         assert daemon.wait(WAIT_S) == 0
 
 
-def test_port_in_use_is_told_before_the_wait_for_an_address(machine: Machine) -> None:
+def test_port_in_use_is_reported_before_waiting_for_an_address(machine: Machine) -> None:
     assert "0.0.0.0:7946: the port is in use" in machine.says(PORT_IN_USE, str(machine.state_dir))
 
 
-def test_node_keeps_its_address_while_there_is_none_and_moves_to_another_one(
+def test_node_keeps_its_address_until_the_machine_has_a_different_one(
     machine: Machine,
 ) -> None:
     machine.ip("address", "add", "198.18.0.5/24", "dev", "eth0")

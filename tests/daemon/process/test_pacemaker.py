@@ -4,14 +4,14 @@ from hypothesis import strategies as st
 from greedw_daemon.process.tick_loop import TICK_S, TickScheduler
 
 
-def test_tick_in_time_has_no_lag_and_the_next_is_one_interval_later() -> None:
+def test_punctual_tick_has_no_lag_and_the_next_is_one_interval_later() -> None:
     pacemaker = TickScheduler(100.0, 500.0)
     assert pacemaker.advance(100.0, 500.0) == 0
     assert pacemaker.next_tick_s == 100.0 + TICK_S
     assert pacemaker.advance(100.0 + TICK_S, 500.0 + TICK_S) == 0
 
 
-def test_stopped_process_sees_for_how_long_and_makes_up_for_no_tick() -> None:
+def test_stopped_process_measures_the_pause_and_skips_missed_ticks() -> None:
     pacemaker = TickScheduler(100.0, 500.0)
     pacemaker.advance(100.0, 500.0)
     assert pacemaker.advance(110.0 + TICK_S, 510.0 + TICK_S) == 10_000_000
@@ -24,7 +24,7 @@ def test_stopped_process_sees_for_how_long_and_makes_up_for_no_tick() -> None:
     )
 
 
-def test_suspended_machine_is_seen_although_the_loop_s_clock_stood_still() -> None:
+def test_machine_suspend_is_detected_although_the_loop_clock_did_not_advance() -> None:
     pacemaker = TickScheduler(100.0, 500.0)
     pacemaker.advance(100.0, 500.0)
     lag_us = pacemaker.advance(100.0 + TICK_S, 500.0 + TICK_S + 3600.0)
@@ -33,7 +33,7 @@ def test_suspended_machine_is_seen_although_the_loop_s_clock_stood_still() -> No
 
 
 @given(steps=st.lists(st.tuples(st.floats(0, 100), st.floats(0, 100)), max_size=30))
-def test_lag_is_never_negative_and_the_next_tick_never_in_the_past_for_long(
+def test_lag_is_never_negative_and_the_next_tick_is_within_one_interval(
     steps: list[tuple[float, float]],
 ) -> None:
     now_s, boot_s = 10.0, 20.0

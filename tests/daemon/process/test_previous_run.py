@@ -1,4 +1,4 @@
-"""A daemon with port 0 returns to its previous ports, and knows whether it was upgraded."""
+"""A daemon on port 0 reuses its previous ports and detects whether it was upgraded."""
 
 import asyncio
 

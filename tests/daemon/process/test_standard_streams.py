@@ -1,4 +1,4 @@
-"""A daemon whose starter gives it no standard streams, as some cron jobs and scripts do."""
+"""A daemon started with closed standard streams, as by some cron jobs and scripts."""
 
 import subprocess
 import sys

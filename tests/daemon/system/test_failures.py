@@ -1,4 +1,4 @@
-"""What raises where nothing should: the rest goes on, and it is said, once."""
+"""Unexpected exceptions are reported once and do not stop the rest of the daemon."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -26,7 +26,7 @@ WAIT_S = 10.0
 
 
 def run(test: Callable[[FailureTracker], Coroutine[Any, Any, None]]) -> FailureTracker:
-    """Run a test in a loop whose failures are noted, as a daemon's are."""
+    """Run a test in an event loop whose failures are tracked, as in a daemon."""
     failures = FailureTracker()
 
     async def noted() -> None:
@@ -38,7 +38,7 @@ def run(test: Callable[[FailureTracker], Coroutine[Any, Any, None]]) -> FailureT
 
 
 class Broken:
-    """Wishes that cannot be read; says when that was tried three times."""
+    """Throttle settings that raise when read, and set an event on the third read."""
 
     share, share_hours = 100, None
 
@@ -51,10 +51,10 @@ class Broken:
         self.asked += 1
         if self.asked == 3:
             self.thrice.set()
-        raise RuntimeError("no such wish")
+        raise RuntimeError("no such setting")
 
 
-def test_next_tick_comes_whatever_a_part_of_one_meets_and_it_is_logged_once(
+def test_tick_loop_continues_after_a_step_raises_and_logs_the_error_once(
     capsys: pytest.CaptureFixture[str],
 ):
     log_setup.configure(node="a", log_format="text", level="info")
@@ -63,7 +63,7 @@ def test_next_tick_comes_whatever_a_part_of_one_meets_and_it_is_logged_once(
     async def test(_: FailureTracker):
         broken = Broken()
         metrics = Metrics(EventFeed())
-        parts = {"failing": lambda: 1 // 0, "going on": lambda: seldom.append(1)}
+        parts = {"failing": lambda: 1 // 0, "working": lambda: seldom.append(1)}
         pulse = TickLoop(lambda: None, CpuThrottle(broken), Notifier({}), metrics, parts)
         pulse.start()
         await broken.thrice.wait()
@@ -72,14 +72,14 @@ def test_next_tick_comes_whatever_a_part_of_one_meets_and_it_is_logged_once(
     concerns = run(test).health_warnings()
     assert seldom == [1]
     assert [concern.subject for concern in concerns] == ["internal"] * 2
-    assert "looking at the load: RuntimeError('no such wish') (3 times)" in concerns[0].text
+    assert "checking the load: RuntimeError('no such setting') (3 times)" in concerns[0].text
     assert "failing: ZeroDivisionError" in concerns[1].text
     log = capsys.readouterr().err
     assert log.count('event="internal error"') == 2
     assert log.count("Traceback") == 2
 
 
-def test_sampling_goes_on_after_a_sample_that_failed():
+def test_sampling_continues_after_a_failed_sample():
     asked = 0
     again = asyncio.Event()
 
@@ -103,7 +103,7 @@ def test_sampling_goes_on_after_a_sample_that_failed():
     assert asked == 3
 
 
-def test_task_and_callback_that_raise_are_told_and_what_nobody_heard_is_only_logged():
+def test_task_and_callback_errors_warn_but_future_errors_are_only_logged():
     async def fail() -> None:
         raise ValueError("of a task")
 
@@ -123,7 +123,7 @@ def test_task_and_callback_that_raise_are_told_and_what_nobody_heard_is_only_log
     assert "KeyError" in second.text
 
 
-def test_concerns_are_bounded_and_end_when_nothing_failed_for_long():
+def test_health_warnings_are_bounded_and_expire():
     now_s = 0.0
     failures = FailureTracker(lambda: now_s)
     for number in range(2 * KINDS_MAX):
@@ -134,7 +134,7 @@ def test_concerns_are_bounded_and_end_when_nothing_failed_for_long():
     assert failures.health_warnings() == ()
 
 
-def test_carry_on_returns_and_leaves_cancellation_alone():
+def test_run_isolated_catches_errors_but_propagates_cancellation():
     async def test(_: FailureTracker):
         def cancelled() -> None:
             raise asyncio.CancelledError

@@ -10,7 +10,7 @@ from greedw_daemon.system.notify import Notifier
 
 @pytest.fixture(params=["path", "abstract"])
 def manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[socket.socket, str]]:
-    """A service manager's socket, and how NOTIFY_SOCKET names it."""
+    """A service manager's socket and its NOTIFY_SOCKET value."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         if request.param == "path":
             name = str(tmp_path / "notify")
@@ -47,7 +47,7 @@ def test_watchdog_of_another_process_is_not_fed(manager: tuple[socket.socket, st
 
 
 @pytest.mark.parametrize("name", ["", "relative/path", "/nowhere/notify", "@nobody-listens"])
-def test_manager_that_is_not_there_disturbs_nothing(name: str) -> None:
+def test_missing_service_manager_causes_no_error(name: str) -> None:
     notifier = Notifier({"NOTIFY_SOCKET": name, "WATCHDOG_USEC": "soon"})
     assert notifier.watchdog_s is None
     notifier.ready()
@@ -55,7 +55,7 @@ def test_manager_that_is_not_there_disturbs_nothing(name: str) -> None:
     notifier.close()
 
 
-def test_manager_that_does_not_read_does_not_block(tmp_path: Path) -> None:
+def test_service_manager_that_does_not_read_does_not_block_the_notifier(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind(str(tmp_path / "notify"))
         notifier = Notifier({"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "1000"})
