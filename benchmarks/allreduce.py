@@ -1,13 +1,13 @@
-"""Times greedw's all-reduce beside others on the same shaped networks, in alternation.
+"""Compare greedw's all-reduce with other implementations on emulated networks.
 
     python benchmarks/allreduce.py homogeneous8 one_slow8 --peer-python peers/bin/python
     python benchmarks/allreduce.py --bytes 6.65MB --peers gloo --output result
 
-Needs root and iproute2. Each topology (by default all that are in benchmarks/network/topologies, or
-files) is brought up once. One daemon starts in each node, they form a cluster, and when the links
-are measured, blocks follow in turn: greedw, gloo, Open MPI, greedw, ... In a block a program does a
-few repetitions of each size. Writes OUTPUT.json, OUTPUT.md, and OUTPUT.svg where matplotlib is at
-hand; docs/benchmarks.md says what is measured and how.
+Needs root and iproute2. Each topology (a name or a file; by default all in
+benchmarks/network/topologies) is set up once, with one daemon per node. Once the cluster has
+measured its links, the programs run in alternating blocks: greedw, gloo, Open MPI, greedw, ... A
+block has a few repetitions of each size. Writes OUTPUT.json, OUTPUT.md and, if matplotlib is
+installed, OUTPUT.svg. docs/benchmarks.md describes the method.
 """
 
 import argparse
@@ -35,18 +35,18 @@ from report import output_path
 PLOT: Final = Path(__file__).parent / "plot.py"
 BYTES: Final = ("0.8MB", "6.65MB", "100MB")
 LARGE_BYTES: Final = 50_000_000
-"""From here on there are fewer repetitions."""
+"""Minimum size that uses ``--large-repetitions``."""
 
 BLOCKS: Final = 4
 LARGE_BLOCKS: Final = 2
-"""Each block of greedw warms up with three rounds, which take long at these sizes."""
+"""Fewer blocks for large sizes, because each block of greedw has three warm-up rounds."""
 
 LINKS_S: Final = 60.0
-"""Limit of the measuring of links before a block."""
+"""Maximum wait for link measurements before a block."""
 
 
 class Bench:
-    """One topology that is up, with a cluster in it."""
+    """The measurements on one running topology and its cluster."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Bench:
         options: argparse.Namespace,
         failures: dict[str, str],
     ) -> None:
-        """Note what to do; a program that fails is left out from then on, and noted."""
+        """Store the setup. A program that fails is recorded in ``failures`` and then skipped."""
         self._failures = failures
         self._bed = bed
         self._cluster = cluster
@@ -66,7 +66,7 @@ class Bench:
         self._watch: machine.MemoryWatch | None = None
 
     def run(self, programs: Sequence[str]) -> list[Case]:
-        """Do all blocks; return what was measured, by size."""
+        """Run all blocks and return the results for each size."""
         if GREEDW in programs:
             self._watch = machine.MemoryWatch(self._bed.node_count, self._cluster.processes)
         able = list(programs)
@@ -79,7 +79,7 @@ class Bench:
                 except (CommandError, DaemonError, peers.PeerError) as error:
                     able.remove(program)
                     note(self._failures, program, self._bed.topology, error)
-                    if program == GREEDW:  # its job may go on, and disturb the others
+                    if program == GREEDW:  # its job might keep running and disturb the others
                         self._cluster.close()
                 else:
                     self._tell(block, program, work, time.monotonic() - begin_s)
@@ -92,7 +92,7 @@ class Bench:
             self._run_peer(program, work)
 
     def _repetitions(self, block: int) -> dict[int, int]:
-        """Return how many of each size belong to a block."""
+        """Return the number of repetitions of each size in a block."""
         options = self._options
         parts: dict[int, int] = {}
         for nbytes in options.bytes:
@@ -154,7 +154,7 @@ class Bench:
 
 
 def note(failures: dict[str, str], program: str, topology: Topology, error: Exception) -> None:
-    """Keep why a program failed on a topology, and say it."""
+    """Record and print why a program failed on a topology."""
     hint = error.hint if isinstance(error, DaemonError) else ""
     tell("\n".join(filter(None, [f"{topology.name}, {program} failed: {error}", hint])))
     failures[f"{program} on {topology.name}"] = str(error).partition("\n")[0].rstrip(":")
@@ -166,7 +166,7 @@ def measure(
     options: argparse.Namespace,
     failures: dict[str, str],
 ) -> list[Case]:
-    """Bring a topology up, with a cluster if greedw is to run, and measure all programs."""
+    """Set up a topology, with a cluster if greedw takes part, and measure all programs."""
     tell(f"{topology.name}: {topology.about}")
     able = list(programs)
     with Bed(topology) as bed, BedCluster(bed, encrypts=options.encrypted) as cluster:
@@ -181,22 +181,22 @@ def measure(
 
 
 def form(topology: Topology, cluster: BedCluster) -> None:
-    """Let the daemons form a cluster, and say how much they know of their links."""
+    """Form the cluster and print how many of its links are measured."""
     quiet_s = cluster.form(LINKS_S)
     told = cluster.topology()
     links = f"{told['links_known']} of {told['links_wanted']} links measured"
-    tell(f"{topology.name}: {links}, quiet after {quiet_s:.0f} s")
+    tell(f"{topology.name}: {links}, stable after {quiet_s:.0f} s")
 
 
 def write(run: Run, output: Path) -> None:
-    """Write what is known so far, as data and as a table."""
+    """Write the results so far as JSON and Markdown."""
     text = msgspec.json.format(msgspec.json.encode(run), indent=1)
     output.with_suffix(".json").write_bytes(text + b"\n")
     output.with_suffix(".md").write_text(results.markdown(run), encoding="utf-8")
 
 
 def draw(output: Path, pythons: Sequence[str]) -> None:
-    """Draw the picture with the first interpreter that has matplotlib."""
+    """Plot the results with the first interpreter that has matplotlib."""
     files = [str(output.with_suffix(suffix)) for suffix in (".json", ".svg")]
     reason = ""
     for python in pythons:
@@ -206,11 +206,11 @@ def draw(output: Path, pythons: Sequence[str]) -> None:
             tell(f"wrote {files[1]}")
             return
         reason = done.stderr.strip().rpartition("\n")[2]
-    tell(f"no picture, matplotlib is missing or failed: {reason}")
+    tell(f"no plot, because matplotlib is missing or failed: {reason}")
 
 
 def parse() -> argparse.Namespace:
-    """Read the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -218,14 +218,14 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--bytes", nargs="+", default=list(BYTES), metavar="SIZE")
     parser.add_argument("--repetitions", type=int, default=7)
     parser.add_argument(
-        "--large-repetitions", type=int, default=3, help="from 50 MB on (default: %(default)s)"
+        "--large-repetitions", type=int, default=3, help="for 50 MB and more (default: %(default)s)"
     )
     parser.add_argument("--blocks", type=int, default=BLOCKS)
-    parser.add_argument("--peers", default=f"{GREEDW},gloo,openmpi", help="what runs, in turn")
+    parser.add_argument("--peers", default=f"{GREEDW},gloo,openmpi", help="programs to compare")
     parser.add_argument("--peer-python", default=sys.executable, metavar="PYTHON")
     parser.add_argument("--plan", default="auto", help="greedw's (default: %(default)s)")
     parser.add_argument(
-        "--encrypted", action="store_true", help="let greedw speak TLS, as it does between machines"
+        "--encrypted", action="store_true", help="run greedw over TLS, as between real machines"
     )
     parser.add_argument("--output", type=output_path, default=Path("allreduce"))
     options = parser.parse_args()
@@ -236,14 +236,14 @@ def parse() -> argparse.Namespace:
     options.peers = options.peers.split(",")
     if unknown := [name for name in options.peers if name not in (GREEDW, *peers.NAMES)]:
         known = ", ".join((GREEDW, *peers.NAMES))
-        parser.error(f"--peers: there is no {unknown[0]}; choose from {known}")
+        parser.error(f"--peers: unknown program {unknown[0]}; choose from {known}")
     if min(options.repetitions, options.large_repetitions, options.blocks) < 1:
         parser.error("repetitions and blocks must be at least 1")
     return options
 
 
 def main() -> int:
-    """Measure, write, draw."""
+    """Run the benchmark and write the results."""
     options = parse()
     prepare_process()
     try:
@@ -255,7 +255,7 @@ def main() -> int:
         counts = f"{options.repetitions} repetitions ({options.large_repetitions} from 50 MB on)"
         where, counts = machine_info(), f"{counts} in {options.blocks} blocks"
         if options.encrypted:
-            counts += ", greedw by TLS"
+            counts += ", greedw over TLS"
         run = Run(where, counts, cases, missing, failures)
         for topology in topologies:
             cases += measure(topology, programs, options, failures)

@@ -1,21 +1,21 @@
-"""Trains with all machines, as greedw chooses to, and with the best of them alone.
+"""Compare training on a whole cluster with training on its best machine alone.
 
     python benchmarks/alone.py three hetero8 two_sites8 equal4
     python benchmarks/alone.py three --models "benchmarks/models/wide.py --epochs 10"
 
-It needs root and iproute2. On each shaped network there are two clusters: one of all nodes, and one
-of node 0 alone, which is as fast as any. They take turns to train each model with default options,
-and all machines should take no longer. On equal4 they should also have 0.8 of the sum of their
-speeds where computing dominates.
+Needs root and iproute2. Each emulated network has two clusters: one of all nodes, and one of only
+node 0, which is among the fastest. They alternate in training each model with default options. The
+whole cluster should be no slower, apart from a start-up cost. On equal4, a compute-bound job should
+also reach a scaling efficiency of 0.8.
 
-A time is that from typing the command until the job is finished there, loading included; when a
-quorum has the result is told beside it. Node 0 has a core of its own in both clusters, as a machine
-would, and the others share the rest: so they load more slowly than machines would. Where node 0 is
-slowed down itself, all share all cores.
+A time runs from the command until the job has finished on node 0, loading included. The time until
+a quorum has the result is reported separately. In both clusters node 0 has its own core and the
+other nodes share the remaining cores, so they load more slowly than real machines would. If node 0
+is itself slowed down, all nodes share all cores.
 
-A shared host's speed changes from minute to minute by more than is to be seen here. So where one
-machine has trained alone, the ratio is also given at equal speed: as if the rounds of all
-had taken as long to compute as those of the one.
+The speed of a shared host varies by more than the effect being measured. For jobs in single-node
+mode, the ratio is therefore also given at equal speed: as if both runs had spent the same time
+computing.
 """
 
 import argparse
@@ -47,7 +47,7 @@ COMPUTES_MOST: Final = f"{MNIST_CNN} --epochs 2 --batch 512"
 ORDERS: Final = {
     "equal4": (MNIST_2NN, f"{MNIST_CNN} --epochs 1", COMPUTES_MOST, f"{TEXT_CNN} --epochs 1")
 }
-"""Where machines are so slow that all epochs would take an hour."""
+"""Shorter jobs for topologies on which the default epochs would take an hour."""
 
 LINKS_S: Final = 60.0
 START_S: Final = 300.0
@@ -65,7 +65,7 @@ EVERYBODY: Final = "all"
 
 
 class Trained(msgspec.Struct, frozen=True):
-    """One training: until its start in the log, its end, its end in the log; what it computed."""
+    """One job's times until it started, finished and was committed, and its compute time."""
 
     loaded_s: float
     took_s: float
@@ -76,22 +76,22 @@ class Trained(msgspec.Struct, frozen=True):
 
 
 class Compared(msgspec.Struct, frozen=True):
-    """A model on one network: for each turn, by the best machine alone and by all."""
+    """Pairs of runs of one job on one network: the best machine alone, then all machines."""
 
     topology: str
     order: str
     turns: list[tuple[Trained, Trained]]
     speeds: float
-    """The sum of all speeds, where that of the best machine is 1."""
+    """Sum of the nodes' speeds, relative to the best machine."""
 
     @property
     def ratio(self) -> float:
-        """How many times as long all of them took."""
+        """Median time of all machines divided by that of the best machine."""
         return median(every.took_s / one.took_s for one, every in self.turns)
 
     @property
     def steady_ratio(self) -> float | None:
-        """The same had the host kept its speed; None where rounds were shared."""
+        """The time ratio at equal host speed, or None if all nodes computed."""
         if any(every.trainers == EVERYBODY for _, every in self.turns):
             return None
         return median(
@@ -101,19 +101,19 @@ class Compared(msgspec.Struct, frozen=True):
 
     @property
     def used(self) -> float:
-        """How much of the sum of all speeds has come of it, once the job was loaded."""
+        """Scaling efficiency: the speedup after loading, divided by the sum of the speeds."""
         gains = ((a.took_s - a.loaded_s) / (b.took_s - b.loaded_s) for a, b in self.turns)
         return median(gains) / self.speeds
 
     @property
     def is_met(self) -> bool:
-        """Tell whether it was as fast as it should be."""
+        """Whether the goals are met."""
         is_enough = self.order != COMPUTES_MOST or self.used >= SHARED_GOAL
         alone_s = median(one.took_s for one, _ in self.turns)
         return is_enough and (self.steady_ratio or self.ratio) <= GOAL + STARTUP_S / alone_s
 
     def row(self) -> list[str]:
-        """Return its cells of a table."""
+        """Return the table row."""
         sides, steady = zip(*self.turns, strict=True), self.steady_ratio
         return [
             self.topology,
@@ -138,10 +138,10 @@ HEAD: Final = (
 
 
 def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> Trained:
-    """Train a model, and wait until all machines have it: the next turn is to be undisturbed.
+    """Run a job and wait until all members have its result, so the next run is undisturbed.
 
     Raises:
-        CommandError: it could not be trained, or took too long.
+        CommandError: the job failed or timed out.
     """
     before_s = [_computed_s(daemon) for daemon in cluster.daemons]
     asked_s = time.time()
@@ -150,27 +150,27 @@ def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> Traine
     while True:
         job = first.newest_job()
         if not job or time.monotonic() > deadline_s or job["state"] in {"failed", "paused"}:
-            raise CommandError(f"{order} was not trained: {job}")
+            raise CommandError(f"{order} did not finish: {job}")
         if job["state"] == "finished" and len(job["digests"]) == len(cluster.daemons):
             break
         time.sleep(LOOK_S)
     loaded_s, took_s, agreed_s = (when_s - asked_s for when_s in job_times_s(first))
     each_s = [_computed_s(d) - s for d, s in zip(cluster.daemons, before_s, strict=True)]
     names = [d.name for d, s in zip(cluster.daemons, each_s, strict=True) if s > sum(each_s) / 20]
-    # What a slower machine has computed counts as long as the best one would have taken.
+    # Scale each node's compute time to the speed of the best machine.
     computed_s = sum(s * slowdowns[0] / slow for s, slow in zip(each_s, slowdowns, strict=False))
     trainers = EVERYBODY if len(names) == len(each_s) > 1 else ", ".join(names)
     return Trained(loaded_s, took_s, agreed_s, computed_s, job["accuracy"], trainers)
 
 
 def _computed_s(daemon: DaemonProcess) -> float:
-    return daemon.status()["totals"]["compute_us"] / 1e6
+    return float(daemon.status()["totals"]["compute_us"]) / 1e6
 
 
 def job_times_s(daemon: DaemonProcess) -> tuple[float, float, float]:
-    """Return when the newest job entered the log, was finished at a daemon, and ended in the log.
+    """Return when the newest job started, finished on the daemon, and ended in the log.
 
-    That is read from the daemon's own log: to ask all the time would slow it.
+    The times come from the daemon's log file, because frequent polling would slow the daemon down.
     """
     told = re.findall(r'timestamp=(\S+) .*event="job (\w+)".* job=(\S+)', daemon.log())
     job = told[-1][2]
@@ -179,7 +179,7 @@ def job_times_s(daemon: DaemonProcess) -> tuple[float, float, float]:
 
 
 def set_apart(cluster: BedCluster) -> None:
-    """Give node 0 a core, and the others the rest, before they start."""
+    """Pin node 0 to one core and all other nodes to the rest. Call before they start."""
     first, *rest = map(str, sorted(os.sched_getaffinity(0)))
     for number, daemon in enumerate(cluster.daemons):
         cores = ",".join(rest) if number and rest else first
@@ -187,7 +187,7 @@ def set_apart(cluster: BedCluster) -> None:
 
 
 def compare(topology: Topology, models: Sequence[str], turns: int, for_s: float) -> list[Compared]:
-    """Bring a network up, and train on it with one node and with all."""
+    """Set up a network and train on one node and on all nodes."""
     tell(f"{topology.name}: {topology.about}")
     slowdowns = [1 / (node.cores or 1.0) for node in topology.nodes]
     speeds = sum(slowdowns[0] / slowdown for slowdown in slowdowns)
@@ -209,7 +209,7 @@ def compare(topology: Topology, models: Sequence[str], turns: int, for_s: float)
             set_apart(everybody)
         one.form(LINKS_S)
         everybody.form(LINKS_S)
-        one.command(0, "warm", timeout_s=START_S)  # or the first turn would compile
+        one.command(0, "warm", timeout_s=START_S)  # otherwise the first run would compile
         for case in found:
             until_s = time.monotonic() + for_s
             while len(case.turns) < turns and time.monotonic() < until_s:
@@ -220,7 +220,7 @@ def compare(topology: Topology, models: Sequence[str], turns: int, for_s: float)
 
 
 def parse() -> argparse.Namespace:
-    """Read the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -228,19 +228,25 @@ def parse() -> argparse.Namespace:
     parser.add_argument(
         "--models", default=",".join(training_kinds()), metavar="A,B", help="as for greedw train"
     )
-    parser.add_argument("--turns", type=int, default=9, help="of each, if they are short")
-    parser.add_argument("--seconds", type=float, default=60, help="after which no turn begins")
-    parser.add_argument("--output", type=output_path, help="a file for all figures, as JSON")
+    parser.add_argument(
+        "--turns", type=int, default=9, help="maximum number of runs of each variant"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=60, help="start no further run of a job after this time"
+    )
+    parser.add_argument("--output", type=output_path, help="JSON file for all results")
     options = parser.parse_args()
     options.models = options.models.split(",")
     for model in (order.partition(" ")[0] for order in options.models):
         if model not in training_kinds() and not Path(model).is_file():
-            parser.error(f"--models: {model} is no file, and none of {', '.join(training_kinds())}")
+            parser.error(
+                f"--models: {model} is neither a file nor one of {', '.join(training_kinds())}"
+            )
     return options
 
 
 def main() -> int:
-    """Measure and print."""
+    """Run the benchmark and print the table."""
     options = parse()
     prepare_process()
     try:

@@ -1,11 +1,11 @@
-"""Shows what it costs to compute a share in blocks, so that other nodes can take some of them.
+"""Measure the cost of computing a share in stealable blocks.
 
     python benchmarks/blocks.py mnist-cnn mnist-2nn --samples 128,256,384
     python benchmarks/blocks.py pagerank:EDGES --samples 500 --blocks 2,8
 
-One process computes the same share in turn: at once, in blocks whose sums are added as a worker
-does it, and in the same blocks without the additions. It prints the processor time of a share
-at once, and how much more the others take.
+One process computes the same share in three alternating variants: in one piece, in blocks whose
+gradients are added as in a worker, and in blocks without the additions. Prints the CPU time in one
+piece and the extra time of the other variants.
 """
 
 import argparse
@@ -33,11 +33,11 @@ HEAD: Final = ("job", "share", "blocks", "in one piece", "extra in blocks", "wit
 
 
 def main() -> int:
-    """Do what the command line says."""
+    """Run the benchmark and print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("jobs", nargs="+", help="kinds of training, or pagerank:FILE")
-    parser.add_argument("--samples", default="128,256,384", help="sizes of shares")
-    parser.add_argument("--blocks", default="8", help="blocks of each")
+    parser.add_argument("jobs", nargs="+", help="built-in models, or pagerank:FILE")
+    parser.add_argument("--samples", default="128,256,384", help="share sizes")
+    parser.add_argument("--blocks", default="8", help="numbers of blocks per share")
     parser.add_argument("--turns", type=int, default=TURNS)
     options = parser.parse_args()
     threadpool_limits(1)
@@ -54,7 +54,7 @@ def main() -> int:
 
 
 class _Share:
-    """The first samples of a round, and how they may be computed."""
+    """The first samples of a round, with one method for each variant."""
 
     def __init__(self, job: Job, samples: int, blocks: int) -> None:
         self.samples, self.blocks = samples, blocks
@@ -109,7 +109,7 @@ def _told(share: _Share, turns: int) -> list[str]:
         for rival, found in zip(rivals, times, strict=True):
             began = time.thread_time_ns()
             rival()
-            if turn:  # the first one warms up
+            if turn:  # the first run is a warm-up
                 found.append(time.thread_time_ns() - began)
     whole, *others = times
     extras = [
@@ -122,7 +122,7 @@ def _told(share: _Share, turns: int) -> list[str]:
 
 
 def _nobody_waits(bucket: int) -> None:
-    """Take the news of a bucket that nobody sends."""
+    """Ignore the notification that a bucket is ready."""
 
 
 if __name__ == "__main__":

@@ -1,16 +1,17 @@
-"""Changes a network while greedw works on it, and tells how soon its plans follow.
+"""Measure how quickly plans adapt when the bandwidth changes during a job.
 
     python benchmarks/changes.py
     python benchmarks/changes.py node --bytes 6.65MB --output changes
 
-Two scenes, each with a cluster of its own on a shaped network (root and iproute2 are needed):
+Needs root and iproute2. Each scenario has its own cluster, and starts with 60 rounds on a stable
+network:
 
-- node: homogeneous8. 60 quiet rounds; the node that has most neighbours in the plan falls from 200
-  to 20 Mbit and comes back.
-- cut: two_sites8. 60 quiet rounds; the link between the sites is halved and comes back.
+- node: on homogeneous8, the node with the most neighbors in the plan drops from 200 to 20 Mbit/s
+  and returns.
+- cut: on two_sites8, the bandwidth between the sites is halved and restored.
 
-Each round is printed with its time, the plan it had, and why the plan changed; a table in the end.
-Writes OUTPUT.json.
+Prints each round's time and plan, the reason for each plan change, and a final table. Writes
+OUTPUT.json.
 """
 
 import argparse
@@ -39,11 +40,11 @@ from network.following import (
 )
 from network.rounds import BackgroundJob, PlanNews, Round
 from network.topology import TopologyError, bound, load
-from report import failed, output_path, table
+from report import failed, output_path, spread, table
 
 LINKS_S: Final = 60.0
 SETTLE_ROUNDS: Final = 15
-"""Rounds that a new job may take to know its network, before the quiet ones are counted."""
+"""Warm-up rounds in which a new job measures its network."""
 
 WATCHED_ROUNDS: Final = 15
 """Rounds after each change."""
@@ -51,7 +52,7 @@ WATCHED_ROUNDS: Final = 15
 START_S: Final = 120.0
 ROUND_S: Final = 5.0
 BOUNDS: Final = 8.0
-HEAD: Final = ("change", "detected after", "recovered after", "plan changes")
+HEAD: Final = ("change", "detected after", "recovered after", "plan changes", "round")
 GOALS: Final = (
     f"Goals: recovery within {FOLLOW_ROUNDS_MAX} rounds, and at most {FLAPS_MAX} plan changes on a"
     " stable network."
@@ -60,11 +61,11 @@ GOALS: Final = (
 
 @dataclass(frozen=True)
 class Change:
-    """One thing that happens to the network."""
+    """One change of the network."""
 
     what: str
     make: Callable[[Bed, int], None]
-    """Given the node that has most to do in the plan of the quiet rounds."""
+    """Applies the change, given the number of the busiest node in the stable plan."""
 
 
 def _set_node(mbit: float) -> Callable[[Bed, int], None]:
@@ -76,7 +77,7 @@ def _set_cut(mbit: float) -> Callable[[Bed, int], None]:
 
 
 def busiest(topology: Mapping[str, Any]) -> str:
-    """Return the name of the node with most neighbours: one whose fall asks for another plan."""
+    """Return the name of the node with the most neighbors, whose slowdown needs a new plan."""
     edges = [*topology["edges"], *topology["down_edges"]]
     ends = Counter(str(edge[end]) for edge in edges for end in ("node", "parent"))
     return min(ends, key=lambda name: (-ends[name], name))
@@ -101,7 +102,7 @@ SCENES: Final = {
 
 
 class Told(msgspec.Struct, frozen=True):
-    """One scene: quiet rounds, and what came of each change."""
+    """Results of one scenario: the stable rounds and the outcome of each change."""
 
     scene: str
     topology: str
@@ -113,7 +114,7 @@ class Told(msgspec.Struct, frozen=True):
 
 
 class Watch:
-    """Prints rounds as they end, and keeps them."""
+    """Prints and records rounds as they finish."""
 
     def __init__(self, bed: Bed, job: BackgroundJob, news: PlanNews, nbytes: int) -> None:
         self._bed = bed
@@ -124,15 +125,15 @@ class Watch:
 
     @property
     def plan(self) -> int:
-        """The number of the plan of the newest round."""
+        """Plan number of the newest round."""
         return self.rounds[-1].plan if self.rounds else 0
 
     def bound_s(self) -> float:
-        """Return the least time on the network as it is now."""
+        """Return the lower bound for the current network."""
         return bound(self._bed.topology, self._nbytes).seconds
 
     def watch(self, count: int) -> list[Round]:
-        """Wait for so many rounds."""
+        """Wait for ``count`` rounds and return them."""
         least_s = self.bound_s()
         limit_s = START_S + count * (ROUND_S + BOUNDS * least_s)
         watched: list[Round] = []
@@ -144,7 +145,7 @@ class Watch:
 
     def _print(self, told: Round, least_s: float) -> None:
         for reason in self._news.take():
-            sys.stdout.write(f"        the plan changes: {reason}\n")
+            sys.stdout.write(f"        plan changed: {reason}\n")
         sys.stdout.write(
             f"  {told.number:4}  {told.seconds:7.3f} s  {told.seconds / least_s:5.2f}x"
             f"  predicted {told.predicted_s:7.3f} s  bound by the view {told.view_bound_s:7.3f} s"
@@ -154,7 +155,7 @@ class Watch:
 
 
 def play(scene: str, nbytes: int, plan: str) -> Told:
-    """Bring a scene's network up, let its quiet rounds pass, and make its changes."""
+    """Set up a scenario's network, run the stable rounds, and apply the changes."""
     name, changes = SCENES[scene]
     with Bed(load(name)) as bed, BedCluster(bed) as cluster:
         sys.stdout.write(f"{scene}: {name}, {results.megabytes(nbytes)}\n")
@@ -162,7 +163,7 @@ def play(scene: str, nbytes: int, plan: str) -> Told:
         with PlanNews(cluster) as news, BackgroundJob(cluster, nbytes, plan) as job:
             watch = Watch(bed, job, news, nbytes)
             watch.watch(SETTLE_ROUNDS)
-            sys.stdout.write(f"  -- {QUIET_ROUNDS} quiet rounds --\n")
+            sys.stdout.write(f"  -- {QUIET_ROUNDS} rounds on a stable network --\n")
             before = watch.plan
             flaps = plan_changes(before, watch.watch(QUIET_ROUNDS))
             name_of_busiest = busiest(cluster.topology())
@@ -180,20 +181,20 @@ def play(scene: str, nbytes: int, plan: str) -> Told:
 
 
 def summary(told: Told) -> list[list[str]]:
-    """Return what a scene showed, a row for its quiet rounds and one for each change."""
+    """Return a scenario's table rows: one for the stable rounds and one for each change."""
     quiet = f"none, {told.quiet_rounds} rounds on {told.topology}"
-    return [
-        [quiet, "-", "-", f"{told.flaps}"],
-        *(
-            [
-                change.what,
-                _rounds(change.known_after),
-                _rounds(change.fast_after),
-                f"{change.plan_changes}",
-            ]
-            for change in told.changes
-        ),
-    ]
+    start = SETTLE_ROUNDS + told.quiet_rounds
+    rows = [[quiet, "-", "-", f"{told.flaps}", _round_times(told.rounds[SETTLE_ROUNDS:start])]]
+    for change in told.changes:
+        delays = _rounds(change.known_after), _rounds(change.fast_after)
+        times = _round_times(told.rounds[start : start + change.rounds])
+        rows.append([change.what, *delays, f"{change.plan_changes}", times])
+        start += change.rounds
+    return rows
+
+
+def _round_times(rounds: list[Round]) -> str:
+    return spread((each.seconds for each in rounds), "s")
 
 
 def _rounds(count: int | None) -> str:
@@ -201,7 +202,7 @@ def _rounds(count: int | None) -> str:
 
 
 def parse() -> argparse.Namespace:
-    """Read the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -211,7 +212,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--output", type=output_path, default=Path("changes"))
     options = parser.parse_args()
     if unknown := [scene for scene in options.scenes if scene not in SCENES]:
-        parser.error(f"there is no scene {unknown[0]}, but: {', '.join(SCENES)}")
+        parser.error(f"unknown scenario {unknown[0]}; choose from {', '.join(SCENES)}")
     try:
         options.bytes = results.parse_bytes(options.bytes)
     except ValueError as error:
@@ -220,7 +221,7 @@ def parse() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Play the scenes, print and write."""
+    """Run the scenarios, and print and write the results."""
     options = parse()
     prepare_process()
     told: list[Told] = []

@@ -1,12 +1,12 @@
-"""Times the data plane: one process per node on loopback, a static plan, all sums ready at once.
+"""Time the data plane with one process per node, a static plan and precomputed gradients.
 
     python benchmarks/data_plane.py --nodes 4 --plan ring --megabytes 100 --chunk-kib 256
 
-Prints milliseconds per all-reduce, from the first start to the last end: median and minimum; the
-processor time of all nodes together; and the most memory that a node took beside its gradients. The
-digests are compared, and the sum is checked on every node in the first round. Nothing is shaped:
-this measures the CPU, not a network. On loopback, or in network namespaces that are there already:
-with ``--namespaces gw- --network 10.77.0`` node N is in gw-N and has the address 10.77.0.(N + 1).
+Prints the median and minimum time of an all-reduce, from the first start to the last finish; the
+total CPU time; and the peak memory of a node beyond its gradients. Digests are compared in every
+round, and every node checks the sum in the first. Bandwidth is unlimited, so this measures the CPU.
+Nodes use loopback or existing network namespaces: with ``--namespaces gw- --network 10.77.0``, node
+N runs in gw-N at 10.77.0.(N + 1).
 """
 
 import argparse
@@ -42,7 +42,7 @@ ID_BYTES = 32
 
 @dataclass(frozen=True)
 class Setting:
-    """One line of the table."""
+    """Parameters of one measurement."""
 
     nodes: int
     plan: str
@@ -55,7 +55,7 @@ class Setting:
     network: str
 
     def address(self, number: int) -> str:
-        """Return where a node listens."""
+        """Return a node's listening address."""
         return f"{self.network}.{number + 1}" if self.namespaces else "127.0.0.1"
 
 
@@ -65,11 +65,11 @@ def member(number: int) -> MemberId:
 
 
 Parents = dict[int, int]
-"""Each node's parent, but for the root."""
+"""Parent of each node except the root."""
 
 
 def trees_of(plan: str, nodes: int) -> list[tuple[Parents, Parents]]:
-    """Return the trees up and down of every stripe of a plan, all of equal weight."""
+    """Return the reduce and broadcast trees of each stripe. All stripes have equal weight."""
     everybody = range(nodes)
     match plan:
         case "chain":
@@ -94,7 +94,7 @@ def trees_of(plan: str, nodes: int) -> list[tuple[Parents, Parents]]:
 
 
 def stripes_of(setting: "Setting", me: int, layout: BucketLayout) -> tuple[StripeSpec, ...]:
-    """Return a node's places in all stripes."""
+    """Return a node's position in each stripe."""
 
     def parent(tree: Parents) -> NodeId | None:
         return member(tree[me]).node if me in tree else None
@@ -119,22 +119,22 @@ def stripes_of(setting: "Setting", me: int, layout: BucketLayout) -> tuple[Strip
 
 
 class Greeting(asyncio.BufferedProtocol):
-    """Reads a greeting of known size, pauses, and hands the transport over."""
+    """Reads a greeting of known size, pauses reading, and passes the transport on."""
 
     def __init__(self, nbytes: int, greeted: Callable[[asyncio.Transport, bytes], None]) -> None:
         self._view, self._filled, self._greeted = memoryview(bytearray(nbytes)), 0, greeted
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep the transport."""
+        """Store the transport."""
         self._transport = cast("asyncio.Transport", transport)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return the rest of the greeting."""
+        """Return the unfilled part of the buffer."""
         del sizehint
         return self._view[self._filled :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Hand over when it is whole."""
+        """Pass the transport on once the greeting is complete."""
         self._filled += nbytes
         if self._filled == len(self._view):
             self._transport.pause_reading()
@@ -142,13 +142,13 @@ class Greeting(asyncio.BufferedProtocol):
 
 
 class BenchNode:
-    """The node of one process; the parent process says when to listen, start and stop."""
+    """A node in its own process, controlled by the parent process through a pipe."""
 
     def __init__(self, number: int, setting: Setting, pipe: "Connection[Any, Any]") -> None:
         self.number, self.setting, self.pipe = number, setting, pipe
         self.ports: list[int] = []
         self.ended: asyncio.Future[AttemptFinished | AttemptBroken]
-        # Small integers: their sum is exact in any order. The memory is touched before it counts.
+        # Sums of small integers are exact in any order. Touch the memory before measuring.
         own = np.full(setting.elements, number + 1, np.float32)
         own[:: setting.nodes] = -number
         self.regions = AttemptMemory(own, np.ones(setting.elements, np.float32))
@@ -161,7 +161,7 @@ class BenchNode:
         )
 
     async def run(self) -> None:
-        """Serve all rounds."""
+        """Run all rounds."""
         loop = asyncio.get_running_loop()
         address = self.setting.address(self.number)
         server = await loop.create_server(lambda: Greeting(ID_BYTES + 3, self._accept), address, 0)
@@ -228,8 +228,8 @@ class BenchNode:
     def _end(self, event: AttemptFinished | AttemptBroken) -> None:
         self.ended.set_result(event)
 
-    async def _next(self) -> Any:  # noqa: ANN401 - ports, or a word
-        """Wait for the parent process's next word."""
+    async def _next(self) -> Any:  # noqa: ANN401 - ports or a command
+        """Wait for the next message from the parent process."""
         loop = asyncio.get_running_loop()
         readable = asyncio.Event()
         loop.add_reader(self.pipe.fileno(), readable.set)
@@ -272,7 +272,7 @@ def _enter(namespace: str) -> None:
 
 
 def serve(number: int, setting: Setting, pipe: "Connection[Any, Any]") -> None:
-    """Be one node, in a process of its own."""
+    """Run one node. This is the entry point of a child process."""
     configure(node=f"node-{number}", log_format="text", level="warning")
     if setting.namespaces:
         _enter(f"{setting.namespaces}{number}")
@@ -283,7 +283,7 @@ def serve(number: int, setting: Setting, pipe: "Connection[Any, Any]") -> None:
 
 @dataclass(frozen=True)
 class Measured:
-    """What the rounds after the first took."""
+    """Measurements of all rounds except the first."""
 
     times_ms: list[float]
     busy_ms: list[float]
@@ -291,7 +291,7 @@ class Measured:
 
 
 def measure(setting: Setting) -> Measured:
-    """Return what each round after the first took."""
+    """Run the nodes and measure all rounds except the first."""
     context = multiprocessing.get_context("spawn")
     pipes: list[Connection[Any, Any]] = []
     processes: list[BaseProcess] = []
@@ -323,7 +323,7 @@ def measure(setting: Setting) -> Measured:
 
 
 def main() -> None:
-    """Print the table."""
+    """Run the benchmark and print one line per setting."""
     plans = ("chain", "star", "ring", "sharded-star")
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--nodes", type=int, default=4)
@@ -331,10 +331,10 @@ def main() -> None:
     parser.add_argument("--megabytes", type=float, nargs="+", default=[0.8])
     parser.add_argument("--chunk-kib", type=int, default=32)
     parser.add_argument("--send-buffer-kib", type=int, default=128)
-    parser.add_argument("--window-mib", type=int, default=8, help="of each stripe")
+    parser.add_argument("--window-mib", type=int, default=8, help="window of each stripe")
     parser.add_argument("--rounds", type=int, default=30)
-    parser.add_argument("--namespaces", default="", help="what their names begin with")
-    parser.add_argument("--network", default="10.77.0", help="what their addresses begin with")
+    parser.add_argument("--namespaces", default="", help="prefix of the namespace names")
+    parser.add_argument("--network", default="10.77.0", help="prefix of the addresses")
     options = parser.parse_args()
     for plan in options.plan:
         for megabytes in options.megabytes:

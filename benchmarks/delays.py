@@ -1,12 +1,12 @@
-"""Times greedw between two sites with real delay between them: 5, 20 and 50 ms each way.
+"""Time all-reduces between two sites with a one-way delay of 5, 20 and 50 ms.
 
     python benchmarks/delays.py
     python benchmarks/delays.py --delays-ms 20 --peers greedw,gloo --peer-python PYTHON
 
-The network is two_sites8, whose link between the sites is ``relay.py``: it delays every frame and
-keeps the link's rate, so TCP meets the round trips of a long path. Root, iproute2 and /dev/net/tun
-are needed. The goal is 1.3 times (bound + the path's delays), which are two: all that one site has
-must reach the other one, and a sum must come back.
+Needs root, iproute2 and /dev/net/tun. The network is two_sites8, with ``relay.py`` between the
+sites. The relay delays every frame and limits the bandwidth, so TCP sees the round trips of a long
+path. The goal is 1.3 times (bound + two delays): one site's data must reach the other, and a sum
+must come back.
 """
 
 import argparse
@@ -35,13 +35,13 @@ LINKS_S: Final = 60.0
 
 
 class Delayed(msgspec.Struct, frozen=True):
-    """What the programs took at one delay."""
+    """Times of all programs at one delay."""
 
     delay_ms: float
     nbytes: int
     bound_s: float
     least_s: float
-    """The bound and the delays of the path."""
+    """The bound plus two one-way delays."""
 
     programs: dict[str, Spread]
     predicted_s: float | None
@@ -50,7 +50,7 @@ class Delayed(msgspec.Struct, frozen=True):
 def measure(
     topology: Topology, delay_ms: float, programs: Sequence[str], options: argparse.Namespace
 ) -> Delayed:
-    """Bring the network up with one delay, and let each program do its repetitions in blocks."""
+    """Set up the network with one delay and run the programs in alternating blocks."""
     delay_s, nbytes = delay_ms / 1000, options.bytes
     times: dict[str, list[float]] = {name: [] for name in programs}
     predicted_s: float | None = None
@@ -76,7 +76,7 @@ def measure(
 
 
 def markdown(told: Sequence[Delayed], programs: Sequence[str]) -> str:
-    """Return a table: times, and how many times (bound + delays) they are."""
+    """Return a table of the times, divided by the bound plus the delays."""
     head = ["one-way delay", "size", "bound + delays", *programs, "predicted / measured"]
     rows: list[list[str]] = []
     missed: list[str] = []
@@ -95,11 +95,11 @@ def markdown(told: Sequence[Delayed], programs: Sequence[str]) -> str:
 
 
 def parse() -> argparse.Namespace:
-    """Read the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--topology", default="two_sites8", help="of two sites")
+    parser.add_argument("--topology", default="two_sites8", help="a topology with two sites")
     parser.add_argument("--delays-ms", nargs="+", type=float, default=list(DELAYS_MS))
     parser.add_argument("--bytes", default="6.65MB", metavar="SIZE")
     parser.add_argument("--repetitions", type=int, default=7)
@@ -107,10 +107,12 @@ def parse() -> argparse.Namespace:
         "--blocks",
         type=int,
         default=1,
-        help="turns of each program; a job's first rounds are slow, as TCP has to find the path's "
-        "rate anew (default: %(default)s)",
+        help=(
+            "blocks per program; the first rounds of each are slow while TCP's window grows "
+            "(default: %(default)s)"
+        ),
     )
-    parser.add_argument("--peers", default=GREEDW, help="what runs: greedw,gloo,openmpi")
+    parser.add_argument("--peers", default=GREEDW, help="programs to compare: greedw,gloo,openmpi")
     parser.add_argument("--peer-python", default=sys.executable, metavar="PYTHON")
     parser.add_argument("--plan", default="auto")
     parser.add_argument("--output", type=output_path, default=Path("delays"))
@@ -122,12 +124,12 @@ def parse() -> argparse.Namespace:
     if min(options.repetitions, options.blocks) < 1:
         parser.error("repetitions and blocks must be at least 1")
     if min(options.delays_ms) <= 0:
-        parser.error("--delays-ms: each must be above 0; allreduce.py measures without delay")
+        parser.error("--delays-ms: delays must be positive; allreduce.py measures without delay")
     return options
 
 
 def main() -> int:
-    """Measure at each delay, print and write."""
+    """Measure at each delay, and print and write the results."""
     options = parse()
     prepare_process()
     told: list[Delayed] = []

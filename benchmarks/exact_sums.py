@@ -1,11 +1,11 @@
-"""Shows what exact sums cost, and that they keep their word, with daemons on this machine.
+"""Measure the cost of exact sums, and check that they are reproducible.
 
     python benchmarks/exact_sums.py price
     python benchmarks/exact_sums.py clusters --nodes 1,3,8 --plans star,chain,ring
 
-``price`` times the gradient of a share, with each way to sum in turn. ``clusters`` trains the
-same 20 rounds on clusters of several sizes, with several plans, and of the largest one it kills two
-nodes on the way; all must come to one digest.
+``price`` times the gradient of a share with each reduction. ``clusters`` trains the same 20 rounds
+on local clusters of several sizes and with several plans, and kills two nodes of the largest
+cluster during a job. All runs must end with the same digest.
 """
 
 import argparse
@@ -35,11 +35,11 @@ LIMIT_S: Final = 120.0
 
 
 def main() -> int:
-    """Do what the command line says."""
+    """Run the selected benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("what", choices=("price", "clusters"))
-    parser.add_argument("--nodes", default="1,3,8", help="sizes of clusters")
-    parser.add_argument("--plans", default="star,chain,ring", help="plans of each")
+    parser.add_argument("--nodes", default="1,3,8", help="cluster sizes")
+    parser.add_argument("--plans", default="star,chain,ring", help="plans to run on each cluster")
     options = parser.parse_args()
     if options.what == "price":
         tell_price()
@@ -49,7 +49,7 @@ def main() -> int:
 
 
 def tell_price() -> None:
-    """Print the median milliseconds of shares of several sizes, and how many times as long."""
+    """Print the time of shares of several sizes, and each reduction's ratio to float32."""
     rows: list[list[str]] = []
     for kind in training_kinds():
         for samples in SHARES:
@@ -62,19 +62,19 @@ def tell_price() -> None:
 
 
 def compare(sizes: list[int], plans: list[PlanStyle]) -> int:
-    """Train on each cluster; return 1 if states differ."""
+    """Train on each cluster; return 1 if the final states differ."""
     found: set[str] = set()
     for size in sizes:
         for plan in plans if size > 1 else plans[:1]:
             found |= _trained(size, plan, deaths=0)
     if max(sizes) > 2 * DEATHS:
         found |= _trained(max(sizes), plans[0], deaths=DEATHS)
-    _tell("all are the same" if len(found) == 1 else f"{len(found)} different states")
+    _tell("all states are identical" if len(found) == 1 else f"{len(found)} different states")
     return int(len(found) != 1)
 
 
 def _share(kind: str, reduction: Reduction, samples: int) -> Callable[[], None]:
-    """Return what computes the gradient of the first round's first samples."""
+    """Return a function that computes the gradient of the first samples of round 0."""
     order = JobRequest(kind=kind, batch=max(SHARES), reduction=reduction)
     job = open_job(order.spec(JobId("job-1"), open_data(kind, "", order.data_use())))
     state = aligned_floats(job.layout.state_bytes // 4).view("uint8")
@@ -88,7 +88,7 @@ def _share(kind: str, reduction: Reduction, samples: int) -> Callable[[], None]:
 
 
 def _trained(size: int, plan: PlanStyle, *, deaths: int) -> set[str]:
-    """Return the digests of the states after ``ROUNDS`` rounds at all nodes that live."""
+    """Return the state digests of all surviving nodes after ``ROUNDS`` rounds."""
     with LocalCluster([f"node-{number}" for number in range(size)]) as cluster:
         cluster.start()
         cluster.form()

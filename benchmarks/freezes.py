@@ -1,13 +1,12 @@
-"""Trains while members are frozen one after another, and tells how soon rounds are as fast again.
+"""Measure how quickly training recovers after a member was frozen.
 
     python benchmarks/freezes.py --freezes 50 --longest 20
 
-Three real daemons train on this machine over TLS. A random one is stopped for a while, as in a
-laptop that sleeps or a virtual machine that is paused, sometimes with its worker; mostly for a few
-seconds, now and then for up to ``--longest``. Each line is one freeze: the rounds per second before
-it, how long after it they came to ``--enough`` of what is usual, and until the member computed
-again.
-The exit code is 1 if rounds were not fast again ``--within`` seconds after each.
+Three local daemons train over TLS. A random daemon, sometimes with its worker, is suspended like a
+sleeping laptop or a paused virtual machine: usually for a few seconds, occasionally for up to
+``--longest``. Each output line describes one freeze: the rounds per second before it, the time
+until throughput is back at ``--enough`` of the usual, and the time until the member computes again.
+The exit code is 1 if any recovery takes longer than ``--within`` seconds.
 """
 
 import argparse
@@ -29,25 +28,25 @@ from support import Training
 NAMES: Final = ("a", "b", "c")
 WAIT_S: Final = 60.0
 EPOCHS: Final = 1_000_000
-"""More than anybody waits for."""
+"""Enough epochs that the job never finishes."""
 
 WINDOW_S: Final = 1.0
 """Time over which rounds are counted after a freeze."""
 
 BEFORE_S: Final = 3.0
-"""The same, before it."""
+"""Time over which rounds are counted before a freeze."""
 
 LOOK_S: Final = 0.1
 GIVE_UP_S: Final = 90.0
 LONG_ONES: Final = 0.1
-"""Part of the freezes that may take as long as is allowed."""
+"""Fraction of the freezes that may last up to ``--longest``."""
 
 SHORT_S: Final = 5.0
 
 
 @dataclass(frozen=True)
 class Freeze:
-    """One freeze, and what came after it; ``GIVE_UP_S`` stands for what did not come."""
+    """One freeze and its recovery times; ``GIVE_UP_S`` stands for a timeout."""
 
     node: str
     with_worker: bool
@@ -58,7 +57,7 @@ class Freeze:
 
 
 class Watched:
-    """A cluster that trains, seen by a member that is not frozen."""
+    """A training cluster, observed through a member that is not frozen."""
 
     def __init__(self, cluster: LocalCluster, job: Training, enough: float) -> None:
         self._cluster = cluster
@@ -67,11 +66,11 @@ class Watched:
         self._speeds: list[float] = []
 
     def freeze(self, daemon: DaemonProcess, seconds: float, *, worker: bool) -> Freeze:
-        """Freeze a member for so long, and wait until all is as it was."""
+        """Freeze a member for ``seconds``, and wait until training has recovered."""
         witness = next(other for other in self._cluster.daemons.values() if other is not daemon)
         before = self._rounds_per_s(witness, BEFORE_S)
         self._speeds.append(before)
-        # Just after a long freeze rounds may be short ones, without the member that comes back.
+        # Use the median: after a long freeze, rounds may be shorter until the member is back.
         usual = median(self._speeds)
         daemon.freeze(worker=worker)
         time.sleep(seconds)
@@ -89,7 +88,7 @@ class Watched:
         return (self._job.round_at(witness) - first) / (time.monotonic() - begin_s)
 
     def _until(self, condition: Callable[[], bool], since_s: float) -> float:
-        """Return how long after ``since_s`` something held first."""
+        """Return the time from ``since_s`` until the condition first holds."""
         while time.monotonic() - since_s < GIVE_UP_S:
             self._cluster.check_running("the end of a freeze")
             if condition():
@@ -99,13 +98,13 @@ class Watched:
 
 
 def _computes(witness: DaemonProcess, name: str) -> bool:
-    """Tell whether a member has a share in the rounds, as another one sees it."""
+    """Return whether the witness sees the named member with a share."""
     return bool(witness.status()["topology"]["shares"].get(name, 0))
 
 
 def run(freezes: int, longest_s: float, enough: float, seed: int) -> list[Freeze]:
-    """Train, and freeze so many times."""
-    rng = random.Random(seed)  # noqa: S311 - it guards nothing
+    """Start a job and run the given number of freezes."""
+    rng = random.Random(seed)  # noqa: S311 - not used for security
     seen = []
     with LocalCluster(NAMES) as cluster:
         cluster.start()
@@ -126,7 +125,7 @@ def run(freezes: int, longest_s: float, enough: float, seed: int) -> list[Freeze
 
 
 def _check_sound(cluster: LocalCluster) -> None:
-    """Raise a DaemonError if anything has failed inside a daemon."""
+    """Raise a DaemonError if any daemon reports an internal error."""
     for daemon in cluster.daemons.values():
         failed = [c["text"] for c in daemon.status()["concerns"] if c["subject"] == SUBJECT]
         if failed:
@@ -143,7 +142,7 @@ def _line(seen: Freeze) -> str:
 
 
 def print_worst(seen: Sequence[Freeze]) -> None:
-    """Print how long it took, sorted."""
+    """Print the median and the maximum of the recovery times."""
     for name in ("fast_after_s", "computes_after_s"):
         found = sorted(getattr(freeze, name) for freeze in seen)
         median, most = found[len(found) // 2], found[-1]
@@ -151,16 +150,16 @@ def print_worst(seen: Sequence[Freeze]) -> None:
 
 
 def main() -> int:
-    """Train, freeze and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--freezes", type=int, default=50)
     parser.add_argument("--longest", type=float, default=20.0, help="seconds")
-    parser.add_argument("--enough", type=float, default=0.7, help="part of the speed before")
-    parser.add_argument("--within", type=float, default=5.0, help="seconds until rounds are fast")
+    parser.add_argument("--enough", type=float, default=0.7, help="fraction of the usual speed")
+    parser.add_argument("--within", type=float, default=5.0, help="allowed recovery time, seconds")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--json", action="store_true", help="print one object and nothing else")
+    parser.add_argument("--json", action="store_true", help="print only a JSON object")
     options = parser.parse_args()
     if options.freezes < 1 or min(options.longest, options.enough, options.within) <= 0:
         parser.error("--freezes, --longest, --enough and --within must be above 0")

@@ -1,11 +1,11 @@
-"""Shows what loaders are worth to a program whose samples take a while to read.
+"""Measure what data loaders gain for a program whose samples are slow to read.
 
     python benchmarks/loaders.py --sample-ms 3 --loaders 0,1,2
 
-One process computes rounds of a small CNN, alone and with one thread. It prints the median and the
-range of a round's time with samples that are there at once, and then with slow ones and so many
-loaders; what it waited for a core is left out. Of a sample's time, ``--busy`` is the part that a
-processor works, as to decode an image; the rest is waited for, as for a disk.
+One single-threaded process computes rounds of a small CNN. Prints the median and the range of the
+round time, first with instant samples and then with slow samples and each number of loaders.
+Run-queue wait is excluded. ``--busy`` is the fraction of a sample's read time that uses the CPU, as
+decoding an image does; the rest is I/O wait.
 """
 
 import argparse
@@ -65,11 +65,11 @@ def loss(model, batch):
 
 
 def main() -> int:
-    """Do what the command line says."""
+    """Run the benchmark and print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--sample-ms", type=float, default=3.0)
     parser.add_argument("--busy", type=float, default=0.5)
-    parser.add_argument("--loaders", default="0,1,2", help="how many, one after the other")
+    parser.add_argument("--loaders", default="0,1,2", help="numbers of loaders to compare")
     parser.add_argument("--batch", type=int, default=64)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--runs", type=int, default=5, help="alternating runs of each variant")
@@ -115,7 +115,7 @@ def _spec(path: Path, batch: int) -> JobSpec:
 
 
 def _times(spec: JobSpec, rounds: int, count: int) -> list[float]:
-    """Return the milliseconds of each round, once loaders have had time to start."""
+    """Return the time of each round in milliseconds, after a warm-up for the loaders."""
     made: list[LoaderPool] = []
 
     def make(read: Read) -> LoaderPool:

@@ -1,13 +1,14 @@
-"""Trains over slow links: plain rounds, 8 bits, local steps, and PyTorch's DistributedDataParallel.
+"""Compare data-parallel rounds, int8, local SGD and DistributedDataParallel on slow links.
 
     python benchmarks/local_steps.py digits
     python benchmarks/local_steps.py wide
     python benchmarks/local_steps.py loss digits wide examples/cnn.py --seeds 1,2,3
 
-The first two need root and iproute2: four equal nodes that send 20 Mbit/s and receive 100 train a
-model of 0.4 or 10 million parameters each way, and it prints what a thousand samples take. What
-counts is how much less that is with local steps than with plain rounds. The last one trains without
-daemons, as nodes of unequal speed would, and prints the held-out loss after the same samples.
+``digits`` and ``wide`` need root and iproute2. Four equal nodes with uplinks of 20 Mbit/s and
+downlinks of 100 Mbit/s train a model of 0.4 or 10 million parameters with each method. Prints the
+time per 1,000 samples; the goal is the speedup of local SGD over data-parallel rounds. ``loss``
+simulates nodes of unequal speed without daemons, and prints the held-out loss after the same
+samples.
 """
 
 import argparse
@@ -52,25 +53,25 @@ NODES: Final = 4
 UP_MBIT: Final = 20.0
 DOWN_MBIT: Final = 100.0
 SLOWDOWN: Final = 4.0
-"""Computing takes so many times as long: the nodes share two cores with the network."""
+"""Factor on computation time, because the nodes share two cores with the emulated network."""
 
 STEP: Final = 16
-"""Samples of a step of each node, in plain rounds as well."""
+"""Samples per node and step, for all methods."""
 
 SETTLING: Final = 2
-"""Rounds that are not counted, until the plan follows what the links can do."""
+"""Warm-up rounds in which the plan adapts to the bandwidth."""
 
 LINKS_S: Final = 40.0
 START_S: Final = 200.0
 LOOK_S: Final = 0.02
 LOSS_GOAL: Final = 0.03
 SPEEDS: Final = (4, 4, 2, 1)
-"""Of the nodes that are simulated for the loss."""
+"""Relative speeds of the simulated nodes in the loss comparison."""
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A model, the local steps of a round, the rounds that are timed, and what is to be gained."""
+    """A model, its local steps per round, the numbers of timed rounds, and the speedup goal."""
 
     program: Path
     steps: int
@@ -86,7 +87,7 @@ CASES: Final = {
 
 
 class Timed(msgspec.Struct, frozen=True):
-    """What a thousand samples take one way."""
+    """Time per 1,000 samples with one method."""
 
     way: str
     seconds: float
@@ -95,7 +96,7 @@ class Timed(msgspec.Struct, frozen=True):
 
 
 def measure(case: Case, peer_python: str) -> list[Timed]:
-    """Train each way on one network after the other."""
+    """Train with each method in turn, on the same network."""
     node = Node(UP_MBIT, DOWN_MBIT)
     topology = Topology("slow4", "", (node,) * NODES, {}, QUEUE_MS, "reno")
     local = ["--local-steps", str(case.steps), "--batch", str(STEP)]
@@ -132,10 +133,10 @@ def measure(case: Case, peer_python: str) -> list[Timed]:
 
 
 def train(bed: Bed, cluster: BedCluster, options: Sequence[str], rounds: int) -> Trace:
-    """Train for some rounds that are not counted, and so many more.
+    """Run the warm-up rounds and then ``rounds`` timed rounds.
 
-    The links are fast until the first one has ended: all nodes may have to fetch the state before,
-    which would take minutes.
+    Bandwidth is unlimited until the first round has finished, because the initial state transfer
+    could otherwise take minutes.
     """
     _limit(bed, 0, 0)
     told = cluster.command(
@@ -146,7 +147,7 @@ def train(bed: Bed, cluster: BedCluster, options: Sequence[str], rounds: int) ->
     deadline_s = time.monotonic() + START_S
     while not (first.newest_job() or {}).get("round"):
         if time.monotonic() > deadline_s:
-            raise CommandError(f"no round of {job} has ended after {START_S:.0f} s")
+            raise CommandError(f"{job} has not finished a round after {START_S:.0f} s")
         time.sleep(LOOK_S)
     _limit(bed, UP_MBIT, DOWN_MBIT)
     trace = followed(first, job, 1 + SETTLING + rounds)
@@ -161,15 +162,15 @@ def _limit(bed: Bed, up_mbit: float, down_mbit: float) -> None:
 def _timed(way: str, trace: Trace, steps: int) -> Timed:
     samples = NODES * STEP * steps * (len(trace.ends_s) - 1)
     seconds = (trace.ends_s[-1] - trace.ends_s[0]) * 1000 / samples
-    tell(f"{way}: {seconds:.2f} s for a thousand samples")
+    tell(f"{way}: {seconds:.2f} s per 1,000 samples")
     return Timed(way, seconds, [s * 1000 / (NODES * STEP * steps) for s in trace.steps_s()])
 
 
 def compare_losses(names: Sequence[str], seeds: Sequence[int], epochs: int) -> float:
-    """Print the losses after plain rounds and after local steps; return the worst difference."""
+    """Print the data-parallel and local SGD losses; return the worst relative difference."""
     rows: list[list[str]] = []
     worst = -1.0
-    # A process for each: it can load one program, and goes into its folder.
+    # One process per task: a process can load only one program, and changes to its directory.
     with ProcessPoolExecutor(max_tasks_per_child=1) as pool:
         for name in names:
             case = CASES.get(name)
@@ -189,7 +190,7 @@ def compare_losses(names: Sequence[str], seeds: Sequence[int], epochs: int) -> f
 
 
 def _losses(kind: str, steps: int, epochs: int, seed: int) -> tuple[float, float]:
-    os.environ["OMP_NUM_THREADS"] = "1"  # PyTorch is still to be loaded
+    os.environ["OMP_NUM_THREADS"] = "1"  # before PyTorch is imported
     threadpool_limits(1)
     kind = str(Path(kind).absolute()) if kind.endswith(".py") else kind
     told = {"epochs": epochs, "seed": seed}
@@ -211,7 +212,7 @@ def _spec(kind: str, **order: object) -> JobSpec:
 
 
 def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
-    """Return the mean loss on held-out samples after a training by nodes of these speeds."""
+    """Return the mean held-out loss after training on nodes with the given speeds."""
     jobs = [open_job(spec) for _ in speeds]
     job = jobs[0]
     state, other = (aligned_floats(job.layout.state_bytes // 4).view(np.uint8) for _ in range(2))
@@ -219,7 +220,7 @@ def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
     total = aligned_floats(job.layout.gradient.elements)
     parts = aligned_floats(len(jobs), 1, len(total))
     add = sum_quantized_slots if spec.reduction is Reduction.INT8 else sum_slots
-    nothing: Callable[..., None] = lambda *_: None  # noqa: E731 - nobody waits
+    nothing: Callable[..., None] = lambda *_: None  # noqa: E731 - a no-op callback
     for number in range(spec.rounds):
         start, stop = spec.batch_range(number)
         grains, done = -(-(stop - start) // spec.micro_batch_size), 0
@@ -240,21 +241,21 @@ def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
 
 
 def parse() -> argparse.Namespace:
-    """Read the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("what", choices=(*CASES, "loss"))
-    parser.add_argument("kinds", nargs="*", default=["mnist-2nn"], help="for loss: what to train")
+    parser.add_argument("kinds", nargs="*", default=["mnist-2nn"], help="models to train for loss")
     parser.add_argument("--seeds", default="1,2,3")
     parser.add_argument("--epochs", type=int, default=3)
     parser.add_argument("--peer-python", default=sys.executable, metavar="PYTHON")
-    parser.add_argument("--output", type=output_path, help="a file for all figures, as JSON")
+    parser.add_argument("--output", type=output_path, help="JSON file for all results")
     return parser.parse_args()
 
 
 def main() -> int:
-    """Measure and print."""
+    """Run the benchmark and print the table."""
     options = parse()
     if options.what == "loss":
         seeds = [int(seed) for seed in options.seeds.split(",")]

@@ -1,10 +1,10 @@
-"""Measures what greedw costs beside computing and sending.
+"""Measure greedw's overhead beyond computation and communication.
 
     python benchmarks/overhead.py entry
     python benchmarks/overhead.py lone
 
-entry: four daemons sum four bytes again and again; it prints the processor time of one of them for
-an entry of the log. lone: one daemon trains, in turn with a plain loop over the same kernels.
+``entry``: four daemons repeatedly all-reduce four bytes; prints the CPU time per daemon and log
+entry. ``lone``: one daemon trains, alternating with a plain loop over the same kernels.
 """
 
 import argparse
@@ -29,15 +29,15 @@ from support import Training
 TURNS: Final = 9
 TURN_S: Final = 2.0
 QUIET_S: Final = 3.0
-"""For so long a training is not asked how far it is: nobody disturbs the loop either."""
+"""Time for which a job is not polled, because the plain loop is not disturbed either."""
 
 JOB_S: Final = 300.0
 ORDER: Final = {"kind": MNIST_2NN, "epochs": 20}
-"""The model with the shortest rounds: what surrounds them shows most."""
+"""The model with the shortest rounds, where overhead is most visible."""
 
 
 def entry() -> str:
-    """Return a table of what an entry costs a daemon."""
+    """Return a table of a daemon's CPU time per log entry."""
     with LocalCluster("abcd") as cluster:
         cluster.start()
         cluster.form()
@@ -48,14 +48,16 @@ def entry() -> str:
         for _ in range(1 + TURNS):
             cluster.pause(TURN_S)
             used_s = sum(sum(daemon.cpu_times()[:2]) for daemon in daemons) / len(daemons)
-            looks.append((used_s, 2 * job.round_at(cluster.first)))  # an evaluation follows each
+            looks.append(
+                (used_s, 2 * job.round_at(cluster.first))
+            )  # an evaluation follows each round
     found = [1000 * used_s / entries for used_s, entries in np.diff(looks, axis=0)]
     row = [str(len(daemons)), spread(found, "ms")]
     return table(["daemons", "CPU time per daemon and log entry"], [row])
 
 
 def lone() -> str:
-    """Return a table of what a training takes a lone member, and a loop."""
+    """Return a table of the training time on a single member and in a plain loop."""
     turns: list[tuple[float, float]] = []
     with LocalCluster("a") as cluster:
         cluster.start()
@@ -72,7 +74,7 @@ def lone() -> str:
 
 
 def loop_s() -> float:
-    """Return how long the same rounds and evaluations take in this process."""
+    """Return the time of the same rounds and evaluations in this process."""
     spec = JobRequest.parse(dict(ORDER)).spec(JobId("loop-1"), open_data(MNIST_2NN, ""))
     job = open_job(spec)
     job.warm()
@@ -92,7 +94,7 @@ def loop_s() -> float:
 
 
 def main() -> int:
-    """Measure and print."""
+    """Run the benchmark and print the table."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

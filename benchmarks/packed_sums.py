@@ -1,14 +1,14 @@
-"""Shows what sums in 8 bits cost, what they do to the loss, and what they gain on slow links.
+"""Measure int8 quantization: its CPU cost, its effect on the loss, and its gain on slow links.
 
     python benchmarks/packed_sums.py price
     python benchmarks/packed_sums.py loss mnist-2nn --seeds 1,2,3 --nodes 4
     python benchmarks/packed_sums.py links --mbit 20 --nodes 4
 
-``price`` prints the milliseconds of processor time for each megabyte of float32, beside those
-of float32 itself. ``loss`` trains a model with its default options and prints the loss on held-out
-samples at the end. The nodes have equal shares and stand in a chain, where sums are rounded most
-often. ``links`` starts daemons whose links send so much and receive five times as much. They train
-10 million numbers, with next to nothing to compute, and it prints how long the first round took.
+``price`` prints the CPU time per megabyte of float32 values, with and without quantization.
+``loss`` trains a model with default options and prints the final held-out loss. Its nodes have
+equal shares and form a chain, which rounds partial sums most often. ``links`` starts daemons with
+uplinks of ``--mbit`` and five times faster downlinks. They train 10 million parameters with almost
+no computation, and the first round of each job is timed.
 """
 
 import argparse
@@ -41,19 +41,19 @@ from support import Training
 
 TURNS: Final = 30
 FLOATS: Final = 60 * 16 * 1024
-"""Some megabytes: more than a cache holds."""
+"""A few megabytes, to exceed the CPU cache."""
 
 CHUNK: Final = 16 * 1024
-"""Elements: 64 KiB."""
+"""Elements per chunk (64 KiB)."""
 
 CHILDREN: Final = (1, 3)
 RIVALS: Final = Reduction.FLOAT32, Reduction.INT8
 
 LINKS_S: Final = 10.0
-"""Time for links to be measured, as between machines that are up."""
+"""Time for the daemons to measure their links, as in a running cluster."""
 
 START_S: Final = 400.0
-"""All nodes fetch the initial state over their links, which may take minutes."""
+"""Timeout that covers the initial state transfer, which may take minutes."""
 
 PROGRAM: Final = """
 import numpy as np
@@ -77,20 +77,25 @@ Add = Callable[[Floats, Floats, Floats, int, int, int, np.float32], None]
 
 
 def main() -> int:
-    """Do what the command line says."""
+    """Run the selected benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("what", choices=("price", "loss", "links"))
     parser.add_argument("kind", nargs="?", default=training_kinds()[0], choices=training_kinds())
     parser.add_argument("--seeds", default="1,2,3")
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--mbit", type=float, default=20.0)
+    parser.add_argument("--runs", type=int, default=3, help="runs of each reduction, for links")
     options = parser.parse_args()
     threadpool_limits(1)
     if options.what == "price":
         tell_price()
     elif options.what == "links":
-        times_s = [first_round(reduction, options.nodes, options.mbit) for reduction in RIVALS]
-        row = [f"{options.mbit:g} Mbit/s", *(f"{time_s:.1f} s" for time_s in times_s)]
+        runs = [
+            [first_round(reduction, options.nodes, options.mbit) for reduction in RIVALS]
+            for _ in range(options.runs)
+        ]
+        cells = (spread(times_s, "s", 1) for times_s in zip(*runs, strict=True))
+        row = [f"{options.mbit:g} Mbit/s", *cells]
         sys.stdout.write(table(["uplink", *RIVALS], [row]))
     else:
         compare(options.kind, [int(seed) for seed in options.seeds.split(",")], options.nodes)
@@ -98,7 +103,7 @@ def main() -> int:
 
 
 def tell_price() -> None:
-    """Time each step that a sum goes through."""
+    """Print the CPU time of each step of a reduction."""
     values = np.random.default_rng(0).standard_normal(FLOATS).astype(np.float32)
     packed = aligned_floats(quantization.block_count(FLOATS) * 16)
     rows = [
@@ -115,7 +120,7 @@ def tell_price() -> None:
 
 
 def compare(kind: str, seeds: list[int], nodes: int) -> None:
-    """Train with each seed, as float32 and in 8 bits."""
+    """Train with each seed in float32 and in int8, and print the losses."""
     found = {reduction: list[float]() for reduction in RIVALS}
     for seed in seeds:
         for reduction in RIVALS:
@@ -127,7 +132,7 @@ def compare(kind: str, seeds: list[int], nodes: int) -> None:
 
 
 def first_round(reduction: Reduction, nodes: int, mbit: float) -> float:
-    """Return how many seconds the first round takes."""
+    """Return the time of a job's first round in seconds."""
     names = [f"node-{number}" for number in range(nodes)]
     with tempfile.TemporaryDirectory() as folder, LocalCluster(names) as cluster:
         program = Path(folder) / "ten_million.py"
@@ -143,7 +148,13 @@ def first_round(reduction: Reduction, nodes: int, mbit: float) -> float:
             ControlClient(first.state_dir, START_S), PackedProgram.of(program, (), (), ())
         )
         told = first.call(
-            "train", timeout_s=START_S, **order, reduction=reduction, optimizer="sgd", batch=64
+            "train",
+            timeout_s=START_S,
+            **order,
+            reduction=reduction,
+            optimizer="sgd",
+            batch=64,
+            together=True,
         )
         began = time.monotonic()
         Training(cluster, str(told["job"])).wait_for_rounds([first], 1, START_S)
@@ -151,7 +162,7 @@ def first_round(reduction: Reduction, nodes: int, mbit: float) -> float:
 
 
 def held_out_loss(kind: str, reduction: Reduction, seed: int, nodes: int) -> float:
-    """Return the mean loss on held-out samples after a whole training."""
+    """Return the mean held-out loss after a whole job."""
     order = JobRequest(kind=kind, reduction=reduction, seed=seed)
     spec = order.spec(JobId("job-1"), open_data(kind, "", order.data_use()))
     job = open_job(spec)
@@ -176,7 +187,7 @@ def held_out_loss(kind: str, reduction: Reduction, seed: int, nodes: int) -> flo
 
 
 def _adding(add: Add, vector: Floats, children: int) -> Callable[[], None]:
-    """Return what adds as many parts as a node has children, chunk by chunk."""
+    """Return a function that adds the partial sums of ``children`` nodes, chunk by chunk."""
     total, slots = np.empty_like(vector), aligned_floats(children, 8, CHUNK)
     slots[...] = vector[:CHUNK]
 

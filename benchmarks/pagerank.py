@@ -1,11 +1,11 @@
-"""Times a round of PageRank on one daemon and on several, and compares the ranks with networkx.
+"""Time PageRank rounds on one and on several daemons, and compare the ranks with networkx.
 
     python benchmarks/pagerank.py web-Google.txt.gz cit-HepPh.txt.gz --nodes 1,4 --rounds 150
 
-All daemons run on this machine, so more of them are only faster while it has a core for each. Needs
-networkx and scipy, and no root. Without a file it takes the embedded graph. The time of a round
-goes from its start to its commit at the slowest node; the table has the median and the quartiles of
-the newest rounds. All daemons of all clusters must come to the same bits.
+Needs networkx and scipy, but not root. All daemons run on this host, so more daemons are faster
+only if each has a core. The default is the embedded graph. A round is timed from its start to its
+commit on the slowest node; the table has the median and the quartiles of the newest rounds. All
+replicas in all clusters must be bit-identical.
 """
 
 import argparse
@@ -30,14 +30,14 @@ from support import Training
 DAMPING: Final = 0.85
 END_S: Final = 600.0
 WRITTEN_S: Final = 60.0
-PEER: Final = cast("Any", networkx)  # it is typed only in part
+PEER: Final = cast("Any", networkx)  # networkx is only partly typed
 PEER_CHANGE: Final = 1e-13
-"""The L1 change at which networkx ends: far below the difference that is looked for."""
+"""L1 tolerance for networkx, far below the difference being measured."""
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What a cluster has come to; times of rounds in milliseconds, digests of all its replicas."""
+    """One cluster's round times in milliseconds, replica digests and ranking."""
 
     times_ms: list[float]
     digests: frozenset[str]
@@ -45,7 +45,7 @@ class Run:
 
 
 def run(nodes: int, path: str, rounds: int) -> Run:
-    """Rank a graph on so many daemons of this machine."""
+    """Rank a graph on ``nodes`` local daemons."""
     with LocalCluster([f"n{number}" for number in range(nodes)]) as cluster:
         cluster.start()
         cluster.form()
@@ -68,7 +68,7 @@ def run(nodes: int, path: str, rounds: int) -> Run:
             "the last checkpoint",
         )
         entry_job = stored.checkpoint.entry.job
-        assert entry_job is not None, "it was found by its job"
+        assert entry_job is not None, "the checkpoint was selected by its job"
         digests = {digest for one in ended.values() for digest in one["digests"].values()}
         times_ms = [1000 * max(n["round_s"] for n in one["nodes"].values()) for one in measured]
         ranking = ranking_of(entry_job.spec, store.load(stored))
@@ -76,7 +76,7 @@ def run(nodes: int, path: str, rounds: int) -> Run:
 
 
 def ranks_of_networkx(graph: Graph) -> NDArray[np.float64]:
-    """Return the ranks by ascending number of the node."""
+    """Return networkx's ranks in ascending order of node id."""
     peer = PEER.MultiDiGraph()
     peer.add_nodes_from(graph.ids.tolist())
     peer.add_edges_from(_edges(graph))
@@ -88,10 +88,10 @@ def ranks_of_networkx(graph: Graph) -> NDArray[np.float64]:
 
 
 def main() -> None:
-    """Measure, and print a table."""
+    """Run the benchmark and print the table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("graphs", nargs="*", type=Path, metavar="FILE")
-    parser.add_argument("--nodes", default="1,4", help="daemons, one cluster after the other")
+    parser.add_argument("--nodes", default="1,4", help="cluster sizes to compare")
     parser.add_argument("--rounds", type=int, default=150)
     options = parser.parse_args()
     counts = [int(count) for count in options.nodes.split(",")]

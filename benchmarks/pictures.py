@@ -1,8 +1,8 @@
-"""Takes the pictures of ``greedw web`` in README and docs, of a training on this machine.
+"""Take the screenshots of ``greedw web`` for the README and the docs.
 
     python benchmarks/pictures.py docs          # with playwright and Debian's chromium
 
-Four machines of different speeds are emulated. One of them dies on the way and comes back.
+Four emulated machines of different speeds train on this host. One is killed and restarted.
 """
 
 import argparse
@@ -42,7 +42,7 @@ PICTURES: Final[dict[str, dict[str, Any]]] = {
         "device_scale_factor": 2,
     },
 }  # fmt: skip
-"""What a browser is to be like, by the name of its picture."""
+"""Browser settings by screenshot name."""
 
 QUALITY: Final = 85
 MARGIN: Final = 12
@@ -50,10 +50,12 @@ STARTS_S: Final = 60.0
 
 
 def main() -> None:
-    """Train, and take the pictures."""
+    """Train and take the screenshots."""
     options = argparse.ArgumentParser(description=__doc__)
-    options.add_argument("directory", type=Path, help="where the pictures go")
-    options.add_argument("--minutes", type=float, default=3.0, help="how long is trained before")
+    options.add_argument("directory", type=Path, help="output directory")
+    options.add_argument(
+        "--minutes", type=float, default=3.0, help="training time before the shots"
+    )
     given = options.parse_args()
     with LocalCluster(list(MACHINES)) as cluster:
         set_conditions(cluster, MACHINES)
@@ -72,7 +74,7 @@ def main() -> None:
 
 @contextlib.contextmanager
 def page_of(state_dir: Path) -> Generator[str]:
-    """Serve the page of a node."""
+    """Run ``greedw web`` for a node and yield its URL."""
     command = ["web", "--listen", "127.0.0.1:0", "--state-dir", str(state_dir)]
     with subprocess.Popen(  # noqa: S603 - our own interpreter and module
         [sys.executable, "-m", "greedw_cli", *command], stdout=subprocess.PIPE, text=True
@@ -83,7 +85,7 @@ def page_of(state_dir: Path) -> Generator[str]:
 
 
 def take(address: str, directory: Path) -> None:
-    """Take each picture of a page; the address is in none of them."""
+    """Take all screenshots of the dashboard. None of them shows the URL."""
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         for name, like in PICTURES.items():
@@ -92,7 +94,7 @@ def take(address: str, directory: Path) -> None:
             page.goto(address)
             page.wait_for_selector("#events li")
             asked = {"format": "webp", "quality": QUALITY}
-            if not like.get("is_mobile"):  # down to where a card ends
+            if not like.get("is_mobile"):  # crop below the machines card
                 machines = page.locator("#machines").bounding_box()
                 assert machines is not None
                 height = round(machines["y"] + machines["height"] + MARGIN)

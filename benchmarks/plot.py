@@ -1,9 +1,9 @@
-"""Draws what allreduce.py measured: time over bound, with the bound as a line. Needs matplotlib.
+"""Plot the results of allreduce.py as time over bound. Needs matplotlib.
 
     python benchmarks/plot.py allreduce.json allreduce.svg
     python benchmarks/plot.py monday.json tuesday.json both.svg
 
-It imports nothing of greedw, so that any interpreter with matplotlib can run it.
+It does not import greedw, so any interpreter with matplotlib can run it.
 """
 
 import json
@@ -18,11 +18,11 @@ from matplotlib import pyplot as plt
 
 COLOURS: Final = {"greedw": "#0b6e4f", "gloo": "#c8553d", "openmpi": "#6c757d"}
 WIDTH: Final = 0.8
-"""What the bars of one topology take of its place."""
+"""Fraction of a topology's slot that its bars fill."""
 
 
 def draw(cases: list[dict[str, Any]], target: Path) -> None:
-    """Write one picture: a panel per size, a group of bars per topology, a bar per program."""
+    """Write a plot with a panel per size, a bar group per topology and a bar per program."""
     sizes = sorted({int(case["nbytes"]) for case in cases})
     figure, panels = plt.subplots(
         len(sizes), 1, figsize=(9, 3.2 * len(sizes)), squeeze=False, layout="constrained"
@@ -41,7 +41,7 @@ def _draw_panel(panel: Any, cases: list[dict[str, Any]]) -> None:  # noqa: ANN40
             spread = case["programs"].get(program)
             if spread is None:
                 continue
-            # Without a bound, the fastest program is the measure.
+            # Without a bound, normalize to the fastest program.
             unit = case["bound_s"] or min(s["median_s"] for s in case["programs"].values())
             low, middle, high = (spread[name] / unit for name in ("p25_s", "median_s", "p75_s"))
             at = place + (index - (len(programs) - 1) / 2) * bar
@@ -67,7 +67,7 @@ def _place(program: str) -> tuple[bool, str]:
 
 
 def main() -> int:
-    """Read, draw, write."""
+    """Read the result files and write the plot."""
     if len(sys.argv) < 3:
         sys.stderr.write("usage: plot.py RESULT.json ... PICTURE.svg (or .png, .pdf)\n")
         return 2

@@ -1,15 +1,16 @@
-"""Times what a killed daemon costs the others, and how long it takes to be back.
+"""Measure how long a crashed daemon delays the cluster, and how long it takes to rejoin.
 
     python benchmarks/recovery.py --nodes 5 --repetitions 10
     python benchmarks/recovery.py --mbit 100 --json
 
-Real daemons train on this machine. In each repetition the leader, the founder and one that is
-neither are killed with SIGKILL in turn, while all others go on, and started again. Per role:
+Local daemons train. Each repetition kills (SIGKILL) and restarts the leader, the founder and
+another member, one at a time. The columns are:
 
-- next: from the signal to the next commit of the last survivor. It may have been decided before.
-- round: the same, to the commit after that one: of a round that was done without the dead.
-- rejoin: from the start of the new process to its own first commit of a round, of which "start"
-  is the time until it answers: imports, mostly.
+- first commit: from the signal to the next commit on the last survivor. That entry may have been
+  decided before the crash.
+- second commit: from the signal to the following commit, of a round without the killed member.
+- time to rejoin: from the restart to the new process's first commit of a round. This includes the
+  process start (mostly imports), which ends when the daemon responds.
 """
 
 import argparse
@@ -35,14 +36,14 @@ COLUMNS: Final = {
 }
 WAIT_S: Final = 60.0
 SETTLE_ROUNDS: Final = 25
-"""Rounds between two failures, so that the time of a round is known again."""
+"""Rounds between two crashes, to measure the normal round time again."""
 
 EPOCHS: Final = 10_000
 
 
 @dataclass(frozen=True)
 class Loss:
-    """What one SIGKILL cost, in seconds."""
+    """Times around one SIGKILL, in seconds."""
 
     role: str
     pace_s: float
@@ -53,14 +54,14 @@ class Loss:
 
 
 class Bench:
-    """A cluster with a job that does not end, of which one after another dies."""
+    """A cluster with an endless job, whose members are killed one at a time."""
 
     def __init__(self, cluster: LocalCluster, job: Training) -> None:
         self._cluster = cluster
         self._job = job
 
     def lose(self, role: str) -> Loss:
-        """Kill the daemon that has a role, time the others, and take it back."""
+        """Kill the daemon with the given role, time the survivors, and restart it."""
         self._settle()
         victim = self._victim(role)
         survivors = [d for d in self._cluster.daemons.values() if d is not victim]
@@ -112,7 +113,7 @@ def _rounds_since(daemon: DaemonProcess, after_s: float, count: int) -> list[Log
 
 
 def measure(*, nodes: int, repetitions: int, batch: int, mbit: float) -> list[Loss]:
-    """Form a cluster, train, and lose each role so many times."""
+    """Form a cluster, start a job, and kill each role ``repetitions`` times."""
     names = [f"lab-{number}" for number in range(nodes)]
     told = {"GREEDW_LOG_LEVEL": "debug"}
     network = RelayNetwork(names) if mbit > 0 else None
@@ -133,7 +134,7 @@ def measure(*, nodes: int, repetitions: int, batch: int, mbit: float) -> list[Lo
 
 
 def print_table(losses: Sequence[Loss]) -> None:
-    """Print one line per role: median and range, in milliseconds."""
+    """Print one row per role, with medians and ranges in milliseconds."""
     rows: list[list[str]] = []
     for role, told in ROLES.items():
         rows.append([told])
@@ -144,17 +145,19 @@ def print_table(losses: Sequence[Loss]) -> None:
 
 
 def main() -> int:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--nodes", type=int, default=5, help="at least 3: two go on without one")
+    parser.add_argument(
+        "--nodes", type=int, default=5, help="at least 3, so that a quorum survives"
+    )
     parser.add_argument("--repetitions", type=int, default=5)
     parser.add_argument("--batch", type=int, default=250)
     parser.add_argument(
-        "--mbit", type=float, default=0.0, help="rate of each node's link; 0: as loopback is"
+        "--mbit", type=float, default=0.0, help="bandwidth of each node; 0 is unlimited"
     )
-    parser.add_argument("--json", action="store_true", help="print one object and nothing else")
+    parser.add_argument("--json", action="store_true", help="print only a JSON object")
     options = parser.parse_args()
     if options.nodes < 3:
         parser.error("--nodes must be at least 3")

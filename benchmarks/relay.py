@@ -1,13 +1,13 @@
-"""Delays and limits what passes between two network cards that it makes, in each direction.
+"""Add delay and a bandwidth limit between two TAP interfaces, in each direction.
 
     python benchmarks/relay.py gbed-t0 gbed-t1 --delay-ms 20 --mbit 60
 
-For kernels without netem. Whatever one card is sent comes out of the other one: first it waits for
-its turn at the rate, in a queue of so many milliseconds that drops what does not fit, then it is
-on its way for the delay. Frames are passed as they are, so TCP's round trips, windows and losses
-are those of a long link, which a relay of connections would hide. Needs root.
+A replacement for netem on kernels without it. Needs root. A frame sent to one interface waits in a
+rate-limited drop-tail queue, is delayed, and leaves the other interface. Frames are forwarded
+unchanged, so TCP sees the round trips, windows and losses of a long link, which a TCP proxy would
+hide.
 
-Prints "ready" when the cards are there, and ends with its starter or at SIGTERM.
+Prints "ready" once the interfaces exist, and exits with its parent process or on SIGTERM.
 """
 
 import argparse
@@ -30,21 +30,22 @@ IFF_TAP: Final = 0x0002
 IFF_NO_PI: Final = 0x1000
 IFF_VNET_HDR: Final = 0x4000
 OFFLOADS: Final = 0x01 | 0x02
-"""Checksums and TCP packets of several frames: left to the receiver, who does not need them."""
+"""Checksum and TCP segmentation offload; the receiver needs neither operation."""
 
 VNET_HEADER: Final = struct.Struct("=BBHHHH")
-"""Flags, kind of packet, length of its headers, payload of each frame, two of the checksum's."""
+"""The virtio-net header: flags, GSO type, header length, segment size, checksum start and offset.
+"""
 
 FRAME_BYTES_MAX: Final = 65_536 + 128
 READS_MAX: Final = 64
-"""Frames taken from one card before the other one is looked at."""
+"""Maximum number of frames read from one interface before polling the other."""
 
 PR_SET_PDEATHSIG: Final = 1
 
 
 @dataclass(slots=True)
 class Line:
-    """One direction: a rate with a queue before it, then a delay."""
+    """One link direction: a rate-limited queue followed by a delay."""
 
     bytes_per_s: float
     queue_s: float
@@ -65,18 +66,18 @@ class Line:
         self._under_way.append((begin_s + self.delay_s, packet))
 
     def due(self, now_s: float) -> bytes | None:
-        """Return a packet that has arrived by now, each once; None if there is none."""
+        """Remove and return a packet that has arrived by ``now_s``, or return None."""
         if self._under_way and self._under_way[0][0] <= now_s:
             return self._under_way.popleft()[1]
         return None
 
     def next_s(self) -> float | None:
-        """Return when the next packet arrives, None if none is under way."""
+        """Return when the next packet arrives, or None if none is in flight."""
         return self._under_way[0][0] if self._under_way else None
 
 
 def wire_bytes(packet: bytes) -> int:
-    """Return what a packet takes on the wire, where each of its frames has headers of its own."""
+    """Return a packet's size on the wire, where each frame has its own headers."""
     fields: tuple[int, ...] = VNET_HEADER.unpack_from(packet)
     _, _, headers, payload, _, _ = fields
     whole = len(packet) - VNET_HEADER.size
@@ -87,7 +88,7 @@ def wire_bytes(packet: bytes) -> int:
 
 
 def make_card(name: str) -> int:
-    """Make a network card; return the file that its frames are read from and written to."""
+    """Create a TAP interface and return its file descriptor."""
     card = os.open(TUN, os.O_RDWR | os.O_NONBLOCK)
     flags = IFF_TAP | IFF_NO_PI | IFF_VNET_HDR
     fcntl.ioctl(card, TUNSETIFF, struct.pack("16sH22x", name.encode("ascii"), flags))
@@ -96,7 +97,7 @@ def make_card(name: str) -> int:
 
 
 def serve(cards: tuple[int, int], lines: tuple[Line, Line]) -> None:
-    """Pass frames on for ever; line n leads from card n to the other one."""
+    """Forward frames forever. Line n carries frames from interface n to the other one."""
     while True:
         arrivals = [at_s for line in lines if (at_s := line.next_s()) is not None]
         wait_s = max(0.0, min(arrivals) - time.monotonic()) if arrivals else None
@@ -110,20 +111,20 @@ def serve(cards: tuple[int, int], lines: tuple[Line, Line]) -> None:
 
 
 def take_in(card: int, line: Line) -> None:
-    """Queue what a card was sent."""
+    """Queue the frames that an interface has received."""
     for _ in range(READS_MAX):
         try:
             packet = os.read(card, FRAME_BYTES_MAX)
         except BlockingIOError:
             return
-        except OSError:  # the card is not up yet
+        except OSError:  # the interface is not up yet
             time.sleep(0.01)
             return
         line.take(packet, time.monotonic())
 
 
 def give_out(card: int, packet: bytes) -> None:
-    """Let a packet come out of a card; one that it does not take is lost, as on any link."""
+    """Write a packet to an interface, or drop it if the write fails."""
     try:
         os.write(card, packet)
     except OSError:
@@ -131,27 +132,27 @@ def give_out(card: int, packet: bytes) -> None:
 
 
 def end_with_starter() -> None:
-    """Let the kernel end this process when the one that started it is gone."""
+    """Make the kernel terminate this process when its parent exits."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-    # Ctrl-C reaches everybody in the terminal; the starter ends us in its turn.
+    # Ctrl-C reaches the whole process group; the parent stops the relay during its cleanup.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
 def main() -> int:
-    """Make the cards and pass frames on."""
+    """Create the interfaces and forward frames."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("cards", nargs=2, metavar="NAME", help="two cards to make")
+    parser.add_argument("cards", nargs=2, metavar="NAME", help="two interfaces to create")
     parser.add_argument("--delay-ms", type=float, default=0.0, help="in each direction")
     parser.add_argument("--mbit", type=float, default=0.0, help="in each direction; 0: no limit")
-    parser.add_argument("--queue-ms", type=float, default=50.0, help="what waits for the rate")
+    parser.add_argument("--queue-ms", type=float, default=50.0, help="queue capacity")
     options = parser.parse_args()
     end_with_starter()
     try:
         one, other = (make_card(name) for name in options.cards)
     except OSError as error:
-        sys.stderr.write(f"relay: cannot make the network cards with {TUN}: {error.strerror}\n")
+        sys.stderr.write(f"relay: cannot create the interfaces with {TUN}: {error.strerror}\n")
         return 1
     rate = options.mbit * 1e6 / 8
     lines = (

@@ -1,10 +1,10 @@
-"""Measures anew what docs/benchmarks.md shows, and writes it there.
+"""Rerun the benchmarks of docs/benchmarks.md and update its tables.
 
     python benchmarks/renew.py recovery             # some need root
 
-Above each table of that page stands the command that printed it. This runs those in which one of
-the given words occurs, and puts what they print in the place of the table, with today's date and
-this machine. The README repeats some of these figures, and a test fails where they differ.
+Each table on that page follows the command that printed it. This script runs every command that
+contains one of the given words, and replaces the table, the date and the machine. The README
+repeats some results, and a test fails if they differ.
 """
 
 import argparse
@@ -28,16 +28,20 @@ MEASURED: Final = re.compile(
 
 
 def main() -> int:
-    """Run what is asked for, one command after the other."""
+    """Run the selected commands in sequence."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("words", nargs="+", metavar="WORD", help="of a command, such as its file")
+    parser.add_argument(
+        "words", nargs="+", metavar="WORD", help="part of a command, such as its file"
+    )
     words = parser.parse_args().words
     commands = [found["command"] for found in MEASURED.finditer(PAGE.read_text(encoding="utf-8"))]
-    chosen = [command for command in commands if any(word in command for word in words)]
+    chosen = [each for each in commands if any(word in _as_typed(each) for word in words)]
     if not chosen:
-        parser.error(f"{PAGE.name} has: {', '.join(sorted(map(_as_typed, commands)))}")
+        parser.error(
+            f"no command matches; {PAGE.name} has: {', '.join(sorted(map(_as_typed, commands)))}"
+        )
     code = 0
     for command in chosen:
         sys.stderr.write(f"{_as_typed(command)}\n")
@@ -46,30 +50,32 @@ def main() -> int:
 
 
 def renew(command: str, page: Path = PAGE) -> int:
-    """Run a command of a page, and put its tables there; return its exit code.
+    """Run a command, write its tables to the page, and return its exit code.
 
-    It may have failed and printed a table all the same: a goal was missed, and that is news.
+    A command that misses a goal fails but still prints a table, which is written too.
     """
     program, *arguments = shlex.split(command)
-    done = subprocess.run(  # noqa: S603 - what our own page says
+    done = subprocess.run(  # noqa: S603 - a command from our own docs
         [sys.executable if program == "python" else program, *arguments],
         cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False,
     )  # fmt: skip
     printed = re.findall(rf"(?m)^{TABLES}", done.stdout)
     if not printed:
-        sys.stderr.write(f"no table was printed, and none is replaced (exit {done.returncode})\n")
+        sys.stderr.write(
+            f"the command printed no table, so the page is unchanged (exit {done.returncode})\n"
+        )
         return done.returncode or 1
     here = machine_info()
     machine = f"{here['cpu']}, {here['cores']} cores"
     date = datetime.now(UTC).date().isoformat()
-    # The page is read only now: somebody may have written on it meanwhile.
+    # Read the page only now, because it may have been edited during the run.
     text = page.read_text(encoding="utf-8")
     page.write_text(replaced(text, command, "\n".join(printed), date, machine), encoding="utf-8")
     return done.returncode
 
 
 def replaced(page: str, command: str, tables: str, date: str, machine: str) -> str:
-    """Return the page with other tables below a command."""
+    """Return the page with the tables below a command replaced."""
 
     def write(found: re.Match[str]) -> str:
         if found["command"] != command:

@@ -1,4 +1,4 @@
-"""How benchmarks end: with a table for docs/benchmarks.md, with JSON, or with an error."""
+"""Benchmark output: Markdown tables for docs/benchmarks.md, JSON, and errors."""
 
 import argparse
 import json
@@ -25,9 +25,9 @@ def report(
     measure: Callable[[], Sequence[RowT]],
     print_table: Callable[[Sequence[RowT]], None],
 ) -> int:
-    """Measure and print: with ``options.json`` the options and, as ``name``, all that was found.
+    """Run ``measure``, print its results, and return the exit code.
 
-    Returns the exit code.
+    With ``options.json``, print the options and, under the key ``name``, all results as JSON.
     """
     try:
         found = measure()
@@ -42,7 +42,7 @@ def report(
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a table in Markdown, with names in the first column and figures in all others."""
+    """Return a Markdown table with a left-aligned first column and right-aligned others."""
     rule = ["---", *["---:"] * (len(head) - 1)]
     return "".join(f"| {' | '.join(row)} |\n" for row in (head, rule, *rows))
 
@@ -59,21 +59,23 @@ def spread(values: Iterable[float], unit: str = "", digits: int = 2) -> str:
 
 
 def failed(error: Exception) -> int:
-    """Say why nothing was measured, and what to do if that is known; return the exit code."""
+    """Print an error and its hint, if any, and return the exit code."""
     hint = error.hint if isinstance(error, DaemonError) else ""
     sys.stderr.write("\n".join(filter(None, [f"error: {error}", hint])) + "\n")
     return 1
 
 
 def output_path(text: str) -> Path:
-    """Read an option that names a file to write; its folder is made now, not after an hour.
+    """Parse an output path and create its directory, so that a bad path fails early.
 
     Raises:
-        argparse.ArgumentTypeError: nothing can be written there.
+        argparse.ArgumentTypeError: the directory cannot be created.
     """
     path = Path(text)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise argparse.ArgumentTypeError(f"cannot make {path.parent}: {error.strerror}") from error
+        raise argparse.ArgumentTypeError(
+            f"cannot create {path.parent}: {error.strerror}"
+        ) from error
     return path

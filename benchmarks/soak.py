@@ -1,11 +1,11 @@
-"""Trains for long with members that leave and come back, and tells what every daemon holds.
+"""Check that resource use stays flat in a long job with membership churn.
 
     python benchmarks/soak.py --minutes 20
 
-Real daemons train on this machine, as fast as they can. Every so often one leaves and joins again:
-in turn one whose process ends and is started anew, and one that leaves the cluster by command and
-redeems a new invitation, in the same process. Founder and a second one stay all the time. What
-they hold must not grow: each line is one look, the last ones compare the halves of the run.
+Local daemons train at full speed. Two members alternate in leaving and rejoining: one restarts its
+process, and the other leaves by command and redeems a new invitation in the same process. The
+founder and another member stay. Prints one line per sample, and a table that compares the two
+halves of the run.
 """
 
 import argparse
@@ -17,13 +17,12 @@ import urllib.request
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from statistics import median
 from typing import Final
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_p2p.errors import DaemonError
-from report import report, table
+from report import report, spread, table
 from support import Training
 
 NAMES: Final = {
@@ -41,7 +40,7 @@ COLUMNS: Final = {
 WAIT_S: Final = 60.0
 MINUTE_S: Final = 60.0
 EPOCHS: Final = 1_000_000
-"""More than anybody waits for."""
+"""Enough epochs that the job never finishes."""
 
 MIB: Final = 1024.0 * 1024.0
 _URL: Final = re.compile(r"url=(http://\S+/metrics)")
@@ -54,7 +53,7 @@ _HELD: Final = {
 
 @dataclass(frozen=True)
 class Look:
-    """What a daemon and its worker held at one moment, and how far the job was."""
+    """One sample of the resource use of a daemon and its worker, with the job's round."""
 
     at_s: float
     node: str
@@ -66,7 +65,7 @@ class Look:
 
 
 class Soak:
-    """A cluster that trains while members come and go."""
+    """A cluster that trains while members leave and rejoin."""
 
     def __init__(self, cluster: LocalCluster, job: Training) -> None:
         self._cluster = cluster
@@ -74,7 +73,7 @@ class Soak:
         self._begin_s = time.monotonic()
 
     def change(self, number: int) -> str:
-        """Let a member leave and come back; return its name."""
+        """Make a member leave and rejoin; return its name."""
         first = self._cluster.first
         daemon = self._cluster.daemons["returner" if number % 2 else "restarter"]
         others = [name for name in NAMES if name != daemon.name]
@@ -93,7 +92,7 @@ class Soak:
         return daemon.name
 
     def look(self) -> list[Look]:
-        """Return what each daemon holds now."""
+        """Sample the resource use of each daemon."""
         return [self._look_at(daemon) for daemon in self._cluster.daemons.values()]
 
     def _look_at(self, daemon: DaemonProcess) -> Look:
@@ -117,14 +116,14 @@ def _metrics(url: str) -> dict[str, float]:
 
 
 def _own_mib(pid: int) -> float:
-    """Return the memory that is a worker's own, without what it shares with its daemon."""
+    """Return a worker's private memory, excluding memory shared with its daemon."""
     status = Path(f"/proc/{pid}/status").read_text(encoding="ascii")
     found = re.search(r"RssAnon:\s+(\d+) kB", status)
     return int(found[1]) / 1024 if found else 0.0
 
 
 def run(minutes: float, every_s: float) -> list[Look]:
-    """Train for so long, with a change of members every so often."""
+    """Train for ``minutes``, with a membership change every ``every_s`` seconds."""
     with LocalCluster(list(NAMES)) as cluster:
         for daemon in cluster.daemons.values():
             daemon.options = ["--metrics-listen", "127.0.0.1:0"]
@@ -153,7 +152,7 @@ def _tell(looks: Sequence[Look]) -> list[Look]:
 
 
 def print_halves(looks: Sequence[Look]) -> None:
-    """Print per node what it held in the first and in the second half, as medians."""
+    """Print each node's median and range for the first and the second half of the run."""
     half_s = max(look.at_s for look in looks) / 2
     rows: list[list[str]] = []
     for node, told in NAMES.items():
@@ -161,21 +160,20 @@ def print_halves(looks: Sequence[Look]) -> None:
             [asdict(look) for look in looks if look.node == node and (look.at_s > half_s) == later]
             for later in (False, True)
         ]
-        rows.append([told])
-        for name in COLUMNS:
-            before, after = (median(each[name] for each in half) for half in halves)
-            rows[-1].append(f"{before:.4g} / {after:.4g}")
-    sys.stdout.write(table(["daemon", *COLUMNS.values()], rows))
+        for which, half in zip(("first", "second"), halves, strict=True):
+            cells = (spread((each[name] for each in half), digits=0) for name in COLUMNS)
+            rows.append([told, which, *cells])
+    sys.stdout.write(table(["daemon", "half", *COLUMNS.values()], rows))
 
 
 def main() -> int:
-    """Train, watch and print."""
+    """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--minutes", type=float, default=20.0)
     parser.add_argument("--every", type=float, default=60.0, help="seconds between two changes")
-    parser.add_argument("--json", action="store_true", help="print one object and nothing else")
+    parser.add_argument("--json", action="store_true", help="print only a JSON object")
     options = parser.parse_args()
     if min(options.minutes, options.every) <= 0:
         parser.error("--minutes and --every must be above 0")

@@ -1,33 +1,24 @@
 """Measure what speculative rounds gain when computation and communication take about as long.
 
-    python benchmarks/speculation.py mnist-cnn digits
+    python benchmarks/speculation.py mnist-cnn
 
-Needs root and iproute2. Four equal nodes train in data-parallel mode, with and without speculative
-rounds in turn. greedw has no switch for them, so the baseline uses one of two settings that rule
-them out, each at a cost of about 1 %. A trace of each run checks that the setting worked.
-
-- The PyTorch program runs with a CPU throttle of 99 %. The throttle changes within one job, which
-  avoids the noise of the emulated speed: that speed is calibrated once per job.
-- Mnist-CNN clips gradients at a norm that is never reached, in separate jobs. A throttle would keep
-  the bucket order that is meant for speculation, which would slow the baseline down.
+Needs root and iproute2. Four equal nodes train in data-parallel mode, in alternating jobs without
+and with speculative rounds. greedw has no switch for speculation, so the baseline clips gradients
+at a norm that is never reached, which rules speculation out and costs about 1 %. A trace of each
+run checks that the setting worked.
 """
 
 import argparse
 import json
-import signal
 import sys
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import cycle
-from pathlib import Path
 from statistics import median
 from typing import Final
 
 import msgspec
 
 from greedw_cli.observation.trace import summary
-from greedw_daemon.configuration.sources import CONFIG_VARIABLE
 from greedw_daemon.events.spans import SpanKind
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_daemon.network.tracing import NodeTrace
@@ -39,7 +30,7 @@ from network.commands import BedError, refuse_unless_possible
 from network.programs import tell
 from network.topology import QUEUE_MS, Node, Topology
 from report import failed, spread, table
-from training import LINKS_S, LOOK_S, PROGRAM, START_S
+from training import LINKS_S, LOOK_S, START_S
 
 NODES: Final = 4
 SLOWDOWN: Final = 12.0
@@ -47,14 +38,13 @@ SLOWDOWN: Final = 12.0
 
 COMMON: Final = ("--batch", "256", "--epochs", "1000", "--evaluate-every", "1000", "--together")
 CLIPPING: Final = ("--clip-norm", "10000")
-THROTTLE: Final = "share = 0.99\n"
 SETTLING_ROUNDS: Final = 2
 TRACED_ROUNDS: Final = 2
 GOAL: Final = 1.1
 """Minimum speedup that justifies the mechanism."""
 
-CASES: Final = {MNIST_CNN: (MNIST_CNN, 200.0), "digits": (str(PROGRAM), 60.0)}
-"""What to train, and the bandwidth in Mbit/s at which an all-reduce takes as long as a share."""
+MBIT: Final = {MNIST_CNN: 200.0}
+"""For each model, the bandwidth at which an all-reduce takes as long as a share."""
 
 HEAD: Final = (
     "model", "links", "computation", "all-reduce", "round without speculation",
@@ -129,44 +119,23 @@ def timed(cluster: BedCluster, job: str, rounds: int, *, speculates: bool) -> Ru
     return Run(round_ms, summary(nodes)["compute_ms"], all_reduce_ms)
 
 
-def by_clipping(cluster: BedCluster, model: str, rounds: int) -> Iterator[Run]:
-    """Yield runs without and with speculation in turn, each from a job of its own."""
-    for speculates in cycle((False, True)):
-        job = start(cluster, model, *(() if speculates else CLIPPING))
-        run = timed(cluster, job, rounds, speculates=speculates)
-        cluster.daemons[0].call("stop", timeout_s=START_S, job=job)
-        yield run
-
-
-def by_throttling(cluster: BedCluster, model: str, rounds: int, config: Path) -> Iterator[Run]:
-    """Yield runs without and with speculation in turn, all from one job."""
-    job = start(cluster, model)
-    for speculates in cycle((False, True)):
-        config.write_text("" if speculates else THROTTLE, encoding="utf-8")
-        for daemon in cluster.daemons:
-            daemon.signal(signal.SIGHUP)
-        yield timed(cluster, job, rounds, speculates=speculates)
+def run_job(cluster: BedCluster, model: str, rounds: int, *, speculates: bool) -> Run:
+    """Start a job, time its rounds, and stop it."""
+    job = start(cluster, model, *(() if speculates else CLIPPING))
+    run = timed(cluster, job, rounds, speculates=speculates)
+    cluster.daemons[0].call("stop", timeout_s=START_S, job=job)
+    return run
 
 
 def measure(name: str, runs: int, rounds: int) -> list[tuple[Run, Run]]:
     """Return pairs of adjacent runs, the first without speculation and the second with it."""
-    model, mbit = CASES[name]
-    topology = Topology(name, "", (Node(mbit, mbit),) * NODES, {}, QUEUE_MS, "reno")
+    topology = Topology(name, "", (Node(MBIT[name], MBIT[name]),) * NODES, {}, QUEUE_MS, "reno")
     pairs: list[tuple[Run, Run]] = []
     with Bed(topology) as bed, BedCluster(bed, slowdowns=[SLOWDOWN] * NODES) as cluster:
-        config = bed.scratch / "greedw.toml"
-        config.touch()
-        for daemon in cluster.daemons:
-            daemon.environment[CONFIG_VARIABLE] = str(config)
-            daemon.prefix = ["nohup", *daemon.prefix]  # on a terminal, SIGHUP would stop it
         cluster.form(LINKS_S)
-        results = (
-            by_clipping(cluster, model, rounds)
-            if model == MNIST_CNN
-            else by_throttling(cluster, model, rounds, config)
-        )
         for _ in range(runs):
-            off, on = next(results), next(results)
+            off = run_job(cluster, name, rounds, speculates=False)
+            on = run_job(cluster, name, rounds, speculates=True)
             pairs.append((off, on))
             tell(f"{name}: without {off}, with {on}")
     return pairs
@@ -181,7 +150,7 @@ def row(name: str, pairs: list[tuple[Run, Run]]) -> list[str]:
     """Return the table row of a model."""
     return [
         name,
-        f"{CASES[name][1]:g} Mbit/s",
+        f"{MBIT[name]:g} Mbit/s",
         spread((off.compute_ms for off, _ in pairs), "ms", 0),
         spread((off.all_reduce_ms for off, _ in pairs), "ms", 0),
         spread((off.round_ms for off, _ in pairs), "ms", 0),
@@ -195,7 +164,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("models", nargs="+", choices=CASES)
+    parser.add_argument("models", nargs="+", choices=MBIT)
     parser.add_argument("--runs", type=int, default=3, help="number of runs of each variant")
     parser.add_argument("--rounds", type=int, default=12, help="timed rounds of each run")
     options = parser.parse_args()

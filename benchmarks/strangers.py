@@ -1,12 +1,12 @@
-"""Times training while a stranger floods a daemon with connections.
+"""Measure training throughput during a flood of TLS handshakes.
 
     python benchmarks/strangers.py
     python benchmarks/strangers.py --per-second 1000 --seconds 30 --repetitions 3
 
-Two daemons train over TLS in nodes of a network of their own. A third node, which is no member,
-opens connections to the leader and begins a TLS handshake in each. Rounds are counted without and
-with that, in turn. Each node has its own part of the processor, so what slows the training is what
-the daemon spends on the stranger, and not the stranger's own work. Root and iproute2 are needed.
+Needs root and iproute2. Two daemons train over TLS on an isolated network. A third node, which is
+not a member, opens connections to the leader and starts a TLS handshake in each. Rounds are counted
+alternately without and with the flood. Each node has its own CPU quota, so any slowdown comes from
+the daemon's work and not from the client's.
 """
 
 import argparse
@@ -34,7 +34,7 @@ from support import Training
 STRANGER: Final = Path(__file__).parent / "peers" / "stranger.py"
 MEMBERS: Final = 2
 MEMBER, OUTSIDER = Node(cores=0.7), Node(cores=0.6)
-"""Together the two cores that this needs."""
+"""The quotas add up to the two cores that the benchmark needs."""
 
 EPOCHS: Final = 1_000_000
 WAIT_S: Final = 60.0
@@ -43,7 +43,7 @@ GOAL: Final = 0.10
 
 
 class Turn(msgspec.Struct, frozen=True):
-    """Rounds a second without the stranger, and with it; and what became of its connections."""
+    """Rounds per second without and with the flood, and the outcomes of the connections."""
 
     calm: float
     flooded: float
@@ -51,7 +51,7 @@ class Turn(msgspec.Struct, frozen=True):
 
 
 class Flood:
-    """The cluster, its job, and the stranger."""
+    """The cluster, its job, and the unauthenticated client."""
 
     def __init__(self, bed: Bed, cluster: BedCluster, job: Training) -> None:
         self._bed = bed
@@ -59,7 +59,7 @@ class Flood:
         self._job = job
 
     def turn(self, per_second: float, seconds: float) -> Turn:
-        """Count rounds for so long without the stranger, and for as long with it."""
+        """Count rounds for ``seconds`` without the flood, and then with it."""
         calm = self._pace(seconds)
         order = [self._bed.host(0), str(PORT), str(per_second), str(seconds + 1)]
         command = [*self._bed.entering(MEMBERS), sys.executable, str(STRANGER), *order]
@@ -70,7 +70,7 @@ class Flood:
             flooded = self._pace(seconds)
             out, _ = stranger.communicate(timeout=WAIT_S)
         if stranger.returncode != 0:
-            raise CommandError(f"the stranger ended with {stranger.returncode}")
+            raise CommandError(f"the flooding client exited with {stranger.returncode}")
         return Turn(calm, flooded, json.loads(out))
 
     def _pace(self, seconds: float) -> float:
@@ -81,9 +81,11 @@ class Flood:
 
 
 def measure(per_second: float, seconds: float, repetitions: int) -> list[Turn]:
-    """Bring the network and the cluster up, and take turns."""
+    """Set up the network and the cluster, and run the repetitions."""
     nodes = (*[MEMBER] * MEMBERS, OUTSIDER)
-    topology = Topology("strangers", "two members and a stranger", nodes, {}, 50.0, "reno")
+    topology = Topology(
+        "strangers", "two members and an unauthenticated client", nodes, {}, 50.0, "reno"
+    )
     turns: list[Turn] = []
     with Bed(topology) as bed, BedCluster(bed, encrypts=True, members=MEMBERS) as cluster:
         cluster.form(LINKS_S)
@@ -96,12 +98,12 @@ def measure(per_second: float, seconds: float, repetitions: int) -> list[Turn]:
 
 
 def parse() -> argparse.Namespace:
-    """Read the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--per-second", type=float, default=1000.0)
-    parser.add_argument("--seconds", type=float, default=30.0, help="of each half of a turn")
+    parser.add_argument("--seconds", type=float, default=30.0, help="duration of each measurement")
     parser.add_argument("--repetitions", type=int, default=3)
     parser.add_argument("--output", type=output_path, default=Path("strangers.json"))
     options = parser.parse_args()
@@ -111,7 +113,7 @@ def parse() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Measure, print and write."""
+    """Run the benchmark, and print and write the results."""
     options = parse()
     prepare_process()
     try:

@@ -1,13 +1,13 @@
-"""Trains the same model with greedw and with PyTorch alone, and compares the times.
+"""Compare the training time of greedw and plain PyTorch on the same model.
 
     python benchmarks/training.py hetero8 two_sites8
     python benchmarks/training.py --alone
 
-The first needs root and iproute2: on each shaped network, nodes of unequal speed train by greedw,
-then by DistributedDataParallel with gloo, with the same batch and optimizer. What counts is the
-time until the smoothed loss is as low as both of them get it. The second is one node, by greedw and
-by the plain loop with the same micro-batches, in turns; what counts is the median ratio of rounds.
-docs/benchmarks.md says more.
+The first form needs root and iproute2. On each emulated network, nodes of unequal speed train with
+greedw and then with DistributedDataParallel (gloo), using the same batch and optimizer. The metric
+is the time to the lowest smoothed loss that both reach. ``--alone`` alternates between greedw on
+one node and a plain loop with the same micro-batches; its metric is the median ratio of the round
+times. See docs/benchmarks.md.
 """
 
 import argparse
@@ -40,18 +40,18 @@ from support import ENDED
 
 PROGRAM: Final = Path(__file__).parent / "models" / "digits_cnn.py"
 SPEEDS: Final = (1.0, 0.5, 0.25, 0.125)
-"""Of the nodes in turn: a desktop, two laptops and a small board."""
+"""Relative node speeds, repeated cyclically: a desktop, two laptops and a small board."""
 
 BUSY: Final = 0.25
-"""Part of this machine that computing may use; the network between the nodes needs the rest."""
+"""Fraction of the host's CPU for computation; the emulated network needs the rest."""
 
 SMOOTHED: Final = 16
-"""Steps over which a loss is the mean."""
+"""Window of the moving average of the loss, in steps."""
 
 MICRO_BATCH: Final = 16
 START_S: Final = 300.0
 STEP_S: Final = 10.0
-"""Limits."""
+"""Timeout per step, in addition to ``START_S``."""
 
 LINKS_S: Final = 60.0
 LOOK_S: Final = 0.5
@@ -60,7 +60,7 @@ ALONE_GOAL: Final = 1.05
 
 
 class Trace(msgspec.Struct, frozen=True):
-    """When each step of a training ended, by the machine's clock, and its loss."""
+    """The wall-clock end time and the loss of each training step."""
 
     ends_s: list[float]
     losses: list[float]
@@ -70,7 +70,7 @@ class Trace(msgspec.Struct, frozen=True):
         return min(self._smoothed())
 
     def seconds_to(self, loss: float) -> float:
-        """Return the time from the end of the first step until the smoothed loss was so low."""
+        """Return the time from the end of the first step until the smoothed loss is ``loss``."""
         step = next(step for step, mean in enumerate(self._smoothed()) if mean <= loss)
         return self.ends_s[step + SMOOTHED - 1] - self.ends_s[0]
 
@@ -88,7 +88,7 @@ class Trace(msgspec.Struct, frozen=True):
 
 
 class Compared(msgspec.Struct, frozen=True):
-    """What both came to on one topology."""
+    """Results of greedw and DistributedDataParallel on one topology."""
 
     topology: str
     loss: float
@@ -99,7 +99,7 @@ class Compared(msgspec.Struct, frozen=True):
 
     @property
     def times_faster(self) -> float:
-        """How many times faster greedw reached the loss."""
+        """Speedup of greedw in the time to reach the loss."""
         return self.peer_s / self.greedw_s
 
     @classmethod
@@ -110,7 +110,7 @@ class Compared(msgspec.Struct, frozen=True):
         return cls(topology, loss, *seconds, own.steps_s(), peer.steps_s())
 
     def told(self) -> str:
-        """Return a line of a table."""
+        """Return the table row."""
         own, peer = (
             spread((1000 * step_s for step_s in steps_s), "ms", 0)
             for steps_s in (self.greedw_steps_s, self.peer_steps_s)
@@ -129,15 +129,15 @@ HEAD: Final = (
 
 
 def slowdowns(nodes: int) -> list[float]:
-    """Return how many times longer each node computes, so that this machine carries them all."""
+    """Return a slowdown factor for each node, such that the host can run all nodes."""
     speeds = [SPEEDS[number % len(SPEEDS)] for number in range(nodes)]
     fits = max(1.0, sum(speeds) / BUSY / len(os.sched_getaffinity(0)))
     return [fits / speed for speed in speeds]
 
 
 def compare(topology: Topology, options: argparse.Namespace) -> Compared:
-    """Bring a network up, and train on it with both."""
-    tell(f"{topology.name}: nodes compute at speeds of {', '.join(map(str, SPEEDS))} in turn")
+    """Set up a network and train with greedw and with DistributedDataParallel."""
+    tell(f"{topology.name}: node speeds cycle through {', '.join(map(str, SPEEDS))}")
     nodes = tuple(replace(node, cores=0) for node in topology.nodes)
     slow = slowdowns(len(nodes))
     with Bed(replace(topology, nodes=nodes)) as bed:
@@ -145,13 +145,13 @@ def compare(topology: Topology, options: argparse.Namespace) -> Compared:
             cluster.form(LINKS_S)
             job = cluster.command(0, *_command(options), timeout_s=START_S).split()[-1]
             own = followed(cluster.daemons[0], job, options.steps)
-        tell(f"{topology.name}: greedw took {own.step_s():.2f} s a round")
+        tell(f"{topology.name}: greedw took {own.step_s():.2f} s per round")
         order = json.dumps(_order(options, micro_batch=0) | {"slowdowns": slow})
         words = [str(PROGRAM), order]
         limit_s = START_S + STEP_S * options.steps
         told = peers.run_torch(bed, options.peer_python, "ddp", words, limit_s)
         peer = msgspec.convert(told, Trace)
-        tell(f"{topology.name}: DistributedDataParallel took {peer.step_s():.2f} s a step")
+        tell(f"{topology.name}: DistributedDataParallel took {peer.step_s():.2f} s per step")
     return Compared.of(topology.name, own, peer)
 
 
@@ -167,7 +167,7 @@ def _order(options: argparse.Namespace, micro_batch: int) -> dict[str, Any]:
 
 
 def _command(options: argparse.Namespace) -> list[str]:
-    """Return the command that starts the job: no evaluation interrupts it, as with the peer."""
+    """Return the command that starts the job, without evaluations, like the PyTorch run."""
     told = {
         "--batch": options.batch,
         "--epochs": options.steps,  # more than are needed
@@ -183,10 +183,10 @@ def _command(options: argparse.Namespace) -> list[str]:
 
 
 def followed(daemon: DaemonProcess, job: str, steps: int) -> Trace:
-    """Wait for so many rounds, stop the job, and read what the daemon wrote of them.
+    """Wait for ``steps`` rounds, stop the job, and return the trace from its metrics log.
 
     Raises:
-        CommandError: the job ended before, or took too long.
+        CommandError: the job ended early or timed out.
     """
     deadline_s = time.monotonic() + START_S + STEP_S * steps
     path = daemon.state_dir / "metrics" / f"{job}.jsonl"
@@ -200,14 +200,14 @@ def followed(daemon: DaemonProcess, job: str, steps: int) -> Trace:
         if newest is not None and newest["id"] == job and newest["state"] in ENDED:
             raise CommandError(f"the job {newest['state']}: {newest['reason']}")
         if time.monotonic() > deadline_s:
-            raise CommandError(f"{len(rounds)} of {steps} rounds in {deadline_s:.0f} s")
+            raise CommandError(f"timed out after {len(rounds)} of {steps} rounds")
         time.sleep(LOOK_S)
 
 
 def alone(options: argparse.Namespace) -> tuple[list[float], list[float], list[float]]:
-    """Return, for each run, the time of a round of greedw and of the plain loop, and their ratio.
+    """Return, for each run, the round times of greedw and the plain loop, and their ratio.
 
-    Each ratio is of two runs that followed each other: a machine's speed may change meanwhile.
+    Each ratio compares adjacent runs, because the host's speed varies.
     """
     own: list[float] = []
     plain: list[float] = []
@@ -222,7 +222,7 @@ def alone(options: argparse.Namespace) -> tuple[list[float], list[float], list[f
             told = _run([*greedw, *where, *_command(options)])
             own.append(followed(cluster.first, told.split()[-1], options.steps).step_s())
             plain.append(msgspec.json.decode(_run(command), type=Trace).step_s())
-            tell(f"turn {turn + 1}: {own[-1] * 1e3:.1f} and {plain[-1] * 1e3:.1f} ms")
+            tell(f"run {turn + 1}: {own[-1] * 1e3:.1f} and {plain[-1] * 1e3:.1f} ms")
     ratios = [one / other for one, other in zip(own, plain, strict=True)]
     return own, plain, ratios
 
@@ -242,30 +242,30 @@ def _run(command: Sequence[str]) -> str:
 
 
 def parse() -> argparse.Namespace:
-    """Read the command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("topologies", nargs="*", metavar="TOPOLOGY")
-    parser.add_argument("--alone", action="store_true", help="one node beside the plain loop")
+    parser.add_argument("--alone", action="store_true", help="compare one node with a plain loop")
     parser.add_argument("--steps", type=int, default=30)
-    parser.add_argument("--turns", type=int, default=9, help="of each, with --alone")
+    parser.add_argument("--turns", type=int, default=9, help="runs of each variant for --alone")
     parser.add_argument("--batch", type=int, default=512)
     parser.add_argument("--lr", type=float, default=0.02)
     parser.add_argument("--momentum", type=float, default=0.9)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--peer-python", default=sys.executable, metavar="PYTHON")
-    parser.add_argument("--output", type=output_path, help="a file for all figures, as JSON")
+    parser.add_argument("--output", type=output_path, help="JSON file for all results")
     options = parser.parse_args()
     if bool(options.topologies) == options.alone:
-        parser.error("name topologies, or --alone")
+        parser.error("give either topologies or --alone")
     if options.steps <= SMOOTHED:
-        parser.error(f"--steps: more than {SMOOTHED}, over which losses are smoothed")
+        parser.error(f"--steps must exceed {SMOOTHED}, the smoothing window of the loss")
     return options
 
 
 def main() -> int:
-    """Measure and print."""
+    """Run the benchmark and print the table."""
     options = parse()
     prepare_process()
     try:

@@ -1,9 +1,9 @@
-"""Times a training step of greedw's own models beside PyTorch's, with one thread and with two.
+"""Compare a training step of the built-in models with PyTorch, on one and two threads.
 
     python benchmarks/training_steps.py
 
-It runs ``greedw bench kernels`` several times and prints the medians, with the least and the
-greatest ratio: a shared host's cores are now faster and now slower, and not both alike.
+Runs ``greedw bench kernels`` several times and prints the medians and the range of the ratios,
+because the speed of each core of a shared host varies independently.
 """
 
 import argparse
@@ -18,11 +18,11 @@ from network.peers import clean_environment
 from report import failed, spread, table
 
 SAMPLES: Final = 12_800
-"""Of all steps of a run together."""
+"""Total samples over all steps of a run."""
 
 
 def row_of(kind: str, runs: Sequence[dict[str, Any]]) -> list[str]:
-    """Return what the runs have found of a model."""
+    """Return the table row of a model."""
     ones = [run["steps"][kind] for run in runs]
     twos = [run["threads"]["steps"][kind] for run in runs]
     row = [kind, str(ones[0]["batch"])]
@@ -36,7 +36,7 @@ def row_of(kind: str, runs: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def measured(batch: int) -> dict[str, Any]:
-    """Return what one run tells; a model that takes no such batch has a smaller one."""
+    """Run the command once and return its JSON. A model may reduce a batch that is too large."""
     command = [sys.executable, "-m", "greedw_cli", "bench", "kernels", "--json", "--threads", "2"]
     command += ["--batch", str(batch), "--steps", str(SAMPLES // max(batch, 1))]
     told = subprocess.check_output(command, env=clean_environment())  # noqa: S603 - our own module
@@ -44,7 +44,7 @@ def measured(batch: int) -> dict[str, Any]:
 
 
 def main() -> int:
-    """Measure and print."""
+    """Run the benchmark and print the table."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -58,7 +58,7 @@ def main() -> int:
         except subprocess.CalledProcessError as error:
             return failed(error)
         if runs[0]["machine"]["torch"] is None:
-            return 1  # the command has said so
+            return 1  # the command has reported that PyTorch is missing
         kinds = [kind for kind, step in runs[0]["steps"].items() if step["batch"] == batch]
         rows += [row_of(kind, runs) for kind in kinds]
     head = (

@@ -1,11 +1,11 @@
-"""Trains on unequal machines with several plans and settings, and prints what each is worth.
+"""Compare plans and settings on machines of unequal speed.
 
     python benchmarks/unequal.py                    # Mnist-CNN on four machines, to 90 %
     python benchmarks/unequal.py --nodes 8 --slow-all 48 --rivals greedw,ring,star
 
-``greedw bench train`` does the work, in a lab of machines of speed 1, 1, 0.5, 0.25, and so on, that
-send and receive alike. All are slowed by one factor more, so that computing takes about as long as
-sending, and none waits for a core of this machine. Each rival trains the same samples.
+Runs ``greedw bench train`` in a lab with symmetric links and relative speeds of 1, 1, 0.5 and 0.25,
+repeated. A common slowdown factor makes computation take about as long as communication, and keeps
+the nodes from competing for the host's cores. Each variant trains on the same samples.
 """
 
 import argparse
@@ -16,7 +16,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-from report import table
+from report import spread, table
 
 RIVALS: Final = {
     "greedw": ("greedw", "adaptive", "on", "off"),
@@ -27,14 +27,14 @@ RIVALS: Final = {
     "star": ("star", "equal", "on", "off"),
     "server": ("star", "equal", "off", "off"),
 }
-"""Plan, shares, division (a gradient is sent while it is computed) and stealing, by name."""
+"""Plan, shares, overlap of computation and communication, and work stealing, by name."""
 
 HEAD: Final = ("model", "plan", "shares", "overlap", "stealing", "round", "idle", "time to target")
 SPEEDS: Final = ({"count": 2}, {"slow": 2}, {"slow": 4})
 
 
 def main() -> int:
-    """Train with each rival, and print a table."""
+    """Train with each variant and print the table."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -42,14 +42,14 @@ def main() -> int:
     parser.add_argument("--mbit", type=float, default=50.0)
     parser.add_argument("--slow-all", type=float, default=24.0)
     parser.add_argument("--models", default="mnist-cnn", metavar="A,B")
-    parser.add_argument("--batch", type=int, help="by default what suits the model")
-    parser.add_argument("--rounds", type=int, default=100, help="at most")
+    parser.add_argument("--batch", type=int, help="default: depends on the model")
+    parser.add_argument("--rounds", type=int, default=100, help="maximum rounds per run")
     parser.add_argument("--target", type=float, default=0.9, help="the accuracy that ends a run")
     parser.add_argument("--rivals", default=",".join(RIVALS), metavar="A,B")
     options = parser.parse_args()
     rivals = options.rivals.split(",")
     if unknown := [name for name in rivals if name not in RIVALS]:
-        parser.error(f"--rivals: {unknown[0]} is none of {', '.join(RIVALS)}")
+        parser.error(f"--rivals: unknown variant {unknown[0]}; choose from {', '.join(RIVALS)}")
     rows: list[list[str]] = []
     with tempfile.TemporaryDirectory() as folder:
         profile = Path(folder, "unequal.json")
@@ -68,7 +68,7 @@ def main() -> int:
 def train(
     options: argparse.Namespace, model: str, rival: tuple[str, ...], profile: Path
 ) -> list[str] | None:
-    """Return what a run came to, None if it failed; the command has said why."""
+    """Return the table cells of one run, or None if the command failed and printed an error."""
     told = {
         "--nodes": options.nodes,
         "--slow-all": options.slow_all,
@@ -90,7 +90,7 @@ def train(
     idle = sum(run["idle"].values()) / len(run["idle"])
     target_s = run["time_to_target_s"]
     return [
-        f"{run['round_ms_median'] / 1000:.2g} s",
+        spread(run["round_ms"], "ms", 0),
         f"{100 * idle:.0f} %",
         "-" if target_s is None else f"{target_s:.0f} s",
     ]

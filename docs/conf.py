@@ -1,4 +1,4 @@
-"""Settings of Sphinx: ``pip install '.[docs]' && sphinx-build docs build/docs``."""
+"""Sphinx configuration: ``pip install '.[docs]' && sphinx-build docs build/docs``."""
 
 import subprocess
 import sys
@@ -11,14 +11,14 @@ html_title = "greedw"
 html_theme = "furo"
 html_theme_options = {"light_css_variables": {"code-font-size": "0.75rem"}}  # 100 characters fit
 html_show_copyright = False
-highlight_language = "text"  # of blocks that name none: most are typed into a shell, or its output
+highlight_language = "text"  # most unlabeled blocks are shell commands or output
 sys.path.append(str(Path(__file__).parent))
 extensions = ["myst_parser", "wire_messages"]
 myst_heading_anchors = 3
 
 
 def _write_commands(app: Sphinx) -> None:
-    """Write the page of all commands from the commands themselves: it is never older than they."""
+    """Generate the command reference from the CLI, so that it is always current."""
     command = [sys.executable, "-m", "typer", "greedw_cli.commands", "utils", "docs"]
     command += ["--name", "greedw", "--title", "All options of greedw"]
     with (Path(app.srcdir) / "commands.md").open("w", encoding="utf-8") as page:
@@ -26,5 +26,5 @@ def _write_commands(app: Sphinx) -> None:
 
 
 def setup(app: Sphinx) -> None:
-    """Hook in what is generated."""
+    """Register the hook that generates the command reference."""
     app.connect("builder-inited", _write_commands)

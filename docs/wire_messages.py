@@ -1,6 +1,6 @@
-"""Lists the fields of all messages at the end of the page of the wire protocol, from the code.
+"""Sphinx extension that appends the fields of all messages to the protocol page.
 
-A Sphinx extension: there is none that knows msgspec's records with their bounds.
+No existing extension documents msgspec structs with their bounds.
 """
 
 import inspect
@@ -19,7 +19,7 @@ PAGE = "protocol"
 
 
 def setup(app: "Sphinx") -> dict[str, bool]:
-    """Have the page read with the list, and anew in each build, as its file does not tell."""
+    """Register the hooks. The page is always rebuilt, because it depends on the code."""
     app.connect("source-read", _add_list)
     app.connect("env-get-outdated", lambda *_: [PAGE])
     return {"parallel_read_safe": True}
@@ -31,7 +31,7 @@ def _add_list(_: "Sphinx", page: str, source: list[str]) -> None:
 
 
 def listed() -> str:
-    """Return all messages field by field, and the records inside them, as Markdown."""
+    """Return the fields of all messages and their nested records, as Markdown."""
     parts: list[str] = ["## Messages, field by field\n"]
     inner: dict[str, types.StructType] = {}
     for message, kind in sorted(KIND_OF.items(), key=lambda item: item[1]):
@@ -61,7 +61,7 @@ def _struct(kind: type[Record]) -> types.StructType:
 
 
 def _described(info: types.StructType, inner: dict[str, types.StructType]) -> str:
-    assert info.cls.__doc__, f"{info.cls.__name__} does not say when it is sent, or what it is"
+    assert info.cls.__doc__, f"{info.cls.__name__} needs a docstring"
     text = inspect.cleandoc(info.cls.__doc__).replace("``", "`")
     rows = [
         f"| {number} | `{field.name}` | {_named(field.type, inner)} |"

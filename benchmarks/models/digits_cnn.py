@@ -1,4 +1,4 @@
-"""A convolutional network of 0.4 million parameters for handwritten digits: 1.6 MB a round."""
+"""A CNN for handwritten digits with 0.4 million parameters (1.6 MB per round)."""
 
 import torch
 from torch import nn
@@ -27,7 +27,7 @@ def model() -> nn.Module:
 
 
 def data() -> tuple[Dataset, Dataset]:
-    """Return the digits that come with greedw."""
+    """Return greedw's embedded digits."""
     digits = load_digits("")
     train, held_out = (
         TensorDataset(
@@ -40,12 +40,12 @@ def data() -> tuple[Dataset, Dataset]:
 
 
 def loss(model: nn.Module, batch: tuple[torch.Tensor, torch.Tensor]) -> torch.Tensor:
-    """Return the mean over the batch."""
+    """Return the mean loss of the batch."""
     images, labels = batch
     return cross_entropy(model(images), labels)
 
 
 def correct(model: nn.Module, batch: tuple[torch.Tensor, torch.Tensor]) -> torch.Tensor:
-    """Return how many of the batch are classified rightly."""
+    """Return the number of correctly classified samples."""
     images, labels = batch
     return (model(images).argmax(1) == labels).sum()

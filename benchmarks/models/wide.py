@@ -1,4 +1,4 @@
-"""A network of 10 million parameters for handwritten digits: 40 MB a round."""
+"""An MLP for handwritten digits with 10 million parameters (40 MB per round)."""
 
 from digits_cnn import correct, data, loss
 from torch import nn

@@ -1,1 +1,1 @@
-"""Shaped networks on one machine: namespaces on a bridge, and what each may send and receive."""
+"""Emulated networks on one host: bridged namespaces with bandwidth limits."""

@@ -1,14 +1,14 @@
-"""A shaped network that is up: one namespace per node, on a bridge, and nothing else in reach.
+"""A network testbed: one isolated namespace per node, connected by a bridge.
 
-- What a node sends is limited at its own end of its cable: a full queue there is felt by the sender
-  as it would be at a real network card. What it receives is limited at the bridge's end, where a
-  full queue loses packets, as a switch does.
-- Packets from one site to another pass a device of their own with the limit of the cut.
-- Where limits are, a namespace sends packets of at most 15,000 bytes: the queues would otherwise
-  cut packets of 64 KiB into 45 frames, and moving those costs more CPU than all computing.
-- Limits count whole Ethernet frames, so TCP gets 0.956 of them.
+- The uplink is limited at the node's end of its veth pair, where a full queue blocks the sender as
+  a real network card does. The downlink is limited at the bridge's end, where a full queue drops
+  packets as a switch does.
+- Traffic between two sites passes through a separate device with the bandwidth of the cut.
+- With limits, a namespace sends packets of at most 15,000 bytes. Otherwise the queues would segment
+  each 64 KiB packet into 45 frames, which costs more CPU than all the computation.
+- Limits count whole Ethernet frames, so TCP's payload gets 0.956 of the bandwidth.
 
-Everything that this makes is named ``gbed-...``; only one network is up at a time.
+All created objects are named ``gbed-...``. Only one network can be up at a time.
 """
 
 import contextlib
@@ -37,10 +37,11 @@ NET: Final = "198.18.1"
 PACKET_BYTES_MAX: Final = 15_000
 BURST_S: Final = 0.002
 BURST_BYTES_MIN: Final = 16_000
-"""Bursts are small beside a gradient, and large enough that a late timer loses no rate."""
+"""Bursts are small relative to a gradient, but large enough that a late timer loses no bandwidth.
+"""
 
 DEVICE: Final = "eth0"
-"""What every node calls its network card."""
+"""Name of the network interface in every node."""
 
 _TAKE_NAME: Final = (
     'echo "$0" > /proc/sys/kernel/hostname && mount --bind "$1" /etc/hosts && shift && exec "$@"'
@@ -48,12 +49,12 @@ _TAKE_NAME: Final = (
 
 
 class Bed:
-    """Namespaces, cables and limits. Use it as a context manager: it is removed in any exit."""
+    """Namespaces, links and limits. The context manager removes them on any exit."""
 
     def __init__(self, topology: Topology, *, delay_s: float = 0.0) -> None:
-        """Only note what to make; with ``delay_s``, what passes between two sites takes longer."""
+        """Store the topology. ``delay_s`` adds a one-way delay between two sites."""
         self.topology = topology
-        """As it is now: changes of limits change it."""
+        """The current topology, including changed limits."""
         self._sites = sorted({node.site for node in topology.nodes})
         self._delay_s = delay_s
         self._delay_line: DelayLine | None = None
@@ -63,10 +64,10 @@ class Bed:
         self._scratch: Path | None = None
 
     def __enter__(self) -> Self:
-        """Make everything; what a killed run left is removed before.
+        """Create the network, after removing the leftovers of a killed run.
 
         Raises:
-            BedError: this machine or user does not allow it, or another network is up.
+            BedError: privileges or tools are missing, or another network is up.
         """
         refuse_unless_possible()
         self._take_lock()
@@ -82,7 +83,7 @@ class Bed:
         self.close()
 
     def close(self) -> None:
-        """Kill what runs in the nodes, and remove everything; a second signal does not stop it."""
+        """Kill the nodes' processes and remove the network, ignoring further signals."""
         with uninterrupted():
             if self._delay_line is not None:
                 self._delay_line.close()
@@ -94,14 +95,14 @@ class Bed:
 
     @property
     def scratch(self) -> Path:
-        """A directory that goes with the network, or at the next run's start."""
+        """Temporary directory, removed with the network or at the start of the next run."""
         if self._scratch is None:
             self._scratch = Path(tempfile.mkdtemp(prefix=f"{PREFIX}-"))
         return self._scratch
 
     @property
     def node_count(self) -> int:
-        """How many nodes there are."""
+        """Number of nodes."""
         return len(self.topology.nodes)
 
     @staticmethod
@@ -110,9 +111,9 @@ class Bed:
         return f"{NET}.{number + 1}"
 
     def entering(self, number: int) -> list[str]:
-        """Return the command that runs another one in a node, and becomes it."""
+        """Return the command prefix that executes a command inside a node."""
         name = _name(number)
-        # `ip netns exec` hides the control groups, so a node could start nothing in another one.
+        # `ip netns exec` hides the cgroups, so a node could not start a process in another node.
         enter = ["nsenter", f"--net=/run/netns/{name}", "unshare", "--uts", "--mount"]
         return [
             *self._groups[number].command_prefix(),
@@ -132,7 +133,7 @@ class Bed:
         down_mbit: float | None = None,
         cores: float | None = None,
     ) -> None:
-        """Change limits of a node while everything runs; 0 lifts one."""
+        """Change a node's limits at run time; 0 removes a limit."""
         nodes = list(self.topology.nodes)
         node = nodes[number]
         nodes[number] = node = Node(
@@ -145,7 +146,7 @@ class Bed:
         self._limit(number, node)
 
     def set_cut(self, one: str, other: str, mbit: float) -> None:
-        """Change what passes between two sites, in each direction."""
+        """Change the bandwidth between two sites, in both directions."""
         assert self._delay_line is None, "the limit of a delay line is fixed"
         for way in ((one, other), (other, one)):
             self._shape(self._queues[way], mbit)
@@ -153,14 +154,14 @@ class Bed:
         self.topology = replace(self.topology, cuts=cuts)
 
     def pull_cable(self, number: int) -> None:
-        """Let every packet from and to a node vanish; nobody is told."""
+        """Silently drop all packets from and to a node."""
         run("ip", "link", "set", _cable(number), "down")
 
     def plug_cable(self, number: int) -> None:
-        """Let packets pass again."""
+        """Undo ``pull_cable``."""
         run("ip", "link", "set", _cable(number), "up")
 
-    # -- making ----------------------------------------------------------------------------------
+    # -- setup -----------------------------------------------------------------------------------
 
     def _take_lock(self) -> None:
         self._lock = LOCK.open("w", encoding="ascii")
@@ -168,7 +169,7 @@ class Bed:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             self._lock.close()
-            raise BedError("another run has its network up; wait until it has ended") from error
+            raise BedError("another run has a network up; wait until it has finished") from error
 
     def _make(self) -> None:
         hosts = [f"{self.host(number)} {_name(number)}\n" for number in range(self.node_count)]
@@ -184,7 +185,7 @@ class Bed:
             self._make_cuts()
 
     def _bridge_of(self, node: Node) -> str:
-        """Name the bridge of a node: one for all, or one for each site if a delay is between."""
+        """Return a node's bridge: a shared one, or one per site if there is a delay."""
         return f"{PREFIX}-b{self._sites.index(node.site) if self._delay_s else 0}"
 
     def _make_node(self, number: int, node: Node) -> None:
@@ -233,7 +234,7 @@ class Bed:
                     self._lead_through(device, number, target)
 
     def _lead_through(self, device: str, number: int, target: str) -> None:
-        """Let what a node sends to another site pass the device of the cut."""
+        """Redirect a node's traffic to another site through the device of the cut."""
         at = ["dev", _cable(number)]
         if "ingress" not in run("tc", "qdisc", "show", *at):
             run("tc", "qdisc", "add", *at, "handle", "ffff:", "ingress")
@@ -246,11 +247,13 @@ class Bed:
 
     def _make_delay_line(self) -> None:
         if len(self._sites) != 2:
-            raise BedError(f"a delay is between two sites, and {self.topology.name} is not of two")
+            raise BedError(
+                f"a delay needs a topology with exactly two sites, unlike {self.topology.name}"
+            )
         one, other = self._sites
         ends = (f"{PREFIX}-t0", f"{PREFIX}-t1")
         mbit = self.topology.cuts.get((one, other), 0.0)
-        # A queue of one round trip lets a single reno flow fill the link, as routers have it.
+        # As in a router, a queue of one round trip lets a single Reno flow fill the link.
         queue_s = max(self.topology.queue_ms / 1000, 2 * self._delay_s)
         self._delay_line = DelayLine(ends, self._delay_s, mbit, queue_s)
         for index, end in enumerate(ends):
@@ -259,7 +262,7 @@ class Bed:
 
 @contextlib.contextmanager
 def uninterrupted() -> Generator[None]:
-    """Let SIGINT and SIGTERM wait for nothing: they are ignored meanwhile. For bounded work."""
+    """Ignore SIGINT and SIGTERM inside the block. Use only for work of bounded duration."""
     before = {
         number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)
     }
@@ -271,9 +274,9 @@ def uninterrupted() -> Generator[None]:
 
 
 def prepare_process() -> None:
-    """Let SIGTERM and SIGHUP end this process as Ctrl-C does, so that it cleans up.
+    """Make SIGTERM and SIGHUP exit through the cleanup handlers, as Ctrl-C does.
 
-    And let no setting that tunes numpy for this machine reach what is measured.
+    Also remove host-specific OpenBLAS settings, so that they do not affect the measurements.
     """
     for name in ("OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE"):
         os.environ.pop(name, None)
@@ -294,7 +297,7 @@ def _cable(number: int) -> str:
 
 
 def _remove_all() -> None:
-    """Remove everything that bears our names, of this run or of one that was killed."""
+    """Remove all objects with the testbed's prefix, including those of a killed run."""
     namespaces = [line.split()[0] for line in run("ip", "netns", "list").splitlines() if line]
     namespaces = [name for name in namespaces if name.startswith(f"{PREFIX}-")]
     folders = [path.name for parent in (V1_ROOT, V2_ROOT) for path in parent.glob(f"{PREFIX}-*")]
@@ -307,7 +310,7 @@ def _remove_all() -> None:
     links: list[dict[str, Any]] = json.loads(run("ip", "-json", "link"))
     for link in links:
         if str(link["ifname"]).startswith(f"{PREFIX}-"):
-            with contextlib.suppress(BedError):  # it went with its other end
+            with contextlib.suppress(BedError):  # already removed with its peer
                 run("ip", "link", "del", str(link["ifname"]))
     for name in namespaces:
         _remove_namespace(name)

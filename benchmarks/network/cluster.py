@@ -1,4 +1,4 @@
-"""A cluster of real daemons in the nodes of a shaped network, used by its commands."""
+"""A cluster of real daemons on an emulated network, driven through the command line."""
 
 import json
 import math
@@ -18,24 +18,24 @@ from support import Training
 
 PORT: Final = 7946
 QUICK_S: Final = 60.0
-"""Limit of a command that waits for no job, on a machine whose nodes may have a quarter core."""
+"""Timeout of a command that does not wait for a job; a node may have only a quarter core."""
 
 MEMBERS_S: Final = 120.0
 QUIET_S: Final = 3.0
-"""For so long the agreed tree must not have changed."""
+"""Time for which the agreed tree must be unchanged to count as stable."""
 
 LOOK_S: Final = 0.25
 
 DISTURBED: Final = 1.1
-"""By so much more than when the links were quiet is predicted where others have been using them."""
+"""Ratio of the predicted time to its idle value above which the links count as disturbed."""
 
 
 class CommandError(Exception):
-    """A command of greedw failed; the message has what it wrote."""
+    """A greedw command failed. The message includes its output."""
 
 
 class BedCluster:
-    """One daemon per node, with state directories that go with the network."""
+    """One daemon per node, with state directories that are removed with the network."""
 
     def __init__(
         self,
@@ -46,10 +46,10 @@ class BedCluster:
         slowdowns: Sequence[float] = (),
         port: int = PORT,
     ) -> None:
-        """Only note what to start; by default the daemons speak plain TCP, as the peers do.
+        """Prepare the daemons. By default they use plain TCP, like the other programs.
 
-        With ``members``, only so many of the nodes have a daemon, the first ones. ``slowdowns`` say
-        how many times longer computing takes on each. With another ``port`` it can run beside one.
+        ``members`` limits the cluster to the first nodes. ``slowdowns`` are the factors on each
+        node's computation time. A different ``port`` allows a second cluster on the same network.
         """
         self._bed = bed
         names = [f"node-{number}" for number in range(members or bed.node_count)]
@@ -72,26 +72,26 @@ class BedCluster:
         self.close()
 
     def close(self) -> None:
-        """End the daemons; again is allowed."""
+        """Stop the daemons. Idempotent."""
         self._cluster.close()
 
     @property
     def daemons(self) -> list[DaemonProcess]:
-        """The daemons, by number of their node."""
+        """The daemons, in node order."""
         return list(self._cluster.daemons.values())
 
     def form(self, links_s: float) -> float:
-        """Start, found and join as people would; wait until all is measured and quiet.
+        """Start the daemons, run init and join, and wait for measured links and a stable tree.
 
         Returns:
-            The seconds from the last join to the quiet. Where the limit was over before, it is
-            returned: the rounds measure the rest.
+            The seconds from the last join until the tree was stable, or ``links_s`` on a timeout.
+                Rounds then measure the remaining links.
 
         Raises:
             CommandError: a command failed.
-            DaemonError: a daemon ended, or the members did not find together.
+            DaemonError: a daemon exited, or the members did not connect.
         """
-        for name in self._cluster.daemons:  # together, 16 of them would outlast the limit of one
+        for name in self._cluster.daemons:  # 16 concurrent starts would time out
             self._cluster.start(name)
         self.command(0, "init", "--name", "bench", "--programs")
         joiners = len(self.daemons) - 1
@@ -106,10 +106,10 @@ class BedCluster:
         return quiet_s
 
     def settle(self, limit_s: float) -> None:
-        """Wait until the links look again as they did when nobody else used them.
+        """Wait until the predicted time is back at its value for an idle network.
 
-        Daemons without a job measure links now and then, whatever else goes over them. Where the
-        limit was over before, the rounds measure the rest.
+        Idle daemons probe their links occasionally, and underestimate a link that another program
+        is using. After a timeout, the rounds correct the remaining estimates.
         """
         deadline_s = time.monotonic() + limit_s
         while time.monotonic() < deadline_s:
@@ -119,16 +119,16 @@ class BedCluster:
             self._cluster.pause(LOOK_S)
 
     def train(self, *, wait_s: float, **changes: object) -> Training:
-        """Start a training at node 0, and wait until all are in it; see Training.start."""
+        """Start a job on node 0 and wait until all nodes take part; see ``Training.start``."""
         job = Training.start(self._cluster, self.daemons[0], **changes)
         job.wait_for_rounds(self.daemons, 10, wait_s)
         return job
 
     def command(self, number: int, *arguments: str, timeout_s: float = QUICK_S) -> str:
-        """Run ``greedw`` in a node, to its end, and return what it wrote.
+        """Run ``greedw`` in a node and return its standard output.
 
         Raises:
-            CommandError: it failed or took too long.
+            CommandError: the command failed or timed out.
         """
         command = self.command_line(number, *arguments)
         try:
@@ -152,28 +152,28 @@ class BedCluster:
         return done.stdout
 
     def command_line(self, number: int, *arguments: str) -> list[str]:
-        """Return how ``greedw`` is run in a node, with the node's state directory."""
+        """Return the command line that runs ``greedw`` in a node with its state directory."""
         where = ["--state-dir", str(self.daemons[number].state_dir)]
         greedw = [sys.executable, "-P", "-m", "greedw_cli", *where, *arguments]
         return [*self._bed.entering(number), *greedw]
 
     def answer(self, number: int, *arguments: str, timeout_s: float = QUICK_S) -> dict[str, Any]:
-        """Run a command with ``--json`` and return its object."""
+        """Run a command with ``--json`` and return the parsed output."""
         told: dict[str, Any] = json.loads(
             self.command(number, *arguments, "--json", timeout_s=timeout_s)
         )
         return told
 
     def topology(self) -> dict[str, Any]:
-        """Return the tree in force and what is expected of it, as node 0 knows it."""
+        """Return node 0's current tree and its predicted time."""
         return self.daemons[0].call("topology")
 
     def processes(self, number: int) -> list[int]:
-        """Return the ids of a node's daemon and of its workers."""
+        """Return the process ids of a node's daemon and workers."""
         daemon = self.daemons[number]
         try:
             return [daemon.pid, *daemon.children()]
-        except FileNotFoundError:  # it ends just now
+        except FileNotFoundError:  # the daemon is exiting
             return [daemon.pid]
 
     def _wait_until_quiet(self, links_s: float) -> float:

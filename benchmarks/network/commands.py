@@ -1,4 +1,4 @@
-"""Commands of the system, and whether this machine and user can make networks with them."""
+"""System commands for the testbed, and a check of its requirements."""
 
 import os
 import shutil
@@ -13,18 +13,18 @@ NEEDED: Final = {
     "unshare": "util-linux",
     "mount": "mount",
 }
-"""Commands, and the packages that bring them (as Debian calls them)."""
+"""Required commands and their Debian packages."""
 
 
 class BedError(Exception):
-    """A network could not be made or changed; the message says what failed."""
+    """A network could not be created or changed."""
 
 
 def refuse_unless_possible() -> None:
-    """Find out beforehand what would fail in the middle.
+    """Check the privileges and commands that the testbed needs.
 
     Raises:
-        BedError: it names everything that is missing.
+        BedError: something is missing. The message lists everything.
     """
     missing: list[str] = []
     if os.geteuid() != 0:
@@ -35,14 +35,14 @@ def refuse_unless_possible() -> None:
         if shutil.which(name) is None
     ]
     if missing:
-        raise BedError("shaped networks need: " + "; ".join(missing))
+        raise BedError("emulated networks need: " + "; ".join(missing))
 
 
 def run(*command: str) -> str:
-    """Run a command to its end and return what it wrote.
+    """Run a command and return its standard output.
 
     Raises:
-        BedError: it failed, or took too long.
+        BedError: the command failed or timed out.
     """
     try:
         done = subprocess.run(  # noqa: S603 - fixed commands, no shell

@@ -1,4 +1,4 @@
-"""A delay line between two sites, as a process of its own: ``relay.py`` started and ended."""
+"""Control of the ``relay.py`` process, which adds a delay between two sites."""
 
 import select
 import subprocess
@@ -14,13 +14,13 @@ END_S: Final = 5.0
 
 
 class DelayLine:
-    """Two network cards of this machine; what one is sent comes out of the other, later."""
+    """Two network interfaces; frames sent to one leave the other after a delay."""
 
     def __init__(self, ends: tuple[str, str], delay_s: float, mbit: float, queue_s: float) -> None:
-        """Start the process and wait until both cards are there.
+        """Start the relay and wait until both interfaces exist.
 
         Raises:
-            BedError: it could not make them.
+            BedError: the relay could not create them.
         """
         options = ["--delay-ms", f"{delay_s * 1000:g}", "--mbit", f"{mbit:g}"]
         options += ["--queue-ms", f"{queue_s * 1000:g}"]
@@ -34,7 +34,7 @@ class DelayLine:
             raise BedError("the relay between the sites did not start; see above")
 
     def close(self) -> None:
-        """End the process; its cards go with it."""
+        """Stop the relay, which also removes its interfaces."""
         self._process.terminate()
         try:
             self._process.wait(END_S)

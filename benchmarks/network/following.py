@@ -1,4 +1,4 @@
-"""How soon plans follow a network that has changed, and how often they change without cause."""
+"""Metrics for how quickly plans adapt to a network change, and how often they flap."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -9,10 +9,11 @@ from network.rounds import Round
 from network.topology import TCP_PER_WIRE
 
 KNOWN_WITHIN: Final = 0.25
-"""A change is known when the bound by the agreed costs is that near to the true one."""
+"""A change counts as detected when the bound from the agreed costs has at most this relative error.
+"""
 
 FAST_WITHIN: Final = 1.3
-"""A round is as fast as it should be within so many times the bound."""
+"""Maximum ratio of round time to bound that counts as recovered."""
 
 FOLLOW_ROUNDS_MAX: Final = 3
 FLAPS_MAX: Final = 4
@@ -20,7 +21,7 @@ QUIET_ROUNDS: Final = 60
 
 
 class Followed(msgspec.Struct, frozen=True):
-    """What came of one change; rounds count from the one that was under way, None: not reached."""
+    """Outcome of one change. Counts start at the round in progress; None means never."""
 
     what: str
     bound_s: float
@@ -31,19 +32,19 @@ class Followed(msgspec.Struct, frozen=True):
 
     @property
     def is_met(self) -> bool:
-        """Tell whether rounds are fast again soon enough, which is what plans are for."""
+        """Whether round times recovered within the goal."""
         return self.fast_after is not None and self.fast_after <= FOLLOW_ROUNDS_MAX
 
 
 def plan_changes(before: int, rounds: Sequence[Round]) -> int:
-    """Return how often the plan changed in these rounds; ``before`` is the plan until then."""
+    """Return the number of plan changes in these rounds, starting from plan ``before``."""
     return (rounds[-1].plan - before) if rounds else 0
 
 
 def followed(what: str, bound_s: float, before: int, rounds: Sequence[Round]) -> Followed:
-    """Judge the rounds since a change, after which ``bound_s`` is the least that is possible.
+    """Evaluate the rounds since a change, after which the lower bound is ``bound_s``.
 
-    The first of them was under way when the network changed.
+    The first round was in progress when the network changed.
     """
     true_s = bound_s / TCP_PER_WIRE
     known = [abs(each.view_bound_s / true_s - 1) <= KNOWN_WITHIN for each in rounds]
@@ -59,7 +60,7 @@ def followed(what: str, bound_s: float, before: int, rounds: Sequence[Round]) ->
 
 
 def _first(holds: Sequence[bool]) -> int | None:
-    """Return the index of the first two in a row that hold, or of the last one if it does."""
+    """Return the index of the first two consecutive true values, or of a true last value."""
     for index, one in enumerate(holds):
         if one and all(holds[index : index + 2]):
             return index

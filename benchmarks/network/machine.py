@@ -1,4 +1,4 @@
-"""What processes of this machine hold in memory."""
+"""Memory use of local processes."""
 
 import contextlib
 import threading
@@ -13,7 +13,7 @@ KIB_PER_MIB: Final = 1024.0
 
 
 def memory_kib(pid: int) -> dict[str, int]:
-    """Return what a process holds: RssAnon, RssFile, RssShmem; empty if it has ended."""
+    """Return a process's RssAnon, RssFile and RssShmem, or an empty dict if it has exited."""
     with contextlib.suppress(OSError):
         lines = Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines()
         return {
@@ -25,13 +25,13 @@ def memory_kib(pid: int) -> dict[str, int]:
 
 
 class MemoryWatch:
-    """Notes the most that daemons and workers hold, whenever it is on.
+    """Samples the peak memory of daemons and workers while the context is active.
 
-    What is shared memory is told apart: a job's buffers, and only they, are there.
+    Shared memory, which holds only a job's buffers, is counted separately.
     """
 
     def __init__(self, nodes: int, processes: Callable[[int], list[int]]) -> None:
-        """Take note of the idle daemons; ``processes`` tells a node's, its daemon first."""
+        """Record the idle sizes. ``processes`` returns a node's process ids, daemon first."""
         self._nodes = nodes
         self._processes = processes
         self._idle = [self._own(processes(number)[0]) for number in range(nodes)]
@@ -53,7 +53,7 @@ class MemoryWatch:
         self._thread.join()
 
     def most(self) -> Memory:
-        """Return the largest figures of any node so far."""
+        """Return the peak values over all nodes so far."""
         return Memory(
             daemon_idle_mib=max(self._idle),
             daemon_grown_mib=max(

@@ -1,4 +1,4 @@
-"""Other all-reduces on a shaped network, each by a program of its own: one rank in each node."""
+"""Launchers for other all-reduce implementations, with one rank in each node."""
 
 import json
 import os
@@ -19,34 +19,34 @@ STORE_PORT: Final = 29_500
 END_S: Final = 5.0
 LOOK_S: Final = 0.05
 TOLD_BYTES: Final = 2000
-"""The end of what a failed program wrote, which its error quotes."""
+"""Length of the output tail that is quoted when a program fails."""
 
 NAMES: Final = {
     "gloo": "torch.distributed",
     "openmpi": "mpi4py.MPI",
     "bare_ring": "torch.distributed, xxhash",
 }
-"""The peers that are known, and what must be importable for each."""
+"""The supported peers and the modules that each needs."""
 
 Times = dict[int, list[float]]
 """Seconds of each all-reduce, by size in bytes."""
 
 Work = Mapping[int, int]
-"""How many all-reduces to do, by size in bytes."""
+"""Number of all-reduces to run, by size in bytes."""
 
 
 class PeerError(Exception):
-    """A peer's program failed; the message has its last words."""
+    """A peer's program failed. The message includes the end of its output."""
 
 
 def clean_environment() -> dict[str, str]:
-    """Return our environment without what tunes numpy for this machine: nobody gets that."""
+    """Return the environment without host-specific OpenBLAS and daemon settings."""
     dropped = {"OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE", "GREEDW_STATE_DIR", "NOTIFY_SOCKET"}
     return {name: value for name, value in os.environ.items() if name not in dropped}
 
 
 def missing(name: str, python: str) -> str:
-    """Return why a peer cannot be run, empty if it can."""
+    """Return why a peer cannot run, or an empty string if it can."""
     module = NAMES[name]
     if name == "openmpi" and shutil.which("mpirun") is None:
         return "the command mpirun (package openmpi-bin) is missing"
@@ -59,10 +59,10 @@ def missing(name: str, python: str) -> str:
 
 
 def measure(name: str, bed: Bed, python: str, work: Work, timeout_s: float) -> Times:
-    """Start a peer in all nodes, let it do the work, and end it.
+    """Run a peer's all-reduces on all nodes and return their times.
 
     Raises:
-        PeerError: it failed, took too long, or its result was wrong.
+        PeerError: the program failed, timed out, or computed a wrong result.
     """
     words = [f"{nbytes}:{repetitions}" for nbytes, repetitions in work.items()]
     with tempfile.TemporaryDirectory(dir=bed.scratch) as scratch:
@@ -77,10 +77,10 @@ def measure(name: str, bed: Bed, python: str, work: Work, timeout_s: float) -> T
 def run_torch(
     bed: Bed, python: str, program: str, words: Sequence[str], timeout_s: float
 ) -> dict[str, Any]:
-    """Run a program of ours on torch.distributed in all nodes; return the object it printed.
+    """Run a torch.distributed script on all nodes and return the JSON object it prints.
 
     Raises:
-        PeerError: it failed, or took too long.
+        PeerError: the script failed or timed out.
     """
     with tempfile.TemporaryDirectory(dir=bed.scratch) as scratch:
         answer = _run_ranks(bed, python, program, words, Path(scratch), timeout_s)
@@ -91,7 +91,7 @@ def run_torch(
 def _run_ranks(
     bed: Bed, python: str, program: str, words: Sequence[str], scratch: Path, timeout_s: float
 ) -> str:
-    """Each rank is told of rank 0's store, through which they all find each other."""
+    """Run one rank per node, with rank 0's store as the rendezvous."""
     commands: list[list[str]] = []
     for rank in range(bed.node_count):
         told = {
@@ -110,7 +110,7 @@ def _run_ranks(
 def _run_open_mpi(
     bed: Bed, python: str, words: Sequence[str], scratch: Path, timeout_s: float
 ) -> str:
-    """Let mpirun start in node 0, and reach the others by a script that enters them."""
+    """Run mpirun in node 0, with a script that enters the other nodes instead of ssh."""
     agent = scratch / "enter"
     agent.write_text(_agent(bed), encoding="utf-8")
     agent.chmod(0o700)
@@ -118,13 +118,13 @@ def _run_open_mpi(
     settings = {
         "plm": "rsh",
         "plm_rsh_agent": str(agent),
-        # Or each daemon starts some others, by a path that it would have to know.
+        # Otherwise MPI's daemons launch each other, and would need the agent's path.
         "plm_rsh_no_tree_spawn": "1",
         "btl": "tcp,self",
         "btl_tcp_if_include": DEVICE,
         "oob_tcp_if_include": DEVICE,
         "orte_tmpdir_base": str(scratch),
-        # It thinks that each node is a machine of its own, and would poll without a pause.
+        # MPI assumes that each node is a separate machine, and would busy-poll.
         "mpi_yield_when_idle": "1",
     }
     options = [word for pair in settings.items() for word in ("--mca", *pair)]
@@ -136,7 +136,7 @@ def _run_open_mpi(
 
 
 def _agent(bed: Bed) -> str:
-    """Return a script that does what ssh would: it runs a command line at an address."""
+    """Return an ssh replacement that runs a command line in the node with a given address."""
     cases = [
         f'{bed.host(number)}) exec {shlex.join(bed.entering(number))} sh -c "$*" ;;'
         for number in range(bed.node_count)
@@ -146,7 +146,7 @@ def _agent(bed: Bed) -> str:
 
 
 def _run_together(name: str, commands: Sequence[list[str]], scratch: Path, timeout_s: float) -> str:
-    """Run commands until all have ended well; return what the first one wrote."""
+    """Run commands concurrently until all succeed; return the output of the first."""
     logs = [scratch / f"{index}.log" for index in range(len(commands))]
     answers = [scratch / f"{index}.out" for index in range(len(commands))]
     processes: list[subprocess.Popen[bytes]] = []

@@ -1,4 +1,4 @@
-"""What runs on a network that is up: greedw through its command, and the peers' programs."""
+"""Benchmark runs on a live network: greedw through its command line, and the peers."""
 
 import sys
 from collections.abc import Sequence
@@ -14,8 +14,8 @@ START_S: Final = 180.0
 REPETITION_S: Final = 10.0
 BOUNDS: Final = 8.0
 WARM_UPS: Final = 3
-"""Limit of a block: its start, and for each repetition a fixed time and so many bounds; all warm up
-before, with as many as greedw's command does at most."""
+"""A block's timeout is ``START_S`` plus, per repetition, ``REPETITION_S`` and ``BOUNDS`` times the
+bound. It allows for as many warm-up rounds as greedw's command runs at most."""
 
 
 @dataclass(frozen=True)
@@ -27,23 +27,23 @@ class OwnBlock:
 
 
 def tell(line: str) -> None:
-    """Say how far it is."""
+    """Print a progress line on standard error."""
     sys.stderr.write(line + "\n")
     sys.stderr.flush()
 
 
 def choose(wanted: Sequence[str], python: str) -> tuple[list[str], dict[str, str]]:
-    """Return which programs can run here, and why the rest cannot."""
+    """Return the programs that can run on this host, and why the others cannot."""
     missing: dict[str, str] = {}
     for name in wanted:
         if name != GREEDW and (reason := peers.missing(name, python)):
             missing[name] = reason
-            tell(f"without {name}: {reason}")
+            tell(f"skipping {name}: {reason}")
     return [name for name in wanted if name not in missing], missing
 
 
 def limit_s(topology: Topology, work: peers.Work) -> float:
-    """Return how long a block may take at most."""
+    """Return the timeout of a block."""
     return START_S + sum(
         (repetitions + WARM_UPS) * (REPETITION_S + BOUNDS * bound(topology, nbytes).seconds)
         for nbytes, repetitions in work.items()
@@ -53,10 +53,10 @@ def limit_s(topology: Topology, work: peers.Work) -> float:
 def run_greedw(
     cluster: BedCluster, nbytes: int, rounds: int, plan: str, timeout_s: float
 ) -> OwnBlock:
-    """Let the command at node 0 do so many rounds.
+    """Run ``greedw bench allreduce`` on node 0.
 
     Raises:
-        CommandError: it failed, a result was wrong, or it took too long.
+        CommandError: the command failed, timed out, or found a wrong result.
     """
     order = ["bench", "allreduce", "--bytes", str(nbytes), "--rounds", str(rounds), "--plan", plan]
     answer = cluster.answer(0, *order, timeout_s=timeout_s)

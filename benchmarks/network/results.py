@@ -1,4 +1,4 @@
-"""What was measured, in numbers and as a table. Nothing here measures."""
+"""Results of the all-reduce benchmark, their goals, and their Markdown rendering."""
 
 from collections.abc import Sequence
 from statistics import median, quantiles
@@ -14,7 +14,7 @@ PREDICTION_WITHIN: Final = 0.15
 MEMORY_MIB_MAX: Final = 64.0
 
 RATIO_MAX: Final = ((2_000_000, 1.15), (20_000_000, 1.12), (1 << 62, 1.10))
-"""The goal for time over bound, by size: up to so many bytes, at most so much."""
+"""Goals for time over bound, as pairs of maximum size in bytes and maximum ratio."""
 
 FASTER_MIN: Final = {
     "homogeneous8": 1.0,
@@ -23,7 +23,7 @@ FASTER_MIN: Final = {
     "two_sites8": 1.6,
     "spread16": 1.6,
 }
-"""The goal against the best peer: so many times faster, at least."""
+"""Minimum speedup over the best peer, by topology."""
 
 UNSHAPED_FASTER_MIN: Final = 1.2
 UNSHAPED_BYTES_MIN: Final = 20_000_000
@@ -39,17 +39,17 @@ class Spread(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, times_s: Sequence[float]) -> "Spread":
-        """Sum up."""
+        """Compute the quartiles of the times."""
         low, middle, high = quartiles(times_s)
         return cls(list(times_s), middle, low, high)
 
 
 class OwnFacts(msgspec.Struct, frozen=True):
-    """What only greedw tells, of the newest block."""
+    """Values that only greedw reports, from the newest block."""
 
     predicted_s: float
     view_bound_s: float
-    """The bound by the costs that the nodes measured and agreed on."""
+    """Lower bound from the agreed link costs."""
 
     depth: int
     stripes: int
@@ -57,11 +57,11 @@ class OwnFacts(msgspec.Struct, frozen=True):
 
 
 class Memory(msgspec.Struct, frozen=True):
-    """The largest of all nodes in MiB, beyond what is shared memory: there are the buffers."""
+    """Peak memory of any node in MiB. Shared memory (the buffers) is counted separately."""
 
     daemon_idle_mib: float
     daemon_grown_mib: float
-    """What the daemon took beyond its idle size, at most."""
+    """Peak growth of the daemon beyond its idle size."""
 
     worker_mib: float
     shared_mib: float
@@ -81,7 +81,7 @@ class Case(msgspec.Struct, frozen=True):
     memory: Memory | None = None
 
     def ratio(self, program: str) -> float | None:
-        """Return a program's median over the bound, None where there is no bound."""
+        """Return a program's median time over the bound, or None without a bound."""
         spread = self.programs.get(program)
         if spread is None or not self.bound_s:
             return None
@@ -107,16 +107,16 @@ class Case(msgspec.Struct, frozen=True):
 
 
 class Run(msgspec.Struct, frozen=True):
-    """All that a run measured, and where."""
+    """All results of a run, and the machine that it ran on."""
 
     machine: dict[str, str]
     repetitions: str
     cases: list[Case]
     not_run: dict[str, str]
-    """Peers that are missing here, and why."""
+    """Unavailable peers, with the reasons."""
 
     failures: dict[str, str] = {}
-    """What failed on which topology, and why; it has no more repetitions than before."""
+    """Reason for each failure of a program on a topology. Its remaining blocks were skipped."""
 
     schema: int = SCHEMA
 
@@ -135,10 +135,10 @@ def split(repetitions: int, blocks: int) -> list[int]:
 
 
 def parse_bytes(text: str) -> int:
-    """Read a size such as 0.8MB, 6.65MB, 64KiB or 1000, in whole floats.
+    """Parse a size such as 0.8MB, 64KiB or 1000, rounded down to whole float32 values.
 
     Raises:
-        ValueError: it is none.
+        ValueError: the text is not a valid size.
     """
     units = {"KB": 10**3, "MB": 10**6, "GB": 10**9, "KIB": 2**10, "MIB": 2**20, "GIB": 2**30}
     upper = text.strip().upper()
@@ -149,17 +149,17 @@ def parse_bytes(text: str) -> int:
     else:
         nbytes = int(upper.removesuffix("B"))
     if nbytes < 4:
-        raise ValueError(f"{text}: at least 4 bytes, which is one number")
+        raise ValueError(f"{text}: the minimum is 4 bytes (one float32)")
     return nbytes // 4 * 4
 
 
 def megabytes(nbytes: int) -> str:
-    """Return a size for people."""
+    """Format a size in megabytes."""
     return f"{nbytes / 1e6:g} MB"
 
 
 def shortfalls(case: Case) -> list[str]:
-    """Return in words which goals the case misses; empty where it meets all that it was put to."""
+    """Return a description of each goal that the case misses."""
     missed: list[str] = []
     ratio = case.ratio(GREEDW)
     most = next(goal for nbytes, goal in RATIO_MAX if case.nbytes <= nbytes)
@@ -185,7 +185,7 @@ def _goal_against_peers(case: Case) -> tuple[float | None, float]:
 
 
 def markdown(run: Run) -> str:
-    """Return all of a run as a document: the table, memory, goals missed, machine."""
+    """Render a run as Markdown: times, memory, missed goals and the machine."""
     programs = _programs(run.cases)
     head = [
         "topology",

@@ -1,4 +1,4 @@
-"""A job of many all-reduces that goes on while the network changes, watched round by round."""
+"""A background all-reduce job that is observed round by round while the network changes."""
 
 import contextlib
 import json
@@ -16,7 +16,7 @@ from network.peers import clean_environment
 from support import ENDED
 
 ROUNDS: Final = 100_000
-"""More than any watcher waits for: it ends the job itself."""
+"""Enough rounds that the job runs until it is stopped."""
 
 LOOK_S: Final = 0.1
 END_S: Final = 20.0
@@ -25,24 +25,24 @@ PLAN_EVENT: Final = "tree changed"
 
 
 class Round(msgspec.Struct, frozen=True):
-    """One all-reduce: as its plan promised, and as the slowest node had it."""
+    """One all-reduce: its predicted time, and its measured time on the slowest node."""
 
     number: int
     seconds: float
     predicted_s: float
     view_bound_s: float
     plan: int
-    """How often the plan had changed before, since the job began."""
+    """Number of plan changes since the job started."""
 
     depth: int
     stripes: int
 
 
 class BackgroundJob:
-    """A job of all-reduces that goes on until this is closed."""
+    """An all-reduce job that runs until the context exits."""
 
     def __init__(self, cluster: BedCluster, nbytes: int, plan: str) -> None:
-        """Start it at node 0; the first round comes when all nodes are ready."""
+        """Start the job on node 0. The first round starts when all nodes are ready."""
         self._daemon = cluster.daemons[0]
         order = {"payload_bytes": nbytes, "rounds": ROUNDS, "plan": plan}
         self.id = str(self._daemon.call("allreduce", timeout_s=START_S, **order)["job"])
@@ -52,15 +52,15 @@ class BackgroundJob:
         return self
 
     def __exit__(self, *_: object) -> None:
-        with contextlib.suppress(DaemonError):  # it has ended, or its daemon has
+        with contextlib.suppress(DaemonError):  # the job or its daemon has already ended
             self._daemon.call("stop", timeout_s=END_S, job=self.id)
 
     def rounds(self, count: int, timeout_s: float) -> Iterator[Round]:
-        """Tell so many more rounds as they end.
+        """Yield the next ``count`` rounds as they finish.
 
         Raises:
-            CommandError: the job ended, a result was wrong, or the time was over before.
-            DaemonError: the daemon does not answer.
+            CommandError: the job ended, a result was wrong, or the wait timed out.
+            DaemonError: the daemon does not respond.
         """
         deadline_s = time.monotonic() + timeout_s
         while count:
@@ -72,9 +72,11 @@ class BackgroundJob:
                     return
             job = self._daemon.newest_job()
             if job is not None and job["id"] == self.id and job["state"] in ENDED:
-                raise CommandError(f"the job of all-reduces {job['state']}: {job['reason']}")
+                raise CommandError(f"the all-reduce job {job['state']}: {job['reason']}")
             if time.monotonic() > deadline_s:
-                raise CommandError(f"waited {timeout_s:.0f} s in vain for {count} more rounds")
+                raise CommandError(
+                    f"timed out after {timeout_s:.0f} s waiting for {count} more rounds"
+                )
             time.sleep(LOOK_S)
 
     def _told(self) -> list[Round]:
@@ -83,10 +85,10 @@ class BackgroundJob:
 
 
 class PlanNews:
-    """Why plans changed, by the feed of events at node 0: ``greedw events --follow --json``."""
+    """Collects the reasons for plan changes from ``greedw events --follow --json`` on node 0."""
 
     def __init__(self, cluster: BedCluster) -> None:
-        """Begin to read."""
+        """Start reading events."""
         self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
             cluster.command_line(0, "events", "--follow", "--json"),
             stdin=subprocess.DEVNULL,
@@ -110,7 +112,7 @@ class PlanNews:
         self._process.stdout.close()
 
     def take(self) -> list[str]:
-        """Return the reasons that came since the last call."""
+        """Return the reasons received since the last call."""
         with self._lock:
             news, self._news = self._news, []
         return news

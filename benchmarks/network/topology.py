@@ -1,4 +1,4 @@
-"""What a shaped network is like: its nodes' limits, the cuts between sites, and what they allow.
+"""Topologies of emulated networks: node limits, cuts between sites, and lower bounds.
 
 A topology is a JSON or TOML file::
 
@@ -7,8 +7,8 @@ A topology is a JSON or TOML file::
      "cuts": [{"between": ["a", "b"], "mbit": 60}],
      "queue_ms": 50, "congestion_control": "reno"}
 
-A limit that is absent or 0 is none; ``down_mbit`` is ``up_mbit`` where it is absent. A cut holds in
-each direction on its own, and all flows that cross it share it.
+An absent limit or 0 means unlimited; ``down_mbit`` defaults to ``up_mbit``. A cut limits each
+direction separately, and all flows that cross it share its bandwidth.
 """
 
 import tomllib
@@ -22,19 +22,19 @@ import msgspec
 OWN: Final = Path(__file__).parent / "topologies"
 NODES_MAX: Final = 64
 QUEUE_MS: Final = 50.0
-"""How much every queue holds, in time; no delay where nothing waits."""
+"""Capacity of each queue, as time. An empty queue adds no delay."""
 
 TCP_PER_WIRE: Final = 1448 / 1514
-"""What a limit that counts whole Ethernet frames leaves of its rate to TCP's payload."""
+"""Fraction of an Ethernet frame that is TCP payload."""
 
 
 class TopologyError(Exception):
-    """A topology file that cannot be used; the message says which and why."""
+    """A topology file is unreadable or invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """The limits of one node; 0 is none."""
+    """The limits of one node; 0 means unlimited."""
 
     up_mbit: float = 0
     down_mbit: float = 0
@@ -44,27 +44,27 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """Nodes by number, and what passes from one site to another."""
+    """The nodes in order, and the bandwidth between sites."""
 
     name: str
     about: str
     nodes: tuple[Node, ...]
     cuts: Mapping[tuple[str, str], float]
-    """By source and target; a cut holds both ways, and is here twice."""
+    """Mbit/s by source and target site. Each cut has an entry for both directions."""
 
     queue_ms: float
     congestion_control: str
 
     @property
     def is_shaped(self) -> bool:
-        """Tell whether anything limits a rate."""
+        """Whether any bandwidth is limited."""
         limited = any(node.up_mbit or node.down_mbit for node in self.nodes)
         return limited or any(self.cuts.values())
 
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """No all-reduce can be faster than that, and why; 0 where nothing limits the rate."""
+    """A lower bound on the all-reduce time and its cause; 0 if bandwidth is unlimited."""
 
     seconds: float
     reason: str
@@ -92,15 +92,15 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def own_names() -> list[str]:
-    """Return the names of the topologies that are here."""
+    """Return the names of the bundled topologies."""
     return sorted(path.stem for path in OWN.glob("*.json"))
 
 
 def load(name: str) -> Topology:
-    """Read a topology: one of those that are here by its name, or a file.
+    """Load a bundled topology by name, or a topology file.
 
     Raises:
-        TopologyError: there is none, or it says what cannot be.
+        TopologyError: the topology does not exist or is invalid.
     """
     path = Path(name)
     if not path.suffix:
@@ -110,8 +110,8 @@ def load(name: str) -> Topology:
     except OSError as error:
         known = ", ".join(own_names())
         raise TopologyError(
-            f"cannot read the topology {name}: {error.strerror}; a .json or .toml file, or one of"
-            f" {known}"
+            f"cannot read the topology {name}: {error.strerror}; give a .json or .toml file, or "
+            f"one of {known}"
         ) from error
     try:
         raw = tomllib.loads(text) if path.suffix == ".toml" else msgspec.json.decode(text)
@@ -121,11 +121,11 @@ def load(name: str) -> Topology:
 
 
 def bound(topology: Topology, nbytes: int) -> Bound:
-    """Return the time below which no all-reduce of ``nbytes`` can end.
+    """Return the lower bound on the time of an all-reduce of ``nbytes``.
 
-    Every node sends and receives the whole at least once (unless it is alone); all together send
-    and receive ``2 (n - 1)`` times that; a site all of whose ways out are cut sends and receives
-    the whole once by them.
+    With more than one node, each node sends and receives ``nbytes`` at least once. All nodes
+    together send and receive it ``2 (n - 1)`` times. A site with cuts on all its paths sends and
+    receives it once through those cuts.
     """
     nodes, mbits = topology.nodes, nbytes * 8 / 1e6
     if len(nodes) == 1:
@@ -153,7 +153,7 @@ def _ways(site: str, sites: Sequence[str]) -> tuple[list[tuple[str, str]], list[
 
 
 def _rate(topology: Topology, ways: Sequence[tuple[str, str]]) -> float:
-    """Return what all the ways carry together; without a way, nothing has to pass."""
+    """Return the total bandwidth of the paths, or infinity if there are none."""
     rates = [topology.cuts.get(way, 0) or float("inf") for way in ways]
     return sum(rates) if rates else float("inf")
 

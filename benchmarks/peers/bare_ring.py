@@ -1,9 +1,9 @@
-"""Times the sums and copies of an all-reduce as greedw's alone: about what is left to gain.
+"""Time only the sums and copies of an all-reduce, to estimate greedw's remaining overhead.
 
-A ring on blocking sockets, without frames, a loop, a worker or an agreement. As in greedw the own
-sum stays as it is, for an attempt may be repeated, and a digest is taken of the result. One chunk
-at a time goes all the way round, which suits the caches and no link that is slow. It is started as
-gloo.py is, whose group tells the addresses and the common start.
+This is a ring on blocking sockets, without framing, event loop, worker or consensus. As in greedw,
+the local gradient is preserved (an attempt may be retried) and the result is hashed. One chunk at a
+time travels the whole ring, which suits CPU caches but not slow links. Start it like gloo.py, whose
+process group provides the addresses and the synchronized start.
 """
 
 import os
@@ -22,7 +22,7 @@ SEND_BUFFER_BYTES: Final = 2 << 20
 
 
 class BareRing(Gloo):
-    """Each rank sends to the next one."""
+    """A ring in which each rank sends to the next."""
 
     def __init__(self) -> None:
         """Connect the ring."""
@@ -34,12 +34,13 @@ class BareRing(Gloo):
             self._in, _ = listener.accept()
         self._out.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._out.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
-        # All send before any receives: a chunk must fit, and the kernel may have given less.
+        # All ranks send before any receives, so a chunk must fit the buffer that the kernel
+        # granted.
         given = self._out.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
         self._slot = np.zeros(min(CHUNK_BYTES, given // 2) // 4, np.float32)
 
     def reducer(self, buffer: Buffer) -> Callable[[], object]:
-        """Return what sums; the own part is what the buffer holds at the first, uncounted call."""
+        """Return the all-reduce function. Its first (warm-up) call copies the buffer as input."""
         own: list[Buffer] = []
 
         def reduce() -> None:
@@ -53,7 +54,7 @@ class BareRing(Gloo):
         return reduce
 
     def _go_round(self, own: list[Buffer], result: list[Buffer]) -> None:
-        """Sum one chunk of each stripe, and spread the sums."""
+        """Reduce and broadcast one chunk of each stripe."""
         sent = own[self.rank]
         for step in range(1, 2 * self.size - 1):
             self._out.sendall(sent.data)
@@ -68,7 +69,7 @@ class BareRing(Gloo):
 
 
 def _own_host() -> str:
-    """Return the address from which rank 0 is reached; nothing is sent for that."""
+    """Return the local address that routes to rank 0, without sending a packet."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
         asked.connect((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])))
         return str(asked.getsockname()[0])

@@ -1,9 +1,9 @@
-"""Trains a program's model with PyTorch alone, and prints when each step ended and its loss.
+"""Train a program's model with plain PyTorch, and print each step's end time and loss.
 
     RANK=0 WORLD_SIZE=8 ... python benchmarks/peers/ddp.py PROGRAM '{"steps": 100, ...}'
 
-With several ranks it is DistributedDataParallel with gloo, in which each takes an equal part of
-every batch. A single rank without a world is the plain loop, in micro-batches if that is asked for.
+Several ranks use DistributedDataParallel with gloo, and split each batch equally. Without
+WORLD_SIZE, it runs a plain loop, optionally in micro-batches.
 """
 
 import json
@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 
 def main() -> None:
-    """Do what the command line says."""
+    """Train, and print the result as JSON on rank 0."""
     path, order = sys.argv[1], json.loads(sys.argv[2])
     torch.set_num_threads(1)
     torch.manual_seed(order["seed"])
@@ -44,21 +44,21 @@ def main() -> None:
 
 
 class Pace:
-    """Makes this thread's work take so many times longer, as workers of greedw do it in a lab."""
+    """Slows this thread down by a factor, like greedw's workers in a lab."""
 
     def __init__(self, slowdown: float) -> None:
         self._more = slowdown - 1
         self._before_s = time.thread_time()
 
     def keep(self, *_: object) -> None:
-        """Wait for as long as the work since the last call would take longer."""
+        """Sleep in proportion to the CPU time used since the last call."""
         if self._more:
             time.sleep((time.thread_time() - self._before_s) * self._more)
             self._before_s = time.thread_time()
 
 
 def _program(path: str) -> ModuleType:
-    sys.path.insert(0, os.path.dirname(path))  # where it may import from, as with greedw
+    sys.path.insert(0, os.path.dirname(path))  # allow sibling imports, as greedw does
     spec = spec_from_file_location("program", path)
     assert spec is not None
     assert spec.loader is not None
@@ -70,14 +70,14 @@ def _program(path: str) -> ModuleType:
 def _train(
     program: ModuleType, order: dict[str, Any], size: int
 ) -> tuple[list[float], list[float]]:
-    """Return the time at the end of each step, in seconds since 1970, and this rank's losses."""
+    """Return the Unix time at the end of each step, and this rank's losses."""
     train, _ = program.data()
     model = program.model()
     pace = Pace(order["slowdowns"][dist.get_rank()] if "slowdowns" in order else 1.0)
-    for parameter in model.parameters():  # so that what is sent early is ready when it would be
+    for parameter in model.parameters():  # slow down per layer, to keep the overlap realistic
         parameter.register_post_accumulate_grad_hook(pace.keep)
     if size > 1:
-        # All begin with the same parameters, by the seed: there is nothing to send.
+        # The seed gives all ranks the same parameters, so no initial broadcast is needed.
         model = DistributedDataParallel(model, init_sync=False)
     rate, momentum = order["learning_rate"], order["momentum"]
     optimizer = torch.optim.SGD(model.parameters(), lr=rate, momentum=momentum)
@@ -106,7 +106,7 @@ def _train(
                 return ends_s, losses
             losses.append(0.0)
             done = 0
-    raise AssertionError("epochs do not end")
+    raise AssertionError("the epoch loop is infinite")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Times torch.distributed's all-reduce with gloo; one process of it runs in each node.
+"""Time torch.distributed's all-reduce with gloo, with one process per node.
 
 RANK=0 WORLD_SIZE=8 MASTER_ADDR=... MASTER_PORT=... python benchmarks/peers/gloo.py 800000:3
 """
@@ -24,7 +24,7 @@ class Gloo:
         self.size = dist.get_world_size()
 
     def barrier(self) -> None:
-        """Wait for all."""
+        """Wait for all ranks."""
         dist.barrier()
 
     def from_root(self, value: float) -> float:
@@ -34,13 +34,13 @@ class Gloo:
         return float(box.item())
 
     def largest(self, value: float) -> float:
-        """Return the largest value of all."""
+        """Return the maximum over all ranks."""
         box = torch.tensor([value], dtype=torch.float64)
         dist.all_reduce(box, op=dist.ReduceOp.MAX)
         return float(box.item())
 
     def reducer(self, buffer: Buffer) -> Callable[[], object]:
-        """Return what sums the buffer over all ranks, in place."""
+        """Return a function that all-reduces the buffer in place."""
         tensor = torch.from_numpy(buffer)
         return lambda: dist.all_reduce(tensor)
 

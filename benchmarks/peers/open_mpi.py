@@ -1,4 +1,4 @@
-"""Times Open MPI's all-reduce by way of mpi4py; mpirun starts one process of it in each node.
+"""Time Open MPI's all-reduce through mpi4py, with one process per node.
 
 mpirun ... python benchmarks/peers/open_mpi.py 800000:3
 """
@@ -13,13 +13,13 @@ class OpenMpi:
     """The communicator of all ranks."""
 
     def __init__(self) -> None:
-        """Join it."""
+        """Join the world communicator."""
         self._world = MPI.COMM_WORLD
         self.rank = self._world.Get_rank()
         self.size = self._world.Get_size()
 
     def barrier(self) -> None:
-        """Wait for all."""
+        """Wait for all ranks."""
         self._world.Barrier()
 
     def from_root(self, value: float) -> float:
@@ -27,11 +27,11 @@ class OpenMpi:
         return float(self._world.bcast(value, root=0))
 
     def largest(self, value: float) -> float:
-        """Return the largest value of all."""
+        """Return the maximum over all ranks."""
         return float(self._world.allreduce(value, op=MPI.MAX))
 
     def reducer(self, buffer: Buffer) -> Callable[[], object]:
-        """Return what sums the buffer over all ranks, in place."""
+        """Return a function that all-reduces the buffer in place."""
         return lambda: self._world.Allreduce(MPI.IN_PLACE, buffer, op=MPI.SUM)
 
 

@@ -1,10 +1,10 @@
-"""Opens connections that nobody asked for, so many a second, and begins a TLS handshake in each.
+"""An unauthenticated client that starts TLS handshakes at a fixed rate, for strangers.py.
 
     python benchmarks/peers/stranger.py HOST PORT PER_SECOND SECONDS
 
-A handshake's first message is made once and sent again and again: it costs the other end work and
-this one none. Nothing follows it; each connection stays until the other end closes it, for
-HELD_S at most. Prints as one line of JSON what became of them.
+One ClientHello is built and reused, so only the daemon does cryptographic work. Nothing else is
+sent. Each connection stays open until the daemon closes it, at most for HELD_S. Prints the counts
+of the outcomes as one line of JSON.
 """
 
 import asyncio
@@ -26,11 +26,11 @@ def first_message() -> bytes:
         context.wrap_bio(incoming, outgoing).do_handshake()
     except ssl.SSLWantReadError:
         return outgoing.read()
-    raise AssertionError("a handshake cannot end without an answer")
+    raise AssertionError("a handshake cannot complete without a response")
 
 
 async def knock(host: str, port: int, hello: bytes) -> str:
-    """Open one connection and hold it; return how it ended."""
+    """Open one connection and hold it; return the outcome."""
     try:
         async with asyncio.timeout(HELD_S):
             reader, writer = await asyncio.open_connection(host, port)
@@ -48,7 +48,7 @@ async def knock(host: str, port: int, hello: bytes) -> str:
 
 
 async def main(host: str, port: int, per_second: float, seconds: float) -> None:
-    """Keep the rate, whatever becomes of the connections."""
+    """Open connections at the given rate, regardless of their outcomes."""
     loop, hello = asyncio.get_running_loop(), first_message()
     begin_s = loop.time()
     knocks: list[asyncio.Task[str]] = []

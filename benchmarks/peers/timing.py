@@ -1,6 +1,6 @@
-"""What the programs that time other all-reduces share; it runs under an interpreter of their own.
+"""Timing code shared by the peer programs, which may run in another Python environment.
 
-Each prints one JSON object from rank 0: per size in bytes, the seconds of each all-reduce.
+Rank 0 prints one JSON object with the seconds of each all-reduce, by size in bytes.
 """
 
 import json
@@ -13,24 +13,24 @@ import numpy as np
 import numpy.typing as npt
 
 LEAD_S: Final = 0.1
-"""From the agreement on a common start to that start: longer than its spreading takes."""
+"""Delay until the synchronized start; longer than the broadcast of the start time."""
 
 WARM_UPS: Final = 3
 LARGE_WARM_UPS: Final = 1
 LARGE_BYTES: Final = 50_000_000
-"""All-reduces that are not counted: they open connections, and TCP learns; from a size on, one."""
+"""Minimum size with only one warm-up. Warm-ups open connections and grow TCP's windows."""
 
 Buffer = npt.NDArray[np.float32]
 
 
 class Group(Protocol):
-    """The ranks that reduce together."""
+    """The ranks of an all-reduce."""
 
     rank: int
     size: int
 
     def barrier(self) -> None:
-        """Wait for all."""
+        """Wait for all ranks."""
         ...
 
     def from_root(self, value: float) -> float:
@@ -38,18 +38,18 @@ class Group(Protocol):
         ...
 
     def largest(self, value: float) -> float:
-        """Return the largest value of all."""
+        """Return the maximum over all ranks."""
         ...
 
     def reducer(self, buffer: Buffer) -> Callable[[], object]:
-        """Return what sums the buffer over all ranks, in place, each time it is called."""
+        """Return a function that all-reduces the buffer in place."""
         ...
 
 
 def measure(group: Group, nbytes: int, repetitions: int) -> list[float]:
-    """Return how long each all-reduce took: from the common start to the end at the last rank.
+    """Return the time of each all-reduce, from the synchronized start to the last finish.
 
-    Some go before that are not counted. The ranks' clocks are one machine's.
+    Warm-ups are not included. All ranks use the clock of the same host.
     """
     part = (np.arange(nbytes // 4) % 1021).astype(np.float32)
     # Whole numbers below 2**24, so the sum is exact in any order.
@@ -71,7 +71,7 @@ def measure(group: Group, nbytes: int, repetitions: int) -> list[float]:
 
 
 def serve(group: Group) -> None:
-    """Do what the command line says: pairs of bytes and repetitions, as 800000:3."""
+    """Run the all-reduces given as BYTES:REPETITIONS arguments, such as 800000:3."""
     times_s: dict[str, Any] = {}
     for word in sys.argv[1:]:
         nbytes, repetitions = map(int, word.split(":"))

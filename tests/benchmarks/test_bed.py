@@ -1,4 +1,4 @@
-"""Shaped networks of namespaces, where the machine allows them; and what is said where not."""
+"""The network testbed, and its errors on hosts that cannot run it."""
 
 import subprocess
 import sys
@@ -41,7 +41,7 @@ needs_namespaces = pytest.mark.skipif(
 
 @pytest.fixture(scope="module")
 def bed() -> Iterator[Bed]:
-    """Two nodes at 40 Mbit at one site, one at another, 8 Mbit between the sites."""
+    """Two nodes at one site and one at another: 40 Mbit/s each, 8 Mbit/s between the sites."""
     two_sites = replace(
         load("two_sites8"),
         nodes=(Node(40, 40, site="a"), Node(40, 40, site="a"), Node(40, 40, 0.5, site="b")),
@@ -59,7 +59,7 @@ def bed() -> Iterator[Bed]:
 
 
 def mbit_between(bed: Bed, source: int, target: int, nbytes: int = BYTES) -> float | None:
-    """Return the rate at which bytes come in, None if the target cannot be reached."""
+    """Return the received bandwidth, or None if the target is unreachable."""
     python = [sys.executable, "-c"]
     serve = [*bed.entering(target), *python, SERVE, bed.host(target)]
     with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as server:
@@ -73,7 +73,7 @@ def mbit_between(bed: Bed, source: int, target: int, nbytes: int = BYTES) -> flo
 
 
 @needs_namespaces
-def test_rates_of_nodes_and_of_the_cut_are_kept(bed: Bed) -> None:
+def test_node_and_cut_bandwidths_are_enforced(bed: Bed) -> None:
     inside = mbit_between(bed, 0, 1)
     across = mbit_between(bed, 2, 0)
     assert inside is not None
@@ -84,7 +84,7 @@ def test_rates_of_nodes_and_of_the_cut_are_kept(bed: Bed) -> None:
 
 @pytest.mark.slow
 @needs_namespaces
-def test_changed_rates_hold_at_once(bed: Bed) -> None:
+def test_bandwidth_changes_apply_immediately(bed: Bed) -> None:
     bed.set_node(0, up_mbit=4)
     bed.set_cut("a", "b", 20)
     try:
@@ -102,7 +102,7 @@ def test_changed_rates_hold_at_once(bed: Bed) -> None:
 
 
 @needs_namespaces
-def test_pulled_cable_is_silent_until_it_is_plugged_in(bed: Bed) -> None:
+def test_unplugged_node_is_unreachable_until_plugged_in(bed: Bed) -> None:
     bed.pull_cable(1)
     with subprocess.Popen(
         [*bed.entering(0), sys.executable, "-c", CALL, bed.host(1), "1", "0.3"],
@@ -121,7 +121,7 @@ def test_second_network_is_refused_while_one_is_up(bed: Bed) -> None:
 
 
 @needs_namespaces
-def test_network_and_its_processes_are_gone_after_it(bed: Bed) -> None:
+def test_close_removes_network_and_kills_its_processes(bed: Bed) -> None:
     with subprocess.Popen([*bed.entering(2), "sleep", "60"]) as sleeper:
         assert subprocess.run([*bed.entering(2), "true"], check=False).returncode == 0
         bed.close()
@@ -132,7 +132,7 @@ def test_network_and_its_processes_are_gone_after_it(bed: Bed) -> None:
 
 
 @pytest.mark.parametrize("script", ["allreduce.py", "changes.py", "delays.py"])
-def test_script_says_what_is_missing(script: str) -> None:
+def test_script_reports_missing_requirements(script: str) -> None:
     done = subprocess.run(
         [sys.executable, BENCHMARKS / script],
         capture_output=True,

@@ -1,4 +1,4 @@
-"""Figures stand on one page, below the commands that print them; the README repeats some."""
+"""The benchmarks page, its renewal, and the results that the README repeats."""
 
 import re
 import shlex
@@ -29,7 +29,7 @@ The end.
 
 
 def tables(text: str) -> list[list[dict[str, str]]]:
-    """Return the tables of a page, each row by the names of its columns."""
+    """Return the tables of a page, with each row keyed by column name."""
     found: list[list[dict[str, str]]] = []
     for block in re.findall(r"(?m)(?:^\|.*\n)+", text):
         head, _, *rows = [
@@ -39,13 +39,13 @@ def tables(text: str) -> list[list[dict[str, str]]]:
     return found
 
 
-def test_readme_repeats_figures_as_they_stand_on_their_page() -> None:
+def test_readme_results_match_benchmarks_page() -> None:
     headlines = README.read_text(encoding="utf-8").partition("## Headline figures\n")[2]
     shown = [row for table in tables(headlines.partition("\n## ")[0]) for row in table]
     known = [row for table in tables(PAGE.read_text(encoding="utf-8")) for row in table]
 
     def is_known(row: dict[str, str]) -> bool:
-        """Tell whether a row of the page has these cells, where it has a column for them."""
+        """Return whether a row of the page matches this row in all shared columns."""
         return any(
             len(same := row.keys() & other.keys()) > 2
             and all(other[name].startswith(row[name]) for name in same)
@@ -61,14 +61,14 @@ def test_readme_repeats_figures_as_they_stand_on_their_page() -> None:
     [found["command"] for found in MEASURED.finditer(PAGE.read_text(encoding="utf-8"))],
     ids=lambda command: " ".join(command.split()[1:]),
 )
-def test_command_above_a_table_is_one_that_can_be_typed(command: str) -> None:
+def test_documented_command_uses_existing_script_and_options(command: str) -> None:
     python, script, *arguments = shlex.split(command)
     source = (ROOT / script).read_text(encoding="utf-8")
     assert python == "python"
     assert [word for word in arguments if word[:2] == "--" and f'"{word}"' not in source] == []
 
 
-def test_new_figures_replace_those_below_their_command_alone() -> None:
+def test_renewal_replaces_only_the_table_of_its_command() -> None:
     command = "python one.py\n--fast"
     page = replaced(
         SMALL_PAGE, command, "| a |\n| --- |\n| y |\n", "2027-01-01", "another, 4 cores"
@@ -79,14 +79,14 @@ def test_new_figures_replace_those_below_their_command_alone() -> None:
     ).replace("| a | b |\n| --- | ---: |\n| x | 1 |", "| a |\n| --- |\n| y |")
 
 
-def test_table_stays_where_a_command_prints_none(tmp_path: Path) -> None:
+def test_page_is_unchanged_when_command_prints_no_table(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(SMALL_PAGE, encoding="utf-8")
     assert renew("python -c pass", page) == 1
     assert page.read_text(encoding="utf-8") == SMALL_PAGE
 
 
-def test_table_that_a_command_prints_is_written_with_the_day_and_the_machine(
+def test_renewal_writes_table_with_date_and_machine(
     tmp_path: Path,
 ) -> None:
     command = "python -c \"print('at once\\n| a |\\n| --- |\\n| 7 |')\""

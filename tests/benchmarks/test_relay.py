@@ -1,4 +1,4 @@
-"""One direction of the relay that stands for a long link: rate, queue, delay."""
+"""Bandwidth limit, queue and delay of one direction of the relay."""
 
 import pytest
 
@@ -9,7 +9,7 @@ FRAME = VNET_HEADER.pack(0, 0, 0, 0, 0, 0) + bytes(1500)
 
 
 def taken(line: Line, count: int, now_s: float) -> list[float]:
-    """Return when each of so many frames comes out that are put in at once."""
+    """Enqueue ``count`` frames at the same time and return their arrival times."""
     for _ in range(count):
         line.take(FRAME, now_s)
     times: list[float] = []
@@ -20,28 +20,28 @@ def taken(line: Line, count: int, now_s: float) -> list[float]:
     return times
 
 
-def test_delay_is_the_same_for_all_where_no_rate_is_set() -> None:
+def test_frames_have_equal_delay_without_bandwidth_limit() -> None:
     assert taken(Line(0.0, 0.05, 0.02), 3, 1.0) == pytest.approx([1.02] * 3)
 
 
-def test_rate_spaces_frames_and_the_delay_comes_on_top() -> None:
+def test_delay_is_added_to_serialization_time() -> None:
     line = Line(1_500_000.0, 0.05, 0.02)
     assert taken(line, 3, 1.0) == pytest.approx([1.021, 1.022, 1.023])
 
 
-def test_frame_that_finds_the_queue_full_is_dropped() -> None:
+def test_frame_is_dropped_when_queue_is_full() -> None:
     line = Line(1_500_000.0, 0.005, 0.0)
     assert len(taken(line, 100, 1.0)) == 6
     assert line.dropped == 94
 
 
-def test_idle_line_has_saved_nothing_up() -> None:
+def test_idle_link_accumulates_no_burst_credit() -> None:
     line = Line(1_500_000.0, 0.05, 0.0)
     taken(line, 1, 1.0)
     assert taken(line, 2, 9.0) == pytest.approx([9.001, 9.002])
 
 
-def test_packet_of_several_frames_pays_for_the_headers_of_each() -> None:
+def test_segmented_packet_counts_headers_of_each_frame() -> None:
     packet = VNET_HEADER.pack(1, 1, 66, 1448, 34, 16) + bytes(66 + 3 * 1448 + 10)
     assert wire_bytes(packet) == 4 * 66 + 3 * 1448 + 10
     assert wire_bytes(FRAME) == 1500

@@ -1,4 +1,4 @@
-"""What the benchmarks make of the times they measured."""
+"""Statistics, goals and rendering of all-reduce results."""
 
 import math
 
@@ -46,12 +46,12 @@ def case(
         ("7B", 4),
     ],
 )
-def test_size_is_read_in_whole_floats(text: str, nbytes: int) -> None:
+def test_size_is_rounded_down_to_whole_floats(text: str, nbytes: int) -> None:
     assert results.parse_bytes(text) == nbytes
 
 
 @pytest.mark.parametrize("text", ["", "3", "MB", "ten", "1XB"])
-def test_size_that_is_none_is_refused(text: str) -> None:
+def test_invalid_size_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r".+"):
         results.parse_bytes(text)
 
@@ -70,12 +70,12 @@ def test_quartiles_of_a_few_values() -> None:
 
 
 def test_case_compares_with_the_fastest_peer() -> None:
-    told = case(greedw=17.0, gloo=34.0, openmpi=51.0)
-    assert told.best_peer() == "gloo"
-    assert told.times_faster() == pytest.approx(2.0)
-    assert told.times_faster("openmpi") == pytest.approx(3.0)
-    assert told.ratio("greedw") == pytest.approx(17 / 16)
-    assert told.prediction() == pytest.approx(1.0)
+    result = case(greedw=17.0, gloo=34.0, openmpi=51.0)
+    assert result.best_peer() == "gloo"
+    assert result.times_faster() == pytest.approx(2.0)
+    assert result.times_faster("openmpi") == pytest.approx(3.0)
+    assert result.ratio("greedw") == pytest.approx(17 / 16)
+    assert result.prediction() == pytest.approx(1.0)
 
 
 def test_case_without_greedw_or_peers_compares_nothing() -> None:
@@ -85,13 +85,13 @@ def test_case_without_greedw_or_peers_compares_nothing() -> None:
     assert case(bound_s=0.0, greedw=3.0).ratio("greedw") is None
 
 
-def test_case_that_meets_every_goal_misses_none() -> None:
+def test_no_missed_goal_is_reported_when_all_are_met() -> None:
     memory = Memory(80.0, 30.0, 60.0, 700.0)
     assert results.shortfalls(case(greedw=17.0, gloo=34.0, memory=memory)) == []
 
 
 @pytest.mark.parametrize(
-    ("missing", "told"),
+    ("missing", "expected"),
     [
         (case(greedw=18.0, gloo=90.0), "1.12 times the bound, 1.10"),
         (case(nbytes=6_650_000, bound_s=1.0, greedw=1.13, predicted_s=1.1), "1.13 times"),
@@ -103,9 +103,9 @@ def test_case_that_meets_every_goal_misses_none() -> None:
         (case(greedw=17.0, memory=Memory(80.0, 65.0, 60.0, 700.0)), "65 MiB"),
     ],
 )
-def test_missed_goal_is_told(missing: Case, told: str) -> None:
+def test_missed_goal_is_reported(missing: Case, expected: str) -> None:
     (words,) = results.shortfalls(missing)
-    assert told in words
+    assert expected in words
 
 
 def test_small_sizes_without_a_bound_have_no_goal() -> None:
@@ -125,14 +125,14 @@ def test_document_has_a_row_per_case_and_greedw_first() -> None:
     assert "No goal was missed." in rest
 
 
-def test_document_claims_no_goal_met_where_greedw_did_not_run() -> None:
+def test_document_mentions_no_goals_when_greedw_did_not_run() -> None:
     run = Run({}, "7", [case(gloo=34.0)], {}, {"greedw on one_slow8": "it ended"})
     text = results.markdown(run)
     assert "goal" not in text
     assert "Failed: greedw on one_slow8: it ended." in text
 
 
-def test_run_survives_being_written_and_read() -> None:
+def test_run_round_trips_through_json() -> None:
     run = Run({"cpu": "x"}, "7", [case(greedw=17.0, gloo=34.0)], {})
     again = msgspec.json.decode(msgspec.json.encode(run), type=Run)
     assert again == run

@@ -1,4 +1,4 @@
-"""The tables that benchmarks print of what they measured."""
+"""The result tables that the benchmarks print."""
 
 import pytest
 
@@ -6,10 +6,11 @@ import changes
 import recovery
 import soak
 from network.following import Followed
+from network.rounds import Round
 from report import spread, table
 
 
-def test_table_has_names_on_the_left_and_figures_on_the_right() -> None:
+def test_table_aligns_names_left_and_values_right() -> None:
     assert table(["who", "s"], [["a", "1"], ["b", "2"]]) == (
         "| who | s |\n| --- | ---: |\n| a | 1 |\n| b | 2 |\n"
     )
@@ -23,7 +24,7 @@ def test_spread_has_no_range_when_there_is_one_value() -> None:
     assert spread([1.5]) == "1.50"
 
 
-def test_losses_are_told_by_role_as_median_and_range(capsys: pytest.CaptureFixture[str]) -> None:
+def test_crash_table_has_median_and_range_per_role(capsys: pytest.CaptureFixture[str]) -> None:
     losses = [
         recovery.Loss(role, pace_s=0.03, next_s=next_s, round_s=0.09, start_s=2.0, rejoin_s=3.25)
         for role in recovery.ROLES
@@ -37,7 +38,7 @@ def test_losses_are_told_by_role_as_median_and_range(capsys: pytest.CaptureFixtu
     assert len(others) == 2
 
 
-def test_what_daemons_hold_is_told_for_each_half_of_the_run(
+def test_soak_table_has_median_and_range_for_each_half(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     looks = [
@@ -46,14 +47,18 @@ def test_what_daemons_hold_is_told_for_each_half_of_the_run(
         for at_s in (100.0, 120.0, 200.0, 240.0)
     ]
     soak.print_halves(looks)
-    founder = capsys.readouterr().out.splitlines()[2]
-    assert founder == "| founder | 110 / 220 | 80.04 / 80.04 | 29 / 29 | 4 / 4 |"
+    first, second = capsys.readouterr().out.splitlines()[2:4]
+    constant = "80 (80 to 80) | 29 (29 to 29) | 4 (4 to 4) |"
+    assert first == f"| founder | first | 110 (100 to 120) | {constant}"
+    assert second == f"| founder | second | 220 (200 to 240) | {constant}"
 
 
-def test_change_that_plans_never_followed_is_told_as_such() -> None:
+def test_change_without_recovery_is_reported_as_never() -> None:
     slower = Followed("slower", 1.0, known_after=2, fast_after=None, plan_changes=1, rounds=15)
-    told = changes.Told("node", "homogeneous8", 6_650_000, 60, 0, [slower], [])
+    times_s = [9.0] * changes.SETTLE_ROUNDS + [0.5] * 60 + [4.0] + [2.0] * 14
+    rounds = [Round(number, time_s, 1.0, 1.0, 0, 1, 1) for number, time_s in enumerate(times_s)]
+    told = changes.Told("node", "homogeneous8", 6_650_000, 60, 0, [slower], rounds)
     assert changes.summary(told) == [
-        ["none, 60 rounds on homogeneous8", "-", "-", "0"],
-        ["slower", "2 rounds", "never", "1"],
+        ["none, 60 rounds on homogeneous8", "-", "-", "0", "0.50 s (0.50 to 0.50)"],
+        ["slower", "2 rounds", "never", "1", "2.00 s (2.00 to 4.00)"],
     ]

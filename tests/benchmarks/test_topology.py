@@ -1,4 +1,4 @@
-"""Topologies: what is read from files, and the least time that the set rates allow."""
+"""Topology files and their lower bounds."""
 
 import json
 from pathlib import Path
@@ -34,7 +34,7 @@ def written(tmp_path: Path, content: dict[str, Any]) -> str:
         ("unshaped4", 4, 0.0, "nothing limits the rate"),
     ],
 )
-def test_own_topology_has_the_bound_that_its_rates_say(
+def test_bundled_topology_has_expected_bound(
     name: str, nodes: int, seconds: float, reason: str
 ) -> None:
     loaded = load(name)
@@ -45,7 +45,7 @@ def test_own_topology_has_the_bound_that_its_rates_say(
     assert least.reason == reason
 
 
-def test_every_own_topology_is_listed_and_says_what_it_is() -> None:
+def test_every_bundled_topology_is_listed_and_has_a_description() -> None:
     assert len(own_names()) == 9
     assert all(load(name).about for name in own_names())
 
@@ -57,7 +57,7 @@ def test_slow_downlink_alone_sets_the_bound() -> None:
     assert least.reason == "the slowest node"
 
 
-def test_cut_that_a_third_site_goes_around_is_no_bound() -> None:
+def test_cut_bypassed_through_third_site_does_not_set_bound() -> None:
     sites = [Node(400, 400, site=site) for site in "abc"]
     around = topology(*sites, cuts={("a", "b"): 1, ("b", "a"): 1})
     assert bound(around, MB).seconds == pytest.approx(2 * 2 * 8 / 1200)
@@ -69,7 +69,7 @@ def test_cut_that_a_third_site_goes_around_is_no_bound() -> None:
     rates=st.lists(st.floats(1, 1000), min_size=2, max_size=12),
     nbytes=st.integers(4, 10**9),
 )
-def test_bound_grows_with_the_bytes_and_never_undercuts_a_node(
+def test_bound_is_linear_in_size_and_at_least_that_of_slowest_node(
     rates: list[float], nbytes: int
 ) -> None:
     given_rates = topology(*(Node(rate, rate) for rate in rates))
@@ -78,7 +78,7 @@ def test_bound_grows_with_the_bytes_and_never_undercuts_a_node(
     assert bound(given_rates, 2 * nbytes).seconds == pytest.approx(2 * least.seconds)
 
 
-def test_file_gives_defaults_and_counts(tmp_path: Path) -> None:
+def test_file_applies_defaults_and_expands_counts(tmp_path: Path) -> None:
     loaded = load(
         written(tmp_path, {"nodes": [{"count": 2, "up_mbit": 20}, {"down_mbit": 5, "cores": 0.5}]})
     )
@@ -87,14 +87,14 @@ def test_file_gives_defaults_and_counts(tmp_path: Path) -> None:
     assert loaded.name == "given"
 
 
-def test_toml_is_read_as_well(tmp_path: Path) -> None:
+def test_toml_file_is_supported(tmp_path: Path) -> None:
     path = tmp_path / "two.toml"
     path.write_text('[[nodes]]\ncount = 2\nup_mbit = 20\nsite = "a"\n', encoding="utf-8")
     assert load(str(path)).nodes == (Node(20, 20, site="a"),) * 2
 
 
 @pytest.mark.parametrize(
-    ("content", "told"),
+    ("content", "expected"),
     [
         ({"nodes": []}, "0 nodes"),
         ({"nodes": [{"count": 65}]}, "count"),
@@ -105,13 +105,11 @@ def test_toml_is_read_as_well(tmp_path: Path) -> None:
         ({"nodes": [{"site": "a"}], "cuts": [{"between": ["a", "a"], "mbit": 1}]}, "not two"),
     ],
 )
-def test_file_that_says_what_cannot_be_is_refused(
-    tmp_path: Path, content: dict[str, Any], told: str
-) -> None:
-    with pytest.raises(TopologyError, match=rf"given\.json.*{told}"):
+def test_invalid_file_is_rejected(tmp_path: Path, content: dict[str, Any], expected: str) -> None:
+    with pytest.raises(TopologyError, match=rf"given\.json.*{expected}"):
         load(written(tmp_path, content))
 
 
-def test_unknown_name_tells_which_there_are() -> None:
+def test_unknown_name_error_lists_bundled_topologies() -> None:
     with pytest.raises(TopologyError, match="homogeneous8, one_slow8"):
         load("nowhere9")
