@@ -38,6 +38,14 @@ class GroupSettings:
     weight_decay: float | None = None
 
 
+def _hashed_text(settings: GroupSettings | None) -> str:
+    """Return the settings as the layout checksum has hashed them since version 0.2."""
+    if settings is None:
+        return "None"
+    rate, decay = settings.learning_rate, settings.weight_decay
+    return f"OwnSettings(learning_rate={rate!r}, weight_decay={decay!r})"
+
+
 @dataclass(frozen=True, slots=True)
 class TrainedArray:
     """A trainable array of a model."""
@@ -133,8 +141,12 @@ class FlatLayout:
 
     @property
     def checksum(self) -> int:
-        """CRC-32 of the arrays' names, shapes and settings."""
-        return zlib.crc32(repr([(p.name, p.shape, p.settings) for p in self.locations]).encode())
+        """CRC-32 of the arrays' names, shapes and settings.
+
+        Jobs store this value, so the hashed text must not change between versions.
+        """
+        arrays = (f"({p.name!r}, {p.shape!r}, {_hashed_text(p.settings)})" for p in self.locations)
+        return zlib.crc32(f"[{', '.join(arrays)}]".encode())
 
     @cached_property
     def written_slices(self) -> tuple[tuple[slice, slice], ...]:
