@@ -146,10 +146,8 @@ class NodeRuntime:
             on_finished=self._attempt_finished,
             on_broken=self._attempt_broken,
         )
-        lost = self.data_plane.peer_lost
-        self._evictor = Evictor(
-            authenticator.exclusions, self.mesh, self._send_content, lost, self._alarm
-        )
+        exclusions, lost = authenticator.exclusions, self.data_plane.peer_lost
+        self._evictor = Evictor(exclusions, self.mesh, self._send_content, lost, self._alarm)
         self._sampler = TrafficSampler(self.data_plane.flows, self.post)
         self.recorder = self.data_plane.recorder
         upgrader = Upgrader(self._send_content, self._restart_after, kinds=self._running_job_kinds)
