@@ -73,7 +73,7 @@ def test_nodes_follow_the_profile_until_they_are_changed(
     assert lab("set", "7", "--slow", "2").code == 2
     assert lab("set", "1", "--slow", "0.5").code == 2
     answer = lab("set", "1", "--rate", "50", "--slow", "1.5")
-    assert answer.out == "lab-1: sends 50 Mbit/s, receives 50 Mbit/s, compute slowdown 1.5x\n"
+    assert answer.out == "lab-1: upload 50 Mbit/s, download 50 Mbit/s, compute slowdown 1.5x\n"
     assert lab("status", "--json").json()["nodes"][1]["slow"] == 1.5
     down = lab("down")
     assert (down.code, (tmp_path / "lab").exists()) == (0, False), down

@@ -210,7 +210,7 @@ def test_status_and_topology_show_the_running_cluster(four: LocalCluster, greedw
     assert status["jobs"][-1]["id"] == job_id
     text = greedw("status", "--check", "--state-dir", four.first.state_dir)
     assert text.code == 0
-    assert re.match(r"healthy     4 of 4 members, quorum 2 with [a-d], round ", text.out)
+    assert re.match(r"healthy     4 of 4 members, quorum 2 including [a-d], round ", text.out)
     assert "(leader)" in text.out
     tree = greedw("topology", "--json", "--state-dir", four.first.state_dir).json()
     assert tree["schema"] == 1

@@ -114,7 +114,7 @@ def test_page_follows_a_job_while_a_machine_dies_and_rejoins(
     cluster: LocalCluster, visit: Callable[..., Any]
 ) -> None:
     page = visit(**PHONE)
-    shown(page, "#state", r"Healthy.*mnist-2nn trains on 3 machines.*epoch \d+ of 1,000")
+    shown(page, "#state", r"Healthy.*mnist-2nn is training on 3 machines.*epoch \d+ of 1,000")
     # The job's progress depends on how long the browser took to start.
     legend = page.locator("#state .legend").inner_text().replace(",", "")
     epoch, epochs, round_number, rounds = map(int, re.findall(r"\d+", legend))
@@ -122,12 +122,12 @@ def test_page_follows_a_job_while_a_machine_dies_and_rejoins(
     shown(page, "#charts figcaption", "Loss")
     assert has_no_text_cut_off(page)
     cluster.daemons["pi"].kill()
-    shown(page, "#state", "Degraded.*trains on 2 of 3 machines")
+    shown(page, "#state", "Degraded.*is training on 2 of 3 machines")
     shown(page, "#trouble", "missing.*pi at.*check that pi is up")
     shown(page, "#machines tr.gone", "pi")
     assert has_no_text_cut_off(page)
     cluster.start("pi")
-    shown(page, "#state", "Healthy.*trains on 3 machines")
+    shown(page, "#state", "Healthy.*is training on 3 machines")
     shown(page, "#events", "pi rejoined after a restart.*lost the connection to pi")
     shown(page, "#charts .legend", "machine lost")
     assert page.locator("#said").inner_text().startswith("Healthy")
@@ -158,7 +158,7 @@ def test_chart_values_are_readable_by_keyboard_while_the_page_updates(
 
 def test_page_works_without_javascript(visit: Callable[..., Any]) -> None:
     page = visit(java_script_enabled=False)
-    assert "trains on 3 machines" in page.locator("#state").inner_text()
+    assert "is training on 3 machines" in page.locator("#state").inner_text()
     assert page.locator("noscript meta[http-equiv=refresh]").count() == 1
 
 
@@ -168,7 +168,7 @@ def test_url_without_the_secret_reveals_nothing(address: str) -> None:
         with pytest.raises(urllib.error.HTTPError) as refused:
             urllib.request.urlopen(root + path, timeout=LIMIT_MS / 1000)  # noqa: S310
         assert refused.value.code == 404
-        assert refused.value.read() == b"Open the whole address that greedw web has printed."
+        assert refused.value.read() == b"Open the full URL that greedw web printed."
 
 
 def test_commands_show_the_dashboard_url_without_its_secret(
@@ -178,7 +178,7 @@ def test_commands_show_the_dashboard_url_without_its_secret(
     assert greedw("web", *where).out.strip() == address
     status = greedw("status", *where).out
     root, secret, _ = address.rsplit("/", 2)
-    assert f"page        {root}/..." in status
+    assert f"dashboard   {root}/..." in status
     refused = greedw("train", "mnist-2nn", *where)  # refused because a job is running
     assert f"Dashboard: {root}/..." in refused.err
     assert secret not in status + refused.err + cluster.log_tails(1000)
@@ -190,5 +190,5 @@ def test_page_outlives_the_daemon_and_shows_the_last_known_state(
     page = visit()
     shown(page, "#state", "Healthy")
     cluster.first.kill()
-    shown(page, "#state", "No daemon.*It was like this at")
+    shown(page, "#state", "No daemon.*Last known state, at")
     shown(page, "#machines", "desk")
