@@ -200,11 +200,11 @@ def outbound_only_members(view: View) -> tuple[NodeId, ...]:
     network = network_of(view)
     if not network.open_nodes:
         return ()
-    found = {
+    blocked = {
         view.members[node] for node in np.flatnonzero(network.unreachable.any(axis=1)).tolist()
     }
-    found |= {cell.writer for cell in view.links if cell.is_node_cell and cell.is_unreachable}
-    return tuple(node for node in view.members if node in found)
+    blocked |= {cell.writer for cell in view.links if cell.is_node_cell and cell.is_unreachable}
+    return tuple(node for node in view.members if node in blocked)
 
 
 def _unreachable_cells(
