@@ -91,16 +91,8 @@ class ModelBackend(Protocol):
         """Set how the loss is scaled."""
         ...
 
-    def bind_state(
-        self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
-    ) -> None:
-        """Switch to these state arrays. The backend never writes to them.
-
-        Args:
-            arrays: the arrays, in index order.
-            rounds: the number of rounds applied so far.
-            needs: called with an array's index before it is read; None if all are available.
-        """
+    def bind_state(self, arrays: Sequence[Floats], rounds: int) -> None:
+        """Switch to the state after ``rounds`` rounds. The backend never writes to its arrays."""
         ...
 
     def collate(self, samples: list[object]) -> Batch:

@@ -4,7 +4,7 @@ The program gets read-only views of the job's state, so numpy raises an error at
 writes to them.
 """
 
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
@@ -84,14 +84,9 @@ class NumpyBackend:
     def set_loss_kind(self, kind: LossKind) -> None:
         """Do nothing: the loss is a mean, and the gradient a sum."""
 
-    def bind_state(
-        self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
-    ) -> None:
-        """Switch to these arrays. Wait for all, as the program may read any at any time."""
+    def bind_state(self, arrays: Sequence[Floats], rounds: int) -> None:
+        """Switch to these arrays."""
         del rounds
-        if needs is not None:
-            for number in range(len(arrays)):
-                needs(number)
         self._model = {}
         for name, array in zip(self._names, arrays, strict=True):
             view = array.view()

@@ -32,7 +32,7 @@ from greedw_p2p.jobs.programs.inspection import (
 )
 from greedw_p2p.jobs.programs.program_update import ProgramUpdate
 from greedw_p2p.jobs.programs.trained import save_model_file
-from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobSpec, Reduction
+from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobSpec
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.errors import ProgramError, UnsupportedError, is_out_of_memory
 from greedw_p2p.programs.flat_layout import FlatLayout, GradientWriter
@@ -80,12 +80,7 @@ def open_job(spec: JobSpec) -> "ProgramJob":
     """
     program, backend = open_checked(spec)
     save_model_file(spec, program, backend)
-    # Clipping, or a write to a trained parameter, makes one bucket depend on others.
-    is_written = bool(FlatLayout.from_arrays(backend.buffers, backend.trained).written_slices)
-    can_speculate = spec.reduction == Reduction.FLOAT32 and not (
-        spec.optimizer.clip_norm or is_written
-    )
-    return (SpeculativeProgramJob if can_speculate else ProgramJob)(spec, program, backend)
+    return ProgramJob(spec, program, backend)
 
 
 class ProgramJob:
@@ -191,28 +186,17 @@ class ProgramJob:
         ready: Callable[[int], None],
     ) -> Tally:
         """Write the sum of the gradients over ``count`` samples from position ``start`` on."""
-        return self._compute(state, round_number, range(start, start + count), gradient, ready)
-
-    def _compute(
-        self,
-        state: StateBytes,
-        round_number: int,
-        positions: range,
-        gradient: Gradient,
-        ready: Callable[[int], None],
-        needs: Callable[[int], None] | None = None,
-    ) -> Tally:
-        callbacks = _WorkerCallbacks(ready, needs)
-        out = GradientWriter(self._flat, gradient, callbacks.ready)
+        positions, callback = range(start, start + count), _ReadyCallback(ready)
+        out = GradientWriter(self._flat, gradient, callback.ready)
         if not positions:
             out.abort()
             return Tally(0, 0.0, 0)
         arrays = self._flat.views(self._rows_of(state)[0])
         try:
-            self._backend.bind_state(arrays, round_number, callbacks.array_waiter(self._flat))
-            return self._sum(round_number, positions, out, callbacks)
+            self._backend.bind_state(arrays, round_number)
+            return self._sum(round_number, positions, out, callback)
         except ProgramError as fault:
-            callbacks.reraise()
+            callback.reraise()
             self._record_fault(round_number, fault)
             out.abort()
             return Tally(len(positions), math.nan, 0, fault=_summary(fault))
@@ -222,7 +206,7 @@ class ProgramJob:
         round_number: int,
         positions: range,
         out: GradientWriter,
-        callbacks: "_WorkerCallbacks",
+        callback: "_ReadyCallback",
     ) -> Tally:
         """Run the micro-batches through the model and return the sum of their losses."""
         loss_sum, weight, parts = 0.0, 0.0, self._share.split(round_number, positions)
@@ -239,7 +223,7 @@ class ProgramJob:
             except ProgramError as error:
                 context = format_samples(self._numbers(part))
                 raise ProgramError(f"{context}: {error}", hint=error.hint) from error
-            callbacks.reraise()
+            callback.reraise()
             loss_sum, weight = loss_sum + scored.loss_sum, weight + scored.weight
             self._has_fit_in_memory |= count == self._spec.micro_batch_size
         return Tally(len(positions), loss_sum, 0, weight)
@@ -346,71 +330,30 @@ class ProgramJob:
         return state.view(np.float32).reshape(_rows(self._spec), -1)
 
 
-class SpeculativeProgramJob(ProgramJob):
-    """A program job that implements :class:`greedw_p2p.jobs.job.SpeculativeJob`."""
+class _ReadyCallback:
+    """The worker's callback for final buckets, which is invoked from inside user code.
 
-    def apply_bucket(
-        self,
-        state: StateBytes,
-        round_number: int,
-        result: Gradient,
-        new_state: StateBytes,
-        bucket: int,
-    ) -> None:
-        """Write one bucket of the next state."""
-        rows, new_rows = self._rows_of(state), self._rows_of(new_state)
-        self._update.apply_bucket(rows, result, new_rows, round_number, bucket)
-
-    def compute(
-        self,
-        state: StateBytes,
-        round_number: int,
-        start: int,
-        count: int,
-        *,
-        gradient: Gradient,
-        ready: Callable[[int], None],
-        needs: Callable[[int], None] | None = None,
-    ) -> Tally:
-        """Write the gradient sum, on a state whose buckets may still be arriving."""
-        positions = range(start, start + count)
-        return self._compute(state, round_number, positions, gradient, ready, needs)
-
-
-class _WorkerCallbacks:
-    """Worker callbacks that are invoked from inside user code.
-
-    An exception from a callback is recorded, so that it aborts the computation even if the user
-    code catches it.
+    An exception from it is recorded, so that it aborts the computation even if the user code
+    catches it.
     """
 
-    def __init__(self, ready: Callable[[int], None], needs: Callable[[int], None] | None) -> None:
-        self._ready, self._needs = ready, needs
+    def __init__(self, ready: Callable[[int], None]) -> None:
+        self._ready = ready
         self._raised: BaseException | None = None
 
     def ready(self, bucket: int) -> None:
         """Report that a bucket is final."""
-        self._call(self._ready, bucket)
-
-    def array_waiter(self, flat: FlatLayout) -> Callable[[int], None] | None:
-        """Return a callback that waits for an array by index, or None if all are available."""
-        needs = self._needs
-        if needs is None:
-            return None
-        return lambda number: self._call(needs, flat.locations[number].bucket)
+        self.reraise()
+        try:
+            self._ready(bucket)
+        except BaseException as error:
+            self._raised = error
+            raise
 
     def reraise(self) -> None:
         """Re-raise the recorded exception, if any."""
         if self._raised is not None:
             raise self._raised
-
-    def _call(self, function: Callable[[int], None], bucket: int) -> None:
-        self.reraise()
-        try:
-            function(bucket)
-        except BaseException as error:
-            self._raised = error
-            raise
 
 
 def _rows(spec: JobSpec) -> int:
@@ -441,10 +384,10 @@ class ShareTracker:
 
     def split(self, round_number: int, positions: range) -> list[MicroBatch]:
         """Split a range of positions in a round into micro-batches."""
-        epoch, grain = self._spec.epoch_of(round_number), self._spec.micro_batch_size
+        epoch, size = self._spec.epoch_of(round_number), self._spec.micro_batch_size
         return [
-            MicroBatch(epoch, first, min(first + grain, positions.stop))
-            for first in positions[::grain]
+            MicroBatch(epoch, first, min(first + size, positions.stop))
+            for first in positions[::size]
         ]
 
     def record(self, round_number: int, positions: range) -> None:

@@ -64,13 +64,6 @@ class ProgramUpdate:
         for change, _ in self._flat.written_slices:
             new_state[0, change] = 0
 
-    def apply_bucket(
-        self, state: Floats, result: Gradient, new_state: Floats, round_number: int, bucket: int
-    ) -> None:
-        """Write one bucket of the new state. Not valid with gradient clipping."""
-        gradient = self._weighted_gradient(result, bucket)
-        self._write(state, result, gradient, new_state, round_number, bucket)
-
     def _write(
         self,
         state: Floats,

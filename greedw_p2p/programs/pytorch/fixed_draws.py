@@ -124,14 +124,6 @@ class FixedDraws:
             engine.run_backward(*arguments, allow_unreachable=True, accumulate_grad=True)
 
 
-def is_compiled(model: Module) -> bool:
-    """Return whether a model or any submodule uses ``torch.compile`` or TorchScript."""
-    return any(
-        type(part).__name__ == "OptimizedModule" or isinstance(part, torch.jit.ScriptModule)
-        for part in model.modules()
-    )
-
-
 def uncompiled() -> AbstractContextManager[object]:
     """Return a context that disables ``torch.compile``, which would recompile per batch size."""
     is_used = "_dynamo" in vars(torch) and hasattr(torch.compiler, "set_stance")

@@ -8,7 +8,7 @@ Rules:
 3. The program's own writes to tensors are sent as changes (``replicated_tensors.py``).
 """
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Final
@@ -24,7 +24,6 @@ from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, ArrayLocation, Gradient
 from greedw_p2p.programs.model_backend import BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Batch, Program
-from greedw_p2p.programs.pytorch.fetching import ParameterFetcher
 from greedw_p2p.programs.pytorch.fixed_draws import DrawRecording, FixedDraws, uncompiled
 from greedw_p2p.programs.pytorch.gradient_sums import GradientSums
 from greedw_p2p.programs.pytorch.replicated_tensors import (
@@ -78,9 +77,6 @@ class TorchBackend:
         self._sources: Final = [numbers.get(slot, n) for n, slot in enumerate(trial.replicated)]
         """For each replicated tensor, the index of the state array that holds its values."""
 
-        self._not_statistics: Final = [
-            n for n, s in enumerate(trial.replicated) if not is_statistic(s)
-        ]
         self.buffers: Final[Shapes] = tuple(
             (slot.name + CHANGE_SUFFIX * (slot in numbers), tuple(slot.storage.shape))
             for slot in trial.replicated
@@ -93,11 +89,9 @@ class TorchBackend:
             *map(floats_of, self._parameters),
         ]
         self._guard: Final = WriteGuard(trial.guarded)
-        self._fetcher: Final = ParameterFetcher(trial.model, trial.trained, self._guard.accept)
         self._sums: Final = GradientSums(self._parameters)
         self._state: Sequence[Floats] = ()
         self._rounds = 0
-        self._needs: Callable[[int], None] | None = None
         self._added = [0] * len(self._parameters)
         self._multi_part: set[int] = set()
         self._backward_target: tuple[float, GradientWriter | None] | None = None
@@ -107,21 +101,11 @@ class TorchBackend:
         self._scores_with_gradients = False
         for number, parameter in enumerate(self._parameters):
             parameter.register_post_accumulate_grad_hook(partial(self._on_grad_accumulated, number))
-        self._trace_access_order(trial.batch, seed)
+        self._find_multi_part_gradients(trial.batch, seed)
         del trial.batch
 
-    def _trace_access_order(self, batch: Batch, seed: int) -> None:
-        """Find parameters that are read early, and gradients that are accumulated in parts."""
-        counts_steps = not all(map(is_statistic, self._trial.writes.step_counters))
-        # A model that counts its steps may read any parameter at a later step.
-        if counts_steps or not set(self._trial.replicated).isdisjoint(self._trial.trained):
-            self._fetcher.fetch_all_first()
-        self.bind_state(self.initial, 0)
-        with uncompiled():
-            first = len(self._replicated)
-            self._fetcher.find_early_reads(
-                self.initial[first:], lambda: self._forward(batch, seed)[0]
-            )
+    def _find_multi_part_gradients(self, batch: Batch, seed: int) -> None:
+        """Run one backward pass to find the gradients that are accumulated in several parts."""
         self.bind_state(self.initial, 0)
         self._backward(self._forward(batch, seed)[0], 1.0, None)
         self._guard.check()
@@ -131,14 +115,13 @@ class TorchBackend:
         """Set how the loss is scaled."""
         self._loss.kind = kind
 
-    def bind_state(
-        self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
-    ) -> None:
-        """Switch to these state arrays."""
-        self._state, self._rounds, self._needs = arrays, rounds, needs
+    def bind_state(self, arrays: Sequence[Floats], rounds: int) -> None:
+        """Switch to this state. Parameters are copied, so the program cannot write to the state."""
+        self._state, self._rounds = arrays, rounds
         self._sums.clear()
-        first = len(self._replicated)
-        self._fetcher.use(arrays[first:], None if needs is None else lambda n: needs(first + n))
+        for slot, values in zip(self._trial.trained, arrays[len(self._replicated) :], strict=True):
+            slot.set(torch.from_numpy(values))
+            self._guard.accept(slot)
 
     # -- training ----------------------------------------------------------------------------------
 
@@ -157,10 +140,6 @@ class TorchBackend:
         batch = to_device(batch, self._trial.device)
         loss, second = self._forward(batch, seed)
         changes = self._changes()
-        while self._fetcher.used_stale_parameter(loss) or self._may_have_read_stale(changes):
-            self._sums.discard()
-            loss, second = self._forward(batch, seed)
-            changes = self._changes()
         scored = self._scored(loss, second, samples)
         # The root of the all-reduce divides by the round's sample count.
         factors = {LossKind.MEAN: samples, LossKind.SUM: round_samples}
@@ -192,10 +171,7 @@ class TorchBackend:
 
     def _reset(self) -> None:
         """Reset the tensors that the program may write to the state's values."""
-        self._fetcher.before_loss()
         for replicated, source in zip(self._replicated, self._sources, strict=True):
-            if self._needs is not None:
-                self._needs(source)
             replicated.set(self._state[source])
         for counter in self._trial.round_counters:
             counter.tensor.fill_(self._rounds)
@@ -203,15 +179,6 @@ class TorchBackend:
     def _changes(self) -> list[Floats]:
         pairs = zip(self._replicated, self._sources, strict=True)
         return [replicated.change(self._state[source]) for replicated, source in pairs]
-
-    def _may_have_read_stale(self, changes: Sequence[Floats]) -> bool:
-        """Return whether a write may have copied a parameter that had not arrived.
-
-        The autograd graph does not show such a read. After the first occurrence, all parameters are
-        fetched before the loss.
-        """
-        is_written = any(changes[number].any() for number in self._not_statistics)
-        return is_written and self._fetcher.fetch_all_first() and self._needs is not None
 
     def _scored(self, loss: Tensor, second: float | None, samples: int) -> BatchScore:
         value, kind = float(loss.detach()), self._loss.kind
