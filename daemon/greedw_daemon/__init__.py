@@ -12,11 +12,14 @@ The packages:
 - ``process``: Process lifecycle: startup, tick loop, state files and shutdown.
 - ``system``: Operating system and asyncio utilities.
 - ``control``: The control socket, through which local commands reach the daemon.
+- ``rpc``: Handlers of control calls and of incoming connections.
 - ``cluster``: The state directory, invitations, founding and joining a cluster.
 - ``security``: Node identity: keys, certificates and TLS.
 - ``network``: The listening port and one control connection per peer.
 - ``data_plane``: Bulk connections along tree edges, and the all-reduce over them.
 - ``jobs``: Job submission, and this node's part in each job's rounds.
+- ``datasets``, ``programs``: The data sets and the users' programs of jobs.
+- ``history``: The job history and metrics logs.
 - ``worker``: The compute process and its shared memory.
 - ``checkpoints``: Checkpoints on this node's disk.
 - ``events``, ``monitoring``: The event feed and Prometheus metrics.

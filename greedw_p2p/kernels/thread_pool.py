@@ -106,7 +106,7 @@ class ThreadPool:
         for thread_index in range(1, self.threads):
             arguments = thread_index, self._requests, self._make_wait_clock, self.waited_ns
             threading.Thread(
-                target=_serve, args=arguments, name=f"team-{thread_index}", daemon=True
+                target=_serve, args=arguments, name=f"pool-{thread_index}", daemon=True
             ).start()
 
 

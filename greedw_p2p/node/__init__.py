@@ -1,10 +1,10 @@
 """The node: all decisions of a greedw daemon, as one state machine without I/O.
 
-- ``agreement``: Consensus on each log entry: attempts, voting and leader takeover.
+- ``consensus``: Consensus on each log entry: attempts, voting and leader takeover.
 - ``jobs``: Job requests from users, and the readiness of the members' workers.
-- ``states``: Fetching a job's state, checkpointing it, and comparing it with other replicas.
+- ``state_sync``: Fetching a job's state, checkpointing it, and comparing it with other replicas.
 - ``peers``: Connections, failure detection, link measurements, versions, leaving and eviction.
 - ``recovery``: Choosing a successor lineage after a quorum has restarted and lost its votes.
-- ``noted``: Diagnostic statistics. No decision depends on them; ``telling`` reads them.
-- ``telling``: Read-only reports for users: status, topology and explanations.
+- ``stats``: Diagnostic statistics. No decision depends on them; ``reporting`` reads them.
+- ``reporting``: Read-only reports for users: status, topology and explanations.
 """

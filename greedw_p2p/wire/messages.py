@@ -1,4 +1,4 @@
-"""All messages that nodes exchange; docs/wire-protocol.md lists their encodings.
+"""All messages that nodes exchange; docs/protocol.md lists their encodings.
 
 There are three kinds of connection:
 
@@ -361,7 +361,7 @@ class DialBackResult(Record, frozen=True):
     refusal: Text
 
 
-# -- consensus (see docs/agreement.md) --------------------------------------------------------
+# -- consensus (see docs/protocol.md) ---------------------------------------------------------
 
 
 class Prepare(Record, frozen=True):

@@ -21,7 +21,7 @@ The directory has mode 0700 and its files have mode 0600::
     web.secret      the secret in the URL of ``greedw web``; web.pem is its certificate
     control.sock    the control socket of the running daemon
     checkpoints     job checkpoints (package ``checkpoints``)
-    data            job data fetched from other members (``jobs.data_store``)
+    data            job data fetched from other members (``datasets.store``)
     programs        the user programs of these jobs, by digest (``jobs.programs``)
 
 Files are replaced atomically: write a temporary file, sync it, rename it, and sync the directory. A
