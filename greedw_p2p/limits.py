@@ -32,7 +32,7 @@ EVICT_AFTER_US: Final = 120_000_000
 """Time that a member must be unreachable from a quorum before it is removed automatically.
 
 An unreachable member is excluded from rounds immediately. Removing it early would only constrain
-the remaining members if it returned before the removal was decided.
+the remaining members if it returned before the removal was committed.
 """
 
 EVICTED_MAX: Final = 4096
@@ -125,7 +125,8 @@ CHECKPOINTS_KEPT: Final = 3
 STATE_TRANSFER_TIMEOUT_S: Final = 120
 """Time that a command waits for the other members to receive a locally finished job's result.
 
-This plus the time allowed for job preparation stays below the command's daemon timeout.
+The sum of this timeout and the job preparation timeout is below the time that a command waits for
+the daemon.
 """
 
 ENTRIES_KEPT: Final = 8

@@ -1,4 +1,8 @@
-"""The agreed view: the input from which every node plans an entry, folded from the log."""
+"""The agreed view: the input from which every node plans an entry.
+
+Each node computes the view by applying the committed log entries in order. Applying an entry to the
+view is called *folding* it (``plan.fold``).
+"""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
@@ -22,10 +26,11 @@ Nanoseconds = Annotated[int, msgspec.Meta(ge=-(2**62), lt=2**62)]
 
 
 class Speed(Record, frozen=True, order=True):
-    """A node's smoothed compute speed. The fold yields the same integers on every node.
+    """A node's smoothed compute speed. Every node derives the same integers from the log.
 
-    Plans use ``unit_ns`` and ``fixed_ns``, which are equal for nodes of indistinguishable speed.
-    The fields from ``core_ns`` on are the node's own measurements.
+    Plans use ``unit_ns`` and ``fixed_ns``, which include run-queue wait and are equalized among
+    nodes of indistinguishable speed. Both are derived from ``core_ns``, ``core_fixed_ns`` and
+    ``run_queue_us_per_s``, which describe this node alone.
 
     Attributes:
         unit_ns: the time per sample; at least 1.
@@ -36,7 +41,7 @@ class Speed(Record, frozen=True, order=True):
         is_new: whether the estimate is based on a single report.
         core_ns: the time per sample without run-queue wait.
         core_fixed_ns: the overhead per round without run-queue wait.
-        ran_us: the CPU time on which those two estimates are based.
+        ran_us: the measured CPU time on which ``core_ns`` and ``core_fixed_ns`` are based.
         run_queue_us_per_s: the run-queue wait in microseconds per second of CPU time.
         best_core_ns: the best ``core_ns`` that the node can sustain as the solo trainer; 0 before
             its first segment.
@@ -57,32 +62,35 @@ class Speed(Record, frozen=True, order=True):
 
 
 class RoundReport(Record, frozen=True, order=True):
-    """A node's report of its latest round. The reduce carries it to the root, for the entry.
+    """A node's measurements of its latest round.
 
-    For a solo segment, units and times are means per round.
+    Reports are sent up the reduce tree with the partial sums, and the leader includes them in the
+    round's entry. For a solo segment, units and times are means per round.
 
     Attributes:
-        units: the work units computed; 0 if nothing was trained, because the time of an evaluation
-            does not predict that of a round.
+        units: the work units computed; 0 if nothing was trained, because an evaluation's duration
+            does not predict a round's duration.
         compute_us: the time to compute the units.
         fixed_us: the part of ``compute_us`` that does not depend on the units, as calibrated when
             the job was loaded.
-        wait_us: the idle time spent waiting for other nodes in the previous attempt; 0 in the
-            first.
+        wait_us: the idle time spent waiting for other nodes in the previous attempt; 0 if there was
+            no previous attempt.
         transfer_us: the time from the end of this node's computation to the last byte of the
-            result, also in the previous attempt.
-        sent_bytes: the bytes sent on bulk connections, also in the previous attempt.
+            result, in the previous attempt.
+        sent_bytes: the bytes sent on bulk connections in the previous attempt.
         round_us: the time from the start of the newest training round to its commit; 0 if the node
             did not take part.
         correct: the number of correct predictions among the computed samples.
         is_finite: whether the node's loss and gradients were finite.
         allowed_percent: the CPU limit from now on, in percent of the node's speed.
-        apply_us: the latest time to apply the previous round's result before computing.
-        waited_us: the run-queue wait within ``compute_us``; no other field includes it.
+        apply_us: the most recent time needed to apply the previous round's result before computing.
+        waited_us: the part of ``compute_us`` in which the worker waited for a CPU core;
+            ``fixed_us`` and ``apply_us`` exclude such waits.
         solo_rounds: the number of rounds in a solo segment, else 0.
         reserved: unused; it keeps its position because stored entries contain it.
         is_origin: in a job's first reports, whether the job was submitted on this node.
-        fault: the error of the node's own tally. Only the root reads it; entries omit it.
+        fault: the cause of the node's skipped samples or non-finite loss. Only the leader reads it;
+            entries omit it.
     """
 
     node: NodeIdField
@@ -213,24 +221,28 @@ class ActiveMembers(Record, frozen=True):
 class View(Record, frozen=True, dict=True):
     """The input of the plan of ``entry``: members, link costs, speeds and current decisions.
 
-    All tuples are sorted, so that equal views have equal digests. ``basis``, ``next_basis`` and
-    ``stripes`` change only for a clear gain (hysteresis).
+    Members, links and speeds are sorted by node id, so that equal views have equal digests.
+    ``basis``, ``next_basis`` and ``stripes`` use hysteresis, so that measurement noise does not
+    change the plan.
 
     Attributes:
-        since: for each of ``links``, the entry that last changed its costs. Of several measurements
-            of one resource, the newest counts.
+        since: for each of ``links``, in the same order, the index of the entry that last changed
+            its costs. It shows which measurements of a shared link are out of date.
         speeds: the newest estimates, for the nodes that have trained.
-        basis: the speeds that determine the shares; an earlier value of ``speeds``.
-        next_basis: the speeds that will determine the next round's shares.
-        stripes: the stripes among all members, chosen for ``traffic``. The first has its preferred
-            root.
+        basis: the speeds from which this round's shares are computed; the current or an earlier
+            value of ``speeds``.
+        next_basis: the speeds from which the next round's shares will be computed.
+        stripes: the stripes among all members, selected for ``traffic``. The first stripe is rooted
+            at the preferred leader for a round of all members.
         solo_trainer: the solo trainer, which is also the next leader; None in data-parallel mode.
-        surplus_ns: the time that rounds took beyond their prediction; None until measured.
+        surplus_ns: the EWMA of the measured minus the predicted time of data-parallel rounds; None
+            until measured.
         active_set: the active set; None if it consists of all members.
         sustained_percent: the round time of the job's first solo segment in percent of its
-            prediction; 0 until then.
-        lost_percent: the progress toward leaving the current execution mode; 100 or more permits a
-            switch (``plan.mode``).
+            prediction; 0 before that segment.
+        lost_percent: the time that consecutive entries have lost by not using the best other
+            execution mode, in percent of the cost of a switch. A switch is permitted at 100
+            (``plan.mode``).
     """
 
     entry: EntryIndexField

@@ -8,15 +8,16 @@ compares the report with its own measurement windows and responds with a verdict
 1. Existing estimates take precedence: a node or path that runs at its estimated capacity is the
    bottleneck. That estimate is refined, and no other is lowered.
 2. Estimates may be wrong. A sender of several limited flows with a steady total considers itself
-   the bottleneck, unless the receivers claim to be. So does a receiver of several flows that their
-   senders do not explain.
+   the bottleneck, unless the receivers attribute the flows to themselves. A receiver considers
+   itself the bottleneck of several concurrent flows that neither their senders nor their paths
+   limit.
 3. A single flow is attributed to the end that has no other neighbor, or to the path if that holds
    for neither end or for both. If the path was known to be faster, both ends also cross-check their
-   own capacity over another path (``links.doubt``).
+   own capacity over another path (``links.cross_check``).
 
 Rule 3 can misattribute, and so can rule 2 if several flows share a path. Such errors are
 self-correcting: a limit is withdrawn as soon as more bandwidth is observed, and a probe over
-another path tests for it.
+another path tests for more bandwidth.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -212,7 +213,11 @@ class BottleneckAttributor:
     # -- receiver side --------------------------------------------------------------------------
 
     def record_report(self, sender: NodeId, report: LimitedFlowReport, now_us: int) -> None:
-        """Queue a sender's report; it replaces an older one and inherits its time and windows."""
+        """Queue a sender's report.
+
+        It replaces any queued report from that sender, keeping the earlier arrival time and adding
+        the window counts.
+        """
         old = self._incoming_reports.get(sender)
         if old is not None:
             windows = report.windows + old.report.windows

@@ -102,9 +102,9 @@ class Capacity:
     ) -> bool:
         """Record a bandwidth at which this node was the bottleneck; return whether it is credible.
 
-        ``is_ambiguous`` means that another bottleneck explains the observation equally well. The
-        estimate then moves by very little at most; otherwise it would follow other nodes' limits
-        down step by step.
+        ``is_ambiguous`` means that another bottleneck explains the observation equally well. Such
+        an observation counts as a limit only within ``SAME_CODES`` of the estimate; otherwise the
+        estimate would follow other nodes' limits down step by step.
         """
         codes, known = level.codes, self.codes
         if codes < FASTEST_LIMIT_CODES or (is_ambiguous and not self._is_same(codes)):

@@ -3,13 +3,13 @@
 Estimates are floats that stay local. They are published as integer codes with a dead band
 (hysteresis), so that noise does not change the view.
 
-A sample is *firm* if its transfer took long enough. A short transfer may be a burst, so it is
-provisional and is replaced by larger samples. Of the first samples of one size the fastest is used,
-because a stall can make any single one too slow.
+A sample is *firm* if its transfer took at least ``TRUSTED_US``. A shorter transfer may be a burst,
+so its sample is provisional and is replaced by larger samples. Of the first samples of one size the
+fastest is used, because a stall can make any single one too slow.
 
 The bandwidth of round traffic is only a lower bound, because the sender may have waited for its own
-children. If the link is identified as the bottleneck (``links.blame``), that bandwidth becomes the
-estimate until the next probe.
+children. If the link is identified as the bottleneck (``links.attribution``), that bandwidth
+becomes the estimate until the next probe.
 
 A node publishes its total upload and download capacity in a cell about itself.
 """
@@ -49,8 +49,8 @@ RTT_SAMPLES_MIN: Final = 3
 WAKE_UP_US: Final = 3_000
 """Maximum excess of the heartbeats' minimum round-trip time over the kernel's.
 
-Within this margin, both measure the path to the same process. Once that has been observed, the
-kernel's value stays trusted, however busy the machines become.
+Within this margin, both values measure the path to the same process. Once they have agreed that
+closely, the kernel's value stays trusted, however busy the machines become.
 """
 
 SMOOTHING: Final = 0.2
@@ -207,8 +207,9 @@ class LinkEstimator:
     def record_kernel_rtt(self, peer: NodeId, rtt_us: int) -> None:
         """Record the kernel's minimum round-trip time to ``peer``.
 
-        It is more accurate than that of heartbeats, which includes a process wake-up at each end.
-        If it is much shorter, it is ignored: a proxy in between terminates the connection.
+        It is more accurate than a heartbeat's round-trip time, which includes a process wake-up at
+        each end. A much shorter kernel value is ignored, because it indicates that a proxy
+        terminates the connection.
         """
         link = self._links.get(peer)
         if link is not None and link.round_trip is not None:

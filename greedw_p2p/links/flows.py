@@ -91,7 +91,10 @@ class Window:
 
 @dataclass(slots=True)
 class _ConnectionCounters:
-    """One connection's counters in the current window."""
+    """One connection's counters in the current window.
+
+    ``waited`` counts the readings at which unsent data was queued.
+    """
 
     sent_bytes: int = 0
     received_bytes: int = 0

@@ -32,7 +32,7 @@ TRUSTED_US: Final = 5_000
 """Minimum duration of a probe's second half for it not to count as a burst."""
 
 PROBE_INTERVAL_US: Final = 200_000
-"""Minimum time between a node's probes; it is below one tick, so that every tick can have one."""
+"""Minimum time between a node's probes; it is below one tick, to allow one probe per tick."""
 
 PAIR_INTERVAL_US: Final = 1_000_000
 """Minimum time between probes of one link, so that the result can return by gossip."""
@@ -62,10 +62,11 @@ CHECK_AFTER_US: Final = 30_000_000
 """Time between two verification probes of the same capacity limit."""
 
 INCONCLUSIVE_US_MAX: Final = 100_000
-"""If a probe's second half took this long without a kernel rate, a larger one gets none either."""
+"""Duration of a probe's second half beyond which a larger probe would get no kernel rate either."""
 
 INCONCLUSIVE_PROBES_MAX: Final = 6
-"""Probes of a link without a kernel rate that are retried before the receiver's timing is used."""
+"""Maximum number of retries of probes that got no kernel rate; the receiver's timing is then used.
+"""
 
 KERNEL_FASTER_PERCENT: Final = 15
 """A kernel rate that exceeds the receiver's by more than this percentage is a burst."""
@@ -306,7 +307,7 @@ class ProbeSchedule:
     def record_inconclusive(self, peer: NodeId) -> None:
         """Discount the last probe, which had no kernel rate, so that the next is larger.
 
-        After ``INCONCLUSIVE_PROBES_MAX`` such probes, they count like any other.
+        After ``INCONCLUSIVE_PROBES_MAX`` inconclusive probes, further ones are not discounted.
         """
         probed = self._probed.get(peer)
         if probed is not None and probed.inconclusive < INCONCLUSIVE_PROBES_MAX:

@@ -18,7 +18,8 @@ PEAK_RANK: Final = 2
 """Zero-based rank of the peak among the windows, fastest first."""
 
 LIMITED_WINDOWS_PERCENT: Final = 50
-"""A flow counts as network-limited if it was in at least this percentage of its active windows."""
+"""Minimum percentage of a flow's active windows that must be network-limited for the flow to count
+as network-limited."""
 
 STEADY_CODES: Final = codes_between(1.15)
 """Maximum interquartile spread (15 %) of the windows for the total to count as steady."""

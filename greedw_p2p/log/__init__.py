@@ -1,1 +1,1 @@
-"""The replicated log: each entry is decided by its own single-decree Paxos instance."""
+"""The replicated log: each entry is chosen by its own single-decree Paxos instance."""

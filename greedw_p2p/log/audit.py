@@ -231,7 +231,7 @@ def _with_run(runs: tuple[AuditRun, ...], new: AuditRun) -> tuple[AuditRun, ...]
 
 
 def _coverage_errors(parts: list[Contribution], samples: int, units: int) -> list[str]:
-    """Describe where the sorted parts fail to cover ``units`` samples exactly once."""
+    """Describe where the sorted contributions fail to cover ``units`` samples exactly once."""
     problems: list[str] = []
     at = 0
     for part in parts:

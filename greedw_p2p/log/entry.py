@@ -117,7 +117,7 @@ class Entry(Record, frozen=True, dict=True):
 
     @property
     def is_finite(self) -> bool:
-        """Whether all losses and tallies are finite; an entry with NaN would not equal itself."""
+        """Whether all losses and metrics are finite; an entry with NaN would not equal itself."""
         losses = () if self.job is None else (self.job.loss, self.job.held_out_loss)
         tallies = (self.outcome, *(found.tally for found in self.evaluations))
         return all(math.isfinite(loss) for loss in losses if loss is not None) and all(

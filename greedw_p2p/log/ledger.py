@@ -95,7 +95,7 @@ class Ledger:
         """The job in progress, if any."""
 
     def jobs(self) -> Iterator[JobState]:
-        """Yield the jobs this node has seen in the log, newest last."""
+        """Yield the jobs that this node has seen in the log, newest last."""
         for record in self.records():
             yield record.state
 
@@ -123,7 +123,7 @@ class Ledger:
         return self._next_view_cache[4]
 
     def commit(self, entry: Entry) -> None:
-        """Append a chosen entry."""
+        """Commit a chosen entry: append it and apply it to the view and the audit trail."""
         assert self.is_next(entry.index, entry.previous), "entries form a chain"
         self._record_job_change(entry)
         if not _is_same_job(self.entry, entry):
@@ -149,7 +149,7 @@ class Ledger:
         self._recent.append(entry)
 
     def after(self, index: EntryIndex) -> tuple[Entry, ...]:
-        """Return the committed entries after ``index``; empty unless all are retained."""
+        """Return the committed entries after ``index``; empty unless all of them are retained."""
         kept = tuple(entry for entry in self._recent if entry.index > index)
         complete = bool(kept) and kept[0].index == index + 1
         return kept if complete else ()

@@ -172,7 +172,7 @@ class SuccessionBallot:
 
     def choose(self) -> Succession:
         """Set and return this ballot's value: the highest-ballot accepted one, else a new one."""
-        assert self.is_ready, "choosing a value requires a qualifying set"
+        assert self.is_ready, "selecting a value requires a qualifying set"
         assert self.value is None, "one ballot has one value"
         votes = [
             (a.durable.succession.ballot, a.durable.succession.value)
@@ -193,7 +193,7 @@ class SuccessionBallot:
         persisted the state, no node has accepted the value, and a later ballot can still pick
         another state.
         """
-        assert self.value is not None, "the value must be chosen first"
+        assert self.value is not None, "the value must be selected first"
         holder = self.value.config.nodes[0]
         if self.is_new and holder not in self.accepted_by:
             return (self.promises[holder].member.id,)

@@ -1,4 +1,4 @@
-"""Derive the planner's inputs from a job: its traffic per round and its remaining work."""
+"""Derive the planner's inputs from a job: its workload per round and its remaining work."""
 
 from functools import lru_cache
 
@@ -10,10 +10,10 @@ from greedw_p2p.view import Traffic
 
 
 def traffic_after(job: JobState | None) -> Traffic:
-    """Return the traffic of the rounds that follow an entry with this job state.
+    """Return the workload of the rounds that follow an entry with this job state.
 
-    A job kind that this version does not know has no traffic. This node's view then differs from
-    the others', which is detected when the next round is planned.
+    A job kind that this version does not know gets a gradient size of 0. This node's view then
+    differs from the other nodes' views, which is detected when the next round is planned.
     """
     if job is None or job.phase is not JobPhase.RUNNING:
         return Traffic()

@@ -301,7 +301,7 @@ class LocalHealth:
         return 1 + self._score
 
     def penalize(self, now_us: int, steps: int = 1) -> None:
-        """Record a sign that this node is slow: a loop stall, or a missed message either way."""
+        """Record a sign that this node is slow: a loop stall or a missed message."""
         self._score = min(MULTIPLIER_MAX - 1, self._score + steps)
         self._changed_us = now_us
 

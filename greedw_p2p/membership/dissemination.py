@@ -8,13 +8,13 @@ from collections import deque
 from typing import Generic, TypeVar
 
 RETRANSMIT_FACTOR = 3
-"""Lambda: the number of transmissions of an item per doubling of the group size."""
+"""Lambda: the number of transmissions of an item per doubling of the cluster size."""
 
 RETRANSMITS_MAX = 12
 """Maximum number of times that a node transmits an item.
 
-Every node retransmits this often, so one node in e¹² misses the item: under a thousandth of a node
-in the largest cluster.
+If every node transmits an item 12 times, a given node misses it with probability e⁻¹². Even in the
+largest cluster, about one item in a thousand then misses any node.
 """
 
 STALE_MAX = 64
@@ -53,9 +53,9 @@ class TransmitQueue(Generic[KeyT, ItemT]):
         self._newest.pop(key, None)
 
     def take(self, count: int, group_size: int) -> tuple[ItemT, ...]:
-        """Return up to ``count`` items for one message; ``group_size`` is the group size.
+        """Return up to ``count`` items for one message in a cluster of ``group_size`` nodes.
 
-        The least transmitted items come first, and among those the longest waiting.
+        The least transmitted items come first; ties go to the item that has waited longest.
         """
         limit = min(RETRANSMIT_FACTOR * max(1, group_size.bit_length()), RETRANSMITS_MAX)
         taken: list[ItemT] = []

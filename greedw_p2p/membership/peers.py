@@ -44,7 +44,7 @@ class Peer:
     """The peer's last heartbeat, if it announced that it was leaving and then disconnected."""
 
     is_in_other_lineage: bool = field(default=False)
-    """Whether the peer is in another lineage, so it takes no part in this one although alive."""
+    """Whether the peer is alive but in another lineage, and so takes no part in this lineage."""
 
     is_unverified: bool = field(default=False)
     """Whether the peer has yet to respond since this node resumed or saw a later incarnation."""
@@ -132,7 +132,10 @@ class Peers:
         return self._record_activity(known, now_us, request_sent_us)
 
     def record_response(self, sender: MemberId, sent_us: int, now_us: int) -> bool:
-        """Record a response to a message sent at ``sent_us``; return as ``record_message``."""
+        """Record a response to a message sent at ``sent_us``.
+
+        Return whether the peer was suspected or unverified before.
+        """
         known = self.get(sender)
         if known is None or not 0 < sent_us <= now_us:
             return False
@@ -141,12 +144,15 @@ class Peers:
         return has_recovered
 
     def record_bytes(self, node: NodeId, now_us: int) -> bool:
-        """Record received bytes, even of a partial message; return as ``record_message``."""
+        """Record received bytes, even of a partial message.
+
+        Return whether the peer was suspected or unverified before.
+        """
         known = self._peers.get(node)
         return known is not None and known.connected and self._record_activity(known, now_us, None)
 
     def record_rtt(self, sender: MemberId, rtt_us: int, sent_us: int) -> None:
-        """Record a round-trip time to a peer; the detector derives its timeouts from these."""
+        """Record a round-trip time to a peer, from which the detector derives its timeouts."""
         self.detector.record_rtt(sender, rtt_us, sent_us)
 
     def _record_activity(self, known: Peer, now_us: int, request_sent_us: int | None) -> bool:
@@ -254,7 +260,7 @@ class Peers:
     def condition(self, member: MemberId) -> Condition:
         """Return a member's condition as seen from this node, which itself counts as alive."""
         if member.node == self._me.node:
-            # An earlier incarnation of this node has failed, like that of any other node.
+            # An earlier incarnation of this node counts as failed, as it does for any other node.
             return Condition.ALIVE if member == self._me else Condition.FAILED
         peer = self.get(member)
         if peer is None:

@@ -65,7 +65,7 @@ class Roster:
         return len(self._updates)
 
     def least_alive_first(self) -> tuple[NodeId, ...]:
-        """Return the other nodes in the order left, suspected, alive."""
+        """Return the other nodes: first those that left, then suspected ones, then live ones."""
         others = (update for node, update in self._updates.items() if node != self._me.node)
         order = sorted(others, key=lambda update: (-update.liveness, update.member.node))
         return tuple(update.member.node for update in order)

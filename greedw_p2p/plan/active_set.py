@@ -26,7 +26,7 @@ from greedw_p2p.plan.trees.tree import build_tree
 from greedw_p2p.view import ActiveMembers, Speed, Stripe, Traffic, View
 
 GAP_PERCENT: Final = 25
-"""Members whose link costs or latencies differ by at most this are put on standby as a unit."""
+"""Members whose link costs or latencies are within this percentage go on standby together."""
 
 SEARCH_WORK_MAX: Final = 25_000
 """Limit on candidates times members squared: about 16 candidates for 40 members."""
@@ -47,7 +47,10 @@ class Links:
     are_new: bool = False
 
     def cached(self, name: str, key: object, derive: Callable[[], _T]) -> _T:
-        """Return ``derive()``, recomputed only when ``key``, its other inputs, changes."""
+        """Return ``derive()``, recomputed only when ``key`` changes.
+
+        ``key`` must contain all inputs of ``derive`` other than the links.
+        """
         known = cast("tuple[object, _T] | None", self.cache.get(name))
         if known is None or known[0] != key:
             known = self.cache[name] = key, derive()
@@ -101,9 +104,10 @@ class ActiveSet:
         )
 
     def round_ns(self, speeds: Sequence[Speed], traffic: Traffic, surplus_ns: int | None) -> int:
-        """Return the planned time plus the measured surplus.
+        """Return the planned time plus the measured prediction error.
 
-        A negative surplus comes from overlap, which can hide at most the all-reduce.
+        A negative error means that computation and all-reduce overlap, so it is limited to the
+        all-reduce time.
         """
         return self.planned_ns(speeds, traffic) + max(surplus_ns or 0, -self.all_reduce_ns)
 
@@ -114,7 +118,7 @@ class ActiveSet:
         )
 
     def subsets(self, links: Links, traffic: Traffic) -> tuple["ActiveSet", ...]:
-        """Return subsets of all members that may be faster, each estimated with a single tree."""
+        """Return proper subsets of the members that may be faster, each estimated with one tree."""
 
         def derive() -> tuple[ActiveSet, ...]:
             found: list[ActiveSet] = []
@@ -166,7 +170,11 @@ def active_view(view: View) -> View:
 
 
 def _candidate_ranks(network: Network) -> Iterator[tuple[int, ...]]:
-    """Yield subsets by rank: without the slowest links, without the farthest members, one site."""
+    """Yield candidate subsets as tuples of ranks.
+
+    A subset omits the members with the slowest links, omits the farthest members, or is a single
+    site.
+    """
     count = len(network)
     yield from _without_highest(network.cost)
     yield from _without_highest([sorted(row)[count // 2] for row in network.hop_rows])

@@ -1,4 +1,4 @@
-"""The fold: derive the next view from the current view and a committed entry."""
+"""The fold: apply a committed entry to the current view to derive the next view."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -39,7 +39,7 @@ nothing is discarded.
 
 
 _Bases = tuple[tuple[Speed, ...], tuple[Speed, ...]]
-"""The speeds that determine the shares of this round and of the next one."""
+"""The speeds that determine the shares of this round and of the next round."""
 
 
 def genesis_view(config: Config) -> View:
@@ -57,9 +57,10 @@ def next_view(
     traffic: Traffic,
     remaining: RemainingWork | None = None,
 ) -> View:
-    """Return the view after an entry with this config and delta. Pure, integers only.
+    """Return the view after an entry with this config and delta.
 
-    ``traffic`` describes the rounds after the entry, and ``remaining`` the rest of their job.
+    The function is pure and uses only integers, so every node gets the same view. ``traffic``
+    describes the rounds after the entry, and ``remaining`` is the job's remaining work.
     """
     members = tuple(sorted(config.nodes))
     same_members = members == view.members
@@ -154,7 +155,7 @@ def _decide_bases(
     members: tuple[NodeId, ...],
     traffic: Traffic,
 ) -> _Bases:
-    """Return the speeds that determine the shares of the next round and the one after it.
+    """Return the speeds that determine the shares of the next two rounds.
 
     Shares are whole micro-batches. A changed CPU limit applies immediately, regardless of the gain.
     """

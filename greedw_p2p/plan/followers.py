@@ -1,8 +1,9 @@
 """State replication in single-node mode: the first followers, and the segment duration.
 
-A state is chosen as soon as a quorum has it. It is therefore sent first to the fastest members that
-complete a quorum, because further receivers would compete for the solo trainer's uplink. The other
-members fetch the state after it is chosen.
+A solo segment's entry is chosen as soon as a quorum has the resulting state. The state is therefore
+sent first to the fastest members that complete a quorum (the *first followers*), because further
+receivers would compete for the solo trainer's uplink. The other members fetch the state after the
+entry is chosen.
 """
 
 from collections.abc import Collection
@@ -29,8 +30,8 @@ daemon up to 2.5 % of this time. With seven followers and 2 s segments, serving 
 often from the node's own worker."""
 
 AMORTIZED_US_MAX: Final = 60_000_000
-"""Limit on the duration that amortizes these overheads, because a failure loses the whole segment.
-"""
+"""Maximum duration to which a segment is extended to amortize the copying and serving overhead,
+because a failure loses the whole segment."""
 
 
 def first_followers(

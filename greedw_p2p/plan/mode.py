@@ -4,20 +4,21 @@ In single-node mode one member trains solo segments of many rounds, and the othe
 resulting state. Every node derives the same choice from the log, so all costs are integers and all
 ties break by node id.
 
-**Cost.** The cost of a mode is its time per round. Any mode but the current one also pays for the
-state transfers that a switch causes, spread over the job's remaining rounds: one from the current
-solo trainer and one from the new one.
+**Cost.** The cost of a mode is its time per round. The cost of any mode but the current one also
+includes the state transfers that a switch causes, spread over the job's remaining rounds: one from
+the current solo trainer and one from the new one.
 
 **Hysteresis.** The cheapest mode replaces the current one when both conditions hold:
 
 1. It is cheaper by a margin, which grows with the uncertainty of the estimates (``select``).
-2. Consecutive entries have lost as much time against it as a switch costs. ``View.lost_percent``
-   is that progress. It takes two to eight entries, so one late round changes nothing.
+2. The time that consecutive entries have lost by not using a cheaper mode adds up to the cost of a
+   switch. ``View.lost_percent`` holds the running total. Reaching it takes two to eight entries, so
+   one late round changes nothing.
 
 The second condition filters timing noise. It is waived when the cause is not noise: a job starts,
-the solo trainer is paused or gone, a member reports outside a segment (a newcomer's speed, a CPU
-throttle), or the plan itself loses the cost of a switch in every round. It is also waived between
-active sets, where a switch only changes the plan.
+the solo trainer is paused or has left, a member reports outside a segment (a newcomer's speed, a
+CPU throttle), or even the predicted time of a single data-parallel round exceeds the alternative by
+the cost of a switch. It is also waived between active sets, where a switch only changes the plan.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -65,8 +66,8 @@ LOSING_ENTRIES_MAX: Final = 8
 difference is."""
 
 SURPLUS_DECAY_SEGMENTS: Final = 32
-"""Time constant with which the measured surplus of data-parallel rounds decays in single-node
-mode. The decay makes the cluster retry data-parallel mode occasionally."""
+"""Time constant, in solo segments, with which the prediction error of data-parallel rounds decays
+in single-node mode. The decay makes the cluster retry data-parallel mode occasionally."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +192,7 @@ def next_mode(
         speeds: the members' speeds, including the entry's reports.
         reports: the entry's reports.
         traffic: the size of a round, and which modes the job permits.
-        remaining: what is left of the job; None ignores state transfers.
+        remaining: the job's remaining work; if None, state transfer costs are ignored.
     """
     solo, surplus_ns, active_set, percent, lost = None, None, None, 0, 0
     if view is not None:
@@ -333,7 +334,8 @@ def estimate_modes(view: View, local_units: int = 0) -> ModeEstimates | None:
 def trains_solo(view: View, leader: NodeId) -> bool:
     """Return whether the leader trains solo segments.
 
-    A leader that stands in for a failed solo trainer does so only if it beats the active set.
+    A leader that substitutes for a failed solo trainer trains solo only if it is faster than the
+    active set.
     """
     if view.solo_trainer is None:
         return False
@@ -345,7 +347,7 @@ def trains_solo(view: View, leader: NodeId) -> bool:
 
 
 def substitutes(view: View, node: NodeId) -> list[NodeId]:
-    """Return the members that beat ``node`` as a stand-in for the solo trainer, fastest first."""
+    """Return the members that are clearly faster solo trainers than ``node``, fastest first."""
     if view.solo_trainer is None:
         return []
     times = solo_times(view.members, _sustained(view.speeds, view.sustained_percent), view.traffic)
@@ -414,9 +416,10 @@ def _sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: 
 def _sustained(speeds: Iterable[Speed], percent: int) -> tuple[Speed, ...]:
     """Return the speeds that the members would sustain in solo segments.
 
-    A member that was only timed briefly, with warm caches, is scaled by ``percent``. Each speed
-    uses the member's own run-queue wait. The speeds for shares average over similar members, which
-    would make an idle member look as loaded as the solo trainer.
+    The times of a member that was only measured briefly, with warm caches, are scaled by
+    ``percent``. Each result uses the member's own run-queue wait. The equalized speeds that
+    determine shares are not used, because they would make an idle member look as loaded as the solo
+    trainer.
     """
     found: list[Speed] = []
     for speed in speeds:

@@ -68,7 +68,7 @@ class Plan(Record, frozen=True, dict=True):
         return frozenset(pairs) | frozenset((parent, node) for node, parent in pairs)
 
     def digest(self) -> bytes:
-        """Return the digest that START carries, so that a plan mismatch is detected immediately."""
+        """Return the digest that ``Start`` carries, to detect a plan mismatch immediately."""
         return self._digest
 
     @cached_property

@@ -45,7 +45,7 @@ def make_plan(
         view: the agreed view.
         participants: at least one member of the view, in any order.
         units: the round's work units. They are allocated by speed, in micro-batches of the size
-            that the view's traffic specifies.
+            that the view's workload specifies.
         gradient_bytes: the size of the reduced vector; 0 if only metrics are reduced.
         root: the leader, which must be the root of tree 0; None for the tree's preferred root.
         before: the participants of the earlier attempts at this entry whose shares are kept, oldest
@@ -119,7 +119,7 @@ def _transfer_parameters(
     *,
     use_cache: bool,
 ) -> _TransferParameters:
-    """Return a plan's transfer parameters; those of the view's stripes are cached in the view."""
+    """Return a plan's transfer parameters, cached in the view if ``use_cache`` is set."""
     key = f"transfer parameters of {gradient_bytes}"
     cached = view.derived.get(key)
     inputs = network.nodes, stripes

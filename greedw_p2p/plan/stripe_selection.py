@@ -31,9 +31,9 @@ GAIN_PERCENT: Final = 8
 need new connections, and link costs are quantized."""
 
 SEARCH_WORK_MAX: Final = 1_000_000
-"""Work budget of one search. After the first tree, each tree or baseline uses N squared of it for N
-nodes. That allows 25 at the maximum cluster size of 200 nodes, which covers all candidates, and
-none at 1,000 nodes."""
+"""Work budget of one search. After the first tree, each tree or baseline costs N squared for N
+nodes. The budget allows 25 trees at the maximum cluster size of 200 nodes, which covers all
+candidates, and none at 1,000 nodes."""
 
 NEAR_BOUND_PERCENT: Final = 5
 """The search tries no more trees once a candidate is within this percentage of the lower bound."""
@@ -69,7 +69,7 @@ def select_stripes(
         members: the nodes, sorted.
         links: the link measurements.
         traffic: the size and plan style of a round's all-reduce.
-        previous: the previous stripes; empty if the members or the traffic changed.
+        previous: the previous stripes; empty if the members or the workload changed.
         root: the previous root of the first stripe, which is kept unless another is clearly better.
         since: for each link, the entry that set its cost; if empty, all links are equally recent.
     """
@@ -99,7 +99,7 @@ def select_for_network(
 
 
 def scored_candidates(network: Network, traffic: Traffic) -> list[ScoredCandidate]:
-    """Return the candidates for the traffic's plan style, simplest first, with predictions.
+    """Return the candidates for the workload's plan style, simplest first, with predictions.
 
     Candidates that cannot beat an earlier one are omitted.
     """
@@ -159,7 +159,7 @@ class _CandidateSearch:
         self._work = 0
 
     def exhausts_budget(self, trees: int) -> bool:
-        """Charge ``trees`` trees to the work budget and return whether it is exhausted."""
+        """Add the cost of ``trees`` trees to the work done; return whether the budget is spent."""
         self._work += trees * len(self._network) ** 2
         return self._work >= SEARCH_WORK_MAX
 

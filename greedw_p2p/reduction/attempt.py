@@ -291,7 +291,7 @@ class StripeAttempt:
                     "the local computation finished before its last chunk"
                 )
                 self._own_part = part
-                if any(self._child_parts):  # the local part alone is trusted
+                if any(self._child_parts):  # the local metadata alone needs no check
                     self._check_parts()
             case ChildFinished(child, part):
                 self._on_child_summary(child, part)

@@ -27,7 +27,7 @@ _Name = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
 
 
 class Fault(Record, frozen=True):
-    """An error, the location of its first occurrence, and the names of the machines that had it."""
+    """An error, the location of its first occurrence, and the machines on which it occurred."""
 
     cause: _Text
     location: _Text = ""

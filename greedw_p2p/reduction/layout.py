@@ -1,7 +1,7 @@
 """Gradient layout: one flat vector, divided into buckets, stripes and chunks.
 
 All sizes are counted in float32 elements. An int64 occupies two elements, and a quantization block
-(``kernels.lines``) occupies 16. No boundary splits either: bucket and stripe boundaries are
+(``kernels.quantization``) occupies 16. No boundary splits either: bucket and stripe boundaries are
 multiples of ``ALIGNMENT``, and chunks are whole cache lines.
 
 A *bucket* is a range that the backward pass finishes at one time. Buckets are sent in the order in

@@ -47,9 +47,10 @@ class Tally(Record, frozen=True):
     authoritative. ``correct`` counts the samples whose most likely class is the true one.
 
     ``weight`` is the sum of the weights that a program's loss returned, or 0 if it returns none.
-    ``skipped`` counts the samples that are missing from ``loss_sum``: those of local steps that
-    were not taken, and held-out samples whose loss is not finite. ``fault`` names the first cause
-    of skipped samples or of a non-finite loss, if the job knows it.
+    ``skipped`` counts the samples that are missing from ``loss_sum``: the samples of local SGD
+    steps that were discarded because of an exception or non-finite values, and held-out samples
+    whose loss is not finite. ``fault`` names the first cause of skipped samples or of a non-finite
+    loss, if the job knows it.
     """
 
     samples: Counter
@@ -85,7 +86,7 @@ class Tally(Record, frozen=True):
         return msgspec.structs.replace(self, fault=encoded.decode(errors="ignore"))
 
     def plus(self, other: "Tally") -> "Tally":
-        """Return the sum of both, with ``self`` as the first operand."""
+        """Return the field-wise sum, with ``self`` as the first operand."""
         return Tally(
             self.samples + other.samples,
             self.loss_sum + other.loss_sum,
@@ -104,14 +105,14 @@ class Evaluation(Record, frozen=True):
 
 
 class Part(msgspec.Struct, frozen=True, gc=False):
-    """The contributions in a partial sum, at least one per member, and their metrics."""
+    """The metadata of a partial sum: its contributions, at least one per member, and metrics."""
 
     contributions: tuple[Contribution, ...]
     metrics: Tally
 
 
 def merge(parts: Iterable[Part]) -> Part:
-    """Add the parts' metrics in order and concatenate their contributions."""
+    """Combine the metadata of several partial sums, adding their metrics in order."""
     first, *others = parts
     contributions, metrics = first.contributions, first.metrics
     for part in others:
@@ -128,10 +129,10 @@ def _sorted_by_start(contributions: Iterable[Contribution]) -> list[Contribution
 def check_parts(
     parts: Sequence[Part], participants: Sequence[MemberId], faulty_child: int | None
 ) -> None:
-    """Reject non-participants, members that are in two parts, and duplicate units.
+    """Reject non-participants, members that are in two partial sums, and duplicate units.
 
     Raises:
-        ContributionError: with ``faulty_child``, the child whose part arrived last.
+        ContributionError: with ``faulty_child``, the child whose summary arrived last.
     """
     allowed = frozenset(participants)
     seen: set[MemberId] = set()

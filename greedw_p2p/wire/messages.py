@@ -303,7 +303,7 @@ class ProbeTiming(Record, frozen=True):
 class ProbeResult(Record, frozen=True):
     """Response to ``ProbeTiming``: the measurement, corrected by the prober's kernel statistics.
 
-    ``trust`` is the confidence level, which determines what the measurement may be used for.
+    ``trust`` determines what the measurement may be used for.
     """
 
     probe: Counter
@@ -470,7 +470,10 @@ class Commit(Record, frozen=True):
 
 
 class CatchUp(Record, frozen=True):
-    """Request for the entries after ``committed``; with ``fresh``, only the newest and its view."""
+    """Request for the entries after index ``committed``.
+
+    If ``fresh`` is set, only the newest entry and its view are requested.
+    """
 
     committed: EntryIndexField
     fresh: bool
@@ -596,7 +599,7 @@ class Propose(Record, frozen=True):
 
 
 class Evict(Record, frozen=True):
-    """Request that the leader remove an absent member; repeated until the log shows it."""
+    """Request that the leader remove an absent member; repeated until the removal is committed."""
 
     member: MemberId
 
@@ -613,8 +616,8 @@ class Declined(Record, frozen=True):
 class PrepareJob(Record, frozen=True):
     """Request that every member load a job's data and code before the job enters the log.
 
-    ``awaited`` lists the members that have not responded yet. ``refusers`` lists those that cannot
-    run the job, which is then declined once the others have responded.
+    ``awaited`` lists the members that have not responded yet. ``refusers`` lists the members that
+    cannot run the job; if there are any, the job is declined once all members have responded.
     """
 
     spec: JobSpec

@@ -19,9 +19,10 @@ def bound_ns_per_mib(network: Network) -> int:
     """Return a lower bound on the all-reduce time among these nodes, in ns per MiB.
 
     The bound is the maximum over four constraints. The slowest node must send and receive the
-    gradient once. All nodes together must send and receive it 2 (N - 1) times. Open nodes must
-    relay for nodes that cannot connect to each other. The gradient must cross every bipartition of
-    the sites in both directions, at the summed bandwidth of the cuts between the two sides.
+    gradient once. All nodes together must send and receive it 2 (N - 1) times. Open nodes, which
+    can connect to every other node, must relay for nodes that cannot connect to each other. The
+    gradient must cross every bipartition of the sites in both directions, at the summed bandwidth
+    of the cuts between the two sides.
     """
     count = len(network)
     if count < 2:

@@ -29,8 +29,9 @@ ratios are measurement noise."""
 class Pairs(NamedTuple):
     """Measured costs of directed node pairs, as parallel arrays; nodes are given by rank.
 
-    ``ns_per_mib`` is the cost from ``source`` to ``target``, and ``since`` is the entry that set
-    it. ``is_bottleneck`` marks costs measured on real transfers whose bottleneck was this link.
+    ``ns_per_mib`` is the cost from ``source`` to ``target``, and ``since`` is the index of the
+    entry that set the cost. ``is_bottleneck`` marks costs measured on real transfers whose
+    bottleneck was this link.
     """
 
     source: Row

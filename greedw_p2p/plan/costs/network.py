@@ -185,7 +185,7 @@ def is_unreachable(view: View, one: NodeId, other: NodeId) -> bool:
 
 
 def cache_network(view: View, network: Network) -> None:
-    """Cache on the view the network, already derived from it, that chose its stripes."""
+    """Cache a view's network on the view, so that ``network_of`` does not derive it again."""
     assert network.nodes == view.members
     view.derived[_CACHE_KEY] = network
 

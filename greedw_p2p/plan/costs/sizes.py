@@ -48,8 +48,8 @@ WINDOW_CHUNKS_PER_HOP: Final = 2
 """Minimum chunks in flight per stripe for each hop up and down, so that no hop is idle."""
 
 SEND_BUFFER_NS: Final = 12_000_000
-"""Time of its own flow that a connection's send buffer holds: 12 ms. A node's buffers together then
-hold the same time at its total bandwidth; 10 to 20 ms measured best."""
+"""Duration of a connection's flow that its send buffer holds: 12 ms. All of a node's buffers
+together then hold 12 ms at its total bandwidth; 10 to 20 ms performed best in measurements."""
 
 SEND_BUFFER_BYTES_MAX: Final = 128 * KIB
 """Cap in bytes on the queued part of a send buffer, except as allowed by ``LOOP_ITERATION_NS``."""

@@ -26,9 +26,9 @@ overflowing."""
 class ReportedSpeed(msgspec.Struct, frozen=True, gc=False):
     """The speed in one report: ``fixed_ns`` of overhead plus ``unit_ns`` per work unit.
 
-    Both exclude run-queue wait: the worker ran for ``ran_us`` and waited for a core for
-    ``waited_us``. ``is_plausible`` is false if the reported values were impossible and had to be
-    clamped.
+    Both exclude run-queue wait. ``ran_us`` is the time that the worker ran, and ``waited_us`` the
+    time that it waited for a core. ``is_plausible`` is false if the reported values were impossible
+    and had to be clamped.
     """
 
     units: int

@@ -24,9 +24,9 @@ three rounds. The wait can change abruptly, so this window is shorter than that 
 speed."""
 
 NOISE_DEVIATIONS: Final = 3
-"""Standard deviations from the cluster's median run-queue wait within which a node's own wait
-counts as noise. The difference counts in full from twice this value and is phased in linearly in
-between, so that no share jumps."""
+"""Number of standard deviations from the cluster's median run-queue wait within which a node's own
+wait counts as noise. A deviation of twice this size counts in full, and the effect grows linearly
+in between, so that no share jumps."""
 
 TOLERANCE_PER_MILLE: Final = 80
 """Maximum relative difference, in per mille, at which two well-measured speeds count as equal.

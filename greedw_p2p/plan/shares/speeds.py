@@ -72,7 +72,7 @@ def fold_speeds(
 
 
 def _with_core_timings(speed: Speed) -> Speed:
-    """Fill in the node's own timings, which an older release did not store separately."""
+    """Fill in the CPU timings, which an older release did not store separately."""
     if speed.core_ns:
         return speed
     return msgspec.structs.replace(speed, core_ns=speed.unit_ns, core_fixed_ns=speed.fixed_ns)
@@ -92,7 +92,7 @@ def _recovered(speed: Speed) -> Speed:
 
 
 def _fold_report(before: Speed | None, node: NodeId, reported: ReportedSpeed) -> Speed:
-    """Fold a report into a node's speed."""
+    """Update a node's speed with one report."""
     best_core_ns = 0 if before is None else before.best_core_ns
     fresh = Speed(node, 0, 0, 0, 0, is_new=True, best_core_ns=best_core_ns)
     if reported.is_from_segment:
@@ -156,7 +156,7 @@ def _smoothed(before: Speed, reported: ReportedSpeed, observed_ns: int) -> Speed
 
 
 def _with_timings(before: Speed, reported: ReportedSpeed, unit_ns: int, fixed_ns: int) -> Speed:
-    """Return a speed with these timings of the node's own, before similar nodes are equalized."""
+    """Return a speed with these per-node timings, before similar nodes are equalized."""
     return msgspec.structs.replace(
         before,
         unit_ns=unit_ns,

@@ -19,9 +19,9 @@ SPLIT_US_MIN: Final = 40_000
 request takes 1 to 2 ms on a busy host, and the next round's shares adapt to a slowdown anyway."""
 
 BLOCKS_MAX: Final = 8
-"""Maximum number of blocks per share. A node that becomes four times slower is stuck in one block
-for the time of four, which favors small blocks. But each block adds overhead: 384 samples of
-Mnist-CNN took 15 to 19 % longer in 16 blocks than in one, and 0 to 11 % longer in 8."""
+"""Maximum number of blocks per share. A block that has been started cannot be stolen, however slow
+its node becomes, which favors small blocks. But each block adds overhead: 384 samples of Mnist-CNN
+took 15 to 19 % longer in 16 blocks than in one, and 0 to 11 % longer in 8."""
 
 OVERHEAD_MULTIPLE_MIN: Final = 12
 """Minimum block size as a multiple of a block's fixed overhead, so that the overhead stays small.

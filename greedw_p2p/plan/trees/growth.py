@@ -254,7 +254,7 @@ _AttachAll: TypeAlias = Callable[[Matrix, Matrix, Row, Row, int, int], list[int]
 
 @cache
 def _compiled_attach_all() -> _AttachAll:
-    # Not at the top: it brings numba, which takes half a second to load.
+    # Imported lazily because numba takes 0.5 s to load.
     from greedw_p2p.kernels.compiled import compiled  # noqa: PLC0415
 
     return cast("_AttachAll", compiled(attach_all_reference))

@@ -117,7 +117,7 @@ class _Repair:
         return (slow_after, int(longest[row, column])), edge, (int(near[row]), int(far[column]))
 
     def _half(self, start: int) -> tuple[NDArray[np.int64], NDArray[np.int64], int]:
-        """Return the nodes of the half containing ``start``, their eccentricities, and the max."""
+        """Return the nodes of ``start``'s subtree, their eccentricities, and its diameter."""
         from_start = distances(self.adjacent, self._hop_rows, start)
         one = from_start.index(max(from_start))
         from_one = distances(self.adjacent, self._hop_rows, one)

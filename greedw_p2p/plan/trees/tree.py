@@ -107,7 +107,8 @@ def _min_budget(network: Network, bound: int) -> tuple[int, Parents | None]:
     while tree is None:
         low, high = high, 2 * high
         tree = _grow_within(network, high)
-    # Quantized costs are 9 % apart, so searching more finely than 3 % gains almost nothing.
+    # Published costs have a dead band of 6 %, so searching more finely than 3 % gains almost
+    # nothing.
     while high - low > max(high // 32, 1):
         middle = (low + high) // 2
         better = _grow_within(network, middle)
