@@ -48,7 +48,7 @@ GAIN_PERCENT: Final = 5
 with full overlap of computation and all-reduce."""
 
 SUSPECTS_MAX: Final = 2
-"""Maximum number of nodes at a limiting link or site for them to be suspected individually."""
+"""Maximum number of nodes at the limiting link or site that are each tried as the bottleneck."""
 
 SNAPSHOTS_REQUIRED: Final = 3
 SNAPSHOT_INTERVAL_S: Final = 10.0

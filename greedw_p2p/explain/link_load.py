@@ -45,7 +45,7 @@ class LinkLoad:
 
 @dataclass(frozen=True, slots=True)
 class Hop:
-    """The traffic from one rank to another: ``parts`` of the total stripe weight.
+    """The traffic from one rank to another; ``parts`` is the stripe weight that it carries.
 
     ``stripes`` lists the indices of the stripes that use this link direction.
     """

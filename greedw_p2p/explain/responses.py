@@ -82,9 +82,10 @@ class PlanStatus(msgspec.Struct, frozen=True):
 
 
 class HopStatus(msgspec.Struct, frozen=True):
-    """The traffic from one node to another: ``carries`` times the payload, in ``stripes``.
+    """The traffic from one node to another, which is ``carries`` times the payload.
 
-    ``percent`` is the link's busy time relative to that of the limiting resource.
+    ``stripes`` lists the indices of the stripes that use the link. ``percent`` is the link's busy
+    time relative to the limiting resource's busy time.
     """
 
     sender: str
@@ -97,10 +98,10 @@ class HopStatus(msgspec.Struct, frozen=True):
 
 
 class LoadStatus(msgspec.Struct, frozen=True):
-    """A node's bandwidth and planned traffic, the latter in multiples of the payload.
+    """A node's bandwidth, and its planned traffic in multiples of the payload.
 
-    The percentages are busy times relative to that of the limiting resource. ``place`` ranks the
-    nodes by their slower direction; 1 is the slowest node.
+    The percentages are relative to the limiting resource's busy time. ``place`` ranks the nodes by
+    their slower direction; 1 is the slowest node.
     """
 
     node: str

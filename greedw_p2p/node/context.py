@@ -110,7 +110,8 @@ class Context:
     """The job whose worker died and is being restarted; its state is still in memory."""
 
     is_outvoted: bool = False
-    """Whether a quorum of the others has a different state; this node then stays passive."""
+    """Whether a quorum of the others has a different state while this node is bound by its vote for
+    its own. The node then neither proposes, computes nor promises."""
 
     is_behind: bool = False
     """Whether this node is catching up and has not seen the newest entry yet."""

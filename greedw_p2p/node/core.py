@@ -335,7 +335,7 @@ class Node:
             case events.WorkerFailed():
                 self._submission.worker_failed(event)
                 self._voting.on_worker_failed(event.job)
-        # The node's capabilities changed, and the peers plan with them.
+        # This node's capabilities have changed, and peers select participants by them.
         self._contacts.send_heartbeats()
 
     def _tick(self) -> None:
@@ -356,7 +356,7 @@ class Node:
 
     @property
     def _is_network_idle(self) -> bool:
-        """Whether the network is idle because no round attempt is running."""
+        """Whether the network is idle, because the open entry has no attempt at a round."""
         attempt = None if self._voting.open is None else self._voting.open.attempt
         return attempt is None or attempt.kind is not EntryKind.ROUND
 

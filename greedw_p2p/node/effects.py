@@ -1,6 +1,6 @@
-"""Effects: the actions that a node requests from its I/O shell.
+"""Effects: the actions that a node requests from its runtime (the daemon or the simulator).
 
-The shell executes them in order, each before the next. They are msgspec structs because one is
+The runtime executes them in order, each before the next. They are msgspec structs because one is
 created for every message, and a struct is several times faster to create than a dataclass.
 """
 
@@ -246,7 +246,7 @@ class Note(msgspec.Struct, frozen=True):
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """Announce a committed entry to the shell's subscribers. No reply."""
+    """Announce a committed entry to the runtime's subscribers. No event follows."""
 
     entry: Entry
 
@@ -270,8 +270,9 @@ class Stopped(msgspec.Struct, frozen=True):
     """Stop the node, because it has left or cannot continue. ``failed`` marks an error.
 
     ``reincarnates`` means that this incarnation discards its votes and has written its state to
-    disk. The shell increments the incarnation number on disk and then starts the next incarnation.
-    With ``restarts`` it does so in a new process, which runs the currently installed code.
+    disk. The runtime increments the incarnation number on disk and then starts the next
+    incarnation. With ``restarts``, the next incarnation starts in a new process, which runs the
+    currently installed code.
     """
 
     reason: str

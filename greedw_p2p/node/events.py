@@ -194,7 +194,7 @@ class JobRefused(msgspec.Struct, frozen=True):
 
 
 class JobMayLoad(msgspec.Struct, frozen=True):
-    """The cause of refusing a running job is resolved, such as a missing program permission."""
+    """The reason for refusing a running job is resolved: for example, its program was permitted."""
 
     job: JobId
 

@@ -1,4 +1,4 @@
-"""State of the entry being decided: votes, the attempt, and messages awaiting a result."""
+"""State of the open entry, the next one to be chosen: votes, attempt and pending messages."""
 
 from dataclasses import dataclass, field
 
@@ -85,8 +85,8 @@ class OpenEntry:
     """Whether a round was proposed that this node cannot vote on, as it lacks the prior state."""
 
     refused: tuple[int, Ballot] | None = None
-    """Time of the first refusal of a proposal with a different state, and the highest such ballot.
-    """
+    """Time of the first refusal of a proposal with a different state, and the highest refused
+    ballot."""
 
     waiting_commit: Entry | None = None
     holder: NodeId | None = None
@@ -151,7 +151,8 @@ class OpenEntry:
     def speculate(self, value: Entry) -> None:
         """Record that ``value`` is applied speculatively, replacing any earlier speculation."""
         if self.applied is not None and self.applied != value.result:
-            # Only the result behind the second state copy is safe from being overwritten.
+            # Only the result from which the second state copy was computed is safe from being
+            # overwritten.
             self.held_results.discard(self.applied)
         self.applied = value.result
         self.speculated = {value.id(): None}

@@ -36,11 +36,12 @@ class MemberStatus(msgspec.Struct, frozen=True):
     - failed: its connection closed or was never established.
     - restarted: its daemon is running as a new incarnation.
     - other version: it is running a different version of greedw.
-    - apart: it is running but follows a different history.
+    - apart: it is running but follows a different lineage.
     - left.
 
-    ``behind`` is the number of log entries that it is known to lack. ``can_compute`` is whether it
-    can participate in the next round.
+    ``heard_ms`` is the time since this node last received data from the member. ``behind`` is the
+    number of log entries that the member is known to lack. ``can_compute`` is whether it can
+    participate in the next round; a standby member counts as able to.
     """
 
     id: NodeId
@@ -78,8 +79,9 @@ class MemberStatus(msgspec.Struct, frozen=True):
 class NewcomerStatus(msgspec.Struct, frozen=True):
     """A connected node that is waiting for admission.
 
-    ``behind`` is the number of log entries that it lacks. ``pace_ms`` is the time it takes to
-    receive one round's result, or 0 if it has not reported one.
+    ``behind`` is the number of log entries that it lacks. ``pace_ms`` is the round interval that it
+    requests while catching up, slightly more than it needs to fetch and apply one result; 0 if it
+    requests none.
     """
 
     id: NodeId
@@ -238,8 +240,9 @@ class HealthWarning(msgspec.Struct, frozen=True):
 class NodeStatus(msgspec.Struct, frozen=True):
     """The complete status of a node.
 
-    ``pause`` explains why the node makes no progress, and is otherwise empty. ``advice`` explains
-    how to restore a quorum, and is empty while one is reachable.
+    ``hears_quorum`` is whether the node reaches a quorum, or a leader that does. ``pause`` explains
+    why the node makes no progress, and is otherwise empty. ``advice`` explains how to restore a
+    quorum, and is empty while one is reachable.
     """
 
     node: NodeId
@@ -268,9 +271,9 @@ class NodeStatus(msgspec.Struct, frozen=True):
 
     last_event: EventStatus | None = None
     apart: tuple[str, ...] = ()
-    """Names of the running nodes that permanently follow a different history."""
+    """Names of the running nodes that permanently follow a different lineage."""
 
     why_apart: str = ""
-    """Human-readable explanation of why the histories diverged."""
+    """Human-readable explanation of why the lineages diverged."""
 
     concerns: tuple[HealthWarning, ...] = ()

@@ -133,7 +133,7 @@ class Admissions:
             self._context.out.emit(WakeAfter(due_us - self._context.now_us))
 
     def round_started(self) -> None:
-        """Record the start of a round, and charge it to every node that rounds wait for."""
+        """Record the start of a round, and count it against each lagging node's pacing budget."""
         now_us = self._context.now_us
         self._round_started_us = now_us
         for peer in self._lagging_peers():

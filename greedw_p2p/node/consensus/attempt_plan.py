@@ -66,7 +66,11 @@ def nodes_of(members: tuple[MemberId, ...]) -> tuple[NodeId, ...]:
 
 
 def is_well_formed(start: Start, config: Config) -> bool:
-    """Return whether a plan can be derived: each participant list is a subset of the last."""
+    """Return whether a plan can be derived from a ``Start``.
+
+    Each participant list must be a non-empty subset of the previous list, or of the config if it is
+    the first. The ballot's owner must be a participant.
+    """
     wider = set(config.ids)
     for members in (*start.earlier_participants, start.participants):
         narrower = set(members)

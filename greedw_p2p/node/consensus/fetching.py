@@ -23,7 +23,7 @@ tree. The root had the complete result by then, so a node on the path has lost i
 reporting that. A slow link can take longer, but keeps making progress."""
 
 CHOSEN_TIMEOUT_TICKS = 4
-"""The same timeout for a chosen result: the others continue and will soon wait for this node."""
+"""The same timeout for a chosen result; it is shorter because the next round needs this node."""
 
 ROUND_TIME_DIVISOR = 4
 """In a long round, the transfer may pause for a quarter of the round's duration, because fetching
@@ -67,10 +67,10 @@ def _fetch(context: Context, entry: OpenEntry, value: Entry, holder: NodeId) -> 
 
 
 def _replace_silent_holder(context: Context, entry: OpenEntry, value: Entry) -> None:
-    """Switch to another holder if the current one is silent; all may be waiting for this node.
+    """Switch to another holder if the current one is silent.
 
-    The failure detector takes much longer to give up on the holder, especially if this node is slow
-    itself.
+    The whole cluster may be waiting for this node, and the failure detector takes much longer to
+    suspect the holder, especially if this node is slow itself.
     """
     current = entry.fetching_from
     peer = None if current is None else context.peers.find(current)

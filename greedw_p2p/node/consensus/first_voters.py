@@ -27,8 +27,8 @@ class FirstVoters:
         self._context = context
         self._participant_selection = participant_selection
         self._proposed: tuple[EntryIndex, Ballot, int] | None = None
-        """Index and ballot of the newest proposal limited to the first voters, and the limit's end.
-        """
+        """Index and ballot of the newest proposal that is limited to the first voters, and the time
+        at which all members are asked."""
 
     def select(self, entry: OpenEntry) -> tuple[MemberId, ...]:
         """Return the members that should currently be asked to accept this node's proposal."""

@@ -153,12 +153,12 @@ class LeaderTakeover:
         return self._context.rng.randrange(TICK_US << min(self._failures, DOUBLINGS_MAX))
 
     def started(self, *, after_failure: bool) -> None:
-        """Record the start of a higher ballot; ``after_failure`` if the previous one failed."""
+        """Record the start of a higher ballot, and count a failure if ``after_failure``."""
         self._failures += after_failure
         self._started_us = self._context.now_us
 
     def try_defer(self, sender: MemberId, message: Prepare) -> bool:
-        """Defer a ``Prepare`` if the current proposer makes progress; return whether it did so."""
+        """Return whether a ``Prepare`` is deferred, because the current proposer makes progress."""
         entry = self._voting.open
         if entry is None or sender == self._context.id:
             return False
@@ -212,7 +212,7 @@ class LeaderTakeover:
         return context.now_us >= due_us
 
     def _current_proposer(self, entry: OpenEntry) -> MemberId:
-        """Return the current proposer."""
+        """Return the owner of the highest ballot seen, or the leader if none was seen."""
         ledger, newest = self._ledger(), entry.active_ballot
         promised = entry.acceptor.promised
         if promised is not None and (newest is None or newest < promised):

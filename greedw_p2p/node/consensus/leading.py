@@ -145,8 +145,8 @@ class Leading:
         self._takeover.tick(
             has_no_work=has_no_work, round_interval_us=self._admissions.min_round_interval_us()
         )
-        # A node that is still fetching a chosen result cannot judge this: members that are no
-        # longer capable may have finished the job.
+        # A node that is still fetching a chosen result cannot judge whether a round is possible:
+        # members that report being incapable may have finished the job.
         is_behind = entry is None or (entry.waiting_commit is not None and bool(entry.fetching))
         self._context.no_round_reason = (
             "" if is_behind else self._participant_selection.no_round_reason()

@@ -2,8 +2,8 @@
 
 Rules for a message about entry i at a node that has committed entry c; the first match applies:
 
-1. i <= c: the entry is decided. A sender that requests votes on it gets the entries that it lacks.
-   Other messages are dropped.
+1. i <= c: the entry is committed. A sender that requests votes on it gets the entries that it
+   lacks. Other messages are dropped.
 2. i = c + 1 with the same predecessor: the message is delivered.
 3. i = c + 2 with the locally accepted entry as its predecessor: that entry is committed first,
    because no node sends a message about i before i - 1 is chosen.

@@ -118,7 +118,8 @@ class ParticipantSelection:
     def no_round_reason(self) -> str:
         """Return the reason why no node can start a round of the running job, or an empty string.
 
-        A node that reaches the leader but no quorum cannot judge this: the other members may be up.
+        The result is also empty if this node reaches the leader but no quorum, because the members
+        that it does not reach may be up.
         """
         config, context = self._ledger().config, self._context
         if self._ledger().running_job is None:

@@ -399,5 +399,5 @@ def _without_fault(report: RoundReport) -> RoundReport:
 
 
 def _without_units(report: RoundReport) -> RoundReport:
-    """Strip the work units from a report that is not of training, so it cannot move shares."""
+    """Strip the work units from an evaluation or benchmark report, so it cannot affect shares."""
     return msgspec.structs.replace(report, units=0, fixed_us=0)

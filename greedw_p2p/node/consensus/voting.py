@@ -13,8 +13,8 @@ Rules:
    standby member commits rounds without their results.
 4. A node that does not compute its job's state, because its worker has failed or the state is
    missing, only follows the log (``is_log_only``). It commits without applying, and acknowledges
-   entries that need no state, so that membership changes and the end of the job can be decided. It
-   acknowledges a round only while it still has the previous state, which stays in memory after a
+   entries that need no state, so that membership changes and the end of the job can be committed.
+   It acknowledges a round only while it still has the previous state, which stays in memory after a
    worker failure until the next round is committed.
 """
 
@@ -300,7 +300,7 @@ class Voting:
 
     @property
     def _is_computing_state(self) -> bool:
-        """Whether that digest is pending and the worker is running, so that it will arrive soon."""
+        """Whether the state digest is pending and will arrive soon, because the worker is up."""
         running = self._ledger().running_job
         is_down = running is not None and running.spec.id == self._context.worker_down
         return self._is_applying and not is_down
@@ -395,7 +395,8 @@ class Voting:
     def _has_state_mismatch(self, value: Entry) -> bool:
         """Return whether an entry starts from a different state than this replica's.
 
-        A proposer without the state names none, and can only change the members and the job.
+        A proposer that lacks the state names no state in its entry. Such an entry may only change
+        the members and the job.
         """
         unnamed = value.state == NO_STATE and value.kind is EntryKind.CONFIG
         known = self._context.state

@@ -47,7 +47,10 @@ REPORT_TTL_US: Final = 5 * REPORT_INTERVAL_US
 
 @dataclass(slots=True)
 class _Download:
-    """State of this node's download of one job's data."""
+    """State of this node's download of one job's data.
+
+    ``hint`` is the source that the daemon suggested, and ``holder`` is the current source.
+    """
 
     hint: NodeId
     started_us: int

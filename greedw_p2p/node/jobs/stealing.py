@@ -29,11 +29,11 @@ from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.wire.messages import StealGrant, StealingMessage, StealRequest, StragglerNotice
 
 LATENESS_DIVISOR: Final = 5
-"""A node cedes units if it will be late by a fifth of the round time. Less may be noise."""
+"""A node offers units if it will be late by a fifth of the round time. Less may be noise."""
 
 LAG_DIVISOR: Final = 10
 """The node must also be a tenth of the round time behind already, because one slow block does not
-predict the next. Ceding must save at least a tenth of the round time."""
+predict the next. Stealing must save at least a tenth of the round time."""
 
 NOTICE_INTERVAL_DIVISOR: Final = 4
 """A straggler repeats its notice after a quarter of the round time at the earliest."""
@@ -127,8 +127,8 @@ class WorkStealing:
         """Extra time that this node needs for the units that it has stolen."""
 
         self._next_notice_us = 0
-        """Earliest time of the next ``StragglerNotice``; the nodes that could help have the last
-        one."""
+        """Earliest time of the next ``StragglerNotice``, so that a notice is not repeated
+        immediately."""
 
         self._offers: dict[NodeId, int] = {}
         """Number of units offered to each node that has not requested them yet."""
@@ -138,7 +138,7 @@ class WorkStealing:
 
         self._request_count = 0
         self._answered: dict[NodeId, int] = {}
-        """Number of the newest answered request of each node."""
+        """For each node, the sequence number of its newest answered request."""
 
     @property
     def poll_interval_us(self) -> int:
@@ -196,7 +196,7 @@ class WorkStealing:
                 return self._take(sender, UnitRun(start, units))
 
     def _current_unit_ns(self, progress: ShareProgress, now_us: int) -> int:
-        """Return the time per unit: that of the previous block, or more if this block is slower."""
+        """Return the previous block's time per unit, or the current block's if it is longer."""
         before = progress.unit_ns or self._blocks.timings[self._me][1]
         return max(before, (now_us - progress.block_started_us) * 1000 // progress.block)
 

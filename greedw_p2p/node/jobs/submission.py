@@ -419,8 +419,9 @@ class JobSubmission:
         unready = self._unready(starting, config)
         if self._context.now_us - starting.started_us < DATA_WAIT_US:
             return unready
-        # A slow loader must not make the job slower than one machine. A program waits for all
-        # members, so that the user learns which of them cannot run it.
+        # With a built-in model, a member that loads slowly must not make the job slower than it
+        # would be on one machine. A user's program waits for all members, so that the user learns
+        # which members cannot run it.
         traffic = traffic_after(JobState.started(starting.spec, starting.state))
         if starting.spec.program is None and traffic.solo_units:
             return ()
@@ -490,7 +491,10 @@ class JobSubmission:
         self._send_prepare_job()
 
     def _check_preparation(self, *, is_leader: bool) -> None:
-        """Resend ``PrepareJob``: it may have been lost, or a member may have returned."""
+        """Resend ``PrepareJob`` and check for refusals; abandon the start if not the leader.
+
+        The message may have been lost, or a member may have reconnected.
+        """
         if not is_leader:
             self._starting = None
         elif self._context.now_us // TICK_US % 4 == 0:

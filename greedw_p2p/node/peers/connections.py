@@ -10,8 +10,8 @@ Rules:
    measurements. A fully connected node then knows everything, and forming a cluster of n nodes
    takes n³ values rather than n⁴. Later updates are retransmitted a bounded number of times, to a
    few peers per tick. A full exchange every ``FULL_EXCHANGE_TICKS`` repairs losses.
-4. Nodes that were known at startup, or were dropped from this node's history, are dialed
-   indefinitely, at least once a minute. Two histories of one cluster must discover each other.
+4. Nodes that were known at startup, or were dropped from this node's lineage, are dialed
+   indefinitely, at least once a minute, so that two lineages of one cluster discover each other.
 5. Incomplete measurements of a peer are discarded when it disconnects, and all its measurements
    when it is removed. Members ignore gossiped measurements of a removed node, which would otherwise
    circulate forever.
@@ -214,7 +214,10 @@ class PeerConnections:
                 return
 
     def _prune_measurements(self) -> None:
-        """Discard incomplete measurements of lost peers, and periodically all of removed nodes."""
+        """Discard incomplete measurements of disconnected peers.
+
+        A member also periodically discards all measurements of removed nodes.
+        """
         for node in sorted(self._state.targets):
             peer = self._context.peers.find(node)
             if peer is None or not peer.connected:

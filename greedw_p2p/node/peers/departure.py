@@ -112,9 +112,9 @@ class Departure:
             return waited and not self._is_needed_for_recovery()
         if ledger.index > self._removed_at:
             return True
-        # All members may leave together, so the final heartbeat of a stopped peer counts too. That
-        # peer may not have known the entry: a node that is admitted while partitioned, and never
-        # learns of it, simply stops.
+        # All members may leave together, so the final heartbeat of a stopped peer counts too. Its
+        # commit index must still be checked: a node that is admitted while partitioned, and never
+        # learns of its admission, stops without knowing the entry.
         heartbeats = [
             (peer.member.id, peer.heartbeat or peer.leave_heartbeat) for peer in context.peers.all()
         ]

@@ -6,11 +6,11 @@ Rules:
    that includes the proposer must report it as unreachable.
 2. The member is removed automatically after ``EVICT_AFTER_US`` in that condition, and immediately
    on an operator's request. It must also be unreachable from the node that receives the request.
-   The daemon ensures that: if ``find`` allows the eviction, it first closes all connections to the
-   member and has the other members do the same.
-3. The leader proposes the removal, or the member that takes over from a failed leader.
+   Therefore, if ``find`` allows the eviction, the daemon first closes all connections to the member
+   and has the other members do the same.
+3. The removal is proposed by the leader, or by the member that takes over from a failed leader.
 4. The entry removes one incarnation. The log treats a returning machine as a joining node. A
-   machine that an operator evicted is rejected before that.
+   machine that an operator evicted is rejected before it can ask to join.
 """
 
 from dataclasses import dataclass
@@ -204,6 +204,8 @@ class Evictions:
         name = context.name_of(member.node)
         if not context.reaches_quorum:
             return f"{name} cannot be evicted: this node does not reach a quorum of the members"
+        seconds = REQUEST_TIMEOUT_US // 1_000_000
         return (
-            f"{name} was not evicted within 15 s: other members still reach it, or do not respond"
+            f"{name} was not evicted within {seconds} s: other members still reach it, or do not "
+            "respond"
         )

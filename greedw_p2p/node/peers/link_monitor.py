@@ -262,7 +262,7 @@ class LinkMonitor:
         self._cross_check()
 
     def _cross_check(self) -> None:
-        """Probe another path immediately if this node may be the bottleneck of a slow one."""
+        """Probe another path immediately if this node may be the bottleneck of a slow path."""
         up, down = self._attributor.up_cross_check, self._attributor.down_cross_check
         if (level := up.take_probe_request()) is not None:
             peer = self._alternative_peer(level, up.peer, is_outgoing=True)
@@ -276,7 +276,7 @@ class LinkMonitor:
     def _alternative_peer(
         self, slow: BandwidthLevel, avoided: NodeId | None, *, is_outgoing: bool
     ) -> MemberId | None:
-        """Return the peer of the best path that was clearly faster, preferring idle paths."""
+        """Return the peer of the best path clearly faster than ``slow``; prefer idle paths."""
         me, links = self._context.me.node, self._context.links
         found: list[tuple[bool, int, MemberId]] = []
         for peer in self._context.peers.all():

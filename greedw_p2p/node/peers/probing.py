@@ -36,7 +36,8 @@ SLOW_PROBE_INTERVAL_TICKS: Final = 4
 """Interval between probes of a suspected or disconnected peer."""
 
 FROZEN_TICKS: Final = 2
-"""Ticks without a quorum before that is logged. A node that resumes briefly reaches no peer."""
+"""Ticks without a quorum before the loss is logged. Just after resuming from a suspension, a node
+reaches no peer."""
 
 DISCONNECTED_PROBES_MAX: Final = 8
 """Maximum number of disconnected members that are probed at a time, in round-robin order."""
@@ -176,7 +177,7 @@ class PeerProber:
         self._on_resume(f"this machine was stalled for {seconds:.1f} s")
 
     def _update_local_health(self) -> None:
-        """Penalize this node's local health if others have suspected it, as it may be slow."""
+        """Lower this node's local health (Lifeguard) if peers suspected it: it may be slow."""
         refuted = self._context.roster.refutations
         if refuted > self._refuted:
             self._context.peers.detector.health.penalize(self._context.now_us)

@@ -5,10 +5,10 @@ Rules:
 1. A link may stay down while both its ends are up. A node that cannot reach the leader can neither
    take part in rounds nor be admitted. The member that fails to reach the fewest nodes therefore
    becomes the leader.
-2. A node that this node does not reach counts only after ``UNREACHABLE_GRACE_TICKS``, because
-   connections are established one by one and stalls end.
-3. Machines behind NAT reach only the nodes that everyone can dial. They still take part, because
-   their leader reaches a quorum and relays its decisions.
+2. A node counts as unreachable from this node only after ``UNREACHABLE_GRACE_TICKS``, because
+   connections are established one by one and stalls are temporary.
+3. Machines behind NAT reach only the nodes that accept inbound connections. They still take part,
+   because the leader reaches a quorum and sends them its commits.
 """
 
 from collections.abc import Iterable, Sequence
@@ -38,9 +38,10 @@ def dials_only(context: Context, node: NodeId) -> bool:
 
 
 def reachable_through(context: Context, node: NodeId) -> tuple[NodeId, ...]:
-    """Return the peers that reach a member to which, by the view, this node cannot connect.
+    """Return the peers that reach a member to which this node has no link in the view.
 
-    The result is empty if the two can connect, or if no reachable peer reaches the member.
+    The result is empty if this node and the member can connect, or if no reachable peer reaches the
+    member.
     """
     ledger, me = context.ledger, context.me.node
     if ledger is None or not is_unreachable(ledger.view, me, node):
@@ -158,7 +159,7 @@ class LeaderReachability:
         ]
 
     def _reached_only_by_others(self) -> list[NodeId]:
-        """Return the members and joining nodes that a reachable peer reaches, but not this node."""
+        """Return the members and joining nodes that only this node's reachable peers reach."""
         peers, config = self._context.peers, self._context.config
         if config is None:
             return []

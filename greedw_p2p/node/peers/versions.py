@@ -53,7 +53,7 @@ class VersionTracker:
         return next(names, None) or self._context.name_of(node)
 
     def tick(self) -> None:
-        """Discard nodes that have connected since, or have not been seen for ``SEEN_WITHIN_US``."""
+        """Discard the nodes that are connected again or were not seen for ``SEEN_WITHIN_US``."""
         context = self._context
         for node, other in list(context.other_versions.items()):
             peer = context.peers.find(node)

@@ -60,7 +60,10 @@ class RecoveryAcceptor:
             self._finish_pending("writing the checkpoint timed out")
 
     def on_prepare(self, sender: MemberId, message: RecoveryPrepare) -> None:
-        """Promise unless a higher ballot was promised, or end this incarnation if it blocks."""
+        """Promise unless a higher ballot was promised.
+
+        If the recovery needs this incarnation to end, and it may end, end it instead of promising.
+        """
         context = self._context
         if is_quorum_visible(context):
             return

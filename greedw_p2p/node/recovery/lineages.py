@@ -28,7 +28,7 @@ from greedw_p2p.wire.messages import ControlMessage, NewLineage
 
 NO_QUORUM_TICKS = 10
 """Time without a visible quorum of the old lineage before a forced successor is followed.
-Connections come up one by one, so a live quorum may still be missing one."""
+Connections come up one by one, so a live quorum may not be visible yet."""
 
 UNKNOWN_LINEAGE_TICKS = 40
 """Time that a peer may use an unknown lineage before it is reported as diverged."""
@@ -212,7 +212,7 @@ class LineageTracker:
         )
 
     def _member_names(self) -> dict[NodeId, str]:
-        """Return the members' names, which are unavailable later for the dropped members."""
+        """Return the members' names; a dropped member's name is unavailable after the switch."""
         config = known_record(self._context).config
         return {} if config is None else {n: self._context.name_of(n) for n in config.nodes}
 

@@ -211,7 +211,7 @@ class Recovery:
         present = {context.me.node, *(peer.member.node for peer in lineage_peers(context))}
         present |= (
             context.other_versions.keys()
-        )  # waiting is useless: they cannot contribute a state
+        )  # waiting for them is useless: they cannot contribute a state
         if named == {context.me.node}:
             return 0
         is_settled = named <= present or context.is_member
@@ -272,7 +272,7 @@ class Recovery:
         return {**present, self._context.me.node: self._context.me.incarnation}
 
     def _stall_reason(self, configs: tuple[Config, ...]) -> StallReason:
-        """Return the stall reason."""
+        """Diagnose why the log is stalled, given the configs that a recovery requires."""
         context = self._context
         base = newest_state(context)
         job = None if base is None else base.entry.job

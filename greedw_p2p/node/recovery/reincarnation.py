@@ -190,7 +190,7 @@ class Reincarnation:
             )
             if is_quorum_visible(context):
                 self._restart_after = (
-                    None  # cancel the restart, so that a disk does not block the job
+                    None  # cancel the restart, so that a failing disk does not block the job
                 )
         elif self.may_end:
             self._stop()

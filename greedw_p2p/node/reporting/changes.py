@@ -239,7 +239,10 @@ class ChangeReporter:
         )
 
     def _should_report(self, shares: tuple[tuple[NodeId, int], ...]) -> bool:
-        """Return whether the members changed, or a share changed clearly and is due a report."""
+        """Return whether the members changed, or a share changed by a reportable amount.
+
+        A change of shares alone is reported at most once per ``SHARES_INTERVAL_US``.
+        """
         reported = dict(self._shares)
         if [node for node, _ in shares] != list(reported):
             return True

@@ -123,7 +123,7 @@ def _can_compute(context: Context, peer: Peer | None, *, is_self: bool) -> bool:
 
 
 def _highest_committed(context: Context) -> int:
-    """Return the highest committed index of this node and its peers in the same history."""
+    """Return the highest committed index of this node and its peers in the same lineage."""
     indices = (
         peer.committed
         for peer in context.peers.all()

@@ -121,7 +121,7 @@ class StateCatchUp:
 
         self._backoff_until_us = self._next_copy_us = 0
         """End of the backoff after falling behind, and time of the next standby transfer. A member
-        that is recalled from standby does not wait for the latter."""
+        that is recalled from standby does not wait for that transfer time."""
 
         self._last_commit: tuple[EntryIndex, int] | None = None
         """The newest entry that was committed while the state is missing, and its commit time."""
@@ -500,7 +500,7 @@ class StateCatchUp:
         self._context.catch_up_status = text
 
     def _end(self) -> None:
-        """End the catch-up: this node is up to date, or the job has ended or failed here."""
+        """End the catch-up: this node is up to date, the job has ended, or its worker failed."""
         context = self._context
         if (
             self._is_following
@@ -520,7 +520,7 @@ class StateCatchUp:
 
 ROUND_INTERVAL_PERCENT: Final = 107
 """Requested round interval, as a percentage of the time to follow a round. The node gains one round
-in 15. Rounds take about as long once it takes part."""
+in 15. Rounds take about this long once the node takes part in them."""
 
 ROUND_INTERVAL_PERCENT_MAX: Final = 400
 
@@ -529,7 +529,8 @@ STEADY_LAG_ENTRIES: Final = 2
 round completes while it fetches a result."""
 
 STEADY_LAG_ROUNDS_MAX: Final = 8
-"""Number of consecutive rounds within that lag after which the node asks for more time."""
+"""Number of consecutive rounds with a lag of at most ``STEADY_LAG_ENTRIES`` after which the node
+requests a longer interval."""
 
 
 class FollowTime:
@@ -557,7 +558,7 @@ class FollowTime:
         self._has_next = False
 
     def increase_interval(self) -> None:
-        """Raise the requested round interval, because the node did not catch up with it."""
+        """Raise the requested round interval, because the node did not catch up at this one."""
         if self._percent < ROUND_INTERVAL_PERCENT_MAX:
             self._percent = self._percent * 3 // 2
 

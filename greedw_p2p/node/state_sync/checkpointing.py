@@ -9,11 +9,11 @@ Rules:
    separately (``reincarnation.py``).
 3. If a checkpoint is scheduled while the state is still being computed, it is written as soon as
    the state is ready.
-4. Benchmark jobs write no checkpoints, which would disturb the measurement.
-5. Nothing is written while a job's newest rounds are being skipped, or when the job pauses because
-   of that. If the state causes the non-finite gradients, it must not replace a good checkpoint.
-6. A failing disk does not delay the job. The node logs the first failure and the recovery. The
-   final state of an ended job may still be written after the recovery.
+4. Benchmark jobs write no checkpoints, because writing would disturb the measurement.
+5. Nothing is written while a job's newest rounds are being skipped, or when skipped rounds pause
+   the job. If the state causes the non-finite gradients, it must not replace a good checkpoint.
+6. A failing disk does not delay the job. The node logs the first failure, and the first successful
+   write after it. The final state of an ended job may still be written once the disk works again.
 """
 
 from greedw_p2p.ids import NO_STATE, EntryIndex, StateDigest
@@ -58,7 +58,7 @@ class CheckpointScheduler:
         self.advance()
 
     def committed(self, entry: Entry) -> None:
-        """Write a checkpoint at the end of an epoch, but none before the job's first round."""
+        """Write a checkpoint after an epoch or an evaluation, but not before the first round."""
         job = entry.job
         if job is None or job.next_round == job.spec.first_round:
             self._is_pending = False

@@ -67,7 +67,7 @@ class _Search:
     """The peer from which the state is currently requested."""
 
     state: StateDigest = NO_STATE
-    """The state digest that the asked peer announces."""
+    """The state digest that the current holder announces."""
 
     reply_deadline_us: int = 0
     is_transferring: bool = False
@@ -251,7 +251,7 @@ class FinalStateTransfer:
         return state, nearest_first(context.links, context.me.node, holders)
 
     def _fail(self, search: _Search, reason: str) -> None:
-        """Record that the asked peer failed."""
+        """Record that the current holder failed."""
         assert search.asked is not None, "a request is pending"
         context, name = self._context, self._context.name_of(search.asked.node)
         search.failed.add(search.asked)

@@ -7,8 +7,8 @@ differs has suffered a compute or memory error. Rules:
 2. It discards its state once such an entry is chosen.
 3. It also discards its state if a quorum of the others has another state after the same entry,
    because they can continue without it. It cannot withdraw a vote for an entry that starts from its
-   own state. In that case it stays passive until the others have decided: it neither proposes,
-   computes nor promises.
+   own state. In that case it stays passive until the others have chosen an entry: it neither
+   proposes, computes nor promises.
 4. If no state has a quorum because members are down, the proposer's state wins. A node that has
    rejected it for ``MISMATCH_TIMEOUT_US`` discards its own.
 5. A node that has discarded its state fetches it from another member and rejoins, once per job.
@@ -48,13 +48,13 @@ class ReplicaChecker:
         """Callback that ends the job on this node only."""
 
         self._send_heartbeats = send_heartbeats
-        """Callback that sends heartbeats immediately, because peers plan by this node's abilities.
-        """
+        """Callback that sends heartbeats immediately, so that peers learn whether this node can
+        compute."""
 
         self._reported_peers: set[MemberId] = set()
         self._discarded: tuple[JobId, int, int] | None = None
-        """The newest job whose state was discarded, the number of times, and the last such round.
-        """
+        """The newest job whose state was discarded, the number of discards, and the round of the
+        last one."""
 
     def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
         """Log an error, once per peer, if a replica has another state after the same entry."""

@@ -1,8 +1,8 @@
 """Per-round timings as reported by each node. Diagnostic only; no plan depends on them.
 
-A node's round time runs from the round's first START on that node to its commit. The node reports
-it with the next attempt, so a round's data is complete one entry later. The latest ``ROUNDS_KEPT``
-rounds of the latest ``JOBS_KEPT`` jobs are retained.
+A node's round time runs from the round's first ``Start`` on that node to its commit. The node
+reports it with the next attempt, so a round's data is complete one entry later. The latest
+``ROUNDS_KEPT`` rounds of the latest ``JOBS_KEPT`` jobs are retained.
 """
 
 from collections import deque
@@ -45,12 +45,12 @@ class NodeMeasurement(msgspec.Struct, frozen=True):
 class RoundMeasurement(msgspec.Struct, frozen=True):
     """One round's predicted time and each node's measurements, by node name.
 
-    ``predicted_s`` is the plan's time based on link costs. For a measurement-only job it also
-    includes the non-compute time of the preceding evaluation entry, which has no all-reduce and so
-    measures the consensus overhead. ``bound_s`` is the lower bound for any plan under the agreed
-    costs. ``depth`` is the hop count from the deepest node to its root. ``plan`` counts the tree
-    changes within the job, from 0. ``ballot`` is above 0 if an attempt was repeated or was not
-    started by the leader.
+    ``predicted_s`` is the plan's time based on link costs. For a benchmark job it also includes the
+    non-compute time of the preceding evaluation entry, which has no all-reduce and so measures the
+    consensus overhead. ``bound_s`` is the lower bound for any plan under the agreed costs.
+    ``depth`` is the hop count from the deepest node to its root. ``plan`` counts the tree changes
+    within the job, from 0. ``ballot`` is above 0 if an attempt was repeated or was not started by
+    the leader.
     """
 
     number: int
@@ -97,7 +97,7 @@ class Measurements:
         """Duration of the latest round on this node, or 0 if this node did not participate."""
 
         self._consensus_us = 0
-        """Non-compute time of the latest evaluation in a measurement-only job."""
+        """Non-compute time of the latest evaluation in a benchmark job."""
 
         self._rounds: dict[JobId, deque[_Round]] = {}
 

@@ -55,7 +55,7 @@ def format_names(nodes: Sequence[NodeId], name_of: NameOf) -> str:
 
 
 def plan_change_reason(before: View, after: View, name_of: NameOf) -> str:
-    """Return the reason for a plan change, such as the used link that changed most."""
+    """Return the reason for a plan change, such as the link in use whose cost changed most."""
     if before.members != after.members:
         return MEMBERS_CHANGED
     if before.traffic != after.traffic:

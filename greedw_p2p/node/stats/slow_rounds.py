@@ -9,8 +9,8 @@ at a fraction of its speed. The rules are:
 2. Only sustained slowdowns by large factors count, because machines are shared, estimates are
    rough, and a job's first rounds have no measurements. Time during which the job was stalled is
    excluded and reported separately.
-3. The START of a later attempt implies that an earlier attempt failed, and usually shows which node
-   was lost.
+3. The ``Start`` of a later attempt implies that an earlier attempt failed, and usually shows which
+   node was lost.
 """
 
 from collections import deque
@@ -77,7 +77,7 @@ class _Round:
     duration_us: int
     expected_us: int
     start_delay_us: int
-    """Time from the previous commit to this round's first START."""
+    """Time from the previous commit to this round's first ``Start``."""
 
     leader: NodeId
     busy_us: dict[NodeId, int]
@@ -123,7 +123,7 @@ class SlowRoundDetector:
         self._reported_failure = index, nodes, reason
 
     def started(self, start: Start, now_us: int) -> None:
-        """Record the failure implied by the START of an attempt with a ballot above 0."""
+        """Record the failure implied by a ``Start`` with a ballot above 0."""
         key = start.index, start.ballot
         if start.ballot.number == 0 or key == self._seen:
             return
