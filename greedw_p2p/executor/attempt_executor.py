@@ -289,7 +289,7 @@ class AttemptExecutor:
                 self._queue.submit(BucketArrived(running.ticket, bucket))
 
     def speculation_for(self, digest: ContentDigest) -> tuple[int, int]:
-        """Return the ticket and sample count of the speculation on this result, or (0, 0)."""
+        """Return the ticket and sample count of this result's speculative round, or (0, 0)."""
         running = self._running
         if running is None or running.digest != digest or running.next_run is None:
             return 0, 0
@@ -313,8 +313,9 @@ class AttemptExecutor:
     ) -> UnitRun | None:
         """Return the samples to compute speculatively, or None if speculation is not allowed.
 
-        With work stealing, only as many samples as the last block are started, which is what can be
-        computed while gradients are in transit. The other samples remain stealable.
+        With work stealing, the speculative round is limited to the size of the share's last block.
+        That many samples can be computed while gradients are in transit, and the other samples
+        remain stealable.
         """
         samples = event.attempt.next_samples
         if samples is None or not self.can_speculate or event.allowed_percent < UNTHROTTLED_PERCENT:

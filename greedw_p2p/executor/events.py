@@ -55,7 +55,7 @@ class Loaded(msgspec.Struct, frozen=True):
 
 
 class AttemptStarted(msgspec.Struct, frozen=True):
-    """The node joined an attempt. The previous attempt has ended, and so has its stealable share.
+    """The node joined an attempt. The previous attempt and its work stealing have ended.
 
     ``fixed_units`` is this node's overhead per computation, expressed in samples.
     ``allowed_percent`` is its CPU limit.

@@ -4,8 +4,8 @@ Rules:
 
 1. This package makes every decision about which region of the job's memory is written, read or
    retained. ``state_copies.py`` manages the state copies, ``attempt_executor.py`` and
-   ``results.py`` the other regions, and ``request_queue.py`` the requests to the worker. The shell
-   executes the effects in order, before the next event.
+   ``results.py`` the other regions, and ``request_queue.py`` the requests to the worker. The caller
+   (the daemon or the simulator) performs the effects in order, before the next event.
 2. Unanswered requests that still matter are reissued to a replacement worker. A worker whose job
    code raised an exception is not replaced, because the replacement would raise it too.
 3. A lost or stalled worker is reported to the node immediately, so that the other members can
@@ -77,7 +77,7 @@ class JobExecutor:
 
     @property
     def progress(self) -> int:
-        """A counter that grows with the worker's reports and while it computes on time."""
+        """A counter that grows with the worker's reports and computing time, until it stalls."""
         return self._queue.watchdog.progress
 
     @property
@@ -111,7 +111,7 @@ class JobExecutor:
     # -- events ---------------------------------------------------------------------------------
 
     def handle(self, event: ev.Event) -> list[ev.Effect]:
-        """Apply one event and return what the shell must do, in order."""
+        """Handle one event and return the effects that the caller must perform, in order."""
         out = self._queue.out = []
         attempts, copies = self._attempts, self._copies
         match event:
@@ -260,7 +260,7 @@ class JobExecutor:
         """Handle a worker's exit: restart it, unless the restart limit is reached."""
         queue, had_worker = self._queue, self._queue.has_worker
         if self._spec is None or queue.state is WorkerState.FAILED:
-            return  # the opener of the job gets the error, or the job has already failed
+            return  # the code that opens the job handles the error, or the job has already failed
         queue.reset()
         self._copies.on_worker_lost()
         self._attempts.on_worker_lost()

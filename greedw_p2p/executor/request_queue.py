@@ -119,7 +119,7 @@ class WorkerQueue:
             self.send_immediately(CancelComputation())
 
     def send_immediately(self, request: Request) -> None:
-        """Send a request that has no reply immediately, bypassing the queue."""
+        """Send a request immediately, bypassing the queue. It must be one without a reply."""
         self.out.append(request)
 
     def release(self) -> None:
@@ -147,7 +147,7 @@ class WorkerQueue:
             queued = self._unsent.popleft()
             if queued.context is not None:
                 self._sent.append(queued)
-            # Time the request from when it is sent, so that queueing is not charged to the worker.
+            # Start the timer only now, so that time in the queue does not count as worker silence.
             if queued.units is not None:
                 self.watchdog.on_request(queued.units)
             self.out.append(queued.request)

@@ -71,9 +71,9 @@ class Compute(Record, frozen=True, tag="compute"):
     """Compute the gradient of a share; answered by BucketReady for each bucket, then Computed.
 
     With ``extends`` the gradient is added to the vector ``own_vector``, and the reply's metrics
-    cover only the addition. The other vector is overwritten too. Without ``blocks`` each range is
-    computed in one piece. The worker enforces the CPU limit ``allowed_percent`` with duty-cycle
-    sleeps.
+    cover only the added samples. The other partial-sum vector may be overwritten as scratch memory.
+    Without ``blocks`` each range is computed in one piece. The worker enforces the CPU limit
+    ``allowed_percent`` with duty-cycle sleeps.
     """
 
     index: EntryIndexField
@@ -95,7 +95,7 @@ class Evaluate(Record, frozen=True, tag="evaluate"):
 
 
 class Apply(Record, frozen=True, tag="apply"):
-    """Compute the state after ``entry_id`` into the other copy; answered by Applied.
+    """Compute the state after ``entry_id`` into the spare copy; answered by Applied.
 
     ``result`` is the region that holds the entry's result. ``speculation_ticket`` is the ticket of
     the speculative round that was started on this result, or 0. ``is_state`` means that the result
@@ -116,7 +116,7 @@ class Flip(Record, frozen=True, tag="flip"):
 
 
 class Adopt(Record, frozen=True, tag="adopt"):
-    """Make the other copy, which the daemon has filled, the current one. No reply."""
+    """Make the spare copy, which already holds a complete state, the current one. No reply."""
 
 
 class BeginSpeculation(Record, frozen=True, tag="begin-early"):
@@ -146,7 +146,7 @@ class BeginSpeculation(Record, frozen=True, tag="begin-early"):
         )
 
     def remainder_of(self, share: Compute) -> tuple[UnitRun, ...]:
-        """Return the ranges of such a share that remain after the speculative samples."""
+        """Return a share's ranges without the speculative samples; requires ``is_prefix_of``."""
         first, done = share.ranges[0], self.samples.units
         rest = UnitRun(first.start + done, first.units - done)
         return (rest, *share.ranges[1:]) if rest.units else share.ranges[1:]
@@ -206,7 +206,7 @@ Request = (
 
 
 class StageReached(Record, frozen=True, tag="stage-reached"):
-    """The worker reached a stage. It repeats this during long sleeps and computations."""
+    """The worker reached a stage. The report is repeated during long sleeps and shares."""
 
     stage: Stage
 
@@ -226,10 +226,11 @@ class BucketReady(Record, frozen=True, tag="bucket-ready"):
 
 
 class Computed(Record, frozen=True, tag="computed"):
-    """A computation has finished: the fields of its ``Tally``, and its duration.
+    """A computation has finished; the fields are its metrics (``Tally``) and timings.
 
     ``apply_us`` is the time to apply the newest result, or 0 if none arrived since the last share.
-    ``compute_us`` includes the run-queue wait ``waited_us``; ``apply_us`` includes no such wait.
+    ``compute_us`` includes ``waited_us``, the time spent waiting for a CPU; ``apply_us`` includes
+    no such wait.
     """
 
     index: EntryIndexField
@@ -252,19 +253,19 @@ class Computed(Record, frozen=True, tag="computed"):
 
 
 class Applied(Record, frozen=True, tag="applied"):
-    """The other copy holds the state after ``entry_id``, with this digest."""
+    """The spare copy holds the state after ``entry_id``, whose digest is ``state``."""
 
     entry_id: EntryIdField
     state: StateDigestField
 
 
 class SegmentTrained(Record, frozen=True, tag="trained-alone"):
-    """A solo segment has finished: its number of rounds, and the tally of all their samples.
+    """A solo segment has finished; the metrics cover the samples of all its rounds.
 
     ``result`` is the digest of the state in the region. With zero rounds there is no state: the
-    segment was canceled, or the first round's loss or gradient was not finite, which the tally
-    shows. ``compute_us`` includes the run-queue wait ``waited_us``. Both exclude the scheduled
-    evaluations within the segment. ``last_loss`` is the last of ``losses``, unrounded.
+    segment was canceled, or the first round's loss or gradient was not finite, which the metrics
+    show. ``compute_us`` includes ``waited_us``, the time spent waiting for a CPU. Both exclude the
+    scheduled evaluations within the segment. ``last_loss`` is the last of ``losses``, unrounded.
     """
 
     rounds: Counter
@@ -281,8 +282,8 @@ class SegmentTrained(Record, frozen=True, tag="trained-alone"):
 class SpeculationReport(Record, frozen=True, tag="worked-early"):
     """The time spent on a speculative round, and whether its work was kept.
 
-    ``busy_intervals`` are the busy intervals as (start, duration) in microseconds on the host's
-    clock. The worker waited between them.
+    ``busy_intervals`` holds (start, duration) pairs in microseconds on the host's clock. The worker
+    was idle between these intervals.
     """
 
     busy_intervals: tuple[tuple[Counter, Counter], ...]

@@ -22,12 +22,12 @@ ShareKey: TypeAlias = tuple[int, EntryKind, int]
 
 @dataclass(frozen=True, slots=True)
 class ShareMetrics:
-    """The tally and the timings of a computed share.
+    """The metrics and timings of a computed share.
 
     ``apply_us`` is the time spent beforehand on applying the previous round's result; 0 if there
-    was none. ``waited_us`` is the run-queue wait within ``compute_us``. ``computations`` is the
-    number of requests that made up the share. ``is_representative`` means that the share was
-    computed in one request without work stealing, so its time is representative of its size.
+    was none. ``waited_us`` is the part of ``compute_us`` spent waiting for a CPU. ``computations``
+    is the number of requests that made up the share. ``is_representative`` means that the share was
+    computed in one request without work stealing, so its time is typical of its size.
     """
 
     tally: Tally
@@ -75,13 +75,13 @@ class Share:
         """The metrics of the whole share, summed over its requests."""
         first, *others = self.replies
         tally = first.tally
-        for replies in others:
-            tally = tally.plus(replies.tally)
+        for reply in others:
+            tally = tally.plus(reply.tally)
         return ShareMetrics(
             tally,
-            sum(replies.compute_us for replies in self.replies),
-            sum(replies.apply_us for replies in self.replies),
-            sum(replies.waited_us for replies in self.replies),
+            sum(reply.compute_us for reply in self.replies),
+            sum(reply.apply_us for reply in self.replies),
+            sum(reply.waited_us for reply in self.replies),
             computations=self.request_count,
             is_representative=self.request_count == 1 and not self.is_rebalanced,
         )

@@ -86,8 +86,8 @@ class StateCopies:
             effect: the result and its entry.
             region: the region that holds the result.
             ticket: the ticket of the speculative round started on exactly this result; 0 if none.
-            units: that round's sample count, for the watchdog: the reply comes between two of its
-                layers.
+            units: the speculative round's sample count. The watchdog needs it because a speculating
+                worker replies only between two layers of the model.
         """
         assert not self.is_state_pending, "a result may only be applied to a complete state"
         pending = self._pending = PendingApply(effect, region, Flip(effect.entry_id))

@@ -26,19 +26,20 @@ FIRST_TIMEOUT_US: Final = 600_000_000
 unknown."""
 
 TICK_US_MAX: Final = 1_000_000
-"""Maximum time that one tick counts, in microseconds, so that a daemon pause is not charged."""
+"""Maximum time that one tick adds to the worker's silence, in microseconds, so that a suspended
+daemon does not cause a timeout."""
 
 EWMA_WEIGHT: Final = 0.3
 """Weight of the latest computation in the EWMA of the time per sample."""
 
 
 class WorkerWatchdog:
-    """A timer of a worker's silence while requests are outstanding."""
+    """A timer that measures how long a worker has been silent while requests are outstanding."""
 
     def __init__(self) -> None:
         self.progress = 0
-        """A counter that grows with each message from the worker, and with each tick of a request
-        until the worker stalls."""
+        """A counter that grows with each message from the worker. It also grows with each tick
+        while a request is outstanding and the worker is not stalled."""
 
         self.silent_us = 0
         """The time since the worker's last message, counted only while a request is outstanding."""
@@ -46,7 +47,7 @@ class WorkerWatchdog:
         self._longest_silence_us = 0
         self._reports_progress = False
         """Whether the worker reports progress during the current request. If so, the timeouts are
-        based on ``_longest_silence_us``, its longest silence since its last reply."""
+        based on ``_longest_silence_us``, the longest gap between messages since the last reply."""
 
         self._outstanding_units: deque[int] = deque()
         self._unit_us = 0.0
@@ -73,18 +74,19 @@ class WorkerWatchdog:
         )
 
     def calibrate(self, units: int, round_us: int) -> None:
-        """Record the round time measured at job load, used until a computation has finished.
+        """Record the round time measured at job load, which is the first time estimate.
 
-        A node that follows a solo trainer may never finish a computation, and the trainer finishes
-        its first one late.
+        The timeouts use this estimate until a computation has finished. In single-node mode that
+        can take long: the solo trainer replies only at the end of its first segment, and the other
+        members may never compute.
         """
         self._calibration_units, self._calibration_us = units, round_us
 
     def on_request(self, units: int) -> None:
         """Record a request of ``units`` samples that expects a reply.
 
-        0 stands for work that takes no longer than the latest computation, such as applying a
-        result, which also passes over the whole model.
+        Pass 0 for work that takes no longer than the latest computation. Applying a result is an
+        example: like a computation, it reads every parameter.
         """
         if not self._outstanding_units:
             self.silent_us = 0
@@ -102,10 +104,12 @@ class WorkerWatchdog:
             self._is_new = False
 
     def reset(self) -> None:
-        """Reset for a new worker, which gets the long first timeout for hangs but not stalls.
+        """Reset the timer for a replacement worker, but keep the time estimates.
 
-        Otherwise a program that hangs on every start would block all peers for the whole first
-        timeout each time.
+        The first computation of the new worker gets ``FIRST_TIMEOUT_US`` as its hang timeout. Its
+        stall timeout is still based on the estimates, so that a program that hangs on every start
+        does not block the peers for that long each time. Without an estimate, the stall timeout is
+        ``FIRST_TIMEOUT_US`` too.
         """
         self.silent_us = self._longest_silence_us = self._extra_units = 0
         self._reports_progress = False
@@ -113,10 +117,11 @@ class WorkerWatchdog:
         self._is_new = True
 
     def on_message(self, *, reports_progress: bool = False, extra_units: int = 0) -> None:
-        """Record a message from the worker; ``reports_progress`` if more reports will follow.
+        """Record a message from the worker.
 
-        ``extra_units`` is the number of samples that the worker computes before its next message,
-        regardless of its requests.
+        ``reports_progress`` means that the worker sends periodic reports until its next reply.
+        ``extra_units`` is the number of samples that it computes before its next message, in
+        addition to the requested ones.
         """
         self._extra_units = extra_units
         self._longest_silence_us = max(self._longest_silence_us, self.silent_us)

@@ -170,4 +170,4 @@ class Classifier(ABC, Generic[InputT_contra]):
         *,
         accumulate: bool,
     ) -> None:
-        """Backpropagate the gradient of ``_forward``'s output into the buckets from 1 on."""
+        """Backpropagate the gradient of ``_forward``'s output into all buckets but the first."""

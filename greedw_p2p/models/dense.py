@@ -9,8 +9,8 @@ from greedw_p2p.kernels.transposition import transpose
 class LayerInputs:
     """A batch of a layer's inputs, shape (n, inputs), which may be sparse.
 
-    The sparse or dense kernel is chosen once for the whole batch. The choice can change the sign of
-    a zero, and the result must not depend on how the work is divided among threads.
+    The sparse or dense kernel is chosen once for the whole batch. The two kernels can produce zeros
+    of different sign, and the result must not depend on how the work is divided among threads.
     """
 
     def __init__(self, inputs: Floats) -> None:

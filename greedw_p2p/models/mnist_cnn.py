@@ -113,7 +113,8 @@ _GROUP: Final = 4
 """Number of images that pass through a convolution and its pooling together (400 KB)."""
 
 _COLUMNS: Final = 32
-"""Columns of W3 are divided among threads in multiples of this: two or four SIMD vectors."""
+"""Columns of W3 are divided among threads in multiples of this tile size, which is two or four SIMD
+vectors."""
 
 _SAMPLES_MIN: Final = 16
 """Minimum samples per thread for dividing the W3 product by samples instead of columns. A thread
@@ -347,7 +348,7 @@ class MnistCnn(Classifier[Floats]):
         argmax = self._argmax2[:samples]
         rows = (CHANNELS2, KERNEL, KERNEL * CHANNELS1)
         w2, w2_sums = weights.w2.reshape(rows), sums.w2.reshape(rows)
-        # Each filter task reads all images, so there are few; the image tasks balance the load.
+        # Use few filter tasks, because each reads all images. The image tasks balance the load.
         channels, groups = (
             split_range(CHANNELS2, self._thread_pool.threads),
             _groups(samples, self._thread_pool.threads),
@@ -402,7 +403,7 @@ def _groups(samples: int, threads: int) -> tuple[slice, ...]:
 
 @cache
 def _w3_runs(blocks: range, threads: int) -> tuple[tuple[slice, int | None], ...]:
-    """Split blocks of W3 into row ranges; each block's last range has the bucket index."""
+    """Split blocks of W3 into row ranges, tagging each block's last with its bucket."""
     runs: list[tuple[slice, int | None]] = []
     for block in blocks:
         start, stop = _W3_ROWS[block].start, _W3_ROWS[block].stop

@@ -301,7 +301,7 @@ class TextCnn(Classifier[Texts]):
     def _words_backward(
         self, weights: TextCnnArrays, inputs: Texts, gradient: Floats, sums: Floats
     ) -> None:
-        """Add the word embeddings' gradient; ``gradient`` is that of the pooled output."""
+        """Add the word embeddings' gradient, given the gradient of the pooled output."""
         spans, groups = inputs.spans, _groups(inputs.spans)
         row_ranges = [slice(int(spans.firsts[g][0]), int(spans.stops[g][-1])) for g in groups]
 

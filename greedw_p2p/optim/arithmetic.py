@@ -1,6 +1,6 @@
 """Scalar functions built only from +, -, * and /, so results are bit-identical on all hosts.
 
-The versions in C libraries differ in the last bit between releases and CPUs.
+The results of the equivalent C library functions differ in the last bit between releases and CPUs.
 """
 
 import math

@@ -33,7 +33,8 @@ Beta = Annotated[float, msgspec.Meta(ge=0, lt=1)]
 """Decay rate of an exponential moving average."""
 
 Epsilon = Annotated[float, msgspec.Meta(ge=1e-30, le=1)]
-"""Must be positive in float32 too, or parameters with a zero gradient would become NaN."""
+"""Adam's epsilon. It must be positive in float32 too, or parameters with a zero gradient would
+become NaN."""
 
 ClipNorm = Annotated[float, msgspec.Meta(ge=0, le=1e30)]
 StepFactor = Annotated[float, msgspec.Meta(gt=0, le=1)]

@@ -67,7 +67,7 @@ def remove_old(disk: Disk, checkpoint: Checkpoint, keep: int) -> None:
 
 
 class SimCheckpointWriter:
-    """Writes one checkpoint at a time. Of the requests that arrive meanwhile, the last waits."""
+    """Writes one checkpoint at a time, and queues only the newest further request."""
 
     def __init__(
         self,

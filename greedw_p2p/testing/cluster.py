@@ -82,7 +82,7 @@ class SimCluster:
             lambda: f"replay: {replay_command}", self.hosts, self.network.is_blocked
         )
         self._by_node = {host.node_id: host for host in self.hosts}
-        self.loses: Callable[[SimHost, effects.Send], bool] = lambda _create_host, _send: False
+        self.loses: Callable[[SimHost, effects.Send], bool] = lambda _host, _send: False
         """Predicate that selects control messages to drop, as a broken connection would."""
 
         self.strikes: FaultHooks = FaultHooks()
@@ -265,7 +265,7 @@ class SimCluster:
 
     def are_members(self, *numbers: int) -> bool:
         """Return whether each of these hosts sees exactly these hosts as the members."""
-        # Called every few events, so it avoids building a status, which takes longer than they do.
+        # Avoid building a status: this runs every few events, and would dominate the run time.
         expected = {self.hosts[n].node_id for n in numbers}
         nodes = (self.hosts[n].node for n in numbers)
         return all(
@@ -299,8 +299,7 @@ class SimCluster:
             lines.append(f"    pause: {status.pause!r}")
         return "\n".join(lines)
 
-    # -- services for hosts (``ClusterServices``)
-    # --------------------------------------------------------
+    # -- services for hosts (``ClusterServices``) ---------------------------------------------
 
     def send_control(self, host: SimHost, effect: effects.Send) -> None:
         """Send a control message in order, or drop it if the hosts are not connected."""
@@ -436,7 +435,7 @@ class SimCluster:
         self.oracle.on_checkpoint_written(host, index)
 
     def own_message(self, host: SimHost, effect: SendToSelf) -> None:
-        """Report a message that a node sent to itself to the oracle."""
+        """Report to the oracle a message that a node sent to itself."""
         self.oracle.on_send(host, effect.lineage, effect.message)
 
     def summed(self, host: SimHost, attempt: SimAttempt) -> None:

@@ -46,10 +46,11 @@ PAUSE_US_MAX: Final = 3_600_000_000
 """Maximum duration of a pause, longer than any run. If all hosts are paused, virtual time advances
 to the end of a pause."""
 WORKER_FAULT_MODULUS: Final = 5
-"""Modulus of a worker fault's amount. Remainder 0 kills the worker permanently."""
+"""Modulus applied to a worker fault's ``amount`` to select its effect. Remainder 0 kills the worker
+permanently."""
 
 FREEZE_REMAINDER: Final = 4
-"""Remainder of a worker fault's amount that only freezes the worker briefly."""
+"""Remainder (see ``WORKER_FAULT_MODULUS``) that selects a brief freeze of the worker."""
 
 FREEZE_US_MAX: Final = 1_500_000
 """Maximum duration of a worker freeze. Peers wait at least 2 s for an unresponsive worker, and a
@@ -61,8 +62,8 @@ PROGRAM_FAILURES: Final = (
     ProgramFailureMode.HANGS,
 )
 BAD_SAMPLE_COUNTS: Final = (1, 8, 64)
-"""Numbers of consecutive samples that raise on every host: enough to fail one round of an epoch, or
-all of them."""
+"""Choices for the number of consecutive samples that raise on every host. They range from failing
+one round of an epoch to failing every round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,10 +339,10 @@ class FaultInjector:
             self.restart(fault.host)
 
     def _flip_bit(self, fault: PlannedFault) -> None:
-        """Corrupt the state of a host that the quorum does not need, always the same in a run.
+        """Corrupt the state of a host that the quorum does not need.
 
-        If too few other hosts had the correct state, no node could determine which state is
-        correct.
+        A run corrupts only one host. If too few other hosts had the correct state, no node could
+        determine which state is correct.
         """
         number = fault.host if self._corrupted_host is None else self._corrupted_host
         host, liveness = self._cluster.hosts[number], self._cluster.oracle.liveness

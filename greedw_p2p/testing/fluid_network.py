@@ -29,9 +29,9 @@ Edge: TypeAlias = tuple[bool, LinkDirection]
 class FluidNetwork:
     """Bandwidth limits in bytes per microsecond, which equals MB/s.
 
-    ``pairs`` holds the link directions with their own limit. All traffic that leaves the group of a
-    cut shares the cut's bandwidth, and so does all traffic that enters it. ``jitter`` is a current
-    factor on all limits.
+    ``pairs`` holds the link directions with their own limit. Each of the ``cuts`` is a set of nodes
+    with a bandwidth, which all traffic that leaves the set shares. Traffic that enters the set has
+    a separate limit of the same size. ``jitter`` multiplies all limits.
     """
 
     up: list[float]

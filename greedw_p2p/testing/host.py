@@ -298,7 +298,9 @@ class SimHost:
         worker = self.workers.pop(job, None)
         if worker is not None:
             self._past_progress += worker.work.progress
-            if worker.memory.divergences > 1:  # the job may end before the host reports this
+            if (
+                worker.memory.divergences > 1
+            ):  # the job may end before the host reports the divergence
                 self.failed_jobs.add(job)
             worker.close()
 
@@ -336,11 +338,9 @@ class SimHost:
 
     def on_result_fetch_failed(self, effect: effects.FetchResult, reason: str) -> None:
         """Notify the workers that fetching a result failed."""
-        on_stealing_message = events.ResultNotFetched(
-            effect.index, effect.digest, effect.holder, reason
-        )
+        event = events.ResultNotFetched(effect.index, effect.digest, effect.holder, reason)
         for worker in tuple(self.workers.values()):
-            worker.post(on_stealing_message)
+            worker.post(event)
 
     def on_state_fetched(self, effect: effects.InstallState, elapsed_us: int) -> None:
         """Handle a fetched state."""
@@ -396,11 +396,11 @@ class SimHost:
         return self._services.allowed_percent_of(node)
 
     def unit_us_of(self, node: NodeId) -> int:
-        """Return another host's time per sample."""
+        """Return a host's compute time per sample, in microseconds."""
         return self._services.unit_us_of(node)
 
     def fault_at(self, node: NodeId) -> str:
-        """Return the fault of a host's newest share, for the report it sends up the tree."""
+        """Return the program error of a host's latest share, for its round report."""
         return self._services.fault_at(node)
 
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:

@@ -10,8 +10,8 @@ if TYPE_CHECKING:
     from greedw_p2p.testing.worker import SimWorker
 
 DATA_BYTES = 600_000_000
-"""Size of a job's data. At the default bandwidth a download takes 6 s, which is longer than the
-start of a job waits for data."""
+"""Size of a job's data. At the default bandwidth a download takes 6 s, so a job starts without
+waiting for the download to finish."""
 
 
 class DataHost(Protocol):
@@ -43,7 +43,7 @@ class SimData:
         self._waiting: dict[JobId, effects.LoadJob] = {}
 
     def load(self, request: effects.LoadJob) -> None:
-        """Load a job. An already loaded job reports that again, if its worker can compute.
+        """Load a job, or report it as loaded again if its worker is already available.
 
         For a job that is waiting for its data, the latest request replaces earlier ones.
         """

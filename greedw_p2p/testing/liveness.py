@@ -56,9 +56,9 @@ class LivenessCheck:
 
         These members are running and unpaused, reach all other such members, and have the data and
         no failed worker. At least one has the job's state, which the others can fetch. They know
-        the newest entry or can learn it, which matters because that entry may be what made them a
-        quorum. The set is empty while a hanging worker is undetected, because detection takes a
-        silence much longer than usual.
+        the newest entry or can learn it, which matters because that entry's config may be the first
+        in which they are a quorum. The set is empty while a hanging worker is undetected, because
+        detecting a hang takes much longer than a round.
         """
         newest = self._newest_entry()
         job = running_job(newest)
@@ -191,6 +191,6 @@ class LivenessCheck:
 
 
 def _has_abandoned(host: SimHost, job: JobId) -> bool:
-    """Return whether a host has abandoned a job. Only a member has to announce that."""
+    """Return whether a host has abandoned a job, which a non-member does not announce."""
     worker = host.workers.get(job)
     return job in host.failed_jobs or (worker is not None and worker.memory.divergences > 1)

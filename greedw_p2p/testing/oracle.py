@@ -371,15 +371,13 @@ class Oracle:
             raise self._violation(
                 f"{host.name} reports a wrong state after entry {heartbeat.committed}"
             )
-        # A node that jumps to a later entry because it lacks those in between emits no commit.
+        # A node that skips to a later entry, without the entries in between, emits no commit.
         me, position = host.member.id, (history.lineage, heartbeat.committed)
         last = self._committed.get(me)
         if last is None or last[0] != history.lineage or last[1] < heartbeat.committed:
             self._committed[me] = position
 
-    def _check_propose(
-        self, host: SimHost, _history_of: LineageHistory, message: m.Propose
-    ) -> None:
+    def _check_propose(self, host: SimHost, _history: LineageHistory, message: m.Propose) -> None:
         """Check that a node abandons a job only with cause, and record that it did."""
         if message.kind is not m.RequestKind.FAIL_JOB or message.job in host.failed_jobs:
             return
@@ -516,7 +514,7 @@ class Oracle:
         if removed is None:
             known = history.config_after(last[1]) or ()
             self._require(
-                # A node that is admitted while it is leaving cannot know about it.
+                # A node that is admitted while it is leaving may not know of its admission.
                 me not in config or me not in known or len(config.members) == 1,
                 f"{host.name} stops while it is still a member",
             )

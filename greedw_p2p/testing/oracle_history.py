@@ -89,14 +89,14 @@ class LineageHistory:
         return None if entry is None else entry.config
 
     def can_be_decided(self, known: EntryIndex, incarnations: Mapping[NodeId, Incarnation]) -> bool:
-        """Return whether running nodes can decide or recover the entries after ``known``."""
+        """Return whether running nodes can choose or recover the entries after ``known``."""
         return all(
             config is not None and has_quorum_of_running_nodes(config, incarnations)
             for config in self._configs_from(known)
         )
 
     def can_be_voted_on(self, known: EntryIndex, members: Iterable[MemberId]) -> bool:
-        """Return whether ``members`` can decide the entries after ``known`` by voting.
+        """Return whether ``members`` are a quorum for each entry after ``known``.
 
         Without such a quorum they might still recover, but only after every node has responded.
         """

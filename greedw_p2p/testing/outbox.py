@@ -15,7 +15,7 @@ class SendToSelf(effects.Send, frozen=True):
 
 
 class ObservedOutbox(Outbox):
-    """An outbox that emits an ``SendToSelf`` effect for every message of a node to itself."""
+    """An outbox that emits a ``SendToSelf`` effect for every message of a node to itself."""
 
     def __init__(self, me: MemberId, lineage: Callable[[], LineageId]) -> None:
         super().__init__(me)

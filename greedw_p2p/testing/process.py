@@ -63,7 +63,7 @@ BUCKET_US = 50
 """Time from the first bucket of a gradient to the last."""
 
 PROGRESS_REPORT_US: Final = 1_000_000
-"""Steps that take at least this long are each followed by a progress report, as with local SGD."""
+"""A step that takes at least this long is followed by a progress report, as with local SGD."""
 
 RESTART_US: Final = 20_000
 """Time to start a replacement for a crashed process."""
@@ -404,7 +404,7 @@ class SimProcess:
                 self.is_stopped = self.hangs = True
                 yield None
             case ProgramFailureMode.HANGS:
-                pass  # the first computation has a long timeout, as its duration is unknown
+                pass  # not simulated in the first computation, whose timeout is very long
             case ProgramFailureMode.RAISES:
                 self._is_faulty = True
                 if round_number is None or self._faults.record_fault(round_number):

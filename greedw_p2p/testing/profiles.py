@@ -21,8 +21,8 @@ from greedw_p2p.testing.targeted_faults import (
 MILLI: Final = 1_000
 SECOND: Final = 1_000_000
 FORMED_US: Final = 2 * SECOND
-"""Time that a cluster typically needs to form. Faults start at half of it, so some hit a cluster
-that is still forming."""
+"""Time that a cluster typically needs to form. Faults start after half of this time, so some hit a
+cluster that is still forming."""
 
 FAST: Final = NetworkOptions(
     delay_us_min=20, delay_us_max=200, jitter_us_max=50, bytes_per_us=2_000
@@ -114,8 +114,8 @@ class RunProfile:
     """Number of shares that may be recomputed after a fault before the job counts as stalled."""
 
     stall_us: int = 150 * SECOND
-    """Time limit after the faults end, for several consecutive recoveries and for all nodes to
-    catch up."""
+    """Time limit for making progress after the faults end. It allows for several consecutive
+    recoveries and for all nodes to catch up."""
 
 
 _MIXED: Final = {
@@ -180,8 +180,8 @@ _SHORT_ROUNDS: Final = {
 }
 _WORKERS: Final = {"workers": 12, "slow-nodes": 2, "resets": 2, "pauses": 1, "crashes": 1}
 _PROGRAMS: Final = {"programs": 10, "resets": 1, "pauses": 1, "crashes": 1, "joins": 1}
-# No "slow-nodes": a sample already takes seconds, and eight times as long if it starts during a
-# slowdown.
+# "slow-nodes" is omitted: a sample already takes seconds, and a slowdown would make it take up to
+# eight times as long.
 _LONG_ROUNDS: Final = {"crashes": 5, "pauses": 5, "joins": 3, "workers": 3, "partitions": 2}
 _BAD_MEMORY: Final = {"bit-flips": 6, "resets": 3, "partial-writes": 3, "delays": 1}
 _LINKS: Final = {"resets": 3, "partial-writes": 3, "crashes": 2, "pauses": 2, "joins": 1}

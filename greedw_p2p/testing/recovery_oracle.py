@@ -88,8 +88,8 @@ class RecoveryOracle:
     def can_be_discovered(self, lineage: LineageId, up: list[SimHost]) -> bool:
         """Return whether the running hosts follow a lineage, or can learn that it was chosen.
 
-        They can learn it if they can qualify to choose a successor again, because then one of them
-        has its vote on disk.
+        They can learn of the lineage if they qualify to choose a successor again, because then one
+        of them has a vote for that lineage on disk.
         """
         disks = [(host, durable) for host in up if (durable := host.disk.durable) is not None]
         if any(durable.lineage == lineage for _, durable in disks):

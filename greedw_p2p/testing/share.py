@@ -64,7 +64,7 @@ class SimShare:
         return UnitRun(self._first + self._block_start, units) if units else None
 
     def next(self) -> int:
-        """Start the next block and return its size, or 0 if the share is finished or held idle."""
+        """Start the next block and return its size, or 0 if no units remain."""
         now_us = self._now_us()
         if not self._is_started:
             self._is_started, self._opened_us = True, now_us
@@ -98,7 +98,7 @@ class SimShare:
         return ShareProgress(remaining, self._done, self._block_units, *start_times, self._unit_ns)
 
     def hold(self) -> bool:
-        """Keep the worker from closing the share; return False if it is already closed."""
+        """Hold the share open for units from a peer; return False if it is already closed."""
         self._is_held = not self.is_closed
         return self._is_held
 

@@ -57,7 +57,7 @@ STEPS: Final = (
     "rnew",
     "reborn",
 )
-STEALING_STEPS: Final = ("behind", "asked", "ceded", "taken")
+STEALING_STEPS: Final = ("straggler-notice", "steal-request", "steal-grant", "grant-received")
 """Work-stealing steps: a straggler sends its notice, a peer requests units, the straggler grants
 them, and the peer receives them."""
 
@@ -75,7 +75,8 @@ STRANDED_US: Final = 300_000
 class TargetedFault:
     """A planned fault at a protocol step.
 
-    In a multicast it follows ``after_receivers`` receivers.
+    If the step is a multicast, the fault is injected once the message has been sent to
+    ``after_receivers`` receivers.
     """
 
     step: str
@@ -174,7 +175,7 @@ class TargetedFaultInjector(FaultHooks):
                 self._on_step(host, "admitted", 0, after=False)
 
     def _receivers_before(self, host: SimHost, effect: effects.Send) -> int:
-        """Count a send, and return how many receivers were sent this message object before."""
+        """Count a send, and return the number of earlier receivers of the same message."""
         message, name, count = self._sent
         same = message is effect.message and name == host.name
         self._sent = (effect.message, host.name, count + 1 if same else 1)

@@ -15,9 +15,13 @@ from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.testing.share import SimShare
 from greedw_p2p.wire.messages import StealGrant, StealingMessage, StealRequest, StragglerNotice
 
-STEP_OF: dict[type, str] = {StragglerNotice: "behind", StealRequest: "asked", StealGrant: "ceded"}
-"""Protocol step for each message type. A targeted fault can fire just before such a message is
-sent."""
+STEP_OF: dict[type, str] = {
+    StragglerNotice: "straggler-notice",
+    StealRequest: "steal-request",
+    StealGrant: "steal-grant",
+}
+"""Name of the protocol step for each message type. A targeted fault can be injected just before
+such a message is sent."""
 
 
 class StealingHost(Protocol):
@@ -88,7 +92,7 @@ class SimStealing:
         """Handle a work-stealing message from another participant."""
         self._perform(self._stealing.on_message(sender, message, self._host.now_us))
         if isinstance(message, StealGrant) and message.units:
-            self._host.at_step("taken")
+            self._host.at_step("grant-received")
 
     def end(self) -> None:
         """Stop work stealing, so that the share keeps its current units."""

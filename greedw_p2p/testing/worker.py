@@ -327,7 +327,7 @@ class SimWorker:
 def measured_round_us(spec: JobSpec, unit_us: int) -> int:
     """Return the round time measured when a job is loaded, if single-node mode is allowed.
 
-    Other jobs return 0 and start without a measured throughput, like real jobs that are too small
-    to time.
+    Otherwise return 0, so that the job starts without a measured throughput, like a real job that
+    is too small to time.
     """
     return FIXED_US + spec.batch * unit_us if spec.solo_enabled else 0
