@@ -298,9 +298,8 @@ class SimHost:
         worker = self.workers.pop(job, None)
         if worker is not None:
             self._past_progress += worker.work.progress
-            if (
-                worker.memory.divergences > 1
-            ):  # the job may end before the host reports the divergence
+            # The job may end before the host reports the divergence.
+            if worker.memory.divergences > 1:
                 self.failed_jobs.add(job)
             worker.close()
 
