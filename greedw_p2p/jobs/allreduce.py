@@ -4,10 +4,11 @@ Work unit ``u`` contributes ``u + 1`` times a pattern of small integers. Every p
 order of addition, and the mean over all units are exact in float32. Each node can therefore check
 the result bit for bit, whichever units it contributed.
 
-A node's partial sum is the same in every round except for its markers, so only the markers are
-rewritten and the measured rounds compute almost nothing. The state is the number of completed
-rounds. A result is verified by the evaluation in the entry after its round. Verifying it on arrival
-would delay other nodes on a shared machine that are still waiting for the round to end.
+A few elements, the markers, depend on the round number. The rest of a node's partial sum stays the
+same while its share does, so only the markers are rewritten and the measured rounds compute almost
+nothing. The state is the number of completed rounds. A result is verified by the evaluation in the
+entry after its round. Verifying it on arrival would delay other nodes on a shared machine that are
+still waiting for the round to end.
 """
 
 from collections.abc import Callable

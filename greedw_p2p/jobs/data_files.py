@@ -49,7 +49,7 @@ class DataFile(Record, frozen=True):
 
 
 class DataListing(Record, frozen=True):
-    """A data set's files, sorted by name. ``is_directory``: the reader expects a directory."""
+    """A data set's files, sorted by name, and whether they are read as a directory."""
 
     is_directory: bool
     files: Annotated[tuple[DataFile, ...], msgspec.Meta(min_length=1, max_length=FILES_MAX)]

@@ -40,7 +40,8 @@ DataOptions = TextUse | GraphOptions | ProgramOptions
 """The user's job options that affect how the data is read and prepared."""
 
 STATE_RESULT_BYTES_MAX: Final = 64 * MIB
-"""Largest state that can always be sent as a result. Four fit in the cache of earlier results."""
+"""Largest state that can be sent as a solo segment's result without ``reserves_state_results``.
+Four such states fit in the cache of earlier results."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +148,8 @@ class Job(Protocol):
             start: the share's first position in the epoch's permutation.
             count: the number of samples in the share; with 0 the gradient is all zeros.
             gradient: overwritten, padding included.
-            ready: called with each bucket's index, in order, as soon as the bucket is final.
+            ready: called with each bucket's index, in the layout's send order, as soon as the
+                bucket is final.
         """
         ...
 
@@ -174,8 +176,8 @@ class Job(Protocol):
 class SpeculativeJob(Job, Protocol):
     """A job that can start a speculative round while the previous result is still arriving.
 
-    The new state is written bucket by bucket, and a computation announces each bucket before
-    reading it.
+    The new state is written bucket by bucket, and a computation waits for each bucket before
+    reading it. Only jobs of the built-in image models support this.
     """
 
     def apply_bucket(
@@ -232,7 +234,7 @@ class TrajectoryJob(Job, Protocol):
 
 
 class JobFamily(Protocol):
-    """The interface of a module that implements a group of related job kinds."""
+    """The interface of a module that implements one or more related job kinds."""
 
     def layout_of(self, spec: JobSpec) -> JobLayout:
         """Return the job's memory layout for float32 sums."""

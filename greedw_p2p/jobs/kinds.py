@@ -14,7 +14,7 @@ WEIGHTED_PAGERANK: Final = "weighted-pagerank"
 """PageRank in which the third field of each edge is its weight."""
 
 PROGRAM: Final = "program"
-"""Trains a user program. Users give the program's file and never type this name."""
+"""The kind of a job that trains a user program. Users give the program's file, not this name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,22 +58,23 @@ diverge: a small network with batch normalization diverged at 0.05. AdamW's step
 depend on the scale of the gradient."""
 
 ADAM_LEARNING_RATE: Final = 1e-3
-"""Default learning rate of Adam and AdamW for every job kind. It is about the size of a step."""
+"""Default learning rate of Adam and AdamW for every job kind. A step changes each parameter by
+about this much."""
 
 ADAMW_WEIGHT_DECAY: Final = 0.01
 
 MICRO_BATCH: Final = 16
-"""Default micro-batch size, as used for exact sums. A smaller size costs more per sample; a larger
-one leaves work for fewer nodes in a round."""
+"""Default micro-batch size for programs and exact sums. A smaller size costs more per sample; with
+a larger one, fewer nodes can share a round."""
 
 
 def job_kinds() -> tuple[str, ...]:
-    """Return the names of all kinds, sorted."""
+    """Return the names of the built-in job kinds, sorted."""
     return tuple(sorted((*DEFAULTS, ALLREDUCE, PAGERANK, WEIGHTED_PAGERANK)))
 
 
 def training_kinds() -> tuple[str, ...]:
-    """Return the training job kinds, sorted."""
+    """Return the names of the built-in training job kinds, sorted."""
     return tuple(sorted(DEFAULTS))
 
 

@@ -45,7 +45,7 @@ BUCKET_RANKS_MIN: Final = 32 * 1024
 """Minimum ranks per bucket: 256 KiB, the chunk size on fast links."""
 
 BUCKETS_MAX: Final = 256
-"""Maximum buckets for a large graph, because each bucket is announced separately."""
+"""Maximum number of buckets, because the worker reports each final bucket separately."""
 
 _EDGES_PER_THREAD_MIN: Final = 50_000
 """Minimum edges per thread, about 100 us of work."""
@@ -175,7 +175,7 @@ class PageRankJob:
         gradient: Gradient,
         ready: Callable[[int], None],
     ) -> Tally:
-        """Write the contribution of edge blocks [start, start + count) to each node."""
+        """Write the contribution of edge blocks [start, start + count) to each graph node."""
         del round_number
         assert 0 <= start <= start + count <= self._units
         ranks, _, half_change = self._views(state)
@@ -213,7 +213,7 @@ class PageRankJob:
         new_half_change[0] = kernels.apply(ranks, sums, self._damping, new_ranks, self._thread_pool)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
-        """Return an empty tally, because no edges are held out."""
+        """Return empty metrics, because no edges are held out."""
         del state, start
         assert count == 0
         return Tally(0, 0.0, 0)
@@ -236,7 +236,7 @@ class PageRankJob:
         self._thread_pool.run(len(runs), compute_range)
 
     def _split_ranges(self, edges: tuple[int, int]) -> list[tuple[int, int, int | None]]:
-        """Split the vector of sums into node ranges [first, stop) of about equal edge count.
+        """Split the sums into ranges [first, stop) of graph nodes with similar edge counts.
 
         The third value is the bucket index for a bucket's last range, and None otherwise.
         """
@@ -261,9 +261,9 @@ class PageRankJob:
         return runs
 
     def _collect(self, ranks: Int64s, first: int, edges: tuple[int, int], sums: Int64s) -> None:
-        """Write the sums of the nodes from ``first`` on, and zeros after the last node."""
+        """Write the sums of the graph nodes from ``first`` on, and zero the padding."""
         graph = self._graph
-        # Edges are sorted by target, so they reach only a contiguous range of nodes.
+        # Edges are sorted by target, so they reach only a contiguous range of graph nodes.
         low = max(int(np.searchsorted(graph.bounds, edges[0], "right")) - 1, first)
         high = min(int(np.searchsorted(graph.bounds, edges[1], "left")), first + len(sums))
         sums[...] = 0

@@ -53,9 +53,10 @@ class SamplePrediction:
 
 @dataclass(frozen=True, slots=True)
 class _Images:
-    """Digits of shape (n, 784).
+    """Digit images as bytes of shape (n, 784).
 
-    ``true_labels`` is None if unlabeled; only pictures have ``files``.
+    ``true_labels`` is None for unlabeled images. ``files`` and ``changes`` are empty unless the
+    images were read from picture files, such as PNG or JPEG.
     """
 
     pixels: NDArray[np.uint8]

@@ -23,9 +23,10 @@ OUTER_OPTIMIZER: Final = OptimizerSettings(OptimizerKind.SGD)
 class LocalSgdSettings(Record, frozen=True):
     """The inner optimizer of local SGD, whose state is local to each node.
 
-    ``JobSpec.optimizer`` is then the outer optimizer, and ``JobSpec.micro_batch_size`` is the
-    number of samples per local step. ``micro_batch_size`` is the micro-batch size within a local
-    step. ``members`` is the expected number of nodes that take local steps in parallel.
+    With local SGD, ``JobSpec.optimizer`` is the outer optimizer, and ``JobSpec.micro_batch_size``
+    is the number of samples per local step. This record's ``micro_batch_size`` is the number of
+    samples per forward pass within such a step. ``members`` is the expected number of nodes that
+    take local steps in parallel.
     """
 
     optimizer: OptimizerSettings
@@ -63,8 +64,9 @@ class JobPhase(StrEnum):
 class PlanStyle(StrEnum):
     """The reduction plans that a job's rounds may use.
 
-    ``AUTO`` picks the plan that is predicted to be fastest. ``GREEDY`` uses one greedy tree and
-    ``STRIPED`` several. The others are baselines for comparison, under their usual names.
+    ``AUTO`` picks the plan that is predicted to be fastest. ``GREEDY`` uses one greedily built
+    reduction tree, and ``STRIPED`` one such tree per stripe. The others are standard topologies
+    that serve as baselines.
     """
 
     AUTO = "auto"
@@ -113,17 +115,17 @@ class JobSpec(Record, frozen=True):
     ``target_accuracy``, a fraction of 1. If nothing is held out, it ends as soon as a round's loss
     is at most ``target_loss``. A target of 0 is disabled.
 
-    ``micro_batch_size`` is the micro-batch size. Every share starts at a multiple of it, counted
-    from the first sample of the round or of the held-out set. If ``streams_buckets`` is false, no
-    part of a gradient is sent until all of it is computed. ``stealing`` enables work stealing:
-    nodes that finish a round early take samples from a straggler.
+    Every share starts at a multiple of ``micro_batch_size``, counted from the first sample of the
+    round or of the held-out set. If ``streams_buckets`` is false, no part of a gradient is sent
+    until all of it is computed. ``stealing`` enables work stealing: nodes that finish a round early
+    take samples from a straggler.
 
     No node computes more than ``max_share_percent`` of a round, provided that enough nodes take
     part. ``excluded_nodes`` is the sorted list of nodes that the user excluded; they never take
     part, even if the others fail. ``solo_enabled`` allows single-node mode where it is faster than
-    data-parallel mode. For a large state this needs a lot of memory, so it also requires
-    ``reserves_state_results``, which means that every member has enough. ``local`` enables local
-    SGD.
+    data-parallel mode. A state larger than ``STATE_RESULT_BYTES_MAX`` also requires
+    ``reserves_state_results``, which is set if every member has the memory to receive a whole state
+    as a result. ``local`` enables local SGD.
 
     ``text`` holds the dimensions of a text model, derived from the data. ``program`` identifies the
     program of a program job. ``damping`` is PageRank's damping factor. With ``undirected``,
@@ -191,7 +193,7 @@ class JobSpec(Record, frozen=True):
         return self.evaluate_rounds or self.rounds_per_epoch * self.evaluate_every
 
     def continues_after(self, rounds_done: int) -> bool:
-        """Return whether another round directly follows ``rounds_done``, with no evaluation."""
+        """Return whether the next entry after ``rounds_done`` rounds is another training round."""
         is_measured = self.held_out > 0 and rounds_done % self.rounds_between_evaluations == 0
         return rounds_done < self.rounds and not is_measured
 
@@ -329,7 +331,7 @@ class JobState(Record, frozen=True):
         return after.ended(JobPhase.PAUSED, causes + ("\n" if "\n" in causes else ". ") + ending)
 
     def with_earlier_machines(self, faults: Sequence[Fault]) -> tuple[Fault, ...]:
-        """Group faults, and add the machines that have skipped work for the same causes."""
+        """Group faults by cause, adding the machines that skipped work for that cause before."""
         causes = {fault.cause for fault in faults}
         return grouped((*faults, *(s.fault for s in self.skips if s.fault.cause in causes)))
 
@@ -342,12 +344,12 @@ class JobState(Record, frozen=True):
         )
 
     def with_skipped_held_out(self, samples: int, faults: Sequence[str]) -> "JobState":
-        """Return the state with the samples that the latest evaluation skipped recorded."""
+        """Return the state with the latest evaluation's skipped samples and their causes."""
         fault = "; ".join(sorted(set(faults) - {""}))[:TEXT_CHARS_MAX] if samples else ""
         return msgspec.structs.replace(self, held_out_skipped=samples, held_out_fault=fault)
 
     def _skips_with(self, faults: Sequence[Fault], *, is_whole_round: bool) -> tuple[Skip, ...]:
-        """Return the causes of skipped work, including those of the next round."""
+        """Return ``skips`` with the faults of round ``next_round`` merged in."""
         skips = {skip.fault.cause: skip for skip in self.skips}
         for fault in faults:
             first = skips.get(fault.cause, Skip(fault, self.next_round + 1, is_whole_round))
@@ -372,7 +374,7 @@ class JobState(Record, frozen=True):
         return msgspec.structs.replace(after, phase=JobPhase.FINISHED)
 
     def ended(self, phase: JobPhase, reason: str) -> "JobState":
-        """Return the state of the job paused, stopped or failed for ``reason``."""
+        """Return the state after the job is paused, stopped or failed for ``reason``."""
         return msgspec.structs.replace(self, phase=phase, reason=reason[:TEXT_CHARS_MAX])
 
     @property

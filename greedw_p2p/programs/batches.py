@@ -21,7 +21,7 @@ def stack_samples(samples: Sequence[Any]) -> Any:  # noqa: ANN401
 
 
 def copy_batch(batch: Any) -> Any:  # noqa: ANN401
-    """Return a copy of a batch that shares no list, dict or non-gradient tensor with it."""
+    """Copy a batch's lists, dicts and tensors. Tensors that require grad are shared."""
     if hasattr(batch, "clone"):
         return batch.clone() if not getattr(batch, "requires_grad", False) else batch
     if isinstance(batch, dict | UserDict):

@@ -53,7 +53,7 @@ _SKIPPED: Final = {"__pycache__"}
 
 @dataclass(frozen=True, slots=True)
 class Bundle:
-    """A program's files, keyed by path relative to its directory. ``main`` is the one run."""
+    """A program's files, keyed by path relative to its directory. ``main`` is the entry file."""
 
     main: str
     files: Mapping[str, bytes]
@@ -250,7 +250,7 @@ def _decompress(packed: bytes) -> bytes:
 
 
 def _parse(content: bytes) -> Bundle:
-    """Parse a flat sequence of values. Containers are rejected, so no input can nest."""
+    """Parse a flat sequence of values. Arrays and maps are rejected, which rules out nesting."""
     values = msgpack.Unpacker(
         max_buffer_size=len(content) or 1,
         max_str_len=NAME_BYTES_MAX,

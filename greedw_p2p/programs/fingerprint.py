@@ -22,14 +22,15 @@ from greedw_p2p.programs.settings import SKETCH_BYTES_MAX, Fingerprint
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
 ROUNDING_TOLERANCE: Final = 1e-4
-"""Relative difference up to which the cause is rounding on another processor."""
+"""Relative difference up to which samples count as equal. Processors may round differently."""
 
 DECODING_TOLERANCE: Final = 0.05
 """Relative difference above which the data differs. JPEG decoders differ by about one level in 255,
 or 1 %."""
 
 _GROUPS: Final = SKETCH_BYTES_MAX // 4 - 1
-"""Samples are projected in groups, each to one float. The last float is the data's magnitude."""
+"""Number of sample groups. The sketch has one float per group, and a last one for the data's
+magnitude."""
 
 _CHUNK: Final = 8
 """Samples per read."""
@@ -54,8 +55,8 @@ ReadSamples = Callable[[Sequence[int]], list[Any]]
 def fingerprint_of(read: ReadSamples, size: int) -> Fingerprint:
     """Return the fingerprint of a set of ``size`` samples.
 
-    Samples that differ on each read are augmented by a generator that greedw cannot seed. The
-    sketch is then empty, and if their integers differ too, the count is 0.
+    If floats or pixels differ between reads, as with augmentation by a generator that greedw cannot
+    seed, the sketch is empty. If integers, text or shapes differ too, the count is 0.
     """
     first, again = (_FingerprintBuilder(read, size).up_to(_CHUNK * 2) for _ in range(2))
     if first.checksum != again.checksum:
@@ -115,7 +116,7 @@ class _FingerprintBuilder:
         numbers = list(islice(self._numbers, _CHUNK))
         try:
             samples = self._read(numbers)
-        except ProgramError:  # reported when training reaches them
+        except ProgramError:  # the error is reported when training reaches these samples
             samples = ["unreadable"] * len(numbers)
         signs = _signs(np.array(numbers, np.uint64))
         for sample, sign in zip(samples, signs.tolist(), strict=True):
@@ -159,7 +160,10 @@ class _FingerprintBuilder:
 
 
 class _Columns:
-    """The sums for one array of each sample. A large array is a single column."""
+    """Running sums for one of the arrays that each sample has.
+
+    A small array has one column per element, and a large array is a single column.
+    """
 
     def __init__(self, count: int, *, is_table: bool) -> None:
         self._projections, self._factors = np.zeros((_GROUPS, count)), np.zeros((_GROUPS, 1))
@@ -167,7 +171,11 @@ class _Columns:
         self._spread_min = _SPREAD_MIN if is_table else _PIXEL_SPREAD_MIN
 
     def add(self, group: int, projected: tuple[Any, float], moments: tuple[Any, Any, int]) -> None:
-        """Add a sample's projection and the sum of its factors; its sums, squares and count."""
+        """Add one sample's array.
+
+        ``projected`` is its random projection and the sum of the projection's factors. ``moments``
+        is the sum, the sum of squares and the number of its values.
+        """
         self._projections[group] += projected[0]
         self._factors[group] += projected[1]
         self._sums += moments[0]

@@ -1,10 +1,9 @@
 """The layout of a program's arrays in flat vectors, and their assignment to buckets.
 
-Each trained array is followed by a usage count: the number of samples that had a gradient for it.
-An array that no sample of a round used stays unchanged, without weight decay, as with PyTorch's
-optimizers. A bucket's last cache line starts with the total loss weight of the samples, which is 0
-unless the program's loss is weighted. Every bucket has its own counts and weight, so it can be
-applied independently.
+Each trained array is followed by a usage count, which is 0 if no sample had a gradient for it. An
+array that no sample of a round used stays unchanged, without weight decay, as with PyTorch's
+optimizers. In each bucket of trained arrays, the last cache line starts with the total loss weight
+of the samples, which is 0 unless the program's loss is weighted.
 """
 
 import math
@@ -71,9 +70,10 @@ class ArrayLocation:
 class FlatLayout:
     """The layout of a model's vector.
 
-    Buffers come first, in their own bucket, because they are final before the backward pass starts.
-    The trained arrays follow in backward order, roughly the reverse of their order in the model.
-    Within a bucket, arrays with the same settings are adjacent, so they can be updated together.
+    Buffers come first, in their own bucket, because they are usually final before the backward pass
+    starts. The trained arrays follow in backward order, roughly the reverse of their order in the
+    model. Within a bucket, arrays with the same settings are adjacent, so they can be updated
+    together.
     """
 
     def __init__(
@@ -98,8 +98,7 @@ class FlatLayout:
         """The arrays of each bucket, in memory order."""
 
         self.metadata_indices: Final = tuple(map(self._metadata_indices_of, range(len(buckets))))
-        """For each bucket, the indices of its usage counts and of the cache line with its weight.
-        """
+        """For each bucket, the indices of its usage counts and of its loss weight's cache line."""
 
     @classmethod
     def from_arrays(cls, buffers: Shapes, trained: Sequence[TrainedArray]) -> Self:
@@ -138,7 +137,7 @@ class FlatLayout:
 
     @cached_property
     def written_slices(self) -> tuple[tuple[slice, slice], ...]:
-        """A (change, array) pair of slices for each trained array that the program writes."""
+        """Slices (change, array) for each trained array that the program also writes itself."""
         slices = {
             location.name: slice(location.start, location.stop) for location in self.locations
         }
@@ -205,7 +204,10 @@ class GradientWriter:
         vector[: flat.buffer_elements] = 0
 
     def add_changes(self, changes: Sequence[Floats], samples: int) -> None:
-        """Add a micro-batch's change to each buffer. After the last one they are final."""
+        """Add a micro-batch's change to each buffer.
+
+        The last micro-batch completes their bucket.
+        """
         for location, change in zip(self._flat.locations[: self._buffers], changes, strict=True):
             self._vector[location.start : location.stop] += change.reshape(-1) * np.float32(samples)
         if self.is_last and self._buffers:
@@ -224,7 +226,7 @@ class GradientWriter:
             self._vector[start] = self._weight
 
     def submit(self, number: int, write: Callable[[Floats], object] | None) -> None:
-        """Store an array's final gradient by calling ``write``. None means no gradient."""
+        """Store an array's final gradient by calling ``write``, or zeros if ``write`` is None."""
         assert self.is_last
         assert not self._submitted[number]
         self._submitted[number] = True

@@ -19,7 +19,7 @@ class ImportedModule:
 
 
 def imports_of(tree: ast.Module) -> Iterator[ImportedModule]:
-    """Yield a file's imports, including those in functions and dynamic ones with a literal."""
+    """Yield a file's imports, including nested ones and dynamic imports of a literal name."""
     for node in ast.walk(tree):
         match node:
             case ast.Import(names=names):

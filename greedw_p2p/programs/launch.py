@@ -38,7 +38,8 @@ class LaunchSettings(Record, frozen=True):
     """A program's arguments and variables, as bytes because they need not be valid UTF-8.
 
     ``origin`` is the directory from which the files were copied, on the machine that started the
-    job. ``mentioned`` are the other variables that the source appears to read.
+    job. ``mentioned`` names the environment variables that the source appears to read and that
+    ``--env`` does not set.
     """
 
     arguments: tuple[bytes, ...] = ()
@@ -87,7 +88,7 @@ class LaunchSettings(Record, frozen=True):
         return argv
 
     def inherited(self, environment: Mapping[str, str]) -> list[str]:
-        """Return the variables of an environment that the program reads without ``--env``."""
+        """Return the variables in ``environment`` that the program may read without ``--env``."""
         return [name for name in self.mentioned if name in environment]
 
 

@@ -21,7 +21,7 @@ _PATHS_MAX: Final = 100_000
 """Maximum recorded paths. A data set may open millions."""
 
 _LEVELS_UP_MAX: Final = 2
-"""A path more levels above the program's directory is not treated as relative to it."""
+"""Maximum ``..`` components in a path that is treated as relative to the program's directory."""
 
 _IMPORTERS: Final = ("importlib", "pkg_resources", "pkgutil")
 
@@ -47,7 +47,8 @@ class MissingFiles:
             self.record(path, is_listed=False)
             return stat(path, **options)
 
-        # os.stat raises no audit event. shutil looks its capabilities up in these sets.
+        # os.stat raises no audit event, so it is wrapped. shutil checks these sets for the features
+        # that os.stat supports.
         for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
             supported.add(recording_stat)
         os.stat = recording_stat

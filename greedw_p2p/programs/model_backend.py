@@ -14,8 +14,8 @@ from greedw_p2p.programs.settings import LossKind
 from greedw_p2p.programs.splitting import LossCall, Observation
 
 FROZEN_TOLERANCE: Final = 1e-4
-"""Tolerance for ``ModelBackend.frozen``. Weights of another revision differ by more, and those from
-another kind of processor by far less."""
+"""Tolerance for ``ModelBackend.frozen``. Weights of another revision differ by more, and weights
+initialized on another kind of processor by far less."""
 
 NOT_REPEATABLE: Final = (
     "the same samples gave another loss when they were computed again. State that loss() keeps"
@@ -55,10 +55,11 @@ class ModelBackend(Protocol):
 
     @property
     def frozen(self) -> float:
-        """A projection of the tensors that are not in the state, or 0 if there are none.
+        """A scalar projection of the tensors that are not in the state; 0 if there are none.
 
-        It is insensitive to differences in the last bits, such as random initialization produces on
-        different kinds of processors.
+        Machines compare it to check that they loaded the same frozen weights. It is insensitive to
+        differences in the last bits, such as random initialization produces on different kinds of
+        processors.
         """
         ...
 
@@ -114,7 +115,7 @@ class ModelBackend(Protocol):
         ...
 
     def observing(self) -> AbstractContextManager[Observer]:
-        """Return a context for inspecting the loss. On exit, the initial state is in use."""
+        """Return a context for inspecting the loss. On exit, the initial state is restored."""
         ...
 
     def model_file(self, locations: Sequence[ArrayLocation]) -> ModelFile:

@@ -1,7 +1,7 @@
 """A description of a job's model that lets ``export`` work without running the program.
 
-Each member writes it next to its copy of the program when it opens the job. It gives the location
-of each tensor in the state, and stores the constant tensors unless they are large.
+Each member writes this file next to its copy of the program when it opens the job. The file gives
+the location of each tensor in the state, and stores the constant tensors unless they are large.
 """
 
 import math
@@ -59,9 +59,10 @@ class ModelFile(Record, frozen=True):
     """A model's tensors. ``keys`` maps each ``state_dict`` key to a tensor name.
 
     With ``needs_program``, the real ``state_dict`` has more entries: extra state, entries that
-    hooks compute, or large constants. ``frozen`` is a random projection of those constants.
-    ``flags`` are the Python numbers that the first batch set. ``variables`` holds the values that
-    the program read from the daemon's environment.
+    hooks compute, or large constants. ``frozen`` is a scalar projection of those constants, for
+    comparison. ``flags`` holds the Python numbers, such as ``initialized = True``, that the program
+    set on its first batch. ``variables`` holds the values that the program read from the daemon's
+    environment.
     """
 
     is_torch: bool

@@ -85,7 +85,7 @@ class NumpyBackend:
         """Do nothing: the loss is a mean, and the gradient a sum."""
 
     def bind_state(self, arrays: Sequence[Floats], rounds: int) -> None:
-        """Switch to these arrays."""
+        """Give the program read-only views of the arrays, and reset the gradient sums."""
         del rounds
         self._model = {}
         for name, array in zip(self._names, arrays, strict=True):
@@ -127,7 +127,7 @@ class NumpyBackend:
 
     @contextmanager
     def observing(self) -> Generator[Observer]:
-        """Yield a function that computes losses near the initial state."""
+        """Yield a function that computes losses at a perturbed copy of the initial state."""
 
         def observe(batch: Batch, samples: int, call: LossCall) -> Observation:
             seed = call.seed

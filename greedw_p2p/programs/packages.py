@@ -67,7 +67,7 @@ def packages_of(bundle: Bundle) -> tuple[Package, ...]:
 
 
 def with_packages(bundle: Bundle) -> Bundle:
-    """Return the bundle with a list of the packages and versions it was started with."""
+    """Return the bundle with a list of its packages and their versions on this machine."""
     listed = pack(_PackageList(packages_of(bundle)))
     return Bundle(bundle.main, {**bundle.files, PACKAGE_LIST_FILE: listed})
 

@@ -72,7 +72,9 @@ def _is_collection(params: object) -> bool:
 def _parse_rate(value: Any, source: str) -> float | None:  # noqa: ANN401 - user input
     if value is None:
         return None
-    number = float(f"{value:.9g}")  # powers may differ in their last bits between machines
+    number = float(
+        f"{value:.9g}"
+    )  # a rate computed with ** may differ in its last bits between machines
     if not 0 <= number < 1e6:
         raise ProgramError(f"{source} has {value}, which is not a valid rate")
     return number

@@ -173,8 +173,8 @@ class Program:
         """Read samples, seeding each from its index and the epoch so that all nodes agree.
 
         Seeding Python's ``random`` takes longer than reading a small sample, and few data sets use
-        it. Samples are therefore read without seeding it, and read again with it if one has drawn
-        from it.
+        that module. Its per-sample seeding is therefore skipped at first. If a sample turns out to
+        draw from ``random``, the samples are read again with seeding.
 
         Raises:
             ProgramError: a sample cannot be read. The message names it.
@@ -204,7 +204,7 @@ class Program:
     def checksum(self) -> int:
         """CRC-32 of the integers and text of a few samples; part of the data digest.
 
-        Version 0.2.0 stored only this with a job. ``fingerprint.py`` covers much more.
+        It is the only data check for jobs of version 0.2.0. ``fingerprint.py`` covers much more.
         """
         parts: list[str] = []
         for data, split in ((self.train, "training"), (self.held_out, "held-out")):
@@ -216,7 +216,7 @@ class Program:
                     try:
                         parts += _exact_parts(self.samples(data, [number], 0, 0, split)[0])
                     except ProgramError:
-                        parts.append("?")  # its round will be skipped
+                        parts.append("?")  # a round with this sample will be skipped
         return zlib.crc32("\n".join(parts).encode(errors="surrogatepass"))
 
     def _import_main(self, path: Path) -> ModuleType:

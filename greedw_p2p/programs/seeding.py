@@ -80,7 +80,7 @@ def _seed_torch() -> None:
 
 
 class _TorchImportHook:
-    """An import hook that seeds PyTorch on import, so that other programs need not load it."""
+    """An import hook that seeds PyTorch on import, so that numpy programs need not load it."""
 
     def __init__(self) -> None:
         self._is_searching = False
@@ -102,7 +102,7 @@ class _TorchImportHook:
             execute = loader.exec_module
 
             def execute_and_seed(module: ModuleType) -> None:
-                del loader.exec_module  # the loader of an archive serves other modules too
+                del loader.exec_module  # an archive's loader is shared with other modules
                 execute(module)
                 module.manual_seed(_STREAM.seed)  # includes GPUs that are initialized later
 
@@ -135,7 +135,7 @@ class ProgramGenerators:
                 self._found.append(value)
 
     def seed(self, seed: int) -> None:
-        """Give each generator its own stream."""
+        """Reseed each generator with its own seed, derived from ``seed``."""
         for number, generator in enumerate(self._found):
             own = seed_of(seed, number)
             if isinstance(generator, np.random.Generator):

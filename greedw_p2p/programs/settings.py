@@ -9,7 +9,7 @@ from greedw_p2p.ids import NO_CONTENT, ContentDigestField, Counter
 from greedw_p2p.record import Record
 
 MODELS_DIRECTORY: Final = "models"
-"""Directory next to that of a program's files, with one ``ModelFile`` per job."""
+"""Name of the directory with one ``ModelFile`` per job, a sibling of the program's directory."""
 
 SKETCH_BYTES_MAX: Final = 64
 """Every log entry carries the spec, so the fingerprint of the data must be small."""
@@ -33,7 +33,7 @@ class LossKind(StrEnum):
 
 
 class Fingerprint(Record, frozen=True):
-    """A summary of the first ``count`` samples of a set, in the order of ``fingerprint.py``.
+    """A summary of ``count`` samples of a set, which ``fingerprint.py`` selects.
 
     ``checksum`` covers integers, text and shapes. ``sketch`` has random projections of floats and
     pixels, as float32; it is empty if those values differ on each read.
@@ -78,7 +78,8 @@ class ProgramOptions(Record, frozen=True, tag="program"):
     """The job options that affect how a program is inspected.
 
     ``batch`` is the number of samples of one optimizer step. ``micro_batch`` is None unless the
-    user has set it. ``options`` names the other given options that a program can make ineffective.
+    user has set it. ``options`` names the other options that the user gave, so that the inspection
+    can warn about those that have no effect on the program.
     """
 
     seed: Counter

@@ -1,10 +1,10 @@
 """Tests whether micro-batches give the same training step as the whole batch.
 
 The loss is computed for a group of samples and for its two halves, with dropout and other random
-draws held fixed. For a mean over samples, the group's loss and gradient are the mean of those of
-the halves. For a sum they are the sum. Anything else, such as in-batch negatives, class weights or
-a mean over unpadded tokens, makes the batch unsplittable. So does a write to the model's state that
-is not the mean of the halves' writes.
+draws held fixed. For a mean over samples, the group's loss and gradient equal the mean over the
+halves. For a sum, they equal the sum over the halves. Anything else, such as in-batch negatives,
+class weights or a mean over unpadded tokens, makes the batch unsplittable. A batch is also
+unsplittable if its write to the model's state is not the mean of the halves' writes.
 
 Groups start small and double up to the batch size, as time and memory allow.
 """
@@ -29,7 +29,7 @@ _GROUPS_MIN: Final = 2
 _GROUPS_MAX: Final = 32
 _SAMPLES_ENOUGH: Final = 512
 _BUDGET_S: Final = 2.0
-"""Time after which no further group is started, once the minimum has been tested."""
+"""Seconds after which no further group is started, once ``_GROUPS_MIN`` groups have been tested."""
 
 _NOISE_FACTOR: Final = 5
 """If draws cannot be fixed, a deviation counts only above this multiple of their noise."""
@@ -40,11 +40,11 @@ _OBSERVED_ELEMENTS: Final = 2**16
 _PERTURBATION: Final = 0.05
 
 _PAIRS: Final = 8
-"""Number of sample pairs on which a possible weight is tested."""
+"""Number of sample pairs used to test whether the loss's second value is a weight."""
 
 _STEPS: Final = (0, 720_719, 720_720, 10, 0, 100, 1000)
-"""Step counter offsets, by group, because a loss term may start late. 720,720 is a multiple of 1 to
-16."""
+"""Offsets added to the step counters, one per group, because a loss term may start late or be
+periodic. 720,720 is divisible by every integer from 1 to 16."""
 
 _HEADROOM_MIN: Final = 3
 """The group size is doubled only if this multiple of the last group's memory use is free."""
@@ -107,9 +107,10 @@ class _SecondValueKind(Enum):
 class LossCall:
     """The settings for one call of the loss.
 
-    ``part`` locates the call's samples within those of the last call that had no ``part``, whose
-    random draws it replays. ``steps`` is added to the model's step counters. ``is_negated`` flips
-    the signs of the parameters, and ``is_initial`` omits their perturbation.
+    If ``part`` is None, the call's random draws are recorded. Otherwise the call replays the
+    recorded draws, and ``part`` is the position of its samples among the recorded ones. ``steps``
+    is added to the model's step counters. ``is_negated`` flips the signs of the parameters, and
+    ``is_initial`` omits their perturbation.
     """
 
     seed: int
@@ -134,7 +135,7 @@ class _GroupComparison:
     """The loss and gradient deviations between two seeds."""
 
     second: tuple[float, float] | None
-    """The second value of the group, and the sum of those of the halves."""
+    """The second value that the loss returned for the group, and its sum over the halves."""
 
     written: str
     """The name of a tensor whose change is not the mean of the halves' changes; empty if none."""
@@ -177,7 +178,7 @@ def analyze_splitting(
         ProgramError: the loss returns two values whose meaning is ambiguous.
     """
     largest = min(max(batch, _FIRST_SIZE), samples)
-    # Noise on the parameters may lead outside the domain of a root or a logarithm.
+    # Perturbed parameters may be outside the domain of a root or a logarithm.
     groups = _compare_groups(observe, samples, largest) or _compare_groups(
         lambda positions, call: observe(positions, replace(call, is_initial=True)), samples, largest
     )
@@ -221,7 +222,8 @@ def _grows_like_sum(groups: Sequence[_GroupComparison], name: str) -> bool:
     largest = [group for group in groups if len(group.positions) == size]
     whole, halves = sum(g.whole.loss for g in largest), sum(g.halves_loss for g in largest)
     ratio = whole / halves if halves and size > _FIRST_SIZE else math.nan
-    # With in-batch negatives, a mean grows too: by a factor of 0.75 of the halves' sum at size 8.
+    # With in-batch negatives, a mean also grows with the batch: for 8 samples it is 0.75 times the
+    # sum over the halves.
     if not (ratio > 0.85 or ratio < 0.8):
         raise ProgramError(
             f"loss() in {name} returns a pair, and it is not clear whether that is (sum, weight)",
@@ -235,7 +237,8 @@ def _classify_second_value(
 ) -> _SecondValueKind:
     """Distinguish a weight from a count of correct predictions or another loss term.
 
-    The latter two depend on the model. A weight may too, but if a weight is 0, so is the sum.
+    Such counts and loss terms depend on the model's parameters. A weight may depend on them too,
+    but whenever a weight is 0, the summed loss is also 0.
     """
     if any(group.whole.second_has_gradient for group in groups):
         return _SecondValueKind.METRIC

@@ -44,7 +44,8 @@ class _Architecture:
     shapes: Shapes
     make: Callable[[], Model[Floats]]
     make_speculative: Callable[[], Model[Floats]]
-    """Factory for speculative rounds: the model's buckets become final in ``speculative_order``."""
+    """Creates the model for speculative rounds. Its buckets become final in ``speculative_order``.
+    """
 
     speculative_order: tuple[int, ...] = ()
 
@@ -116,7 +117,8 @@ def open_model(kind: str) -> Model[Floats]:
 def _can_speculate(spec: JobSpec) -> bool:
     """Return whether a round can start before the previous result has fully arrived.
 
-    Clipping needs the norm of the whole gradient, and exact sums are also applied as a whole.
+    This requires float32 sums without clipping. Clipping needs the norm of the whole gradient, and
+    exact sums cannot be applied bucket by bucket either.
     """
     return spec.reduction is Reduction.FLOAT32 and spec.optimizer.clip_norm == 0
 

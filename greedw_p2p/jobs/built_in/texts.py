@@ -1,10 +1,10 @@
 """Text batches and sparse embedding updates for TextCNN.
 
-The embedding has one row per word, and a round touches a few hundred rows. Only these are reduced:
-row k of the gradient belongs to the k-th smallest token ID in the texts of the whole round,
-regardless of which node computes them. Partial sums therefore line up on all nodes without
-communication. Untouched rows and their optimizer state stay unchanged, as with PyTorch's sparse
-gradients.
+The embedding has one row per word, and a round touches (uses) a few hundred rows. Only the touched
+rows are reduced: row k of the gradient belongs to the k-th smallest token ID in the texts of the
+whole round, regardless of which node computes them. Partial sums therefore line up on all nodes
+without communication. Untouched rows and their optimizer state stay unchanged, as with PyTorch's
+sparse gradients.
 """
 
 from collections.abc import Callable
@@ -32,7 +32,7 @@ VISITS_MAX: Final = 200_000_000
 """Maximum tokens scanned to count touched rows (a few seconds). Longer jobs use an upper bound."""
 
 EPOCH_VISITS: Final = 50_000
-"""Fixed cost of scanning an epoch, in token visits. Most of it is computing the permutation."""
+"""Fixed cost of scanning an epoch, expressed in tokens. Most of it is computing the permutation."""
 
 _NO_KEYS: Final[Keys] = np.empty(0, np.uint64)
 _NO_ROWS: Final[Indices] = np.empty(0, np.int32)

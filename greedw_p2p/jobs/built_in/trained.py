@@ -32,7 +32,7 @@ _IMAGE_SHAPES: Final[Mapping[str, Shapes]] = {
 class TrainedModel:
     """A trained model: its flat parameter vector, class labels and vocabulary.
 
-    ``text`` holds the dimensions of a text model.
+    ``text`` holds the dimensions of a text model, and is None for an image model.
     """
 
     kind: str

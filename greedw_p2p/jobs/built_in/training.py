@@ -99,7 +99,7 @@ class TrainingJob(Generic[BatchT]):
         update: Update,
         orders: EpochOrders,
     ) -> None:
-        """Use the loaded data, in blocks no larger than the model accepts."""
+        """Split computations into blocks of at most the model's maximum batch size."""
         self._spec = spec
         self._layout = layout
         self._model = model
@@ -115,7 +115,7 @@ class TrainingJob(Generic[BatchT]):
         return self._layout
 
     def warm(self) -> None:
-        """Compile every kernel, or load it from the cache, with one sample each."""
+        """Compile the kernels, or load them from the cache, by running on one sample."""
         state, new_state = self._empty_state(), self._empty_state()
         gradient = aligned_floats(self._layout.gradient.elements)
         self.compute(state, 0, 0, 1, gradient=gradient, ready=_ignore_bucket)

@@ -40,13 +40,13 @@ _HELD_OUT_NOTE_THRESHOLD: Final = 10_000_000
 """Held-out sample count that is probably unintended, such as all windows of a token file."""
 
 DIGEST_LAYOUT: Final = struct.Struct("<IId")
-"""Layout of a program's data digest: array checksum, sample checksum and ``ModelBackend.frozen``.
-"""
+"""Layout of a program's data digest: the checksum of the model's array layout, the checksum of some
+samples, and the projection of the frozen tensors."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelRecipe:
-    """The inputs that determine a program's model. For ``first_batch`` see ``ProgramFindings``."""
+    """The inputs that determine a program's model. ``ProgramFindings`` explains ``first_batch``."""
 
     path: str
     seed: int = PROGRAM_DEFAULTS.seed
@@ -127,9 +127,10 @@ def _orders(seed: int, samples: int) -> EpochOrders:
 
 
 def inspect_program(path: str, use: ProgramOptions | None) -> DataSetInfo:
-    """Inspect a program for a new job. Without ``use``, only build the model as 0.2.0 did.
+    """Inspect a program for a new job.
 
-    The lines of the result's ``about`` are notes for the user.
+    If ``use`` is None, only build the model, as version 0.2.0 did. The lines of the result's
+    ``description`` are notes for the user.
 
     Raises:
         ProgramError: the program cannot be trained with these options.

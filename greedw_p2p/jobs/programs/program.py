@@ -47,7 +47,7 @@ from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, Tally
 
 
 def layout_of(spec: JobSpec) -> JobLayout:
-    """Return a single-bucket layout from the spec. The real buckets require the program."""
+    """Return a single-bucket layout. The real buckets are known only once the model is built."""
     elements = spec.payload_bytes // ELEMENT_BYTES
     return JobLayout(BucketLayout((elements,)), _rows(spec) * spec.payload_bytes)
 
@@ -87,11 +87,11 @@ class ProgramJob:
     """Trains a user program. Implements :class:`greedw_p2p.jobs.job.Job`.
 
     The state is the model's vector, laid out by ``FlatLayout``, followed by optimizer vectors of
-    the same length. The reduced vector has the same layout. For a buffer, it holds each
-    micro-batch's change to the buffer, weighted by sample count.
+    the same length. The reduced vector has the same layout. For a buffer, it holds the sum of the
+    micro-batches' changes to the buffer, weighted by sample count.
 
-    If a sample cannot be computed, the round is treated as non-finite: it is skipped, and its tally
-    gives the reason.
+    If a sample cannot be computed, ``compute`` returns a NaN loss and the reason, and the round is
+    skipped.
     """
 
     def __init__(self, spec: JobSpec, program: Program, backend: ModelBackend) -> None:
@@ -118,7 +118,7 @@ class ProgramJob:
 
     @property
     def non_gradient_indices(self) -> tuple[NDArray[np.intp], ...]:
-        """For each bucket, the indices that hold counts, weights or buffer changes."""
+        """For each bucket, the indices of usage counts, loss weights and buffer changes."""
         flat = self._flat
         found = [
             own - flat.slice_of(bucket).start for bucket, own in enumerate(flat.metadata_indices)
@@ -303,7 +303,7 @@ class ProgramJob:
         return seed_of(self._spec.seed, round_number, position)
 
     def _record_fault(self, round_number: int, fault: ProgramError) -> None:
-        """Count a skipped round.
+        """Count a round that failed on this machine.
 
         Raises:
             ProgramError: ``CONSECUTIVE_SKIPS_MAX`` consecutive rounds failed, the first full
@@ -404,7 +404,7 @@ class ShareTracker:
             self._current = range(min(self._current.start, start), max(self._current.stop, stop))
 
     def upcoming(self) -> Iterator[MicroBatch]:
-        """Yield the micro-batches to prefetch: the expected rest of this share, then the next."""
+        """Yield the micro-batches to prefetch: the rest of this share, then the next round's."""
         share = self._current
         if self._previous.start == share.start and self._previous.stop > share.stop:
             share = self._previous

@@ -28,7 +28,7 @@ _PROGRAM_OPTION_HINT: Final = "to use a modified program, run greedw predict --p
 
 @dataclass(frozen=True, slots=True)
 class _LoadedModel:
-    """A program's model, as its framework's own object, with the trained values loaded."""
+    """A program's model, as a PyTorch module or a dict of arrays, with the trained values."""
 
     model: Any
     collate: Callable[[list[Any]], Batch]
@@ -91,7 +91,7 @@ def predict(job: TrainedProgram, files: Sequence[str], path: str = "") -> Iterat
 
 
 def _samples(program: Program, files: Sequence[str]) -> Iterator[tuple[Sequence[Any], str]]:
-    """Yield sets of samples, each with its name for error messages."""
+    """Yield each file's samples, or the held-out samples, with a name for error messages."""
     if not files:
         if not len(program.held_out):
             raise ProgramError(

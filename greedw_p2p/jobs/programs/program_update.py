@@ -40,8 +40,8 @@ class ProgramUpdate:
         """
 
         self._prepared = aligned_floats(flat.elements)
-        """Scratch vector for a weighted or clipped gradient. It uses no memory until first written.
-        """
+        """Scratch vector for a weighted or clipped gradient. Its pages are not resident until first
+        written."""
 
     def warm(self) -> None:
         """Compile the kernels, or load them from the cache."""
@@ -51,7 +51,7 @@ class ProgramUpdate:
         _optimizer(self._spec, GroupSettings()).apply(states[0], gradient, states[1], Step(1, 1.0))
 
     def apply(self, state: Floats, result: Gradient, new_state: Floats, round_number: int) -> None:
-        """Write the state after a round whose mean is ``result``."""
+        """Write the state after a round. ``result`` has the mean gradients and buffer changes."""
         buckets = range(len(self._flat.buckets))
         if self._flat.written_slices:  # the step starts from the values that the program wrote
             state = state.copy()
@@ -98,7 +98,7 @@ class ProgramUpdate:
             new_state[1, counters] = state[1, counters] + (result[counters] != 0)
 
     def _weighted_gradient(self, result: Gradient, bucket: int) -> Gradient:
-        """Return a vector with a bucket's mean gradient, divided by the loss weight if any."""
+        """Return a vector whose given bucket is the mean gradient, divided by any loss weight."""
         weight = np.float32(0)
         if self._flat.bucket_arrays[bucket][0].settings is not None:
             weight = result[self._flat.weight_index(bucket)]

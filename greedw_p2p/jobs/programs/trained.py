@@ -1,4 +1,4 @@
-"""A program's trained model, for ``export`` and ``predict``. Neither needs the data."""
+"""A program's trained model, which ``export`` and ``predict`` can load without the data."""
 
 import gc
 import os
@@ -105,7 +105,7 @@ class TrainedProgram:
         self.rows: Final = state.view(np.float32).reshape(1 + len(spec.optimizer.slots), -1)
         self.rounds: Final = rounds
         self.data_error: DataSetError | None = None
-        """The error that ``data()`` raised during the call of ``program``, if any."""
+        """The error that ``data()`` raised when the ``program`` method called it, if any."""
 
         self._prepare = prepare
         self._variables: dict[str, bytes] = {}
@@ -113,7 +113,7 @@ class TrainedProgram:
         self._variables = self.file.variables
 
     def _rebuild_model_file(self) -> ModelFile:
-        """Rebuild the model file of a job never opened on this machine, or opened by 0.2.0."""
+        """Rebuild the model file of a job that this machine never opened, or opened with 0.2.0."""
         self._prepare()
         recipe, checksum = (
             ModelRecipe.from_spec(self.spec),
@@ -179,7 +179,7 @@ class TrainedProgram:
             with (
                 suppress(DataSetError),
                 program.wrap_errors("loss()"),
-            ):  # sets the flags, as in training
+            ):  # sets ``ModelFile.flags``, as in training
                 collate = program.collate or torch.utils.data.default_collate
                 program.loss(model, to_device(collate(first_samples(program, recipe)), device))
         restore(program, model, self.file, self.rows[0], self.rounds)

@@ -65,7 +65,7 @@ class ExactJob:
     """
 
     def __init__(self, spec: JobSpec, job: Job) -> None:
-        """Wrap a job with the same spec. It must give identical bits for the same samples."""
+        """Wrap the float32 job for this spec. It must give identical bits for the same samples."""
         self._spec = spec
         self._job = job
         self._layout = exact_layout(job.layout)
@@ -202,10 +202,10 @@ class ExactJob:
             ready(bucket)
 
     def _sum_tallies(self, partials: list[Tally], samples: int) -> Tally:
-        """Add up tallies, rounding the losses so that their sum is independent of order.
+        """Add up metrics, rounding the losses so that their sum is independent of order.
 
-        ``samples`` is the total over all nodes. A loss counts as infinite if it exceeds one
-        micro-batch's part of ``LOSS_SUM_MAX``.
+        ``samples`` is the total over all nodes. A micro-batch's loss counts as infinite if it
+        exceeds ``LOSS_SUM_MAX`` divided by the number of micro-batches.
         """
         limit = LOSS_SUM_MAX / max(_count_micro_batches(self._spec, samples), 1)
         losses = (part.loss_sum for part in partials)

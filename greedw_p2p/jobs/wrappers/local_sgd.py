@@ -101,7 +101,7 @@ def open_local_sgd(spec: JobSpec, family: "JobFamily") -> "LocalSgdJob":
 
 
 def cache_inner_job(spec: JobSpec, job: Job) -> None:
-    """Cache a local SGD job's inner job, for a later job that differs only in step count."""
+    """Cache the inner job for a later job that differs only in its number of local steps."""
     if isinstance(job, LocalSgdJob):
         _cached_jobs[inner_spec(spec)] = job.inner
 
@@ -113,7 +113,7 @@ def clear_cached_jobs() -> None:
 
 @dataclass(slots=True)
 class _Trajectory:
-    """Progress through a share: ``done`` of an estimated ``samples``."""
+    """Progress through a share. ``samples`` is an estimate of the share's size."""
 
     samples: int = 0
     done: int = 0
@@ -146,7 +146,7 @@ class LocalSgdJob:
         """Number of steps accumulated in the optimizer state."""
 
         self._is_timing_only = True
-        """Whether samples have been computed only for timing so far."""
+        """Whether all steps so far were only taken to measure their duration."""
 
         self._step_done: Callable[[], None] = _no_op
 

@@ -1,9 +1,10 @@
 """Int8 block quantization of the reduced vector, for any float32 job.
 
-The kernels are in ``lines.py``. Each node quantizes its partial sum, each intermediate node
-requantizes after adding, and the root quantizes the mean. Every node applies, stores and compares
-that same quantized mean, so digests, replicas and catch-up work as they do with floats. Only
-gradients are quantized: a program's counts, weights and buffers are sent as float32.
+The kernels are in ``kernels/quantization.py``. Each node quantizes its partial sum, each
+intermediate node requantizes after adding, and the root quantizes the mean. Every node applies,
+stores and compares that same quantized mean, so digests, replicas and catch-up work as they do with
+floats. A program's usage counts, loss weights and buffer changes are not quantized; they are sent
+as float32.
 """
 
 from collections.abc import Callable, Sequence
@@ -55,7 +56,9 @@ def quantized_layout(layout: JobLayout, unquantized: Sequence[ElementIndices] = 
 
 
 def with_quantization(job: Job) -> "QuantizedJob":
-    """Wrap a job with int8 quantization, keeping speculative rounds or local SGD.
+    """Wrap a job with int8 quantization.
+
+    The wrapper implements ``SpeculativeJob`` or ``TrajectoryJob`` if the job does.
 
     Raises:
         JobError: the job does not sum floats.
@@ -138,7 +141,7 @@ class QuantizedJob:
         unquantized = self._unquantized[bucket]
         quantized, exact = self._split_bucket(gradient, bucket)
         quantization.store_exact(values[unquantized], exact)
-        values[unquantized] = 0  # a count in the same block would round gradients to zero
+        values[unquantized] = 0  # a large count in the same block would round the gradients to zero
         quantization.quantize(values, quantized)
         ready(bucket)
 
@@ -161,7 +164,7 @@ class SpeculativeQuantizedJob(QuantizedJob):
     """Quantizing wrapper that implements :class:`greedw_p2p.jobs.job.SpeculativeJob`."""
 
     def __init__(self, job: SpeculativeJob, unquantized: Sequence[ElementIndices]) -> None:
-        """Use separate vectors, as the next sum may be written while a result still arrives."""
+        """Keep the sum and the mean in separate vectors, as a speculative round needs both."""
         super().__init__(job, unquantized)
         self._speculative_job = job
         self._mean = aligned_floats(len(self._sums))

@@ -30,10 +30,13 @@ class DrawRecording:
 
 
 class FixedDraws:
-    """Fixes the random draws of one loss call, and records which features the call uses."""
+    """Fixes the random draws of one loss call.
+
+    It also records whether the call uses batch normalization, class weights or half precision.
+    """
 
     def __init__(self, model: Module, recording: DrawRecording, part: range | None) -> None:
-        """Replay the draws for ``part`` of the recorded samples, or record them if None."""
+        """Replay the draws for ``part`` of the recorded samples. If it is None, record them."""
         self._model, self._recording, self._part = model, recording, part
         self._drawn = 0
         self.has_batch_norm = False
@@ -101,7 +104,7 @@ class FixedDraws:
         known, values = next(iter(recording.draws[self._drawn - 1 :]), (None, result))
         sizes = list(zip(values.shape, result.shape, strict=False))
         batch = [d for d, pair in enumerate(sizes) if pair == (recording.samples, len(part))]
-        # Apart from the batch dimension, a part may also be smaller because it has less padding.
+        # Other dimensions may be smaller too, because fewer samples can need less padding.
         is_part = len(batch) == 1 and values.ndim == result.ndim and all(a >= b for a, b in sizes)
         if known != call or not (is_part or values.shape == result.shape):
             recording.is_usable = False

@@ -42,7 +42,7 @@ class GradientSums:
         self.discard()
 
     def discard(self) -> None:
-        """Drop the gradients that were not added."""
+        """Clear every parameter's ``.grad`` without adding it to the sums."""
         for parameter in self._parameters:
             parameter.grad = None
 

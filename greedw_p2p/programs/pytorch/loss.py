@@ -39,13 +39,13 @@ class LossFunction:
         # Pass a copy, because the loss may modify its batch and may be called on it again.
         with self._program.wrap_errors("loss()"), self._autocast():
             found = self._program.loss(self._model, copy_batch(batch))
-        value_count: list[Any] = list(found) if is_list_or_tuple(found) and found else [found]
-        if self.value_count and len(value_count) != self.value_count:
+        values: list[Any] = list(found) if is_list_or_tuple(found) and found else [found]
+        if self.value_count and len(values) != self.value_count:
             raise ProgramError(
                 f"loss() in {name} returned a weight for some batches only",
                 hint="return (sum, weight) for all of them, or always the mean",
             )
-        self.value_count, loss = len(value_count), value_count[0]
+        self.value_count, loss = len(values), values[0]
         if not isinstance(loss, torch.Tensor) or not loss.is_floating_point():
             raise ProgramError(
                 f"loss() in {name} returned {type(loss).__name__}, not a number that PyTorch"
@@ -57,9 +57,9 @@ class LossFunction:
                 f"loss() in {name} returned {loss.numel()} numbers, shape {tuple(loss.shape)}",
                 hint="return their mean, or (sum, weight)",
             )
-        second = _number(value_count[1]) if len(value_count) == 2 else None
+        second = _number(values[1]) if len(values) == 2 else None
         self.returns_pair = second is not None
-        self.second_has_gradient = bool(getattr(value_count[-1], "requires_grad", False))
+        self.second_has_gradient = bool(getattr(values[-1], "requires_grad", False))
         if self.kind is LossKind.WEIGHTED and (second is None or not 0 <= second < math.inf):
             raise ProgramError(f"loss() in {name} returned the weight {second}")
         return loss, second

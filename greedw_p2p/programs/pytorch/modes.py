@@ -17,7 +17,10 @@ class ModuleModes:
     """Sets each submodule's mode for training, and restores it after an evaluation."""
 
     def __init__(self, model: Module, *, keeps_evaluation: bool = True) -> None:
-        """Read the modes that ``model()`` has set. Version 0.2.0 kept none of them."""
+        """Read the modes that ``model()`` has set.
+
+        Without ``keeps_evaluation``, every submodule trains in training mode, as in version 0.2.0.
+        """
         self._model = model
         parts = list(model.modules())
         pretrained = [part for part in parts if _is_pretrained(part)]

@@ -2,7 +2,7 @@
 
 Buffers, frozen parameters and trained parameters that ``loss()`` writes are part of the job's
 state. Small buffers are included even if the trial run did not write them, since a later call may.
-Everything else is assumed to be constant, and is checked in each round.
+Other parameters and buffers must not be written by the program, which is checked in each round.
 """
 
 import sys
@@ -23,10 +23,12 @@ _STATISTICS: Final = {"running_mean", "running_var"}
 """Batch normalization statistics. They are always replicated, as the trial may bypass a layer."""
 
 _UNWRITTEN_ELEMENTS_MAX: Final = 2**14
-"""Budget, in elements, for unwritten buffers that are sent in every round.
+"""Budget, in elements, for buffers that the trial run did not write but that are sent in every
+round.
 
-A model that counts its steps may update a target network only periodically. Its frozen parameters
-are therefore sent too, unless they exceed both this budget and the size of the trained ones.
+A model that counts its steps may update a target network only periodically. Such a model's frozen
+parameters are therefore sent too, unless they exceed both this budget and the size of the trained
+parameters.
 """
 
 _EXACT_INTEGER_MAX: Final = 2**24

@@ -97,7 +97,7 @@ def _keys(model: Module, slots: Sequence[TensorSlot]) -> tuple[dict[str, str], b
     """Map ``state_dict`` keys to tensor names, and return whether all keys were mapped."""
     names = {id(s.current): s.name for s in reversed(slots) if s.role is not Role.ATTRIBUTE}
     entries: dict[str, object] = {}
-    with suppress(Exception):  # user code; export calls it again
+    with suppress(Exception):  # state_dict() may run user code that fails; export calls it again
         entries = model.state_dict(keep_vars=True)
     keys = {key: names[id(v)] for key, v in entries.items() if id(v) in names}
     if entries and len(keys) == len(entries):

@@ -32,7 +32,11 @@ class Role(Enum):
 
 @dataclass(slots=True, eq=False)
 class TensorSlot:
-    """A tensor and the attribute that holds it. The program may replace it or its ``data``."""
+    """A tensor and the attribute ``key`` of ``owner`` that holds it.
+
+    The program may replace the tensor or its ``data``, so ``tensor`` and ``storage`` keep the
+    originals.
+    """
 
     name: str
     role: Role
@@ -86,11 +90,16 @@ class TensorSlot:
             tensor.detach_()
         if not tensor.is_set_to(self.storage):
             tensor.data = self.storage
-        self.storage.copy_(values)  # bumps no version, which a tensor's slices share
+        self.storage.copy_(
+            values
+        )  # does not bump the version counter, which all views of a tensor share
 
 
 def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> list[TensorSlot]:
-    """Return a program's tensors, the model's first. ``listed`` are those of ``param_groups()``."""
+    """Return a program's tensors, the model's first.
+
+    ``listed`` are the tensors that ``param_groups()`` lists.
+    """
     found, shapes = (
         list(_module_slots(model, "")),
         {p.shape for p in model.parameters() if not torch.nn.parameter.is_lazy(p)},
@@ -118,7 +127,8 @@ def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> 
     by_name: dict[str, TensorSlot] = {}
     seen: set[int] = set()
     for slot in sorted(found, key=lambda slot: slot.role is Role.ATTRIBUTE):
-        # A buffer that two modules of the model share can be replaced in either.
+        # Keep both slots of a buffer that two modules share, as the program can replace it in
+        # either.
         if id(slot.tensor) not in seen or (slot.role is Role.BUFFER and slot.is_in_model):
             seen.add(id(slot.tensor))
             while slot.name in by_name:

@@ -194,7 +194,10 @@ class TorchBackend:
             self._backward_target = None
 
     def _on_grad_accumulated(self, number: int, _parameter: Tensor) -> None:
-        """Add a gradient to its sum, and send the sum if final. Multi-part gradients wait."""
+        """Add a gradient to its sum, and send the sum if it is final.
+
+        A gradient that is accumulated in several parts is sent only after the backward pass.
+        """
         if self._backward_target is None:
             return
         factor, out = self._backward_target
@@ -238,7 +241,7 @@ class TorchBackend:
 
     @contextmanager
     def observing(self) -> Generator[Observer]:
-        """Yield a function that computes losses near the initial state, with fixed draws."""
+        """Yield a function that computes losses at a perturbed initial state, with fixed draws."""
         first = len(self._replicated)
         near = [*self.initial[:first], *perturbed(self.initial[first:])]
         precision = self._loss.precision

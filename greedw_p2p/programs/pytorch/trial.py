@@ -69,7 +69,7 @@ class ModelTrial:
         precision: Precision,
         is_from_0_2: bool,  # noqa: FBT001
     ) -> None:
-        """Call the loss on ``samples``. A version 0.2.0 job keeps that version's arrays.
+        """Call the loss on ``samples``. A job of version 0.2.0 keeps that version's state layout.
 
         Raises:
             ProgramError: the model cannot be trained as it is.
@@ -196,7 +196,7 @@ class ModelTrial:
         ]
 
     def _find_compared(self) -> list[TensorSlot]:
-        """Return the tensors that each machine creates itself, and that must match on all."""
+        """Return the constant tensors that each machine creates itself, which must be equal."""
         if self._is_from_0_2:
             parameters = (s for s in self.slots if s.role is Role.PARAMETER and s.is_in_model)
             return [slot for slot in parameters if not slot.tensor.requires_grad]

@@ -27,7 +27,10 @@ _MODULE_INTERNALS: Final = frozenset(attributes_of(torch.nn.Module()))
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Variable:
-    """The attribute ``key`` of ``owner``. ``is_own``: the owner is not defined by a library."""
+    """The attribute ``key`` of ``owner``.
+
+    ``is_own`` is true if the program, not a library, defines the owner.
+    """
 
     name: str
     owner: Any

@@ -40,7 +40,7 @@ LossRunner = Callable[[Callable[[], None]], float]
 
 @dataclass(slots=True)
 class DetectedWrites:
-    """The writes that ``detect_writes`` detected. It leaves the tensors at their initial values."""
+    """The result of ``detect_writes``, which leaves the tensors at their initial values."""
 
     slots: list[TensorSlot]
     written: set[TensorSlot] = field(default_factory=set[TensorSlot])
@@ -57,7 +57,8 @@ class DetectedWrites:
     """Variables that the first call set and the second left unchanged, by name."""
 
     unsaturated: dict[TensorSlot, Tensor] = field(default_factory=dict[TensorSlot, Tensor])
-    """Original values of tensors that the first batch saturates, such as a running maximum."""
+    """Original values of tensors that the first call changed and the second rewrote with the same
+    values, such as a running maximum."""
 
     step_counters: set[TensorSlot] = field(default_factory=set[TensorSlot])
     """Step counters: scalar tensors that each call increments by 1."""
@@ -134,7 +135,10 @@ def detect_writes(
                 slot.set(source[slot])
 
     def mismatches(kept: set[TensorSlot]) -> set[TensorSlot] | None:
-        """Replay the first call and return the tensors that differ; None if all matches."""
+        """Replay the first call and return the tensors that differ.
+
+        Return None if the loss and all tensors match.
+        """
         restore(kept)
         loss = call(lambda: None)
         missed = {s for s in written & set(first) if not _are_close(first[s], s.current.detach())}
