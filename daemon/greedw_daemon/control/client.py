@@ -32,7 +32,8 @@ DELEGATE_TIMEOUT_S: Final = 60.0
 """Response timeout when a daemon locked the directory that a command was about to prepare."""
 
 _SUBMISSION_CALLS: Final = frozenset({"train", "pagerank", "resume", "allreduce"})
-"""Job submissions. They return once the job is in the log; until then only this daemon has it."""
+"""Job submissions. Each returns once its job is in the log; until then, only this daemon knows the
+job."""
 
 STARTING: Final = "starting"
 """The call that reports startup progress; it is served before the daemon is ready."""
@@ -238,7 +239,7 @@ def _store_program_permission(directory: StateDir, programs: bool | None) -> Non
 def _delegate_to_daemon(
     state_dir: Path, error: StateDirInUseError, call: str, /, **arguments: object
 ) -> dict[str, Any]:
-    """Forward the call to the daemon that holds the lock; fail if the holder is no daemon."""
+    """Forward the call to the daemon that holds the lock; fail if another process holds it."""
     try:
         client = ControlClient(state_dir, DELEGATE_TIMEOUT_S, starting_s=STARTING_S)
         return client.call(call, **arguments)

@@ -50,7 +50,8 @@ class Removals:
         """Remove this node from the cluster, and wait until it may stop.
 
         Raises:
-            DaemonError: the other members cannot agree on it at present, or have evicted this node.
+            DaemonError: the other members cannot currently commit the removal, or have evicted this
+                node.
         """
         self.check_not_evicted()
         await self._requests.make(events.Leave)

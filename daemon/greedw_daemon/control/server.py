@@ -29,8 +29,8 @@ WRITE_S: Final = 10.0
 KEEPALIVE_S: Final = 100.0
 """Keepalive interval of calls that may take hours, such as waiting for a job's data.
 
-The server sends a space before the response at this interval. A command's read timeout must be
-longer.
+Until the response is ready, the server sends a space character at this interval. A command's read
+timeout must be longer.
 """
 
 _PEER_CREDENTIALS: Final = struct.Struct("3i")  # pid, uid, gid: struct ucred

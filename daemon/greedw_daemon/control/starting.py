@@ -26,7 +26,7 @@ def is_starting(directory: Path) -> bool:
 
 
 def _is_locked(directory: Path) -> bool:
-    """Test the lock by briefly taking it shared; a daemon that collides with this retries."""
+    """Test the lock by briefly taking it in shared mode; a starting daemon retries its lock."""
     try:
         descriptor = os.open(directory / LOCK, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:

@@ -27,7 +27,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class ChunkHeads:
-    """Cache of the parts of a stripe's chunk heads that do not change between attempts."""
+    """Cache of the constant bytes of a stripe's chunk heads (frame prefix and header)."""
 
     def __init__(self, spans: Sequence[ChunkSpan]) -> None:
         self._ends = [_encode(span.bucket) + _encode(span.number) for span in spans]
@@ -92,7 +92,8 @@ class StripeSpec:
     def opened_here(self) -> tuple[NodeId, ...]:
         """The neighbors to which this node opens the stream: its parents.
 
-        If two nodes are each other's child, one in each tree, the sender of partial sums opens it.
+        If two nodes are each other's child, one in each tree, the sender of partial sums opens the
+        stream.
         """
         parents = dict.fromkeys((self.up_parent, self.down_parent))
         return tuple(p for p in parents if p is not None and p not in self.up_children)

@@ -1,4 +1,4 @@
-"""Builds a stripe's outgoing frames and validates a neighbor's StreamOpen."""
+"""Build a stripe's outgoing frames and validate a neighbor's StreamOpen."""
 
 from collections.abc import Sequence
 from functools import cached_property
@@ -16,7 +16,8 @@ from greedw_p2p.wire.messages import PartChunk, PartSummary, ResultChunk, Result
 
 LINK_CELLS_MAX: Final = 1024
 """Maximum number of link measurements per summary, which keeps its header within
-BULK_HEADER_BYTES_MAX. The rest is not lost: a node resends a cell until a view includes it."""
+BULK_HEADER_BYTES_MAX. The rest are not lost: a node resends a measurement until a view includes it.
+"""
 
 _SUM: Final = KIND_OF[PartChunk]
 _RESULT: Final = KIND_OF[ResultChunk]

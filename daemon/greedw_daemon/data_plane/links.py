@@ -8,12 +8,12 @@ or one head (frame prefix and header) if that is longer.
 
 Each frame is written whole, in one call. A sender that aborts an attempt therefore never leaves a
 partial frame, and the connection can carry the next attempt. The exception is a connection with
-frames still queued in this process, because those are views of memory that the next attempt
+frames still queued in this process, because those frames are views of memory that the next attempt
 overwrites.
 
-A frame is passed to TLS only after the previous one has left it. TLS encrypts its input
-immediately, so a whole window would be copied three times, outside the CPU caches, before any of it
-is sent.
+A frame is passed to TLS only after the TLS write buffer has drained. TLS encrypts its input
+immediately, so a whole window would otherwise be copied three times, outside the CPU caches, before
+any of it is sent.
 """
 
 import array
@@ -91,7 +91,7 @@ class ChunkReceiver(Protocol):
 class BulkLink(asyncio.BufferedProtocol):
     """A bulk connection after its handshake.
 
-    The next frame is almost always known in advance by its complete head, prefix and header
+    The complete head (prefix and header) of the next frame is almost always known in advance
     (``expect``). There are two candidates if the peer sends both partial sums and results. An
     expected head is compared instead of parsed, and its frame goes directly to the
     ``ChunkReceiver`` without consulting the owner.

@@ -115,7 +115,7 @@ class DataPlane:
     # -- attempts -------------------------------------------------------------------------------
 
     def abort_running(self) -> None:
-        """Abort any running attempt, so that the next attempt's memory is no longer read."""
+        """Abort any running attempt, so that it stops using the memory of the next attempt."""
         self._abort()
 
     def begin(
@@ -124,9 +124,10 @@ class DataPlane:
         regions: AttemptMemory,
         on_bucket: Callable[[int], None] | None = None,
     ) -> None:
-        """Start an attempt, which must be newer than all previous ones.
+        """Start an attempt, which must be newer than all previous ones of its lineage.
 
-        ``on_bucket`` is called for each result bucket that is complete on this node (``Arrivals``).
+        ``on_bucket`` is called for each result bucket that is complete on this node
+        (``BucketTracker``).
         """
         if self._is_closing:
             return
@@ -217,7 +218,7 @@ class DataPlane:
         return IDLE if self._running is None else self._running.phase()
 
     def last_transfer_us(self) -> int:
-        """Return the last finished attempt's time from the end of local computation to its end."""
+        """Return the last finished attempt's duration after local computation ended."""
         return self._last_transfer_us
 
     def last_wait_us(self) -> int:
@@ -340,7 +341,7 @@ class DataPlane:
             link.drop(PeerError("data sent to it is not being acknowledged"))
 
     def _switch_lineage(self, lineage: LineageId) -> None:
-        """Switch to the lineage of future attempts; those of older lineages have ended."""
+        """Switch to a new lineage; all attempts of older lineages count as ended."""
         if lineage == self._lineage:
             return
         if self._lineage is not None:
@@ -409,7 +410,7 @@ class DataPlane:
         self._retry_all()
 
     def _was_suspended(self) -> bool:
-        """Return whether the tick is so late that the others have continued without this node."""
+        """Return whether the tick is so late that the peers have continued without this node."""
         return self._ticked_s is not None and boot_time_s() - self._ticked_s > SUSPEND_THRESHOLD_S
 
     def _is_awake(self) -> bool:
@@ -422,9 +423,9 @@ class DataPlane:
     def _abort_after_suspend(self) -> None:
         """Abort an attempt that continued without this node, and drop the links it used.
 
-        Downstream neighbors are waiting for this node to forward the result. Nothing else notifies
-        them, and without the result they cannot join the next entry, which would stall the cluster
-        for 5 s.
+        Downstream neighbors are waiting for this node to forward the result, and only the dropped
+        links notify them. Without the result they cannot take part in the next entry, which would
+        stall the cluster for 5 s.
         """
         running = self._running
         self._end()

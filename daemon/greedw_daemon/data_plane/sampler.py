@@ -1,4 +1,4 @@
-"""Samples the bulk connections' TCP statistics every 20 ms while an attempt runs.
+"""Sample the bulk connections' TCP statistics every 20 ms while an attempt runs.
 
 A sample costs about 10 us per active connection, or 0.05 % of a core. A node that has the result
 may still be sending it to its children, so sampling continues until all queues are empty.
@@ -83,7 +83,7 @@ class TrafficSampler:
         """Start sampling an attempt, after reporting the previous attempt's measurements.
 
         After a short attempt, the initial sample is skipped: reading all flows costs as much as a
-        message, and short attempts are only measured as a series.
+        message, and short attempts are only measured together, as a series (``SeriesMeter``).
         """
         self.close()
         self._set_timer()

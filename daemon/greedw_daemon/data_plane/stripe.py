@@ -107,10 +107,11 @@ class StripeOwner(Protocol):
 
 
 class StripeMemory(msgspec.Struct, frozen=True):
-    """A stripe's buffers: both whole regions, and its slots (children, slots, elements).
+    """A stripe's buffers: the local gradients, the result, and the receive slots.
 
-    ``digest`` hashes the stripe's part of the result. ``arrivals`` is shared by all stripes, and is
-    None unless the caller requested bucket notifications.
+    ``slots`` has the shape (children, slots, elements). ``digest`` hashes the stripe's part of the
+    result. ``arrivals`` is shared by all stripes, and is None unless the caller requested bucket
+    notifications.
     """
 
     own: Vector
@@ -502,7 +503,7 @@ class StripeReduce:
             self._bucket_tracker.record_chunk(span)
 
     def _notify_if_done(self) -> None:
-        """Report completion once the result is complete and all broadcast children have it."""
+        """Report completion once the result is complete and sent to all broadcast children."""
         if self.is_done:
             for link in self._streams:
                 link.expect(self, ())

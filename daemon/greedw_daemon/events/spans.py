@@ -24,7 +24,7 @@ class SpanKind(IntEnum):
     ROUND = 0
     """From the request to take part in a round until this node has the complete result."""
     COMPUTE = 1
-    """In single-node mode, ``part`` is the number of rounds."""
+    """The worker's computation. In single-node mode, ``part`` is the number of rounds."""
     BUCKET = 2
     """Instant event: the worker finished the bucket with index ``part``."""
     APPLY = 3

@@ -92,8 +92,7 @@ class LocalCluster:
             self._temporary = directory = Path(tempfile.gettempdir()) / f"greedw-{self._tag}"
         self.directory = directory
         self.skip_waits = False
-        """Whether ``close`` skips the graceful shutdown and kills. May be set by a signal handler.
-        """
+        """Whether ``close`` kills the daemons without waiting. A signal handler may set it."""
         self.daemons = {
             name: DaemonProcess(
                 name, directory, tag=self._tag, environment=environment, popen=popen
@@ -301,7 +300,7 @@ class LocalCluster:
                 raise DaemonExitedError(daemon, description)
 
     def _raise_if_exited(self, error: DaemonError, description: str) -> None:
-        """Raise DaemonExitedError if a daemon's exit caused ``error``, since its log shows why."""
+        """Raise DaemonExitedError, with the log tail, if a daemon's exit caused ``error``."""
         self.check_running(description)
         deadline_s = time.monotonic() + EXIT_TIMEOUT_S
         while error.exit_code == Exit.NOT_RUNNING and time.monotonic() < deadline_s:

@@ -1,4 +1,4 @@
-"""The daemon's metrics: the name, help text and source in the status of each.
+"""The daemon's metrics: their names, help texts and sources in the status.
 
 Names start with ``greedw_``, values use base units (seconds, bytes, ratios), and counters end with
 ``_total``. Every series exists from startup, so that alerting rules never see a missing one;
@@ -141,7 +141,7 @@ METRICS: Final = (
     Metric(
         "greedw_frozen",
         MetricKind.GAUGE,
-        "1 while this node cannot reach a quorum and therefore decides nothing.",
+        "1 while this node cannot reach a quorum and therefore cannot commit entries.",
         _of_status(lambda status: status["state"] == NodeState.FROZEN, 0),
     ),
     Metric(
@@ -183,13 +183,13 @@ METRICS: Final = (
     Metric(
         "greedw_rounds",
         MetricKind.COUNTER,
-        "Rounds that this node saw decided.",
+        "Rounds that this node has committed.",
         _total("rounds"),
     ),
     Metric(
         "greedw_samples",
         MetricKind.COUNTER,
-        "Samples in the decided rounds, summed over all nodes.",
+        "Samples in the committed rounds, summed over all nodes.",
         _total("samples"),
     ),
     Metric(
@@ -220,7 +220,7 @@ METRICS: Final = (
     Metric(
         "greedw_worker_losses",
         MetricKind.COUNTER,
-        "Times that the worker process died or hung and was restarted.",
+        "Restarts of the worker process after it died or hung (not a training loss).",
         lambda snapshot: {"": snapshot.worker_losses},
     ),
     Metric(

@@ -79,7 +79,7 @@ class TlsAuthenticator:
         return await connect(address, self._contexts.dialling)
 
     async def greet(self, address: Address, hello: Hello) -> tuple[HandshakeStream, Welcome]:
-        """Connect to a member, send Hello and read the reply; see ``greet``."""
+        """Connect to a member, send Hello and read the reply, rejecting an evicted member."""
         stream, welcome = await greet(address, hello, dial=self.connect)
         refused = self.refuse(stream) or self.refuse_node(welcome.member.node)
         if refused is not None:

@@ -30,10 +30,10 @@ PIECE_BYTES_MIN: Final = 8 * KIB
 
 WINDOW_BYTES_INITIAL: Final = 64 * KIB
 WINDOW_BYTES_MIN: Final = 32 * KIB
-"""Takes 0.25 s at 1 Mbit/s, which delays a heartbeat by one tick."""
+"""Minimum window. It takes 0.25 s at 1 Mbit/s, which delays a heartbeat by one tick."""
 
 WINDOW_BYTES_MAX: Final = 8 * MIB
-"""Fills 1 Gbit/s at a 64 ms round trip; a quarter of the mesh's per-peer queue limit."""
+"""Maximum window: 1 Gbit/s at a 64 ms round trip, and a quarter of a peer's send queue limit."""
 
 QUEUE_US_MAX: Final = 80_000
 """Target queuing delay in the network: a third of a heartbeat interval."""
@@ -47,7 +47,7 @@ TIMEOUTS_MAX: Final = 5
 RETRY_S: Final = 0.1
 REFUSALS_MAX: Final = 5
 """Maximum number of requests, with exponential backoff, to a holder that does not have the content
-yet. There is no retry if the holder had the content and lost it."""
+yet. There is no retry if the holder had the content and discarded it."""
 
 Send = Callable[[MemberId, ContentMessage, bytes], None]
 Find = Callable[[bytes], memoryview | None]
@@ -258,8 +258,8 @@ class ContentClient:
         """Fill ``target`` with the content, or a part of it, without verifying the digest.
 
         After cancellation, nothing more is written to ``target``. ``was_available`` means that the
-        holder is known to have had the content, so a refusal means that it was discarded and is not
-        retried.
+        holder is known to have had the content. A refusal then shows that the content was
+        discarded, so the request is not retried.
 
         Raises:
             PeerError: the holder lacks the content, reports a different size, does not answer, or

@@ -3,7 +3,7 @@
 The set needs no consensus, because grow-only sets can be merged in any order. A node that learns of
 an eviction persists it, closes its connections to the evicted node and notifies its connected
 peers. Other peers are notified when they connect. An eviction thus takes effect as soon as one
-member announces it, even before the others have decided an entry without the evicted node.
+member announces it, even before the others have committed an entry without the evicted node.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -73,7 +73,10 @@ class Evictor:
         lost: Callable[[NodeId, str], None],
         alarm: IdentityAlarm,
     ) -> None:
-        """Use ``lost`` to end other work with an evicted node, and ``alarm`` if it is this node."""
+        """Set up the evictor. ``lost`` is called to end all other work with an evicted node.
+
+        ``alarm`` is raised if this node itself is evicted.
+        """
         self._exclusions = exclusions
         self._mesh = mesh
         self._send = send

@@ -62,7 +62,7 @@ class HandshakeLimiter(Generic[HandshakeT]):
         return now_s - failures_s[0] < FAILURES_WINDOW_S
 
     def make_room(self, source: str, now_s: float) -> HandshakeT | None:
-        """Evict a handshake to make room for one from ``source``; None if there is room."""
+        """Drop and return a handshake to make room for ``source``; None if there is room."""
         if self._counts[source] >= HANDSHAKES_PER_SOURCE_MAX:
             busiest = source
         elif len(self._handshakes) >= HANDSHAKES_MAX:

@@ -20,7 +20,10 @@ class IdentityAlarm:
         self._own_conflict_s = 0.0
 
     def conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
-        """Report a conflict detected at ``peer``; ``is_mine`` if it involves this node's id."""
+        """Report a conflict detected at ``peer``.
+
+        ``is_mine`` means that it is over this node's id.
+        """
         now_s = asyncio.get_running_loop().time()
         if is_mine:
             self._own_conflict, self._own_conflict_s = reason, now_s

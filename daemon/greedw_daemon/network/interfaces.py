@@ -52,20 +52,20 @@ def all_addresses(version: int) -> list[InterfaceAddress]:
 
 
 def ranked(
-    found: list[InterfaceAddress],
+    addresses: list[InterfaceAddress],
     default_source: ipaddress.IPv4Address | ipaddress.IPv6Address | None,
 ) -> list[InterfaceAddress]:
     """Return the addresses that are usable from other machines, the best one first.
 
     Args:
-        found: all interface addresses.
+        addresses: all interface addresses.
         default_source: the source address of the default route. With IPv6 privacy extensions it is
             temporary, and a stable address on the same interface ranks higher.
     """
-    interface = next((each.interface for each in found if each.address == default_source), None)
+    interface = next((each.interface for each in addresses if each.address == default_source), None)
     usable = [
         each
-        for each in found
+        for each in addresses
         if not each.interface.startswith(_LOCAL_ONLY)
         and not (each.address.is_loopback or each.address.is_link_local)
     ]

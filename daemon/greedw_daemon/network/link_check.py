@@ -25,7 +25,7 @@ from greedw_p2p.limits import KIB, STRIPES_MAX
 from greedw_p2p.wire.messages import ContentMessage, DialBackRequest, DialBackResult
 
 PADDING: Final = bytes(16 * KIB)
-"""More than ten full Ethernet packets, or two with jumbo frames."""
+"""Padding of requests and replies: more than ten full Ethernet packets, or two jumbo frames."""
 
 DIAL_TIMEOUT_S: Final = 3.0
 REPLY_TIMEOUT_S: Final = 6.0

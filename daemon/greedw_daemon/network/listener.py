@@ -100,7 +100,7 @@ class Listener:
             asyncio.get_running_loop().add_reader(self._socket, self._accept)
 
     def _accept(self) -> None:
-        """Accept one connection per event loop iteration, so that other tasks can run."""
+        """Start at most one handshake per event loop iteration, so that other tasks can run."""
         loop = asyncio.get_running_loop()
         for _ in range(BACKLOG):
             accepted, name = self._accept_next()
@@ -110,7 +110,8 @@ class Listener:
             if not self._limiter.is_blocked(source, loop.time()):
                 self._start_handshake(accepted, name, source)
                 return
-            accepted.close()  # blocked: continue here, so a flood costs few loop iterations
+            # Rejecting it in this loop keeps a flood to a few event loop iterations.
+            accepted.close()
 
     def _accept_next(self) -> tuple[socket.socket | None, tuple[str, int]]:
         """Return a pending socket, or None if there is none, and its source address."""

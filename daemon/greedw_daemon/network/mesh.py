@@ -90,9 +90,10 @@ class MeshListener(Protocol):
         ...
 
     def identity_conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
-        """Handle two processes running as one node; ``is_mine`` if this process is one of them.
+        """Handle two processes that run as one node.
 
-        ``peer`` is a human-readable description of where the conflict was detected.
+        ``is_mine`` is true if this process is one of the two. ``peer`` is a human-readable
+        description of where the conflict was detected.
         """
         ...
 
@@ -189,7 +190,7 @@ class Mesh:
         message: AnyMessage,
         body: bytes = b"",
     ) -> None:
-        """Send a message to one specific incarnation; drop it if that one is not connected."""
+        """Send a message to a specific incarnation, or drop it if that is not the connected one."""
         connection = self._peers.get(to.node)
         if connection is None or connection.member.id != to:
             return
@@ -393,7 +394,7 @@ class Mesh:
             self._changed.notify_all()
 
     def _decode(self, frame: Frame) -> tuple[LineageId, AnyMessage]:
-        """Decode a message. An expected Commit, the largest of a round, is matched by its bytes."""
+        """Decode a message. The expected Commit, a round's largest, is matched by its bytes."""
         expected = self._expected_commit
         may_match = expected is not None and frame.kind == _COMMIT and not frame.body
         if expected is not None and may_match and frame.header[LINEAGE_BYTES:] == expected[0]:

@@ -10,11 +10,11 @@ from greedw_p2p.errors import DaemonError
 _DAEMON_MODULE: Final = "greedw_daemon"
 
 
-def port_in_use(failed: str, host: str, port: int, *, option: str) -> DaemonError:
+def port_in_use(operation: str, host: str, port: int, *, option: str) -> DaemonError:
     """Return an error that reports a port in use and the process that holds it.
 
     Args:
-        failed: the operation that failed, including the address.
+        operation: the operation that failed, including the address.
         host: the host to listen on.
         port: the port to listen on.
         option: the option that selects a different port.
@@ -22,7 +22,7 @@ def port_in_use(failed: str, host: str, port: int, *, option: str) -> DaemonErro
     holder = _holder_of(host, port)
     find_hint = "" if holder else f"find the process as root: ss -ltnp 'sport = :{port}'; "
     return DaemonError(
-        f"{failed}: the port is in use by {holder or 'a process of another user'}",
+        f"{operation}: the port is in use by {holder or 'a process of another user'}",
         hint=f"{find_hint}stop it, or choose another port: {option}",
     )
 

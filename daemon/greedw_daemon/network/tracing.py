@@ -41,7 +41,8 @@ class NodeTrace(msgspec.Struct, frozen=True):
     """One node's spans, on the clock of the requesting node.
 
     ``ahead_us`` is the offset of the node's clock, with an error of at most ``exact_us``.
-    ``missing`` is the reason why there are no spans.
+    ``left_out`` is the number of dropped spans. ``missing``, if set, is the reason why there are no
+    spans.
     """
 
     node: NodeId
@@ -63,7 +64,7 @@ class _Peer:
         self.result: asyncio.Future[TraceResponse] = asyncio.get_running_loop().create_future()
 
     def handle_reply(self, answer: TraceResponse, now_us: int) -> None:
-        """Handle a reply, keeping the clock offset of the one with the shortest round trip."""
+        """Handle a reply, keeping the clock offset from the reply with the shortest round trip."""
         exact_us = (now_us - answer.sent_us + 1) // 2
         if self.exact_us is None or exact_us < self.exact_us:
             self.exact_us = exact_us

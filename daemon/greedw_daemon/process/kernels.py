@@ -72,7 +72,7 @@ class Kernels:
         compiling = self._number if self._is_compiling and not self._is_done else 0
         return {"text": self.progress_text(), "compiling": compiling, "kernels": KERNEL_COUNT}
 
-    def _on_kernel(self, is_cached: bool) -> None:  # noqa: FBT001 - see notices
+    def _on_kernel(self, is_cached: bool) -> None:  # noqa: FBT001 - positional callback
         self._number += 1
         if not is_cached and not self._is_compiling:
             self._is_compiling = True

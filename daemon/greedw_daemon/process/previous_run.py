@@ -1,7 +1,7 @@
 """Facts about the previous run of the daemon: its ports, and whether it ended for an upgrade.
 
-They come from the event record, which version 0.2.0 writes too, so they are available directly
-after an upgrade from it. All of them are hints: the daemon also starts without them.
+The facts come from the event log, which version 0.2.0 also writes, so they are available directly
+after an upgrade from that version. They are only hints: the daemon also starts without them.
 """
 
 from collections.abc import Awaitable, Callable
@@ -32,7 +32,7 @@ class PreviousRun:
 
 
 def previous_run(feed: EventFeed, directory: StateDir) -> PreviousRun:
-    """Read the previous run from a feed to which this process has not added its start yet.
+    """Read the previous run from the feed, before this process records its own start.
 
     Raises:
         StateDirError: the directory cannot be read, or is damaged.
@@ -50,7 +50,7 @@ def previous_run(feed: EventFeed, directory: StateDir) -> PreviousRun:
 async def listen_on_previous_port(
     listen: Callable[[str, int], Awaitable[Address]], endpoint: tuple[str, int], previous_port: int
 ) -> Address:
-    """Listen at a host and port. Port 0 means the previous port if it is free, else any.
+    """Listen at a host and port. Port 0 means the previous port if free, else any port.
 
     Peers know only the previous port: if all members took new ones, none could dial another.
 
@@ -72,7 +72,7 @@ def _port_in(address: object) -> int:
 
 
 def _port_in_config(directory: StateDir) -> int:
-    """Return the port that peers dial: the event record may have dropped the last start."""
+    """Return this node's port in the config, in case the event log lacks the last start."""
     durable = directory.consensus_state()
     config = None if durable is None else durable.config
     member = None if config is None else config.find(directory.identity.node)

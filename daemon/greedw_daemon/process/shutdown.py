@@ -56,7 +56,7 @@ class Shutdown:
         self.requested.set()
 
     async def leave_gracefully(self, runtime: "NodeRuntime | None", notifier: Notifier) -> None:
-        """Leave the cluster gracefully, time permitting. The state directory stays in it."""
+        """Leave gracefully, time permitting. The state directory keeps its cluster record."""
         if runtime is None or runtime.ended.done():
             return
         leaving = asyncio.ensure_future(

@@ -100,7 +100,7 @@ class StateKeeper:
 
     @contextlib.asynccontextmanager
     async def changing(self) -> AsyncGenerator[None]:
-        """Serialize joining or leaving a cluster, and adopt the resulting files afterward."""
+        """Serialize joining or leaving a cluster, and cache the resulting files afterward."""
         async with self._change_lock:
             self.check()
             try:

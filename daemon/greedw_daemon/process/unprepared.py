@@ -18,7 +18,7 @@ def unprepared_error() -> DaemonError:
 
 
 def unprepared_status(identity: Identity, address: str, history: JobHistoryStore) -> dict[str, Any]:
-    """Return a status with the same keys as a member's."""
+    """Return the status of a node in no cluster, with the same keys as a member's status."""
     return {
         "node": identity.node,
         "name": identity.name,

@@ -44,7 +44,7 @@ def run_isolated(activity: str, work: Callable[[], object]) -> None:
 
 
 def report_failure(activity: str, error: BaseException) -> None:
-    """Report an unhandled exception; ``activity`` describes the activity that raised it."""
+    """Report an unhandled exception; ``activity`` names the work that raised it."""
     context = {"message": activity, "exception": error}
     asyncio.get_running_loop().call_exception_handler(context)
 

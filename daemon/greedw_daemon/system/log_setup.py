@@ -145,7 +145,7 @@ class _BestEffortStream:
         return self._stream.isatty()
 
     def _handle_error(self, error: OSError) -> None:
-        """Redirect to /dev/null if the reader is gone. A full disk may recover, so keep it."""
+        """Redirect to /dev/null if the reader is gone, but not if the disk is only full."""
         if error.errno not in {errno.EPIPE, errno.EIO}:
             return
         with contextlib.suppress(OSError), Path(os.devnull).open("wb") as devnull:

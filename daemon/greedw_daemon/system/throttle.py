@@ -1,7 +1,7 @@
 """CPU throttle: the share of this machine that greedw may use, by time of day and by load.
 
-The node reports its share to its peers with each round, and they adjust its work from the next
-round on.
+The node reports this share to its peers with each round, and they adjust the work assigned to it
+from the next round on.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ class ThrottleSettings(Protocol):
 
     @property
     def pause_load(self) -> int | None:
-        """CPU load of other processes, in percent, above which greedw pauses; None disables."""
+        """CPU load of other processes, in percent, above which greedw pauses; None if unset."""
         ...
 
 

@@ -207,9 +207,9 @@ class ClusterUpgrade:
             )
 
     async def _entries_ahead(self) -> int:
-        """Return the lead, in entries, that the restart message needs to reach every member.
+        """Return the number of entries that may commit before every member has the message.
 
-        The lead is the entry in progress plus one second's worth of entries, or 0 if no job is
+        The estimate is the entry in progress plus one second's worth of entries, or 0 if no job is
         running.
         """
         ledger = self._ledger()

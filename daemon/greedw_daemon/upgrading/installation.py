@@ -29,7 +29,7 @@ _PACKAGES: Final = ("greedw_p2p", "greedw_daemon")
 _DIGEST_BYTES: Final = 4
 
 _CACHE_S: Final = 2.0
-"""Cache lifetime of the check for health warnings; following a job polls four times a second."""
+"""How long health warnings reuse the last check; following a job polls four times a second."""
 
 
 class Installation:

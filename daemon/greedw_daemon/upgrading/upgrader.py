@@ -8,7 +8,7 @@ Rules:
 3. A machine that missed an upgrade restarts automatically once the cluster's version is installed
    on it. A build that does not start is tried only once.
 4. The restart message names an entry. A node ends its incarnation once it has committed that entry
-   (``node/rebirth``).
+   (``node/recovery/reincarnation.py``).
 """
 
 import asyncio
@@ -68,7 +68,7 @@ class Upgrader:
         """Set up the upgrader; ``restart`` ends this node's incarnation after a given entry.
 
         ``kinds`` returns the kinds of the running jobs. ``start`` runs a trial of the installed
-        build that prepares it for those kinds.
+        build, which also prepares that build for those job kinds.
         """
         self._send = send
         self._restart = restart
