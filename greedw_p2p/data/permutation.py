@@ -16,7 +16,8 @@ _SECOND_FACTOR: Final = 0x94D049BB133111EB
 _FEISTEL_ROUNDS: Final = 6
 
 SORTED_SAMPLES_MAX: Final = 2**22
-"""Programs with more samples use ``permuted``. Sorting this many takes 100 MB and 0.5 s."""
+"""Maximum number of samples that a program shuffles by sorting, which then takes 100 MB and 0.5 s.
+Larger data sets use ``permuted``."""
 
 
 def epoch_permutation(seed: int, epoch: int, samples: int) -> NDArray[np.int64]:
@@ -33,11 +34,11 @@ def epoch_permutation(seed: int, epoch: int, samples: int) -> NDArray[np.int64]:
 
 
 def permuted(seed: int, epoch: int, samples: int, positions: range) -> NDArray[np.int64]:
-    """Return the samples at ``positions`` of an epoch, in memory independent of ``samples``.
+    """Return the samples at ``positions`` of an epoch, without building the whole permutation.
 
-    The order differs from that of ``epoch_permutation``. A Feistel network permutes the integers
-    below the next power of four. It is applied again to out-of-range results until they are in
-    range.
+    The order differs from the one that ``epoch_permutation`` returns. A Feistel network permutes
+    the integers below the next power of four. It is applied again to out-of-range results until
+    they are in range.
 
     Source: J. Black, P. Rogaway, CT-RSA 2002, doi 10.1007/3-540-45760-7_9 (cycle walking).
     """

@@ -44,7 +44,7 @@ def adam_reference(
 ) -> None:
     """Write the new moments m' and v' and the new parameters p' to ``new_state``.
 
-    p' = ``decay_factor`` * p - rate * m' / (sqrt(v') / root_correction + epsilon).
+    p' = ``decay_factor`` * p - ``rate`` * m' / (sqrt(v') / ``root_correction`` + ``epsilon``).
 
     Both states have shape (3, n), with rows p, m and v, and must not overlap; ``gradient`` has
     shape (n,). All arithmetic is float32, and each operation is rounded separately.

@@ -96,8 +96,8 @@ _compile_lock: Final = CompileLock()
 logger = logging.getLogger(__name__)
 
 lookup_callbacks: Final[list[Callable[[bool], None]]] = []
-"""Callbacks invoked for each kernel specialization with whether the cache had it. After a miss,
-this process compiles the kernel or waits for another process that is already compiling."""
+"""Callbacks invoked at each lookup of a kernel specialization, with True for a cache hit. After a
+miss, this process compiles the kernel or waits for another process that is already compiling."""
 
 
 class KernelCache:

@@ -21,8 +21,7 @@ greedw. The owner is checked because root may read the directory of a service th
 user."""
 
 _PROBE_BYTES: Final = 64 * 1024
-"""Size of the write probe: that of a small kernel, so that the probe fails on a nearly full disk.
-"""
+"""Size of the write probe. It matches a small kernel, so the probe fails on a nearly full disk."""
 
 
 def set_fallback_directory(directory: Path) -> None:

@@ -96,7 +96,7 @@ class _Tile:
             simd.store(builder, total, cell, self._mask)
 
     def _add_row(self, values: Sequence[Value]) -> Sequence[Value]:
-        """Emit the products of one r.
+        """Emit the products for one value of the index r.
 
         ``values`` holds the weight pointer, the window pointers and the accumulators.
         """
@@ -108,7 +108,7 @@ class _Tile:
         ]
 
     def _add_step(self, values: Sequence[Value]) -> Sequence[Value]:
-        """Emit the products of one (r, s)."""
+        """Emit the products for one pair of indices (r, s)."""
         builder = self._builder
         weights, *pointers = values[: 1 + self._pointers]
         pointers = [simd.opaque(builder, address) for address in pointers]

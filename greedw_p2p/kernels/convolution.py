@@ -96,8 +96,8 @@ def _add_weight_gradient(
             positions = np.uint64(0)
             for y in range(height):
                 for x in range(width):
-                    # Branchless, to avoid mispredictions: the next element overwrites an inactive
-                    # one.
+                    # Branchless, to avoid mispredictions: an inactive position is written too, and
+                    # the next position overwrites it.
                     winner = np.int64(argmax[image, y, x, channel])
                     line, column = 2 * y + (winner >> 1), 2 * x + (winner & 1)
                     offsets[positions] = line * line_bytes + column * pixel_bytes

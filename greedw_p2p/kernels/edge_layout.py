@@ -1,6 +1,6 @@
 """The line layout of an edge list, as passed to the parser in ``edge_parser.py``.
 
-This module compiles no kernels, so commands can detect a file's format without that delay.
+This module compiles no kernels, so commands can detect a file's format without waiting for numba.
 """
 
 from typing import Final, NamedTuple
@@ -16,7 +16,7 @@ class LineLayout(NamedTuple):
     """The column indices and special characters of a line. A character may be ``NO_BYTE``.
 
     Without a ``separator``, any run of spaces and tabs separates fields. ``quote`` may enclose a
-    field, ``point`` is the decimal point, and ``group`` is the thousands separator.
+    field.
     """
 
     source: int = 0

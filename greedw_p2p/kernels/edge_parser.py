@@ -53,7 +53,7 @@ class LineError(IntEnum):
 
 
 def _is_field_end(text: Text, offset: int, layout: LineLayout) -> bool:
-    """Return whether an unquoted field may end at offset ``offset``."""
+    """Return whether an unquoted field may end at ``offset``."""
     if offset >= text.shape[0]:
         return True
     byte = int(np.int64(text[offset]))
@@ -153,7 +153,10 @@ _is_thousands_separator = compiled(_is_thousands_separator)
 
 
 def _thousands_separator(layout: LineLayout, is_quoted: bool) -> int:  # noqa: FBT001 - compiled
-    """Return the thousands separator. If it also separates fields, it needs quotes."""
+    """Return a field's thousands separator, or ``NO_BYTE`` if there is none.
+
+    A character that also separates fields counts only inside quotes.
+    """
     return layout.group if is_quoted or layout.group != layout.separator else NO_BYTE
 
 

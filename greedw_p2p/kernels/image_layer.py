@@ -77,7 +77,7 @@ def convolve(
 
     Args:
         windows: see :func:`greedw_p2p.kernels.contraction.contract`.
-        weights: as for that function, and contiguous.
+        weights: as for ``contract``, and contiguous.
         bias: see :func:`greedw_p2p.kernels.pooling.pool_reference`, also for the shapes below.
         values: scratch memory for the convolution's output before pooling.
         pooled: overwritten with the output.

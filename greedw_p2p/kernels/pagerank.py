@@ -33,7 +33,7 @@ units per round to rounding, so 1e9 edges lose less than 2e-9 of the total."""
 
 
 def fixed_product_reference(amount: int, fraction: int) -> int:
-    """Return ``amount * fraction / WHOLE``, rounded down; both are in [0, ``FIXED_ONE``]."""
+    """Return ``amount * fraction / FIXED_ONE``, rounded down; both are in [0, ``FIXED_ONE``]."""
     return amount * fraction // FIXED_ONE
 
 
@@ -246,7 +246,7 @@ def apply(ranks: Int64s, sums: Int64s, damping: int, new_ranks: Int64s, pool: Th
 
 
 def warm() -> None:
-    """Compile or load all kernels of this module. A job compiles only those that it uses."""
+    """Compile or load all kernels of this module. A job compiles only the kernels it uses."""
     sources, bounds, edges = np.zeros(1, np.uint32), np.array([0, 1]), (0, 1)
     ranks, sums, contributions = np.full(1, FIXED_ONE), np.zeros(1, np.int64), np.zeros(1, np.int64)
     own = fractions(sources, np.ones(1), 1)

@@ -30,10 +30,10 @@ add_bias_relu: Final = compiled(_add_bias_relu)
 
 
 def relu_backward_reference(gradient: Floats, activation: Floats, bias_gradient: Floats) -> None:
-    """Zero ``gradient`` where ReLU output zero; add its rows to ``bias_gradient`` in order.
+    """Zero ``gradient`` where ``activation`` is zero, then add its rows to ``bias_gradient``.
 
-    ``gradient`` and ``activation`` (the output of ReLU) have shape (n, m); ``bias_gradient`` has
-    shape (m,).
+    The rows are added in order. ``gradient`` and ``activation`` (the output of ReLU) have shape (n,
+    m); ``bias_gradient`` has shape (m,).
     """
     gradient[activation <= 0] = 0
     for row in gradient:

@@ -113,6 +113,6 @@ sgd_momentum: Final = compiled(_sgd_momentum)
 def effective_gradient(
     parameters: Floats, gradient: Floats, scale: np.float32, decay: np.float32
 ) -> Floats:
-    """Return the scaled gradient with weight decay; specifies each kernel's first step."""
+    """Return the scaled gradient plus weight decay, which each optimizer kernel computes first."""
     grad = scale * gradient
     return grad + decay * parameters if decay != 0 else grad

@@ -124,7 +124,7 @@ def _logarithm(x: float) -> float:
     mantissa, power = math.frexp(x)
     if mantissa < math.sqrt(0.5):
         mantissa, power = 2 * mantissa, power - 1
-    # ln(part) = 2 * artanh(ratio), and the ratio is below 0.172.
+    # ln(mantissa) = 2 * artanh(ratio), and the ratio's magnitude is below 0.172.
     ratio = (mantissa - 1) / (mantissa + 1)
     square = ratio * ratio
     total = 0.0

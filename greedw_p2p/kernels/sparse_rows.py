@@ -36,7 +36,7 @@ def add_rows_reference(out: Floats, source: Floats, offsets: Offsets, factors: F
 
 
 def _emit_run(builder: Builder, arguments: Sequence[Value]) -> None:
-    """Emit a sum for a partial vector and for each count of whole ones, and the dispatch."""
+    """Emit a switch with one sum for a partial vector and one for each count of whole vectors."""
     *rest, floats = arguments
     part = partial(_emit_sum, builder, rest, 1, simd.first_lanes(builder, floats))
     whole = [partial(_emit_sum, builder, rest, 1 + more, None) for more in range(RUN_VECTORS)]
@@ -111,7 +111,8 @@ def _add_rows_at(
 
 
 add_rows_at: Final = compiled(_add_rows_at)
-"""For calls from other compiled functions, whose arguments must keep the arrays alive."""
+"""Compiled version of ``_add_rows_at``, for calls from other compiled functions. The caller's
+arguments must keep the arrays alive."""
 
 
 def _add_rows(out: Floats, source: Floats, offsets: Offsets, factors: Floats) -> None:

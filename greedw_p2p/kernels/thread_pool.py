@@ -54,7 +54,8 @@ class ThreadPool:
         assert threads >= 1
         self.threads: Final = threads
         self.waited_ns: Final = [0] * threads
-        """Run-queue wait of each thread while it ran tasks. The calling thread's is not counted."""
+        """Run-queue wait of each thread while it ran tasks. Index 0, the calling thread, stays 0.
+        """
 
         self._make_wait_clock = make_wait_clock or (lambda: lambda: 0)
         self._pid = 0
@@ -142,7 +143,8 @@ class _Phase:
             for number in self._remaining:
                 self._task(0, number)
                 self._done[number] = True
-                # Report at most one: callbacks that run after the phase can use the whole pool.
+                # Report at most one task, because callbacks that run after the phase can use the
+                # whole pool.
                 if self._done[self._next_to_report]:
                     self._report_next()
         except BaseException as raised:  # noqa: BLE001 - as above
@@ -228,5 +230,5 @@ def split_elements(pool: ThreadPool, elements: int, element_bytes: int) -> list[
 
 
 def useful_threads(pool: ThreadPool, products: int) -> int:
-    """Return the number of threads, at least 1, worth using for ``products`` multiply-adds."""
+    """Return the number of threads, at least 1, that are worthwhile for this much work."""
     return max(min(pool.threads, products // PRODUCTS_MIN), 1)

@@ -44,7 +44,7 @@ def pool_over_time_reference(
     """Write relu(maximum over a text + bias) for each filter, and the row of the maximum.
 
     Ties go to the first value, and NaN counts as larger than any number. Where ReLU outputs zero,
-    the position is ``NO_INDEX``.
+    the row is ``NO_INDEX``.
 
     Args:
         values: filter responses for the rows from ``first_row`` on, shape (rows, filters).

@@ -178,7 +178,7 @@ class Conditions:
         return min((_piece_bytes(rate) for rate in rates if rate), default=0)
 
     def take(self, source: str, target: str, nbytes: int, now_ns: int) -> int | None:
-        """Take a piece's tokens at both ends and return the time at which it may be sent.
+        """Take a piece's tokens from the sender's and the receiver's bucket; return its send time.
 
         Return None if another process holds the lock of the token buckets. This call does not
         block, because that process may be stopped.

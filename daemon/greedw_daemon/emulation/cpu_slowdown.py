@@ -72,13 +72,13 @@ class CpuSlowdown:
         self._sleep_for_work(self._take_cpu_ns())
 
     def delay_apply(self, part: float) -> None:
-        """Sleep after applying the fraction ``part`` (0 to 1) of a result."""
+        """Sleep after applying the given fraction (0 to 1) of a result."""
         worked_ns = self._take_cpu_ns()
         apply_ns = self._cost().apply_ns
         self._sleep_for_work(part * apply_ns if apply_ns else worked_ns)
 
     def delay_compute(self) -> None:
-        """Sleep for the progress so far in a computation of samples."""
+        """Sleep for the work done so far in the current computation of samples."""
         self._samples_ns += self._take_cpu_ns()
         self._charge_until(self._samples_ns / self._overrun_ratio)
 
@@ -90,7 +90,7 @@ class CpuSlowdown:
         self._charge_until(self._expected_ns or self._samples_ns)
 
     def _charge_until(self, until_ns: float) -> None:
-        """Sleep for the samples' cost up to ``until_ns`` that has not been charged yet."""
+        """Sleep for the part of the first ``until_ns`` of work that has not been delayed yet."""
         until_ns = min(until_ns, self._expected_ns or until_ns)
         charged_ns, self._charged_ns = self._charged_ns, max(until_ns, self._charged_ns)
         self._sleep_for_work(self._charged_ns - charged_ns)

@@ -232,7 +232,7 @@ class _EmulatedLinkStats:
             self._busy_since_ns, self._first_ns, self._sent_bytes = now_ns, 0, 0
 
     def record_sent(self, nbytes: int, now_ns: int) -> None:
-        """Count sent bytes; those sent before any had to wait are a burst and are ignored."""
+        """Count sent bytes. Bytes sent while the link is idle are a burst, and are ignored."""
         if self._busy_since_ns is None:
             return
         if not self._first_ns:

@@ -1,9 +1,9 @@
 """Calibration of a computation's fixed cost: timed at job load, and refined during rounds.
 
-Shares that follow only the time per sample never converge if much of a round's time is fixed: a
-node with few samples appears slow per sample, and gets even fewer. A worker therefore times several
-batch sizes in several passes, and fits a line. The result is the ratio of fixed time to time per
-sample, which a slower clock or a busy host changes less than either term.
+Shares that are sized only by the time per sample never converge if much of a round's time is fixed:
+a node with few samples appears slow per sample, and gets even fewer. A worker therefore times
+several batch sizes in several passes, and fits a line. The result is the ratio of fixed time to
+time per sample, which a slower clock or a busy host changes less than either term.
 
 Workers on one host load their jobs simultaneously, which distorts the fit in two ways. If some
 computations are delayed, the minimum times across passes are accurate. If the host is briefly
@@ -14,8 +14,8 @@ blocks that are too large for work stealing.
 If the host was busy throughout, the estimate is wrong and shares oscillate. The oscillation yields
 timings for very different share sizes, which correct the estimate.
 
-A node must also apply each round's result before it starts the next round. That time does not
-depend on its share, so a slow machine must get fewer samples to compensate.
+A node must also apply each round's result before it starts the next round. The time to apply it
+does not depend on the node's share, so a slow machine must get fewer samples to compensate.
 """
 
 import math
@@ -36,7 +36,7 @@ SAMPLES_MAX: Final = 128
 
 PASSES_MAX: Final = 9
 BUDGET_NS: Final = 250_000_000
-"""Time budget for the timing. The two smallest sizes are always timed."""
+"""Time budget for measuring a job's computations. The two smallest sizes are always timed."""
 
 SIZE_RATIO_MIN: Final = 2
 """Minimum ratio of the largest to the smallest share for refitting the fixed cost."""
@@ -55,9 +55,9 @@ APPLY_BUDGET_NS: Final = 100_000_000
 class ShareCost:
     """Timing of one share.
 
-    ``fixed_us`` is the part that does not depend on the samples, and ``apply_us`` is the time to
-    apply the previous round's result. ``waited_us`` is the run-queue wait. Only ``compute_us``
-    includes that wait.
+    ``fixed_us`` is the part of ``compute_us`` that does not depend on the number of samples, and
+    ``apply_us`` is the time to apply the previous round's result. ``waited_us`` is the run-queue
+    wait, which is included in ``compute_us`` but not in the other two.
     """
 
     compute_us: int
@@ -144,8 +144,8 @@ def calibrate_job(
     """Time a loaded and compiled job on a state prepared by ``fill_for_timing``.
 
     ``now_ns`` is the clock. ``waited_ns`` returns this thread's total run-queue wait, which is
-    subtracted. A program with a non-finite loss gets no cost, because it has not yet shown that it
-    works on this machine.
+    subtracted. For a program with a non-finite loss the cost is reported as unknown, because the
+    program has not yet shown that it works on this machine.
     """
     if is_benchmark(spec.kind):
         return JobCost()
@@ -231,9 +231,10 @@ def _min_time(time_of: Callable[[], int], passes: int, budget_ns: int) -> int:
 def _timed_passes(
     time_of: Callable[[int], int], sizes: Sequence[int]
 ) -> list[list[tuple[int, int]]]:
-    """Return passes of (size, nanoseconds) over at least two sizes that can be timed often.
+    """Time the sizes repeatedly, and return a list of (size, nanoseconds) for each pass.
 
-    A large size that is timed only once or twice reflects the host's load more than the job.
+    Beyond the two smallest, sizes that are too slow to repeat within the budget are dropped. A
+    large size that is timed only once or twice reflects the host's load more than the job.
     """
     first: list[tuple[int, int]] = []
     spent = 0

@@ -14,10 +14,12 @@ _OWN_CGROUPS: Final = Path("/proc/self/cgroup")
 _TOPOLOGY: Final = Path("/sys/devices/system/cpu")
 
 DEFAULT_THREADS_MAX: Final = 16
-"""More threads barely shorten a round, because its phases take only a few milliseconds."""
+"""Maximum default thread count. More threads barely shorten a round, because its phases take only a
+few milliseconds."""
 
 CORES_TO_SPARE_ONE: Final = 4
-"""With at least this many cores, one is left for the daemon and other users of the machine."""
+"""Minimum number of cores at which one is left free for the daemon and other users of the machine.
+"""
 
 
 def processors(groups: Path = _CGROUP_ROOT, own: Path = _OWN_CGROUPS) -> int:

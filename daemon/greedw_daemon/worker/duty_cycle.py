@@ -76,20 +76,20 @@ class WorkerThrottle:
         self._report(StageReached(stage))
 
 
-# A host with a CPU limit of 50 % gets half the share that it could compute, and waits for the
-# others for the rest of each round. If it is the only node, or all nodes are throttled equally, no
-# node waits. The worker then sleeps before its next computation.
+# A host with a CPU limit of 50 % gets half the share that it could compute, and waits for the other
+# nodes for the rest of each round. If it is the only node, or all nodes are throttled equally, no
+# node waits. The worker then enforces the limit by sleeping before its next computation.
 PAUSED_PERCENT: Final = 5
-"""Duty cycle if all hosts are paused. Rounds must continue, because only rounds inform the others
-that a host is available again."""
+"""Duty cycle, in percent, if all hosts are paused. Rounds must continue, because only rounds inform
+the other nodes that a host is available again."""
 
 TOLERATED_DEBT_US: Final = 250_000
-"""Sleep debt that may be repaid later. Rounds vary in length, and none should wait for a brief
-sleep of one host."""
+"""Required sleep time that may accumulate before the worker sleeps. Rounds vary in length, and no
+round should wait for a brief sleep of one host."""
 
 SLEEP_US_MAX: Final = 10_000_000
 KEEPALIVE_US: Final = 1_000_000
-"""Keepalive interval. A worker that is silent for longer counts as stalled."""
+"""Keepalive interval. It is shorter than the time after which a silent worker counts as stalled."""
 
 
 class DutyCycle:

@@ -25,7 +25,7 @@ _DEQUANTIZED_VECTORS: Final = 2
 """Float copies of the partial sum and the result, with int8 quantization."""
 
 _SOLO_STATES: Final = 2
-"""Private states of the solo trainer, which steps from one into the other."""
+"""Number of private states of the solo trainer: a round reads one and writes the other."""
 
 
 def footprint_bytes(spec: JobSpec) -> int:

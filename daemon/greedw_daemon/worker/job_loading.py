@@ -54,9 +54,9 @@ BeginShare: TypeAlias = Callable[[int, Callable[[], None]], None]
 class OpenedJob:
     """A job that is ready to compute, with its memory and kernels.
 
-    ``add`` writes the sum of a vector and others. ``is_finite`` returns whether all values of a
-    vector are finite. ``waits`` measures the run-queue wait of the compute threads. ``begin_share``
-    is set only for a ``TrajectoryJob``.
+    ``add`` writes the sum of a local vector and a list of other vectors. ``is_finite`` returns
+    whether all values of a vector are finite. ``waits`` measures the run-queue wait of the compute
+    threads. ``begin_share`` is set only for a ``TrajectoryJob``.
     """
 
     spec: JobSpec

@@ -146,7 +146,7 @@ def _exit_on_hangup(channel: socket.socket) -> None:
     poller = select.poll()
     poller.register(channel, select.POLLRDHUP)
     poller.poll()
-    os._exit(0)  # nothing to clean up: the memory is anonymous, and no file is ever open
+    os._exit(0)  # nothing to clean up: the shared memory is anonymous, and the kernel frees it
 
 
 def _configure_resources(resources: WorkerResources) -> str:

@@ -6,8 +6,8 @@ needed. Gradients and states never cross the socket. They are in shared memory, 
 memory file whose descriptor accompanies ``SoloJobFinished``.
 
 The requests and reports for an open job are defined in ``greedw_p2p.executor.requests``. This
-module adds those that are needed before the job is open. ``DataProbed``, ``StepTimed``,
-``JobOpened`` and ``DataRefused`` answer the oldest such request that is still unanswered.
+module adds the messages for starting a worker and opening a job. ``DataProbed``, ``StepTimed``,
+``JobOpened`` and ``DataRefused`` are replies to the oldest request that still awaits one.
 ``Failed`` is the last message of a worker.
 """
 

@@ -24,7 +24,8 @@ from greedw_daemon.worker.shared_memory import (
 from greedw_p2p.reduction.parts import UnitRun
 
 HELD_SLEEP_S: Final = 0.000_5
-"""Polling interval of a worker that has no units left while its share is held open."""
+"""Polling interval of a worker that has no units left while the daemon holds its share open to add
+stolen units."""
 
 
 @dataclass(frozen=True, slots=True)

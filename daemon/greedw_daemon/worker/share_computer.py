@@ -58,7 +58,7 @@ class ShareComputer:
         speculative: SpeculativeRoundRun | None,
         applied_ns: int,
     ) -> None:
-        """Compute a share piece by piece, adding to the partial sum that ``own`` already holds.
+        """Compute a share piece by piece. If it extends an earlier share, add to that partial sum.
 
         Each bucket is added as soon as it is final, so the last piece's buckets are sent one by
         one.
@@ -116,7 +116,10 @@ class ShareComputer:
         return self.opened.is_finite(memory.sums[request.own_vector][location])
 
     def _begin_share(self, request: Compute) -> None:
-        """Start a share. Notify a local SGD job unless this extends a share of this process."""
+        """Start a share, and call a local SGD job's ``begin_share``.
+
+        The call is skipped if the request extends a trajectory that this process has started.
+        """
         self._throttle.begin(request.allowed_percent)
         begin = self.opened.begin_share
         if begin is not None and not (request.extends and self._has_trajectory):

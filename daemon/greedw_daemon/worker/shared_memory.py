@@ -43,11 +43,12 @@ REGION_ALIGNMENT: Final = mmap.PAGESIZE
 """Bytes; regions never share a page or a cache line, and kernels may rely on 64-byte alignment."""
 
 RESULTS_MIN: Final = 3
-"""The incoming result, the accepted result, and the newest committed result."""
+"""Minimum number of result regions: the incoming result, the accepted result, and the newest
+committed result."""
 
 STATE_RESULTS_MIN: Final = 4
-"""Minimum if results may be the states of solo segments. It is one higher, because the worker may
-still be writing an abandoned state."""
+"""Minimum number of result regions if results may be the states of solo segments. It is one higher,
+because the worker may still be writing an abandoned state."""
 
 RESULTS_MAX: Final = ENTRIES_KEPT
 RESULTS_BYTES: Final = 256 * MIB

@@ -99,7 +99,7 @@ class SoloTrainer:
 
     @property
     def has_work(self) -> bool:
-        """Whether a request is pending or another round can be trained ahead of one."""
+        """Whether a request is pending, or another round can be trained before the next request."""
         return self.pending_request is not None or not self._is_paused
 
     def can_continue(self, request: TrainSegment) -> bool:

@@ -168,7 +168,7 @@ class SpeculativeRoundRun:
             self.reported_buckets = len(self._final)
 
     def _poll_requests(self) -> None:
-        """Handle queued requests without blocking. Those after the confirmation stay queued."""
+        """Handle queued requests without blocking, and stop after the confirming request."""
         while self.confirmed_request is None and (request := self._inbox.poll()) is not None:
             self._handle_request(request)
 

@@ -23,7 +23,7 @@ Row = list[str]
 
 
 class NumberFormat(NamedTuple):
-    """A number format: the decimal point and the thousands separator."""
+    """The separator characters of a locale's numbers. An empty string means no separator."""
 
     point: str = "."
     group: str = ""

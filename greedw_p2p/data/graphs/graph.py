@@ -168,7 +168,7 @@ def _digest_of(names: Sequence[str], *arrays: NDArray[np.int64] | Sources) -> Co
 def graph_facts(data_dir: str, *, undirected: bool = False) -> GraphFacts:
     """Read and validate a graph, including any weights, and return its properties.
 
-    The digest is that of a job that does not use the weights.
+    The digest matches a job that runs on this graph without ``--weighted``.
 
     Args:
         data_dir: the path of the file, as a string; empty for the embedded graph.

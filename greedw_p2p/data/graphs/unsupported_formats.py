@@ -1,4 +1,4 @@
-"""Recognize unsupported graph formats from their first lines, and reject them by name."""
+"""Detection of unsupported graph formats, with errors that say how to convert the file."""
 
 import re
 from collections.abc import Sequence
@@ -47,7 +47,7 @@ _FORMATS: Final = tuple(
         (
             r"\A\s*(?:<[^>\s]+>|_:\S+)\s+<[^>\s]+>\s+\S.*\.\s*$",
             "a file of RDF triples",
-            f"{_EDGE_LIST_HINT}; move the predicate after them, or remove it",
+            f"{_EDGE_LIST_HINT}; move the predicate to the third column, or remove it",
         ),
     )
 )
@@ -61,7 +61,7 @@ _ADJACENCY_HINT: Final = (
     " create_using=networkx.DiGraph), EDGES, data=False)"
 )
 _COLUMNS_MAX: Final = 10
-"""Maximum plausible number of columns of an edge. A wider numeric table is a matrix."""
+"""Maximum plausible number of columns in an edge list. A wider numeric table is a matrix."""
 
 _TOKENS: Final = re.compile(r"[\s,;:|]+")
 
@@ -77,7 +77,8 @@ def reject_unsupported(name: str, rows: Sequence[str]) -> None:
     """Reject rows that are in a known but unsupported graph format.
 
     Raises:
-        DataSetError: names the file and the format, and says how to convert it.
+        DataSetError: the format is unsupported. The error names the file and the format, and says
+            how to convert the file.
     """
     text = "\n".join([*rows, ""])
     for pattern, description, hint in _FORMATS:

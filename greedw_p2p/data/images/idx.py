@@ -24,8 +24,8 @@ CONTENT_BYTES_MAX: Final = 1024 * MIB
 MiB."""
 
 _DEFLATE_RATIO_MAX: Final = 1032
-"""Maximum compression ratio of deflate. A header that declares more is rejected without reading the
-body."""
+"""Maximum compression ratio of deflate. If the declared size implies a higher ratio, the file is
+rejected without reading its body."""
 
 _UNSIGNED_BYTE: Final = 0x08
 _GZIP_MAGIC: Final = b"\x1f\x8b"

@@ -149,7 +149,8 @@ def _find(
 ) -> Traversable:
     """Return the first regular file among the alternative names of the same content.
 
-    Some archive tools extract each file into its own directory, which has one of these names.
+    Some archive tools extract each file into a subdirectory that is named like the file, so such
+    subdirectories are searched too.
     """
     names = [
         f"{name}{part}-{content_kind}{separator}{form}-ubyte{suffix}"

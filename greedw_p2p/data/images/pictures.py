@@ -64,7 +64,7 @@ class Picture:
 
 
 def read_picture(path: Path) -> Picture | None:
-    """Read an image; return None if neither the content nor the extension is an image's.
+    """Read an image file; return None if neither its content nor its extension marks it as one.
 
     Raises:
         DataSetError: the file is unreadable, corrupt, far too large, or blank.

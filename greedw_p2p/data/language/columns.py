@@ -260,7 +260,10 @@ def _columns_from_header(rows: list[Row], notes: Notes) -> TextColumns | None:
 
 
 def _columns_from_content(table: Table, notes: Notes) -> TextColumns:
-    """Identify the labels in two unnamed columns: they are shorter and have fewer values."""
+    """Identify the label column among two unnamed columns.
+
+    The first column holds the labels, unless the second is shorter and has fewer distinct values.
+    """
     label = 0
     labels, longer = _column_stats(table, label)
     if longer > 0:
@@ -281,7 +284,7 @@ def _header_note(number: int, row: list[str]) -> str:
 
 
 def _column_stats(table: Table, column: int) -> tuple[Counter[str], int]:
-    """Return a column's value counts, and how many more characters it has than the other."""
+    """Return a column's value counts, and its total length minus the other column's length."""
     times, longer = Counter[str](), 0
     for _, row in table.rows():
         if len(row) >= LABEL_AND_TEXT:
@@ -303,7 +306,10 @@ def _is_header(row: list[str], label: int, labels: Counter[str]) -> bool:
 
 
 def _find(row: list[str], common_names: tuple[str, ...]) -> int | None:
-    """Return the column with a common name, or the only one ending in it (review_text)."""
+    """Return the index of the column that has one of ``common_names``, or None.
+
+    Without an exact match, use the only column whose name ends in one, such as review_text.
+    """
     names = [normalize_column_name(cell) for cell in row]
     found = next((names.index(name) for name in common_names if name in names), None)
     if found is not None:

@@ -158,7 +158,7 @@ class _Texts:
 
 
 class _Reader:
-    """Assigner of indices to the words and labels of one or more files."""
+    """Tokenizer of one or more files, which assigns an index to each word and label."""
 
     def __init__(self) -> None:
         self.labels = dict[str, int]()
@@ -251,7 +251,7 @@ def read_new_texts(
 
 
 def find_new_texts(file: Traversable) -> tuple[int, ContentDigest]:
-    """Return the number of texts to classify and their digest; 0 if the file has labels.
+    """Return the number of texts to classify, and their digest. The number is 0 for labeled data.
 
     A table with a label column counts as labeled even if it cannot be read as labeled data.
 
@@ -259,7 +259,7 @@ def find_new_texts(file: Traversable) -> tuple[int, ContentDigest]:
         DataSetError: the file is malformed; the message names the file and line.
     """
     table = Table(file, [])
-    looks_labelled = has_label_column(table)  # first: the next call may change the separator
+    looks_labelled = has_label_column(table)  # before the separator is changed below
     columns = inference_columns_of(table, (), [])
     is_labelled = columns.label is not None or (
         looks_labelled and (not columns.header_line or columns.needed == LABEL_AND_TEXT)

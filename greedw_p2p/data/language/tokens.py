@@ -21,8 +21,8 @@ FIRST_WORD: Final = 2
 
 _WORD: Final = "[a-z0-9\u00c0-\u1fff\u2070-\U0010ffff]"
 _TOKENS: Final = (
-    # Split contractions, whose parts have their own meaning: "isn't" -> "is n't", "it's" -> "it
-    # 's".
+    # Split contractions, whose parts have their own meaning. For example, "isn't" becomes the
+    # tokens "is" and "n't".
     rf"{_WORD}+?(?=n't(?!{_WORD}))|n't(?!{_WORD})|'(?:s|m|d|re|ve|ll)(?!{_WORD})"
     rf"|{_WORD}+|[!-/:-@\[-`{{-~\u00a1-\u00bf\u2010-\u205e]"
 )

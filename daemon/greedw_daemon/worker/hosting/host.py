@@ -92,7 +92,8 @@ HANG_UP_GRACE_S: Final = 1.0
 nothing to clean up, and ignores the signals that a service manager sends to the whole service."""
 
 REAP_TIMEOUT_S: Final = 10.0
-"""Only a process that is stuck in the kernel survives SIGKILL this long. It is left to init."""
+"""Time to wait for the exit after SIGKILL. Only a process that is stuck in the kernel survives this
+long, and it is left to init."""
 
 STDERR_TAIL_BYTES_MAX: Final = 4 * KIB
 STDERR_TAIL_LINES_MAX: Final = 20
@@ -138,7 +139,7 @@ class Worker:
         """Whether the job's code raised an exception, which another worker would raise too."""
 
         self.note = ""
-        """Notice about this machine for the job's user, worded to follow the machine's name."""
+        """Warning about this machine for the job's user, worded to follow the machine's name."""
 
         self._job = job
         self._listener = listener
@@ -154,8 +155,8 @@ class Worker:
 
         self._output = WorkerOutput(job, on_line=listener.on_output)
         self._kill_timer: asyncio.TimerHandle | None = None
-        # ``opened`` undoes the earlier steps if a later one fails. ``child_ends`` closes the
-        # child's ends.
+        # ``opened`` undoes the earlier steps if a later one fails. ``child_ends`` closes this
+        # process's copies of the child's socket and pipe ends.
         with ExitStack() as opened, ExitStack() as child_ends:
             self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             opened.callback(self._channel.close)
@@ -470,7 +471,7 @@ class Worker:
         return True
 
     def _reap(self) -> None:
-        """Drain and release an exited process, and report its exit. No other method does this."""
+        """Drain and release an exited process, and report its exit. Only this method reaps."""
         if self._is_reaped or self._process.poll() is None:
             return
         for descriptor in (self._channel.fileno(), self._stderr, self._pidfd):

@@ -89,7 +89,7 @@ class JobMemory:
         return self._mapped().states[copy].data
 
     def close(self) -> None:
-        """Release the memory, which is freed with its last user. Idempotent."""
+        """Release the memory, which is freed once no process maps it. Idempotent."""
         self._shared = None
         if not self._is_closed:
             self._is_closed = True

@@ -61,10 +61,10 @@ class ProcessExit:
 def worker_environment(
     threads: int, resources: WorkerResources | None = None, daemon: Mapping[str, str] = os.environ
 ) -> dict[str, str]:
-    """Return the environment of a worker whose BLAS and numba use at most ``threads``.
+    """Return a worker's environment, which limits BLAS and numba to ``threads`` threads.
 
     The hash seed is fixed, so that sets of strings have the same order in all workers: a program
-    may number its words by iterating over one. Output is unbuffered, because workers exit without
+    may number its words by iterating over a set. Output is unbuffered, because workers exit without
     flushing.
     """
     environment = {name: v for name, v in daemon.items() if name not in _SERVICE_VARIABLES}
@@ -121,7 +121,7 @@ def _requirement() -> str:
         return str(directory)
     try:
         found = distribution(DISTRIBUTION)
-    except PackageNotFoundError:  # an installation is replacing it
+    except PackageNotFoundError:  # an upgrade is replacing the package
         return DISTRIBUTION
     # direct_url.json (PEP 610) records where pip found the package, unless that was an index.
     url = urlsplit(str(json.loads(found.read_text("direct_url.json") or "{}").get("url", "")))

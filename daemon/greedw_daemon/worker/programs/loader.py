@@ -76,7 +76,8 @@ class Loader:
         """Return a requested micro-batch, discarding the earlier replies.
 
         Raises:
-            LoaderError: the loader failed to read it, exited, or took over ``timeout_s`` for one.
+            LoaderError: the loader failed to read the micro-batch, exited, or took over
+                ``timeout_s`` for a reply.
         """
         try:
             while (reply := self._next_reply(timeout_s))[0] != part:

@@ -30,13 +30,14 @@ _TIMEOUT_FACTOR: Final = 5
 this multiple of the worker's own slowest read."""
 
 _CHECK_INTERVAL: Final = 4
-"""Micro-batches between two checks of whether another loader is worthwhile. Each loader adds two,
-because all loaders may finish simultaneously."""
+"""Number of micro-batches between two checks of whether another loader is worthwhile. Each running
+loader lengthens the interval by two, because all loaders may finish simultaneously."""
 
 _WAIT_FRACTION_MIN: Final = 0.05
 _WAIT_NS_MIN: Final = 1_000_000
-"""Another loader is worthwhile if the wait for samples exceeds this fraction of the time, and also
-the time to transfer a micro-batch. The longest wait is excluded as a possible outlier."""
+"""Another loader is worthwhile if the wait for samples exceeds ``_WAIT_FRACTION_MIN`` of the time,
+and its mean exceeds ``_WAIT_NS_MIN``, the time to transfer a micro-batch. The longest wait is
+excluded as a possible outlier."""
 
 
 class LoaderPool:
@@ -54,7 +55,7 @@ class LoaderPool:
     def batches(
         self, requested: Sequence[MicroBatch], upcoming: Iterable[MicroBatch]
     ) -> Iterator[Batch]:
-        """Yield the wanted micro-batches in order, while loaders prefetch the following ones."""
+        """Yield the requested micro-batches in order, while loaders prefetch the following ones."""
         coming = [*requested, *islice(upcoming, _DEPTH * self._max_loaders)]
         for position, part in enumerate(requested):
             started_ns = time.perf_counter_ns()

@@ -41,7 +41,7 @@ def check_micro_batch(
     """Refuse a job whose micro-batches are too large, extrapolating from a few samples.
 
     Raises:
-        ProgramError: they are too large. The message has the needed and the free memory.
+        ProgramError: a micro-batch is too large. The message has the needed and the free memory.
     """
     micro_batch_size = spec.micro_batch_size if spec.local is None else spec.local.micro_batch_size
     whole = min(micro_batch_size, spec.batch, spec.samples)
