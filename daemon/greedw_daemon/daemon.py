@@ -114,7 +114,7 @@ class Daemon:
         self._bound: Address | None = None
         self._address: Address | None = None
         self._listening: dict[str, str] = {}
-        """The bound addresses, as fields of the events from which the next run reads its ports."""
+        """The bound addresses. Recorded in events, so that the next run can reuse the ports."""
 
         self._follows_upgrade = False
         self._runtime: NodeRuntime | None = None
@@ -325,12 +325,12 @@ class Daemon:
             raise
 
     async def _start_next_incarnation(self, runtime: "NodeRuntime") -> None:
-        """Replace an incarnation that gave up its votes with a new one; calls stay available."""
+        """Replace an ended incarnation with a new one; control calls stay available."""
         async with self._keeper.changing():
             if runtime is not self._runtime:
                 return
             await runtime.close()
-            self._keeper.check()  # the new incarnation starts from these files
+            self._keeper.check()  # the new incarnation reads the state files
             if not self._ending.is_requested:
                 await self._start_incarnation()
 

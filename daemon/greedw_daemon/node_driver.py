@@ -99,7 +99,7 @@ class NodeDriver:
         Raises:
             StateDirError: the write failed.
         """
-        if self._durable is None or self._is_persisting:  # the write in progress restores it
+        if self._durable is None or self._is_persisting:  # the write in progress restores the file
             return False
         self._directory.write_consensus_state(self._durable)
         return True

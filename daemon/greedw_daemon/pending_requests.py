@@ -10,7 +10,7 @@ from greedw_p2p.node.events import Event
 from greedw_p2p.wire.messages import RequestFault
 
 REQUEST_S: Final = 60.0
-"""Timeout of a request within the cluster, which has to wait for the round in progress."""
+"""Timeout of a request to the cluster, which may have to wait for the round in progress."""
 
 
 SEE_STATUS: Final = "greedw status shows the state of the cluster"

@@ -339,7 +339,7 @@ class NodeRuntime:
         """Stop this incarnation's jobs, connections and tasks."""
         if self._closing is None:
             self._closing = asyncio.ensure_future(self._close())
-        # Shutdown must continue even if the first caller is cancelled.
+        # Shutdown must continue even if the first caller is canceled.
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
@@ -485,13 +485,13 @@ class NodeRuntime:
         self.post(events.VersionDiffers(node, version, name))
 
     def identity_conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
-        """Report a duplicate node identity; ``is_mine`` means that it is this node's."""
+        """Report a duplicate node identity; ``is_mine`` is true if this node's is duplicated."""
         self._alarm.conflict(peer, reason, is_mine=is_mine)
 
     def message_received(
         self, sender: MemberId, lineage: LineageId, message: ControlMessage
     ) -> None:
-        """Post a control message, preceded by the kernel's delivery rate for a probe reply."""
+        """Post a control message. For a probe reply, post the kernel's delivery rate first."""
         if isinstance(message, ProbeTiming):
             info = self.mesh.tcp_info(sender.node)
             if info is not None:
@@ -521,7 +521,7 @@ class NodeRuntime:
         self._send_content(to, message, b"")
 
     def announce(self, message: JobExpected, without: Collection[str]) -> None:
-        """Announce a job submitted on this node to the peers that it does not exclude."""
+        """Announce a job submitted on this node to all peers except those in ``without``."""
         for member in self.mesh.members():
             if member.node not in without:
                 self._send_content(member.id, message)

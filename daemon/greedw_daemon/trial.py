@@ -16,10 +16,10 @@ from greedw_daemon.upgrading.installation import installed_build
 from greedw_p2p.wire.messages import PROTOCOL_VERSION
 
 NICENESS: Final = 4
-"""Niceness that gives the trial a third of a core next to the job.
+"""Niceness that gives the trial a third of a core that it shares with the job.
 
-At 10 it would get a tenth, which was too little to compile the kernels before the trial's timeout.
-The job loses the same CPU time either way.
+At niceness 10 the trial would get a tenth, which is too little to compile the kernels before its
+timeout. The job loses the same CPU time either way.
 """
 
 

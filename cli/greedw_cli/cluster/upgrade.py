@@ -47,7 +47,11 @@ _READINESS_LABELS: Final = {
 
 
 class _UpgradeResponse(msgspec.Struct, frozen=True):
-    """The daemon's response to the ``upgrade`` call; ``after`` is None if nothing restarts."""
+    """The daemon's response to the ``upgrade`` call.
+
+    ``after`` is the index of the log entry after which the daemons restart, or None if they do not
+    restart.
+    """
 
     target: str
     machines: tuple[MemberBuild, ...]
@@ -159,7 +163,7 @@ def _state_of(machine: MemberBuild) -> str:
     if machine.running == machine.installed:
         return f"runs {machine.running}"
     text = f"runs {machine.running}, has {machine.installed}"
-    # The command's error lists the failures of broken machines, each distinct one once.
+    # Omit the failure of a broken machine: the command's error lists each distinct failure once.
     if machine.failure and machine.readiness is not Readiness.BROKEN:
         return f"{text}: {_READINESS_LABELS[Readiness.BROKEN]}: {machine.failure}"
     return f"{text}: {_READINESS_LABELS[machine.readiness]}"

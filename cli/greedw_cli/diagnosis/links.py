@@ -156,7 +156,7 @@ def port_finding(
 def _closed_finding(
     address: str, port: int, refused: list[str], reached: list[str], *, has_open_member: bool
 ) -> Finding:
-    """Explain the effect of peers being unable to connect to this machine, and the fix."""
+    """Return the finding for a port that peers cannot connect to, with its effect and fix."""
     to_open = (
         f"open TCP port {port} here (ufw allow {port}/tcp) and forward it to this machine in the "
         "router; or advertise another address: greedwd --advertise"

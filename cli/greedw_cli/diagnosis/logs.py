@@ -36,7 +36,7 @@ def logs(
     greedw events shows what happened in the cluster, in less detail.
     """
     directory = chosen_state_dir(context, state_dir)
-    # Makes no control call, because the log is needed most when the daemon hangs.
+    # Make no control call, because the log is needed most when the daemon hangs.
     if WaitingClient(directory, CALL_TIMEOUT_S).is_running():
         command = daemon_log_command(int((directory / LOCK).read_text(encoding="ascii")))
     else:

@@ -24,7 +24,7 @@ EMBEDDED: Final = {"digits": MNIST_2NN, "definitions": TEXT_CNN, "graph": PAGERA
 
 _LIBRARIES: Final = ("numpy", "numba", "msgspec", "uvloop")
 _WARN_BELOW_BYTES: Final = 1024 * MIB
-"""Free space below which doctor warns: enough for several jobs' checkpoints and other writers."""
+"""Free space below which doctor warns: enough for several jobs' checkpoints and other files."""
 
 _FAIL_BELOW_BYTES: Final = 64 * MIB
 _STEPS: Final = 50
@@ -98,7 +98,7 @@ def evaluate_kernels(result: KernelTrialResult) -> Iterator[Finding]:
     else:
         yield warn(
             "processor",
-            f"{throughput}; it has no fused multiply-add, so models use plain numpy",
+            f"{throughput}; the CPU has no fused multiply-add, so models use plain numpy",
             "a virtual machine may hide this feature: configure it to use the host's CPU type",
         )
     if result.cache:

@@ -101,7 +101,7 @@ def paths(context: typer.Context, *, as_json: AsJson = False, state_dir: StateDi
 
 
 def _warnings(settings: Settings) -> Iterator[str]:
-    """Warn about addresses that this machine lacks; the file may be meant for another one."""
+    """Warn about addresses that this machine lacks; the file may be for another machine."""
     for name, address in (("listen", settings.listen), ("metrics-listen", settings.metrics_listen)):
         if address is not None and not is_local_address(address[0]):
             yield (

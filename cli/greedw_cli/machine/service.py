@@ -198,7 +198,7 @@ def plan_with_page(
 
 
 def inaccessible_reason(path: Path) -> str:
-    """Return why the system unit cannot read a file, or "" if it can."""
+    """Return why the system unit cannot read a file, or "" if the file is readable."""
     for place in (path.absolute(), path.resolve()):
         for hidden in _HIDDEN:
             if place.is_relative_to(hidden):

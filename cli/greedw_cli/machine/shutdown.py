@@ -45,7 +45,7 @@ def shutdown(context: typer.Context, *, state_dir: StateDir = None) -> None:
 
 
 def consequences(before: dict[str, Any]) -> list[str]:
-    """Describe the effects of a shutdown, given the daemon's status before it."""
+    """Describe the effects of a shutdown, given the daemon's prior status."""
     if before.get("state") not in {NodeState.MEMBER, NodeState.FROZEN}:
         return []
     others = [

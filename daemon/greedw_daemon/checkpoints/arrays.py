@@ -52,7 +52,7 @@ def _header_entry(array: StateArray, start: int) -> _HeaderEntry:
 def to_safetensors(
     state: memoryview, arrays: tuple[StateArray, ...], metadata: dict[str, str]
 ) -> list[memoryview]:
-    """Return the file's content as buffers, with ``metadata`` as metadata (see ``read_metadata``).
+    """Return a safetensors file's content as buffers, with ``metadata`` in its header.
 
     Raises:
         CheckpointError: the arrays overlap, exceed the state, or leave nonzero bytes uncovered.

@@ -36,7 +36,7 @@ class Format(StrEnum):
 
     @property
     def is_table(self) -> bool:
-        """Return whether the format is a table of ranks."""
+        """Whether the format is a table of ranks."""
         return self in {Format.TSV, Format.CSV}
 
 

@@ -93,6 +93,6 @@ def ranking_of(spec: JobSpec, state: bytearray) -> Ranking:
     """Extract the ranking from a state returned by ``CheckpointStore.load``."""
     arrays = named_arrays(memoryview(state), state_arrays(spec))
     ranks, nodes = arrays["ranks"], arrays["ids"]
-    # Nodes are in ascending order, and a stable sort keeps it among equal ranks.
+    # Nodes are in ascending order, and a stable sort keeps that order among equal ranks.
     order = np.argsort(-ranks, kind="stable")
     return Ranking(nodes[order], ranks[order] / ranks.sum())

@@ -109,7 +109,7 @@ class StoredCheckpoint:
 
     @property
     def is_provisional(self) -> bool:
-        """Whether this is a provisional result, which the members had not yet agreed on."""
+        """Whether this is a provisional result, which the log had not committed when written."""
         return self.checkpoint.lineage == NO_LINEAGE
 
     @property
@@ -280,7 +280,7 @@ class CheckpointStore:
         return None if text is None else decode_labels(text)
 
     def baselines(self) -> dict[JobId, MajorityBaseline]:
-        """Return the known guessing baselines of the jobs that have checkpoints on this node."""
+        """Return the known majority-class baselines of the jobs with checkpoints on this node."""
         found: dict[JobId, MajorityBaseline] = {}
         for job in self.jobs():
             text = self._previous_labels(self.root / job)
@@ -327,7 +327,9 @@ class CheckpointStore:
         A machine that fetches a job's final state may not have the job's data set anymore.
         """
         for stored in _readable(directory)[:1]:
-            with contextlib.suppress(CheckpointError):  # damaged; write the next one without it
+            with contextlib.suppress(
+                CheckpointError
+            ):  # if damaged, write the next checkpoint without labels
                 return read_metadata(stored.path / STATE).get(_LABELS_KEY, "")
         return ""
 

@@ -63,7 +63,8 @@ class CheckpointWriter:
     ) -> None:
         """Start writing a checkpoint, or queue it behind the write in progress.
 
-        It supersedes a waiting checkpoint, unless that is the final one of its job.
+        The checkpoint supersedes the last queued one, unless the queued one is a job's final
+        checkpoint.
         """
         replaces: tuple[EntryIndex, ...] = ()
         if self._waiting and not self._waiting[-1].is_final:

@@ -35,7 +35,7 @@ WRONG_GUESSES_MAX: Final = 5
 
 UNKNOWN_MAX: Final = 20
 UNKNOWN_WINDOW_S: Final = 60
-"""Rate limit window: after ``UNKNOWN_MAX`` requests with unknown ids, all requests are refused."""
+"""After ``UNKNOWN_MAX`` requests with unknown ids within this window, all requests are refused."""
 
 RETRY_WINDOW_S: Final = 60.0
 """Time after a redemption in which a node may retry, even if no invitation has uses left."""
@@ -63,7 +63,7 @@ def steady_clock() -> Callable[[], float]:
 
 
 class InviteStore:
-    """The invitations of one node. Every change is written to disk before it takes effect."""
+    """The invitations of one node. Changes are written to disk before a call returns."""
 
     def __init__(
         self,
@@ -167,7 +167,7 @@ class InviteStore:
         return None
 
     def is_open(self) -> bool:
-        """Return whether any invitation can be redeemed, including by a recent node's retry."""
+        """Return whether any invitation can be redeemed, counting retries of a recent join."""
         now_s = self.now_s()
         return any(
             invite.expires_s > now_s

@@ -102,7 +102,7 @@ async def redeem(
 
 
 async def _diagnose(address: Address, error: PeerError, *, is_secured: bool) -> None:
-    """Probe a peer that closed the connection, because neither TLS nor TCP gives a reason.
+    """Probe a peer to learn why it closed the connection, which TLS and TCP do not report.
 
     Raises:
         DaemonError: the failure is permanent, so retrying is pointless.

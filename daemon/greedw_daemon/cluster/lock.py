@@ -158,7 +158,7 @@ def remote_holder_error(directory: Path) -> StateDirError | None:
 
 
 def _acquire(descriptor: int, directory: Path, kind: int = fcntl.LOCK_EX) -> None:
-    """Acquire the lock or raise an error that names the holder; retry if it seems remote."""
+    """Acquire the lock or raise an error that names the holder; retry if the holder is remote."""
     deadline_s = time.monotonic() + _REMOTE_CONFIRM_S
     while True:
         try:

@@ -53,22 +53,22 @@ class Registrar:
         try:
             refused = self._verify_request(hello, request, challenge, is_secured=stream.is_secured)
             is_private = stream.is_secured or stream.is_local
-            handle_join = refused or accepted(self._certify(request) if is_private else None)
+            response = refused or accepted(self._certify(request) if is_private else None)
         except StateDirError as error:
             self._feed.record(Severity.ERROR, "invitation could not be used up", reason=str(error))
-            handle_join = Refused(RefusalCode.BUSY, "it cannot write its state directory")
+            response = Refused(RefusalCode.BUSY, "it cannot write its state directory")
         name, address = hello.member.name, stream.peer_name
-        if isinstance(handle_join, Refused):
+        if isinstance(response, Refused):
             self._feed.record(
                 Severity.WARNING,
                 "invitation refused",
                 peer=name,
                 address=address,
-                reason=handle_join.reason,
+                reason=response.reason,
             )
         else:
             self._feed.record(Severity.INFO, "invitation redeemed", peer=name, address=address)
-        await stream.finish(handle_join)
+        await stream.finish(response)
 
     def _verify_request(
         self, hello: Hello, request: JoinRequest, challenge: bytes, *, is_secured: bool

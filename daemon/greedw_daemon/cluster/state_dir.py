@@ -16,13 +16,13 @@ The directory has mode 0700 and its files have mode 0600::
     history         the jobs that this node has seen and their audit trails, with a checksum
     invites.json    issued invitations: hashes of their secrets, remaining uses, expiry
     evicted.json    nodes that were evicted from the cluster
-    consent.json    permission to run other members' programs (``configuration.consent``)
-    events.jsonl    the event feed's history (``events.record``)
+    consent.json    permission to run other members' programs (``program_permission.py``)
+    events.jsonl    the event feed's history (``events.event_file``)
     web.secret      the secret in the URL of ``greedw web``; web.pem is its certificate
     control.sock    the control socket of the running daemon
     checkpoints     job checkpoints (package ``checkpoints``)
     data            job data fetched from other members (``datasets.store``)
-    programs        the user programs of these jobs, by digest (``jobs.programs``)
+    programs        the users' programs of jobs, by digest (``programs.files``)
 
 Files are replaced atomically: write a temporary file, sync it, rename it, and sync the directory. A
 crash therefore leaves either the old or the new content.

@@ -71,7 +71,7 @@ def save_last_start(
         before = read_file(path)
         if before != data and (before is not None or address != _EMPTY):
             write_file(path, data)
-    except StateDirError as error:  # not a reason to keep a member out of its cluster
+    except StateDirError as error:  # a failed write must not keep a member out of its cluster
         log.warning("address not remembered for the next start", reason=str(error), hint=error.hint)
 
 

@@ -23,7 +23,7 @@ log = get_logger()
 
 
 class ProgramPolicy(StrEnum):
-    """Programs that a machine runs: only those started on it, or also other members'."""
+    """Programs that a machine runs: only those started on it, or those of any member."""
 
     OWN = "own"
     MEMBERS = "members"

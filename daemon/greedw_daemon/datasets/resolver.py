@@ -57,7 +57,7 @@ PAUSE_FACTOR: Final = 3
 pauses, rounds took 50% longer on 100 Mbit/s links."""
 
 PAUSE_S_MAX: Final = 10.0
-"""Maximum pause. A part that would call for a longer one came from an unhealthy holder."""
+"""Maximum pause. Only an unhealthy holder sends a part slowly enough to exceed it."""
 
 CLEAN_EVERY_US: Final = 3_600_000_000
 

@@ -57,7 +57,7 @@ class _ServedDataSet:
 
 
 class DataServer:
-    """Server for requests for the data sets of local jobs."""
+    """Answers members' requests for the data sets of local jobs."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
@@ -133,7 +133,7 @@ class DataServer:
 
 
 def _read_pieces(file: _File | None, requests: Sequence[GetBytes]) -> list[tuple[int, bytes]]:
-    """Return the file size and the piece for each request; size 0 if it is gone or changed.
+    """Return the file size and the piece for each request; size 0 if the file is gone or changed.
 
     Adjacent pieces are read with one system call, because after each call the thread may have to
     wait for a busy event loop to release the GIL.

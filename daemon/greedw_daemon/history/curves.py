@@ -21,19 +21,18 @@ POINTS_MAX: Final = 500
 """Maximum number of points per curve. A screen cannot resolve more."""
 
 DOWNSAMPLING_FACTOR: Final = 3
-"""Downsampling factor. Points are merged into intervals of which ``POINTS_MAX`` /
-``DOWNSAMPLING_FACTOR`` cover the job's duration. At most twice that many points remain, which
-leaves room for new ones."""
+"""Downsampling merges points into intervals of ``DOWNSAMPLING_FACTOR / POINTS_MAX`` of the job's
+duration. At most twice as many points as intervals remain, which leaves room for new ones."""
 
 
 class Point(msgspec.Struct, gc=False):
-    """Aggregate of consecutive rounds or evaluations.
+    """Aggregate of consecutive rounds or evaluations. The field names are stored in files.
 
-    The first one ended at ``begin_s`` with ``begun`` rounds completed, and the last one at
-    ``end_s`` with ``round`` completed. ``samples`` and ``total`` are sums over the ``count``
-    values. ``measured_s`` and ``measuring_s`` are the job's cumulative evaluation time at the start
-    and at the end of the interval. ``total`` is a weighted sum, and ``weight`` is the sum of its
-    weights. Older files lack ``weight``, and their values have weight 1.
+    The first value was recorded at ``begin_s`` after round ``begun``, and the last at ``end_s``
+    after round ``round``. ``samples`` is the total number of samples behind the ``count`` values.
+    ``total`` is the weighted sum of the values, and ``weight`` is the sum of their weights. Older
+    files lack ``weight``, and their values have weight 1. ``measured_s`` and ``measuring_s`` are
+    the job's cumulative evaluation time at the start and at the end of the interval.
     """
 
     begin_s: float
@@ -124,7 +123,7 @@ class JobCurves(msgspec.Struct):
     accuracy: Curve = msgspec.field(default_factory=Curve)
     held_out: Curve = msgspec.field(default_factory=Curve)
     measured_s: float = 0.0
-    """Total evaluation time. Each evaluation counts from the preceding round or evaluation."""
+    """Total evaluation time. Each evaluation is timed from the preceding round or evaluation."""
 
     @classmethod
     def read(cls, path: Path) -> Self:

@@ -70,7 +70,7 @@ class JobHistoryStore:
             del self._data_descriptions[next(iter(self._data_descriptions))]
 
     def data_description(self, job: JobId) -> list[str]:
-        """Return the description of a job's data, or nothing if it was submitted elsewhere."""
+        """Return the description of a job's data; empty if the job was submitted elsewhere."""
         found = self._data_descriptions.get(job)
         return [] if found is None else list(found.lines)
 

@@ -130,13 +130,13 @@ class MetricsLog:
                 ),
             )
 
-    async def write_provisional(self, report: SoloJobFinished, on_commit: int) -> None:
-        """Write the rounds of a provisional result that follow round ``on_commit``."""
+    async def write_provisional(self, report: SoloJobFinished, committed_rounds: int) -> None:
+        """Write a provisional result's rounds, except the first ``committed_rounds``."""
         job, time_s = report.job, self._wall_s()
         start_s = max(time_s - report.compute_us / 1e6, self._last_commit_s or 0.0)
         self.complete_jobs.add(job.spec.id)
         lines = _segment_lines(report, job, time_s, start_s, unpack_floats(report.weights))
-        self._add(job, (line for line in lines if line.round > on_commit))
+        self._add(job, (line for line in lines if line.round > committed_rounds))
         await self.flush()
 
     def _add(self, job: JobState, lines: Iterable[_Line]) -> None:
@@ -270,7 +270,7 @@ def _segment_lines(
 
 def _evaluation_line(evaluation: Evaluation, spec: JobSpec, time_s: float) -> EvaluationMetrics:
     """Return the metrics line for an evaluation."""
-    rounds_done, tally = evaluation.rounds_done, evaluation.tally
-    epoch, counts = rounds_done / spec.rounds_per_epoch, (tally.weight or None, tally.skipped)
-    score = tally.mean_loss, tally.correct / max(tally.samples, 1)
-    return EvaluationMetrics(time_s, rounds_done, epoch, tally.samples, *score, *counts)
+    rounds_done, metrics = evaluation.rounds_done, evaluation.tally
+    epoch, counts = rounds_done / spec.rounds_per_epoch, (metrics.weight or None, metrics.skipped)
+    score = metrics.mean_loss, metrics.correct / max(metrics.samples, 1)
+    return EvaluationMetrics(time_s, rounds_done, epoch, metrics.samples, *score, *counts)

@@ -14,7 +14,7 @@ from greedw_p2p.log.entry import Entry, unpack_floats
 from greedw_p2p.view import RoundReport
 
 TIME_WINDOW_ROUNDS: Final = 32
-"""Number of rounds in the time breakdown. A single round may have hit a busy machine."""
+"""Number of rounds in the time breakdown. A briefly busy machine can distort a single round."""
 
 
 class TimeBreakdown(msgspec.Struct, frozen=True):
@@ -68,7 +68,8 @@ LOSS_WINDOW_MIN: Final = 16
 """Minimum window of the mean, in rounds, for jobs with shorter epochs."""
 
 LOSS_WINDOW_MAX: Final = 64
-"""Maximum window of the mean, in rounds. Beyond it, lag matters more than omitted samples."""
+"""Maximum window of the mean, in rounds. With longer epochs, the lag of a whole epoch would distort
+the mean more than omitting some samples does."""
 
 TREND_SPANS: Final = 3
 """Length of the trend's window, as a multiple of the mean's window."""
@@ -144,12 +145,12 @@ class RoundTotals(msgspec.Struct, dict=True):
 
     ``samples`` covers all nodes. The times and ``sent_bytes`` are this node's own, for rounds and
     evaluations, taken from its reports, which are committed one entry later. ``transfer_us`` is the
-    time from the end of its computation to the last byte of the result, and ``wait_us`` is the part
-    of that time before anything arrived.
+    time from the end of the node's computation to the last byte of the result, and ``wait_us`` is
+    the part of that time before anything arrived.
 
-    ``work`` (for all nodes) and ``losses`` (per job) are averages over recent rounds for display,
-    since a single round is noisy. ``snapshot`` computes them on demand, because rounds can be
-    milliseconds apart and the status is read far less often.
+    ``work`` (the time breakdown of all nodes) and ``losses`` (per job) are averages over recent
+    rounds for display, since a single round is noisy. ``snapshot`` computes them on demand, because
+    rounds can be milliseconds apart and the status is read far less often.
     """
 
     rounds: int = 0

@@ -123,10 +123,7 @@ class ActiveJob:
 
     @property
     def progress(self) -> int:
-        """Progress counter.
-
-        It grows with worker reports and during computations not yet overdue.
-        """
+        """Counter that grows with worker reports and while a computation is not yet overdue."""
         return self._executor.progress
 
     # -- start and stop ------------------------------------------------------------------------
@@ -146,11 +143,11 @@ class ActiveJob:
     def preload(self, kind: str) -> None:
         """Start the worker before the spec is known. Errors are ignored and recur in ``load``."""
 
-        async def begin_attempt() -> None:
+        async def start_worker() -> None:
             with suppress(DataSetError, WorkerError):
                 (await self.start(kind)).send(Preload(kind))
 
-        self._preloading = self._tasks.start(begin_attempt(), f"prestart {self.id}")
+        self._preloading = self._tasks.start(start_worker(), f"prestart {self.id}")
 
     async def probe_data(
         self, kind: str, data_dir: str, use: DataOptions | None = None
@@ -325,9 +322,9 @@ class ActiveJob:
             case ev.AddOwnMetrics(attempt=attempt):
                 me, cost = self._context.me, self._require_memory().fixed_cost
                 report = build_round_report(self._context, effect, cost)
-                parts, tally = contributions_of(me, effect), effect.metrics.tally
+                contributions, metrics = contributions_of(me, effect), effect.metrics.tally
                 plane.own_finished(
-                    attempt.index, attempt.ballot, parts, tally, report, attempt.links
+                    attempt.index, attempt.ballot, contributions, metrics, report, attempt.links
                 )
             case ev.OwnShareLost(attempt):
                 plane.own_failed(attempt.index, attempt.ballot, WORKER_LOST_REASON)
@@ -397,7 +394,7 @@ class ActiveJob:
     # -- results -------------------------------------------------------------------------------
 
     def on_attempt_finished(self, event: AttemptFinished) -> None:
-        """Handle the completion of an attempt's result."""
+        """Handle the arrival of an attempt's complete result."""
         self._tracer.on_attempt_finished(event)
         self.dispatch(event)
 

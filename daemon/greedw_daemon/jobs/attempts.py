@@ -27,8 +27,8 @@ NO_BUCKETS: Final = BucketLayout(())
 def contributions_of(me: MemberId, finished: AddOwnMetrics) -> tuple[Contribution, ...]:
     """Return this node's contributions to the sum, or one empty run if it had no samples."""
     first = finished.attempt.start
-    parts = tuple(Contribution(me, run.start - first, run.units) for run in finished.runs)
-    return parts or (Contribution(me, 0, 0),)
+    contributions = tuple(Contribution(me, run.start - first, run.units) for run in finished.runs)
+    return contributions or (Contribution(me, 0, 0),)
 
 
 def build_round_report(
@@ -39,34 +39,34 @@ def build_round_report(
     The report covers the share just computed and the transfers of the previous attempt. ``cost``
     estimates the overhead of a computation that does not depend on the size of the share.
     """
-    plane, metrics = context.data_plane, finished.metrics
-    tally, attempt = metrics.tally, finished.attempt
+    plane, share = context.data_plane, finished.metrics
+    metrics, attempt = share.tally, finished.attempt
     units = sum(run.units for run in finished.runs)
-    waited_us = fixed_us = apply_us = 0
+    run_queue_us = fixed_us = apply_us = 0
     if attempt.kind.trains:
-        waited_us = min(metrics.waited_us, max(metrics.compute_us - 1, 0))
-        ran_us = metrics.compute_us - waited_us
-        if metrics.is_representative:
-            cost.record_share(units, ran_us)
-        fixed_us = cost.fixed_us_of(ran_us, units, metrics.computations)
-        sample_us = (ran_us - fixed_us) / max(units, 1)
-        cost.record_apply(metrics.apply_us, sample_us)
+        run_queue_us = min(share.waited_us, max(share.compute_us - 1, 0))
+        cpu_time_us = share.compute_us - run_queue_us
+        if share.is_representative:
+            cost.record_share(units, cpu_time_us)
+        fixed_us = cost.fixed_us_of(cpu_time_us, units, share.computations)
+        sample_us = (cpu_time_us - fixed_us) / max(units, 1)
+        cost.record_apply(share.apply_us, sample_us)
         apply_us = cost.estimate_apply_us(sample_us)
     return RoundReport(
         node=context.me.node,
         units=units,
-        compute_us=metrics.compute_us,
+        compute_us=share.compute_us,
         fixed_us=fixed_us,
         apply_us=apply_us,
-        waited_us=waited_us,
+        waited_us=run_queue_us,
         wait_us=plane.last_wait_us(),
         transfer_us=plane.last_transfer_us(),
         sent_bytes=plane.sent_bytes,
         round_us=attempt.round_us,
-        correct=tally.correct,
-        is_finite=tally.is_usable,
+        correct=metrics.correct,
+        is_finite=metrics.is_usable,
         allowed_percent=context.throttle.percent,
-        fault=tally.fault or (NOT_FINITE if tally.skipped and attempt.kind.trains else ""),
+        fault=metrics.fault or (NOT_FINITE if metrics.skipped and attempt.kind.trains else ""),
     )
 
 
@@ -79,10 +79,10 @@ def segment_finished_event(
     this node's throughput.
     """
     attempt, segment_report = ended.attempt, ended.report
-    rounds, tally = max(segment_report.rounds, 1), segment_report.tally
-    units = tally.samples // rounds or attempt.stop - attempt.start
+    rounds, metrics = max(segment_report.rounds, 1), segment_report.tally
+    units = metrics.samples // rounds or attempt.stop - attempt.start
     mean = ShareMetrics(
-        replace(tally, samples=units),
+        replace(metrics, samples=units),
         segment_report.compute_us // rounds,
         apply_us=0,
         waited_us=segment_report.waited_us // rounds,
@@ -104,8 +104,8 @@ def segment_finished_event(
         index=attempt.index,
         ballot=attempt.ballot,
         digest=segment_report.result,
-        outcome=tally,
-        contributions=(Contribution(context.me, 0, tally.samples),),
+        outcome=metrics,
+        contributions=(Contribution(context.me, 0, metrics.samples),),
         reports=(report,),
         links=attempt.links,
         rounds=segment_report.rounds,

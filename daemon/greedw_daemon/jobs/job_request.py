@@ -387,8 +387,8 @@ class AllReduceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def spec(self, job: JobId, units: int) -> JobSpec:
         """Return the job's complete spec, with one work unit per node.
 
-        Each round is a separate epoch, so an evaluation follows it, in which every node reports
-        whether the result was correct.
+        Each round is a separate epoch and is therefore followed by an evaluation, in which every
+        node reports whether the result was correct.
         """
         return JobSpec(
             id=job,

@@ -75,8 +75,8 @@ class JobTable:
 
         self._ending: set[JobId] = set()
         self._recheck_tasks: dict[JobId, asyncio.Task[None]] = {}
-        """Recheck tasks of running jobs that were refused because the program or the permission to
-        run it was missing. Either may still arrive."""
+        """Recheck tasks of running jobs that this node refused because the program or the
+        permission to run it was missing. Both can still arrive while the job runs."""
 
         self._deferred_loads: dict[JobId, LoadJob] = {}
         """Load requests for jobs whose previous worker is still shutting down."""
@@ -88,8 +88,8 @@ class JobTable:
         """Lines that describe the data of the newest job submitted on this node."""
 
         self._previous_labels: tuple[JobId, str] | None = None
-        """Labels and vocabulary of the job that was unloaded last, whose final state may still be
-        in transit to this node."""
+        """Id of the most recently unloaded job, and its labels and vocabulary. They are needed for
+        its final state, which may still be in transit to this node."""
 
         self.baselines: Final[dict[JobId, MajorityBaseline]] = {}
         """Majority-class baselines of ended jobs, where known."""
@@ -317,7 +317,7 @@ class JobTable:
             active_job.dispatch(request)
 
     def flip(self, entry_id: EntryId) -> None:
-        """Make the state after an entry the current one."""
+        """Make the state that results from an entry the committed state."""
         for active_job in self._jobs.values():
             active_job.dispatch(FlipState(entry_id))
 
@@ -395,7 +395,7 @@ class JobTable:
         )
 
     def output_after(self, job: JobId, after: int) -> dict[str, Any]:
-        """Return a program's output on this node after a line number, and whether it ended."""
+        """Return a program's local output after line ``after``, and whether its job ended."""
         return self._output.lines_after(job, after) | {"ended": job not in self._jobs}
 
     def preparing_entries(self, listed: set[str]) -> list[dict[str, Any]]:
@@ -473,7 +473,7 @@ class JobTable:
             self._recheck_tasks[active_job.id] = self._tasks.start(work, f"recheck {active_job.id}")
         self._context.post(
             JobRefused(active_job.id, refusal)
-        )  # the node unloads it unless it is running
+        )  # the node unloads the job unless it is running
 
     async def _fetch_final_state(self, request: InstallState) -> None:
         """Fetch the final state of a job that has no local worker, and report the outcome."""

@@ -29,7 +29,7 @@ class LastCheckpoint:
         self._provisional = provisional
 
     def with_save_status(self, job: dict[str, Any]) -> dict[str, Any]:
-        """Add ``saving`` and ``save_error`` to a job's status. Show a saving job as running."""
+        """Add ``saving`` and ``save_error`` to a job's status; it shows as running until saved."""
         status = self.status(job["id"])
         job = job | {"saving": False, "save_error": status.error}
         if status.pending and job["state"] in _DELAYED:

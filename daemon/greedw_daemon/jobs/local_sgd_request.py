@@ -31,7 +31,7 @@ ROUNDS_MIN: Final = 30
 nodes would average their parameters too rarely."""
 
 RECOMMENDED_SPEEDUP_MIN: Final = 2
-"""Local SGD is recommended if training without it takes more than this multiple of its time."""
+"""Local SGD is recommended if its speedup over the best other mode exceeds this factor."""
 
 
 def check_local_sgd_supported(kind: str, reduction: Reduction) -> None:
@@ -158,14 +158,14 @@ def compare_modes(
     """Compare local SGD with the other execution modes, by the time for the samples of one step.
 
     The other modes learn slightly more from the same samples, so local SGD must beat the best of
-    them by the margin of ``plan.mode``.
+    them by the switching margin in ``greedw_p2p.plan.mode``.
 
     Args:
-        spec: the job; its ``grain`` is the batch of a local step.
+        spec: the job; its ``micro_batch_size`` is the batch size of a local step.
         speeds: each participant's speed relative to this machine, by name.
         all_reduce_ns: the duration of one all-reduce.
         step_ns: the duration of one step on this machine.
-        batch: the samples of a data-parallel round.
+        batch: the number of samples in a data-parallel round.
         allow_solo: whether the job permits single-node mode.
     """
     members, fastest = len(speeds), max(speeds, key=lambda name: (speeds[name], name))

@@ -52,7 +52,7 @@ class SharedMemoryShare:
         self._micro_batch_size = micro_batch_size
 
     def progress(self) -> ShareProgress | None:
-        """Return the worker's progress; None before its first block and from its last block on."""
+        """Return the worker's progress; None before its first block and once its last has begun."""
         with self._locked_board() as is_open:
             board = self._board
             if not is_open or not board[BoardField.BLOCK]:
@@ -75,12 +75,12 @@ class SharedMemoryShare:
             return False
 
     def release(self) -> None:
-        """Let the worker finish the share. Needs no lock: only the daemon writes a held flag."""
+        """Let the worker finish the share. Needs no lock: only the daemon writes ``IS_HELD``."""
         if self._board[BoardField.TICKET] == self.ticket:
             self._board[BoardField.IS_HELD] = 0
 
     def cede(self, units: int) -> UnitRun | None:
-        """Remove up to ``units`` samples from the end and return them; None if none can go."""
+        """Remove up to ``units`` samples from the share's end; return them, or None if none."""
         with self._locked_board() as is_open:
             board = self._board
             at = FIRST_RUN + 2 * (int(board[BoardField.RUNS]) - 1)
@@ -94,7 +94,7 @@ class SharedMemoryShare:
             board[at + 1] -= stop - first
             self.runs[-1] = UnitRun(start, first - start)
             if first == start:
-                # The whole run was ceded, so the next units are taken from the previous run.
+                # The whole run was removed, so the next units are taken from the previous run.
                 board[BoardField.RUNS] -= 1
                 del self.runs[-1]
             return UnitRun(first, stop - first)

@@ -149,7 +149,7 @@ class ProgramDistributor:
         return packed, main
 
     async def _make_room(self, incoming: ContentDigest) -> None:
-        """Delete unused programs. Recent ones are kept, as they may not have a checkpoint yet."""
+        """Delete unused programs, except recent ones, whose jobs may have no checkpoint yet."""
         needed = incoming, *(digest for digest, _ in self._recent)
         async with self._write_lock:
             await asyncio.to_thread(self._files.remove_unneeded, needed)
@@ -157,7 +157,7 @@ class ProgramDistributor:
     async def _fetch_from_peers(
         self, spec: JobSpec, digest: ContentDigest, holder: NodeId
     ) -> bytes:
-        """Fetch a packed program, trying all peers: a joining node names itself as the holder."""
+        """Fetch a packed program, trying all peers: on a joining node, ``holder`` is its own id."""
         nbytes = 0 if spec.program is None else spec.program.nbytes
         if not 0 < nbytes <= PACKED_BYTES_MAX:
             raise DataSetError(f"the program of {spec.id} has an invalid size of {nbytes:,} bytes")

@@ -1,9 +1,9 @@
 """Provisional results: final states of solo training that no quorum has yet.
 
 The log marks a job as finished once a quorum has its final state. That can happen seconds or
-minutes after training ends, and a user who trained on a single machine would not have to wait for
-it. The solo trainer therefore writes the result to its own disk immediately and reports the job as
-finished. Rules:
+minutes after training ends, a delay that training on a single machine would not have. The solo
+trainer therefore writes the result to its own disk immediately and reports the job as finished.
+Rules:
 
 1. Provisional results do not affect the log. If this machine is lost, the other members train the
    uncommitted rounds again. A cluster never recovers from a provisional checkpoint, and the

@@ -84,7 +84,10 @@ class StateCache:
             self._insert(digest, view)
 
     def find(self, digest: bytes) -> memoryview | None:
-        """Return a cached state, or None. The view may be replaced, so call this per piece."""
+        """Return a cached state, or None.
+
+        The view may be replaced, so call again for each piece.
+        """
         entry = self._entries.get(digest)
         if entry is None:
             return None

@@ -47,8 +47,8 @@ from greedw_p2p.node.jobs.lost_workers import exclusion_error
 from greedw_p2p.plan.stripe_selection import all_reduce_ns
 
 SUBMIT_TIMEOUT_S: Final = 240.0
-"""Timeout for a new job to enter the log; every member may have to compile kernels first. It does
-not apply while the job's data is being sent to members."""
+"""Timeout for a new job to enter the log; every member may have to compile kernels first. The
+timeout is extended while the job's data is being sent to members."""
 
 NEW_LINKS_TIMEOUT_S: Final = 10.0
 """Maximum wait for the first measurements of new links before a job's mode is chosen."""
@@ -268,8 +268,9 @@ class JobSubmitter:
     ) -> ModeChoice:
         """Compare the execution modes for a job.
 
-        ``step_ns`` is the duration on this machine of a step of ``local.grain`` samples. ``batch``
-        is the number of samples in a data-parallel round.
+        ``local`` and ``plain`` are the job's specs with and without local SGD. ``step_ns`` is the
+        duration on this machine of a step of ``local.micro_batch_size`` samples. ``batch`` is the
+        number of samples in a data-parallel round.
         """
         status, snapshot = self._status(), self._node.survey(monotonic_us())
         sample_ns, me = snapshot.sample_ns, status["node"]
@@ -315,7 +316,7 @@ class JobSubmitter:
         except DaemonError as error:
             self._requests.post_without_reply(
                 partial(events.StopJob, job=spec.id)
-            )  # it may still be committed
+            )  # the job may still be committed
             await self._jobs.discard(spec.id)
             if error.exit_code == Exit.INCOMPATIBLE:
                 # The message already says what to do. Drop the hint about the cluster's state,

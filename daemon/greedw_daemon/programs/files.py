@@ -30,7 +30,7 @@ _PACKED: Final = "packed"
 _LOCAL_MARKER: Final = "own"
 _FILES: Final = "files"
 _NEWEST_MODELS: Final = 4
-"""Number of recent model files kept without a checkpoint, which may not be written yet."""
+"""Number of recent model files that are kept even if their job has no checkpoint yet."""
 
 log = get_logger()
 
