@@ -17,7 +17,7 @@ def main() -> None:
     except Exception:
         from greedw_cli.console import report_crash  # noqa: PLC0415
 
-        sys.excepthook = report_crash  # not earlier: typer installs its own hook
+        sys.excepthook = report_crash  # set after the run, because typer installs its own hook
         raise
 
 

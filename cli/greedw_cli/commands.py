@@ -42,7 +42,7 @@ _DIAGNOSIS: Final = "Monitoring and troubleshooting"
 _MACHINE: Final = "This machine"
 _EXPERIMENTS: Final = "Experiments"
 
-# In the order of greedw --help.
+# ``greedw --help`` lists the commands in this order.
 _COMMANDS: Final = {
     "init": LazyCommand("cluster.members:init", _CLUSTER),
     "invite": LazyCommand("cluster.members:invite", _CLUSTER),

@@ -37,7 +37,9 @@ AnswerT = TypeVar("AnswerT")
 
 
 def chosen_state_dir(context: typer.Context, given: Path | None) -> Path:
-    """Return the state directory: given after the subcommand, before it, or the default.
+    """Return the state directory that the user selected, or else the default.
+
+    A ``--state-dir`` after the subcommand (``given``) overrides one before the subcommand.
 
     Raises:
         DaemonError: the path exists and is not a directory.
@@ -65,7 +67,7 @@ def connect(
 def fetch_status(client: ControlClient) -> dict[str, Any]:
     """Return the daemon's status as plain values, each job with its smoothed loss."""
     status = with_losses(client.call("status"))
-    if "build" in status:  # this daemon detects by itself that it is outdated
+    if "build" in status:  # a daemon that reports its build also reports when it is outdated
         return status
     warning = HealthWarning("restart", version_mismatch_text(status["version"]), RESTART_HINT)
     return status | {"concerns": [*status.get("concerns", ()), msgspec.to_builtins(warning)]}

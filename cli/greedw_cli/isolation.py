@@ -161,7 +161,7 @@ class _OutputRelay:
             self._line = self._shown = ""
 
     def show_partial_line(self) -> None:
-        """Write the unfinished line, if it is due."""
+        """Write the unfinished line, at most once per ``_PARTIAL_LINE_S``."""
         if self._line and time.monotonic() >= self._due_s:
             self._show(self._line)
             self._due_s = time.monotonic() + _PARTIAL_LINE_S
@@ -172,7 +172,7 @@ class _OutputRelay:
             self._show(line, end="\n")
 
     def _show(self, line: str, end: str = "") -> None:
-        """Write the new part of a line; a line that was overwritten starts on the next one."""
+        """Write the new part of a line; if the program overwrote the line, start a new one."""
         text = plain(line)
         new = text.removeprefix(self._shown) if text.startswith(self._shown) else f"\n{text}"
         self._shown = text

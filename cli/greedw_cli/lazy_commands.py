@@ -90,7 +90,8 @@ def _escaping_usage_errors() -> Generator[None]:
     try:
         yield
     except Exception as error:
-        # Duck typing: the base class of these errors is in click or in typer, by typer version.
+        # Duck typing: depending on typer's version, these errors derive from a class in click or in
+        # typer.
         if format_message := getattr(error, "format_message", None):
             message = escape_controls(format_message())
             vars(error)["format_message"] = lambda: message

@@ -38,7 +38,7 @@ class Scale:
         return HEIGHT * (self.high - value) / (self.high - self.low)
 
     def ticks(self) -> list[float]:
-        """Return tick values: from the 1-2-5 series, or on a linear axis multiples of one."""
+        """Return tick values from the 1-2-5 series; on a linear axis, multiples of such a value."""
         first = math.floor(math.log10(self.low if self.log else self.high - self.low)) - 1
         series = [digit * 10.0**power for power in range(first, first + 24) for digit in (1, 2, 5)]
         if self.log:

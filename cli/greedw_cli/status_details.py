@@ -73,14 +73,14 @@ def unavailable_members(members: Iterable[MemberStatus]) -> list[MemberStatus]:
     return [member for member in members if member.state not in PARTICIPATING_STATES]
 
 
-# Chance accuracy is that of always predicting the most frequent class. A model with no higher
-# accuracy may still have learned calibrated probabilities: its loss is then below that of any
-# constant prediction.
+# Chance accuracy is the accuracy of always predicting the most frequent class. A model with no
+# higher accuracy may still have learned calibrated probabilities: its loss is then below the loss
+# of any constant prediction.
 ENDED: Final = frozenset({"finished", "paused", "stopped", "interrupted"})
 
 _SHORT_ROUNDS: Final = 100
-"""A job with fewer rounds may not have had time to learn. It fails the check only if its loss is at
-least that of a uniform prediction, log(classes), where training starts."""
+"""A job with fewer rounds may not have had time to learn. Such a job fails the check only if its
+loss is at least log(classes), the loss of the uniform prediction at which training starts."""
 
 _MARGIN: Final = 0.1
 """Required margin over chance accuracy, as a fraction of min(chance, 1 - chance)."""
@@ -117,7 +117,7 @@ def beats_baseline(job: Mapping[str, Any]) -> bool | None:
 def learning_check(job: Mapping[str, Any]) -> dict[str, Any]:
     """Return the extra status fields ``learnt`` and ``lesson`` (human-readable advice).
 
-    The advice is empty unless the job learned nothing.
+    The advice is empty unless the job failed to beat the baseline.
     """
     learnt = beats_baseline(job)
     return {"learnt": learnt, "lesson": _no_learning_message(job) if learnt is False else ""}

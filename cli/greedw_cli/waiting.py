@@ -53,7 +53,8 @@ _REASONS: Final = {
     "foresee": "comparing all plans",
     "events": "",
 }
-"""The reason to print if a call is slow. Following events is expected to block, so it has none."""
+"""The reason to print if a call is slow, by call name. The ``events`` call is expected to block, so
+its reason is empty."""
 
 
 def version_mismatch_text(running: str) -> str:
@@ -155,7 +156,7 @@ class WaitingClient(ControlClient):
             if error.exit_code == Exit.NOT_RUNNING:
                 raise
             if error.exit_code != Exit.INCOMPATIBLE:
-                return ""  # the actual call reports the error
+                return ""  # the caller's own call reports the error
         self._is_older = True
         # An older daemon lacks the "starting" call. Its first event signals that it is ready.
         return "" if poller.call("events", last=1)["newest"] else _COMPILING

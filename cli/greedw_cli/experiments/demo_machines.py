@@ -24,10 +24,12 @@ INITIAL_SLOWDOWN: Final = 30.0
 """Slowdown of the fastest machine until the host's time per sample has been measured."""
 
 KILL_AFTER_FRACTION: Final = 0.3
-"""Fraction of the rounds before the kill, so that the user first sees all machines train."""
+"""Fraction of the rounds that run before a machine is killed, so that the user first sees all
+machines train."""
 
 REMAINING_MIN_S: Final = 10.0
-"""Minimum remaining training time for the kill, because a restart takes several seconds."""
+"""A machine is killed only if at least this much training time remains, because a restart takes
+several seconds."""
 
 RESTART_DELAY_S: Final = 1.0
 """Delay between the kill and the restart."""
@@ -95,7 +97,7 @@ class OutageInjector:
         return None if outage is None or outage.back_s is not None else outage.name
 
     def advance(self, node: NodeDetails, job: JobDetails, remaining_s: float | None) -> str:
-        """Take the next step if its time has come: kill, restart, or record the rejoin.
+        """Take the outage's next step, if scheduled by now: kill, restart, or record the rejoin.
 
         Args:
             node: status reported by another machine.

@@ -119,9 +119,9 @@ def simulate(
 ) -> None:
     """Simulate clusters with injected faults and check their invariants.
 
-    Each seed is one deterministic run of the real node code in virtual time. For a failing run, it
-    prints a command that replays the run, and another with a minimal set of faults that still
-    fails.
+    Each seed is one deterministic run of the real node code in virtual time. For a failing run, the
+    output includes a command that replays the run, and another with a minimal set of faults that
+    still fails.
     """
     spec = _campaign_spec(seeds, nodes, faults, profile, only)
     if mutants or mutant:

@@ -21,7 +21,10 @@ SCHEMA: Final = 1
 
 
 class RoundTrial(msgspec.Struct, frozen=True):
-    """The request for a trial round in a subprocess; ``path`` is the program's copy."""
+    """The request for a trial round in a subprocess.
+
+    ``path`` is a temporary copy of the program, and ``use`` holds the options to run it with.
+    """
 
     path: str
     use: ProgramOptions

@@ -38,7 +38,8 @@ class FileKind(StrEnum):
 
 _HEAD_BYTES: Final = 64 * KIB
 _TOKEN: Final = re.compile(r"gw\d(?:(?:-[a-z0-9]{4}){2}|(?:[\s>-]*[a-z0-9]){40})", re.IGNORECASE)
-"""Also matches a truncated token; treated as another kind of file, part of it would be printed."""
+"""Matches an invitation token, even a truncated one: if such a file were treated as another kind,
+part of the token would be printed."""
 
 _GRAPH_HEAD: Final = re.compile(
     r"^(?:%%MatrixMarket|% *(?:a?sym|bip)\b|# *GMT |#.*(?:\bNodes: *\d|FromNodeId|directed)"

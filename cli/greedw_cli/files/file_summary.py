@@ -154,7 +154,7 @@ def _job(file: Path) -> FileSummary:
 
 
 def _check_request(request: Mapping[str, Any], file: Path) -> None:
-    """Reject options that the daemon would, such as momentum for an optimizer without it."""
+    """Apply the daemon's checks, such as rejecting momentum for an optimizer that has none."""
     if request["kind"] not in training_kinds():
         return
     try:

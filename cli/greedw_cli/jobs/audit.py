@@ -78,7 +78,7 @@ def _other_member_hint(job: str) -> str:
 
 
 def audit_lines(report: AuditReport, words: JobTerms = TRAINING) -> Iterator[str]:
-    """Yield the verdict, then the details; ``words`` are the terms for the job's kind."""
+    """Yield the verdict, then the details. ``words`` holds the terms for the job's kind."""
     yield f"audit       {_verdict(report, words.unit)}"
     yield f"job         {report.job}, {report.state}, round {report.round:,} of {report.rounds:,}"
     if report.resumed_from is not None:

@@ -28,8 +28,9 @@ the estimate of the remaining time is stable."""
 
 RECENT_FRACTION: Final = 0.01
 CHANGE_FACTOR: Final = 2.0
-"""If throughput over the last hundredth differs by this factor, that recent value is used instead:
-a machine has joined or left, or the job was stalled for hours."""
+"""If the throughput over the last hundredth of the run time differs from the average by this
+factor, the recent value is used instead: a machine has joined or left, or the job was stalled for
+hours."""
 
 RESUMED_MAX: Final = 10
 """Maximum length of the chain of resumed jobs whose curves are shown with a job."""
@@ -52,7 +53,8 @@ class CurveReader:
     def update(self) -> None:
         """Read the lines that were written since the previous call."""
         with contextlib.ExitStack() as stack:
-            # Open the newest log first: if it is rotated in between, both are the same file.
+            # Open the newest log first: if it is rotated between the two opens, both refer to the
+            # same file.
             newest, old = (
                 _opened(stack, self._directory / f"{self.job}{suffix}")
                 for suffix in (SUFFIX, OLD_SUFFIX)
@@ -70,7 +72,7 @@ class CurveReader:
             self._read_lines(newest)
 
     def _read_lines(self, file: BinaryIO, after_s: float = 0.0) -> None:
-        """Add the complete lines after the current offset; the last one may be partial."""
+        """Add the lines after the current offset, except for a partially written last line."""
         file.seek(self._offset)
         for line in file:
             if not line.endswith(b"\n"):
@@ -80,7 +82,7 @@ class CurveReader:
 
 
 class CurveHistory:
-    """The curves of a job, preceded by those of the jobs that it was resumed from."""
+    """The curves of a job, preceded by the curves of the jobs that it was resumed from."""
 
     def __init__(self, state_dir: Path, job: str) -> None:
         """Create the reader without reading any file."""
@@ -157,7 +159,8 @@ def _throughput(
 ) -> float | None:
     """Return rounds per second since ``since_s``, or since the first line if later.
 
-    If the job was stalled at that time for longer than it has run since, the stall is excluded.
+    If ``since_s`` falls in a stall that lasted longer than the job has run after the stall, the
+    stall is excluded.
     """
     found = [_lines_around(data, max(since_s, first_s)) for data in logs]
     since = next((before for before, _ in found if before), None)

@@ -127,7 +127,7 @@ _RULES: Final[dict[str, _Rule]] = {
     "together": _Rule(bool, lambda _: True, "must be true or false"),
     "without": _Rule(list, _are_names, 'must be a list of member names: ["lab-2"]'),
     "max-share": _Rule(
-        float, lambda value: 0.01 <= value <= 1, "must be from 0.01 to 1: 0.5 is half of a round"
+        float, lambda value: 0.01 <= value <= 1, "must be from 0.01 to 1: 0.5 is half of each batch"
     ),
 }
 
@@ -223,13 +223,15 @@ def _keyword_or_number(keyword: tuple[str, int], value: object) -> object:
         return keyword[1]
     is_number = isinstance(value, str) and re.fullmatch(r"[0-9]{1,18}", value)
     number = int(str(value)) if is_number else value
-    return -1 if number == keyword[1] else number  # invalid: only the keyword selects this value
+    return (
+        -1 if number == keyword[1] else number
+    )  # reject the number that only the keyword may select
 
 
 def _path(given: str, base_dir: Path, where: str, *, may_be_file: bool) -> str:
-    """Return the absolute path for the daemon; paths in a config file are relative to it.
+    """Return the absolute path for the daemon; a relative path starts at ``base_dir``.
 
-    A leading ~ is expanded because a shell does so only at the start of a word.
+    A leading ~ is expanded here, because no shell expands it in a config file or in ``--data=~/x``.
     """
     path = absolute_text(os.path.expanduser(given), base_dir)
     if path_of(path).is_file() and not may_be_file:

@@ -103,7 +103,8 @@ def work_text(estimates: ModeStatus, members: Sequence[MemberStatus]) -> str:
 
 
 def _can_train(member: MemberStatus) -> bool:
-    # Plans route around a broken link, so a member that only others reach still trains.
+    # Plans route around a broken link, so a member that this node reaches only indirectly still
+    # trains.
     is_up = member.state in PARTICIPATING_STATES or member.state == "indirect"
     return is_up and member.can_compute and not member.left_out
 
@@ -115,7 +116,7 @@ def short_loss(job: JobDetails) -> str:
 
 
 def _loss_of(job: JobDetails) -> float | None:
-    """Return the smoothed loss, or the last round's if the daemon has no smoothed value."""
+    """Return the smoothed loss, or the last round's loss if there is no smoothed value."""
     return job.loss if job.smoothed is None else job.smoothed.mean
 
 
@@ -150,6 +151,6 @@ def skipped_text(job: JobDetails) -> str:
 
 
 def warnings_of(job: JobDetails) -> list[str]:
-    """Return a job's warnings about skipped work, except for causes that its reason names."""
+    """Return a job's warnings about skipped work, omitting causes already in ``job.reason``."""
     causes = [skip.text for skip in job.skips if skip.cause not in job.reason]
     return [*causes, *filter(None, [skipped_text(job)])]

@@ -387,7 +387,10 @@ def choice_lines(chosen: ModeChoice) -> list[str]:
 
 
 def result_sentence(job: JobDetails, seconds: float, *, embedded: bool) -> str:
-    """Return a finished job's result. The embedded digits have no official test set."""
+    """Return a sentence with a finished job's result.
+
+    ``embedded`` is true if the job trained on the embedded digits, which have no official test set.
+    """
     if terms_of(job.kind) is RANKING:
         rounds = formatting.plural(job.round, "round")
         if job.round == job.rounds:
@@ -414,7 +417,7 @@ class JobsGroup(LazyGroup):
 
     # The context class varies by typer version.
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401
-        """Parse the arguments, treating a subcommand's name as such and not as a job id."""
+        """Parse the arguments; a first argument that names a subcommand is not a job id."""
         if args and args[0] in self.commands:
             return super().parse_args(ctx, ["", *args])
         ctx.allow_interspersed_args = True  # options may follow the job id

@@ -72,7 +72,7 @@ class PackedProgram:
         """Read and pack a program.
 
         Raises:
-            ProgramError: it cannot be read, or is too large to be sent.
+            ProgramError: the program cannot be read, or is too large to be sent.
             typer.BadParameter: a variable cannot be passed on.
         """
         bundle, origin = collect(path, extra), Path(os.path.abspath(path)).parent

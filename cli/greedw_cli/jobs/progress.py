@@ -36,8 +36,8 @@ LINE_INTERVAL_S: Final = 10.0
 POLL_S: Final = 0.25
 
 WARNING_DELAY_S: Final = 2.0
-"""Delay of a skip warning. Its cause often ends the job immediately, and the job's error then
-reports it."""
+"""Delay before a warning about skipped work is printed. The cause often ends the job immediately,
+and the job's error then reports that cause."""
 
 _DIGITS: Final = re.compile(r"\d+")
 _BAR_COLUMNS_MAX: Final = 40
@@ -69,7 +69,7 @@ class SkipWarnings:
         self._printed: set[str] = set()
 
     def due(self, job: JobDetails, now_s: float, *, has_ended: bool) -> list[str]:
-        """Return the warnings to print now; at the job's end, all the rest and the totals."""
+        """Return the warnings to print now; at the job's end, all pending ones and the totals."""
         for skip in job.skips:
             if skip.cause not in self._printed:
                 due_s, _ = self._pending.get(skip.cause, (now_s + WARNING_DELAY_S, ""))
@@ -154,7 +154,7 @@ def round_text(job: JobDetails, left_s: float | None) -> str:
 
 
 def round_bar(job: JobDetails, left_s: float | None, width: int) -> RenderableType:
-    """Return the progress line; the bar fills the part of ``width`` that the text leaves."""
+    """Return the progress line; the bar takes the columns that the text leaves free."""
     if job.state == "preparing":
         return Text("  loading data and compiling kernels on every member ...", no_wrap=True)
     prefix = f"  round {job.round:,}/{job.rounds:,}"

@@ -117,8 +117,8 @@ def train(
             "--stealing/--no-stealing",
             show_default=False,
             help=(
-                "Work stealing: fast nodes take over a straggler's samples within a round. It "
-                "makes all other rounds longer. Default: off; on with local steps."
+                "Work stealing: fast nodes take over a straggler's samples within a round. Rounds "
+                "without a straggler take longer. Default: off; on with local steps."
             ),
         ),
     ] = None,
@@ -138,8 +138,8 @@ def train(
         typer.Option(
             show_default=False,
             help=(
-                "Largest fraction of a round that one node computes, if enough nodes take part: "
-                "0.5 is half. Default: no limit."
+                "Largest fraction of each batch that one node computes, if enough nodes take "
+                "part: 0.5 is half. Default: no limit."
             ),
         ),
     ] = None,

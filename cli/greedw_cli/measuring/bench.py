@@ -146,7 +146,7 @@ def _run_locally(
 
 
 def wait_until_measured(cluster: LocalCluster) -> None:
-    """Wait until all links are measured and the log is idle, at most ``LINKS_TIMEOUT_S``."""
+    """Wait up to ``LINKS_TIMEOUT_S`` until all links are measured and no entries commit."""
     now_s = time.monotonic()
     deadline_s, last_change_s, newest = now_s + LINKS_TIMEOUT_S, now_s, -1
     while now_s < min(deadline_s, last_change_s + SETTLE_S):

@@ -42,7 +42,8 @@ TURN_STEPS: Final = 10
 """Consecutive steps of one implementation before the next implementation runs.
 
 As in real training, most steps then follow a step of the same kind and find their data in the CPU
-caches. The first turn is a warm-up and is not measured: it compiles code and touches new memory.
+caches. Each implementation's first such turn is an unmeasured warm-up, which compiles code and
+touches new memory.
 """
 
 _MS_PER_S: Final = 1000
@@ -230,13 +231,13 @@ def _greedw_step(kind: str, batches: Sequence[Batch]) -> Step:
 
 
 def _learning_rate(kind: str, count: int) -> float:
-    """Return a learning rate at which the model learns, since dead units make steps faster."""
+    """Return a learning rate at which the model learns; dead ReLUs would speed up the steps."""
     defaults = DEFAULTS[kind]
     return defaults.learning_rate * min(count / defaults.batch, 1)
 
 
 def _batches(count: int) -> list[Batch]:
-    """Return one epoch of the embedded digits. A step's cost depends on the learned weights."""
+    """Return one epoch of real digits, because a step's cost depends on the learned weights."""
     digits = load_digits("").train
     order = np.random.default_rng(1).permutation(len(digits.labels))
     chosen = order[: len(order) // count * count].reshape(-1, count)

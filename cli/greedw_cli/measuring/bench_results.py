@@ -58,9 +58,9 @@ class PlanResult:
 
     @classmethod
     def of(cls, rounds: Sequence[RoundMeasurement]) -> "PlanResult":
-        """Summarize the measurements, which must contain at least one round, all complete.
+        """Summarize at least one round; every round must have measurements from all nodes.
 
-        A round's time is that of its slowest node. Depth and stripes come from the last round.
+        A round's time is the time on its slowest node. Depth and stripes come from the last round.
         """
         names = list(rounds[0].nodes)
         return cls(

@@ -29,7 +29,10 @@ _HEADER: Final = (
 
 
 class Variant(msgspec.Struct, frozen=True, order=True):
-    """One cell of the benchmark grid: profile, model, plan and settings."""
+    """One cell of the benchmark grid: profile, model, plan and settings.
+
+    ``division`` is whether sending gradients overlaps with computing them.
+    """
 
     profile: str
     model: str

@@ -168,9 +168,10 @@ class TrainBench:
         return self._cluster.call(first, name, name, timeout_s=timeout_s, **arguments)
 
     def _metrics(self, job: str, rounds: int) -> list[_Metrics]:
-        """Wait until the first daemon's metrics file covers ``rounds`` rounds and return it.
+        """Wait until the first daemon's metrics file covers ``rounds`` rounds; return its records.
 
-        If an evaluation ended the job, also wait for its record, which follows the last round's.
+        If an evaluation ended the job, also wait for the evaluation's record, which is written
+        after the last round's record.
         """
         path = self._cluster.first.state_dir / DIRECTORY / f"{job}{SUFFIX}"
         decode = (_RANKING if job.startswith(PAGERANK) else _TRAINING).decode

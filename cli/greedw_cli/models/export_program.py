@@ -23,7 +23,9 @@ from greedw_p2p.programs.errors import format_names
 class _ExportRequest(ProgramRequest, frozen=True, kw_only=True):
     """An export request.
 
-    ``descriptor`` is the open output file: the program's user may lack access to its directory.
+    ``descriptor`` is the open output file, because the user that the program runs as may lack
+    access to the output's directory. ``form`` is the file format, and ``whole`` adds the optimizer
+    state.
     """
 
     descriptor: int

@@ -11,10 +11,10 @@ from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
 from greedw_cli.models.checkpoint_choice import load_checkpoint
 from greedw_cli.models.predict_built_in import (
     PredictionInputs,
-    answer,
     checkpoint_source,
     export_source,
     json_header,
+    predict_and_print,
 )
 from greedw_cli.models.predict_program import ARRAY_SUFFIX, Predictions, predict_with_program
 from greedw_daemon.system.terminal_text import escape_json_controls
@@ -34,7 +34,8 @@ def predict(
             help=(
                 "For text-cnn: files with one text per line, or tables of texts; - for standard "
                 "input. For digits: images, directories of images, or IDX files. For your own "
-                "program: any files that its read(path) accepts; by default, its held-out samples."
+                "program: any files that its read(path) accepts; without files, the job's "
+                "held-out samples are used."
             ),
         ),
     ] = None,
@@ -79,7 +80,10 @@ def predict(
         typer.Option(
             metavar="FILE",
             show_default=False,
-            help="IDX file with the true digits. For texts, put each label in FILE, before a tab.",
+            help=(
+                "IDX file with the true digits. For text-cnn, instead start each line of the "
+                "input file with its label and a tab."
+            ),
         ),
     ] = None,
     program: Annotated[
@@ -121,7 +125,7 @@ def predict(
             *program_options,
             reason="cannot be used with --model, which takes a built-in model",
         )
-        answer(export_source(model, inputs), inputs, as_json=as_json)
+        predict_and_print(export_source(model, inputs), inputs, as_json=as_json)
         return
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
     loaded = load_checkpoint(directory, job)
@@ -139,8 +143,8 @@ def predict(
         *program_options,
         reason=f"does not apply to {state.spec.id}, which trained a built-in model",
     )
-    source = checkpoint_source(loaded, inputs, is_newest=job is None)
-    answer(source, inputs, as_json=as_json)
+    source = checkpoint_source(loaded, inputs, is_default_job=job is None)
+    predict_and_print(source, inputs, as_json=as_json)
 
 
 def _reject_options(*given: tuple[object, str], reason: str) -> None:

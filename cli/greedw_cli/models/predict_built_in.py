@@ -53,9 +53,12 @@ class ModelSource:
 
 
 def checkpoint_source(
-    loaded: LoadedCheckpoint, inputs: PredictionInputs, *, is_newest: bool
+    loaded: LoadedCheckpoint, inputs: PredictionInputs, *, is_default_job: bool
 ) -> ModelSource:
-    """Return a checkpoint's model; ``is_newest`` means that the user did not select it."""
+    """Return a checkpoint's model.
+
+    ``is_default_job`` is true if the user named no job. Errors then name the job that was used.
+    """
     state = loaded.job
     spec = state.spec
 
@@ -65,7 +68,7 @@ def checkpoint_source(
         return model_from_state(spec, loaded.state, loaded.legend, inputs.data)
 
     def with_hint(error: GreedwError) -> GreedwError:
-        if not is_newest:
+        if not is_default_job:
             return error
         hint = "select another job with --job JOB (greedw jobs lists them), or fix the file"
         if isinstance(error, ConfigError) and error.hint:
@@ -100,7 +103,7 @@ def export_source(file: Path, inputs: PredictionInputs) -> ModelSource:
     return ModelSource(name, found.kind, found.job, found.round, load, lambda error: error)
 
 
-def answer(source: ModelSource, inputs: PredictionInputs, *, as_json: bool) -> None:
+def predict_and_print(source: ModelSource, inputs: PredictionInputs, *, as_json: bool) -> None:
     """Run a model on the inputs and print its predictions."""
     _check(source, inputs)
     # Imported lazily: it loads numba, which would slow down other commands.
@@ -109,19 +112,19 @@ def answer(source: ModelSource, inputs: PredictionInputs, *, as_json: bool) -> N
     labels = "" if inputs.labels is None else str(inputs.labels)
     try:
         trained = source.load()
-        is_typed = inputs.files == (STANDARD_INPUT,) and source.kind == TEXT_CNN
-        if is_typed and not as_json and sys.stdin.isatty():
+        reads_stdin_texts = inputs.files == (STANDARD_INPUT,) and source.kind == TEXT_CNN
+        if reads_stdin_texts and not as_json and sys.stdin.isatty():
             _predict_interactively(source, lambda text: next(predict_texts(trained, (text,))))
             return
         notes: Notes = []
-        answers = list(predict_files(trained, inputs.files, labels, notes))
+        predictions = list(predict_files(trained, inputs.files, labels, notes))
         for note in dict.fromkeys(notes):
             print_stderr(note)
         if inputs.texts:
-            answers += predict_texts(trained, inputs.texts)
+            predictions += predict_texts(trained, inputs.texts)
     except (DataSetError, JobError) as error:
         raise source.with_hint(error) from error
-    _print(source, answers, as_json=as_json)
+    _print(source, predictions, as_json=as_json)
 
 
 def json_header(job: str | None, rounds: int | None) -> dict[str, Any]:
@@ -172,22 +175,26 @@ def _predict_interactively(
                 print_stderr(str(error))
 
 
-def _print(source: ModelSource, answers: "Sequence[SamplePrediction]", *, as_json: bool) -> None:
+def _print(
+    source: ModelSource, predictions: "Sequence[SamplePrediction]", *, as_json: bool
+) -> None:
     correct = [
-        answer.label == answer.true_label for answer in answers if answer.true_label is not None
+        prediction.label == prediction.true_label
+        for prediction in predictions
+        if prediction.true_label is not None
     ]
     accuracy = sum(correct) / len(correct) if correct else None
     if as_json:
-        entries = [_entry(answer) for answer in answers]
+        entries = [_entry(prediction) for prediction in predictions]
         found = {"accuracy": accuracy, "predictions": entries}
         print_json(json_header(source.job, source.round) | found)
         return
-    for line in _preprocessing_lines(answers):
+    for line in _preprocessing_lines(predictions):
         print_stderr(line)
     if accuracy is None:
         print_stderr(f"Predictions of {source.name}:")
-        for answer in answers:
-            print_line(_line(answer))
+        for prediction in predictions:
+            print_line(_line(prediction))
     else:
         print_line(
             f"{sum(correct):,} of {formatting.plural(len(correct), 'sample')} correct: accuracy "
@@ -195,19 +202,23 @@ def _print(source: ModelSource, answers: "Sequence[SamplePrediction]", *, as_jso
         )
 
 
-def _entry(answer: "SamplePrediction") -> dict[str, Any]:
-    entry: dict[str, Any] = {"label": answer.label, "probability": answer.probability}
-    return entry | {"file": answer.file, "changes": answer.changes} if answer.file else entry
+def _entry(prediction: "SamplePrediction") -> dict[str, Any]:
+    entry: dict[str, Any] = {"label": prediction.label, "probability": prediction.probability}
+    return (
+        entry | {"file": prediction.file, "changes": prediction.changes}
+        if prediction.file
+        else entry
+    )
 
 
-def _line(answer: "SamplePrediction") -> str:
-    line = f"{single_line(answer.label)}\t{answer.probability:.4f}"
-    return f"{line}\t{single_line(answer.file)}" if answer.file else line
+def _line(prediction: "SamplePrediction") -> str:
+    line = f"{single_line(prediction.label)}\t{prediction.probability:.4f}"
+    return f"{line}\t{single_line(prediction.file)}" if prediction.file else line
 
 
-def _preprocessing_lines(answers: "Iterable[SamplePrediction]") -> list[str]:
+def _preprocessing_lines(predictions: "Iterable[SamplePrediction]") -> list[str]:
     """Describe the preprocessing of images, one line per distinct set of changes."""
-    counts = Counter(answer.changes for answer in answers if answer.file)
+    counts = Counter(prediction.changes for prediction in predictions if prediction.file)
     total = counts.total()
     lines: list[str] = []
     for changes, count in counts.items():

@@ -31,8 +31,8 @@ class _PredictRequest(ProgramRequest, frozen=True, kw_only=True):
     """A prediction request.
 
     ``files`` is the descriptor of a file that lists the input paths, which may be too many for a
-    command-line argument. ``output`` is the descriptor of the output file: the program's user may
-    lack access to its directory.
+    command-line argument. ``output`` is the descriptor of the output file, because the user that
+    the program runs as may lack access to the output's directory.
     """
 
     files: int
@@ -54,7 +54,7 @@ def predict_with_program(
     program: Path | None = None,
     output: Path | None = None,
 ) -> Predictions:
-    """Run a trained program on the samples in ``files``, or else on its held-out samples.
+    """Run a trained program on the samples in ``files``, or else on the held-out samples.
 
     Args:
         state_dir: the local node's state directory.

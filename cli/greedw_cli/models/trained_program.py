@@ -59,7 +59,9 @@ def request_fields(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[
     """
     setting = collect_raw_settings({"state-dir": str(state_dir)})[SETTING]
     allowed = setting is not None and setting.text == ProgramPolicy.MEMBERS
-    with contextlib.suppress(DaemonError):  # no file shows the daemon's command-line options
+    with contextlib.suppress(
+        DaemonError
+    ):  # ask the daemon, whose command line may override the settings
         answer = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0).call("consent")
         allowed = answer["programs"] == ProgramPolicy.MEMBERS
     with contextlib.ExitStack() as stack:

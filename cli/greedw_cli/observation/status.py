@@ -260,8 +260,8 @@ def _frozen_headline(node: NodeDetails) -> str:
 def _missing_members(node: NodeDetails) -> list[MemberStatus]:
     """Return the missing members.
 
-    If this node's incarnation is not a member either, restarted members count as present, because
-    they can take part in recovery.
+    If this node has itself restarted and is not a member yet, other restarted members count as
+    present, because they can take part in recovery.
     """
     is_member = any(member.is_self for member in node.members)
     return [m for m in unavailable_members(node.members) if is_member or m.state != "restarted"]
@@ -270,7 +270,8 @@ def _missing_members(node: NodeDetails) -> list[MemberStatus]:
 def _quorum_condition(members: Sequence[MemberStatus], needed: int) -> str:
     """Describe which members must return to restore a quorum.
 
-    That is ``needed`` members, or fewer if the oldest member is among them and breaks the tie.
+    Any ``needed`` members suffice, or fewer if they include the oldest member, which breaks the
+    tie.
     """
     missing = unavailable_members(members)
     oldest = members[0] if members else None
@@ -307,7 +308,7 @@ def _member_lines(members: Sequence[MemberStatus]) -> list[Line]:
 
 
 def _outbound_only_lines(members: Sequence[MemberStatus]) -> list[Line]:
-    """List the members that accept no inbound connections and so cannot interconnect."""
+    """List the members that accept no inbound connections."""
     names = [member.name for member in members if member.dials_only]
     if not names:
         return []

@@ -171,7 +171,7 @@ def sparkline_rows(job: JobDetails, jobs: Sequence[JobCurves], width: int) -> li
 
 
 def _sparkline(curves: Sequence[Curve], columns: int, format_value: Callable[[float], str]) -> str:
-    """Return a sparkline between its first and last values; empty with too few points."""
+    """Return a sparkline flanked by its first and last values; empty with too few points."""
     points = [p for curve in curves for p in curve.points if math.isfinite(p.mean)]
     if len(points) < 2 or columns < 2 or not any(point.total for point in points):
         return ""

@@ -193,7 +193,8 @@ def _events_of(
     events: list[Event] = []
 
     def add_span(track: str, name: str, start_us: int, end_us: int, **args: int | str) -> None:
-        # Spans on a track must not overlap: a chunk is sent only after the previous one.
+        # Spans on a track must not overlap, so each span starts no earlier than the previous one
+        # ends.
         begin_us = max(start_us, free_us.get(track, start_us))
         free_us[track] = max(end_us, begin_us)
         thread = threads.setdefault(track, len(threads) + 1)

@@ -26,7 +26,10 @@ MARK_PERCENT: Final = 1.2
 
 @dataclass(frozen=True, slots=True)
 class TimelineEvent:
-    """An event that may affect the curves. ``is_loss`` is true if a machine was lost."""
+    """An event that may affect the curves.
+
+    ``is_loss`` is true if a machine was lost or the job stalled, and false for a recovery.
+    """
 
     at_s: float
     text: str
@@ -35,7 +38,7 @@ class TimelineEvent:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """An event marker. ``place`` is in percent from the left, and ``tooltip`` is the tooltip."""
+    """An event marker on the charts. ``place`` is its position in percent from the left."""
 
     place: float
     tooltip: str
@@ -79,7 +82,7 @@ class Axis:
         return "second" if self._step_s < 60 else "minute" if self._step_s < DAY_S else "day"
 
     def ticks(self) -> list[tuple[float, int]]:
-        """Return (position, time) for ticks at round times in this machine's time zone."""
+        """Return (position, time) for ticks at multiples of the tick interval in local time."""
         step = self._step_s
         found: list[tuple[float, int]] = []
         for begin, end in self.pieces:

@@ -1,4 +1,4 @@
-"""The dashboard's self-signed certificate. Browsers reject the node's Ed25519 one."""
+"""The dashboard's self-signed certificate. Browsers reject the node's Ed25519 certificate."""
 
 import ipaddress
 import socket

@@ -26,7 +26,7 @@ ValueFormatter = Callable[[float], str]
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """A time series. ``ticks`` are (offset from the top, label); ``alt_text`` is the alt text."""
+    """A time series. ``ticks`` are (offset from the top, label); ``newest`` is the last value."""
 
     title: str
     path: str
@@ -86,7 +86,7 @@ def line_chart(
 def throughput_chart(
     title: str, jobs: Sequence[JobCurves], axis: Axis, unit: float
 ) -> Chart | None:
-    """Plot throughput, counting ``unit`` per round. Idle periods show as 0.
+    """Plot throughput, with ``unit`` work units per round. Idle periods show as 0.
 
     Throughput is derived from round numbers, because the log has no lines for rounds that this node
     missed. Evaluation time is excluded.
@@ -149,7 +149,7 @@ def _strip_zeros(label: str) -> str:
 
 
 def _plotted_points(curve: Curve) -> list[Point]:
-    """Return a curve's finite points, without a last one that is too short to be stable."""
+    """Return a curve's finite points, omitting the last if it covers too little time."""
     points = [point for point in curve.points if math.isfinite(point.mean)]
     if len(points) > 3 and points[-1].end_s - points[-1].begin_s < curve.span_s / 2:
         points.pop()

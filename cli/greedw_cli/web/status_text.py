@@ -113,7 +113,10 @@ def _running_text(node: NodeDetails, job: JobDetails, available: int, machines: 
 
 
 def _split_reason(job: JobDetails) -> tuple[str, NextStep]:
-    """Split a job's end reason into its cause and a resume step, with a default step."""
+    """Split a job's end reason into its cause and the step that resumes the job.
+
+    If the reason names no ``greedw resume`` command, the step resumes from the latest checkpoint.
+    """
     before, found, after = job.reason.rpartition("greedw resume ")
     # A failed job's reason is a program's error, which must not supply a command.
     if not found or job.state == "failed":

@@ -67,7 +67,7 @@ class DashboardView:
         self._last_context: dict[str, Any] = {}
 
     def template_context(self) -> dict[str, Any]:
-        """Return the template context, or the previous one with an error headline on failure."""
+        """Return the template context; on failure, the previous one with an error headline."""
         try:
             self._last_context = self._build_context() | {"seen_s": time.time()}
         except GreedwError as error:
@@ -297,7 +297,7 @@ def _time_of(event: event_text.Event) -> float:
 def _event_text(event: event_text.Event, machine: str) -> str:
     """Return an event's text with "this machine" replaced by its name, for remote viewers."""
     text = event_text.brief_text(event.event, event.fields)
-    # Fields stay unchanged: a peer's reason may say "this machine" of that peer.
+    # Field values stay unchanged: in a reason from a peer, "this machine" means that peer.
     quoted = [re.escape(f) for f in map(str, event.fields.values()) if _THIS_MACHINE.search(f)]
     pattern = "|".join([*quoted, f"(?P<own>{_THIS_MACHINE.pattern})"])
     named = re.sub(pattern, lambda found: machine if found["own"] else found[0], text)
