@@ -46,7 +46,7 @@ mutants:
 
 # A million mutated frames, and 400,000 out-of-order messages.
 fuzz:
-	GREEDW_FUZZ=20 $(PYTHON) -m pytest tests/wire/test_mutated_frames.py tests/node/test_messages_out_of_place.py
+	GREEDW_FUZZ=20 $(PYTHON) -m pytest tests/wire/test_mutated_frames.py tests/node/test_message_fuzzing.py
 
 demo:
 	$(PYTHON) -m greedw_cli demo

@@ -26,10 +26,10 @@ from greedw_p2p.errors import DaemonError
 from network import machine, peers, results
 from network.bed import Bed, prepare_process
 from network.cluster import BedCluster, CommandError
-from network.commands import BedError, refuse_unless_possible
-from network.programs import choose, limit_s, run_greedw, tell
-from network.results import GREEDW, Case, Memory, OwnFacts, Run, Spread
-from network.topology import Topology, TopologyError, bound, load, own_names
+from network.commands import BedError, check_requirements
+from network.programs import choose, limit_s, print_progress, run_greedw
+from network.results import GREEDW, Case, GreedwMetrics, Memory, Run, Spread
+from network.topology import Topology, TopologyError, bound, bundled_names, load
 from report import output_path
 
 PLOT: Final = Path(__file__).parent / "plot.py"
@@ -61,7 +61,7 @@ class Bench:
         self._cluster = cluster
         self._options = options
         self._times: dict[tuple[int, str], list[float]] = {}
-        self._own: dict[int, OwnFacts] = {}
+        self._own: dict[int, GreedwMetrics] = {}
         self._memory: dict[int, Memory] = {}
         self._watch: machine.MemoryWatch | None = None
 
@@ -69,20 +69,20 @@ class Bench:
         """Run all blocks and return the results for each size."""
         if GREEDW in programs:
             self._watch = machine.MemoryWatch(self._bed.node_count, self._cluster.processes)
-        able = list(programs)
+        working = list(programs)
         for block in range(self._options.blocks):
             work = self._repetitions(block)
-            for program in list(able) if work else ():
+            for program in list(working) if work else ():
                 begin_s = time.monotonic()
                 try:
                     self._run(program, work)
                 except (CommandError, DaemonError, peers.PeerError) as error:
-                    able.remove(program)
-                    note(self._failures, program, self._bed.topology, error)
+                    working.remove(program)
+                    record_failure(self._failures, program, self._bed.topology, error)
                     if program == GREEDW:  # its job might keep running and disturb the others
                         self._cluster.close()
                 else:
-                    self._tell(block, program, work, time.monotonic() - begin_s)
+                    self._print_block(block, program, work, time.monotonic() - begin_s)
         return [self._case(nbytes, programs) for nbytes in self._options.bytes]
 
     def _run(self, program: str, work: Mapping[int, int]) -> None:
@@ -105,8 +105,8 @@ class Bench:
         return parts
 
     def _run_peer(self, name: str, work: Mapping[int, int]) -> None:
-        most_s = limit_s(self._bed.topology, work)
-        times = peers.measure(name, self._bed, self._options.peer_python, work, most_s)
+        timeout_s = limit_s(self._bed.topology, work)
+        times = peers.measure(name, self._bed, self._options.peer_python, work, timeout_s)
         for nbytes, seconds in times.items():
             self._times.setdefault((nbytes, name), []).extend(seconds)
 
@@ -114,13 +114,13 @@ class Bench:
         assert self._watch is not None
         self._cluster.settle(LINKS_S)
         for nbytes, rounds in work.items():
-            most_s = limit_s(self._bed.topology, {nbytes: rounds})
+            timeout_s = limit_s(self._bed.topology, {nbytes: rounds})
             with self._watch if nbytes >= LARGE_BYTES else contextlib.nullcontext():
-                block = run_greedw(self._cluster, nbytes, rounds, self._options.plan, most_s)
+                block = run_greedw(self._cluster, nbytes, rounds, self._options.plan, timeout_s)
             self._times.setdefault((nbytes, GREEDW), []).extend(block.times_s)
             self._own[nbytes] = block.own
             if nbytes >= LARGE_BYTES:
-                self._memory[nbytes] = self._watch.most()
+                self._memory[nbytes] = self._watch.peak()
 
     def _case(self, nbytes: int, programs: Sequence[str]) -> Case:
         topology = self._bed.topology
@@ -141,7 +141,9 @@ class Bench:
             memory=self._memory.get(nbytes),
         )
 
-    def _tell(self, block: int, program: str, work: Mapping[int, int], took_s: float) -> None:
+    def _print_block(
+        self, block: int, program: str, work: Mapping[int, int], took_s: float
+    ) -> None:
         words: list[str] = []
         for nbytes, repetitions in work.items():
             times = self._times[nbytes, program][-repetitions:]
@@ -150,13 +152,15 @@ class Bench:
             ratio = f" ({min(times) / least_s:.2f}x)" if least_s else ""
             words.append(f"{results.megabytes(nbytes)}: {seconds}{ratio}")
         where = f"{self._bed.topology.name}, block {block + 1}, {program}"
-        tell(f"{where} in {took_s:.0f} s: {'; '.join(words)}")
+        print_progress(f"{where} in {took_s:.0f} s: {'; '.join(words)}")
 
 
-def note(failures: dict[str, str], program: str, topology: Topology, error: Exception) -> None:
+def record_failure(
+    failures: dict[str, str], program: str, topology: Topology, error: Exception
+) -> None:
     """Record and print why a program failed on a topology."""
     hint = error.hint if isinstance(error, DaemonError) else ""
-    tell("\n".join(filter(None, [f"{topology.name}, {program} failed: {error}", hint])))
+    print_progress("\n".join(filter(None, [f"{topology.name}, {program} failed: {error}", hint])))
     failures[f"{program} on {topology.name}"] = str(error).partition("\n")[0].rstrip(":")
 
 
@@ -167,25 +171,25 @@ def measure(
     failures: dict[str, str],
 ) -> list[Case]:
     """Set up a topology, with a cluster if greedw takes part, and measure all programs."""
-    tell(f"{topology.name}: {topology.about}")
-    able = list(programs)
+    print_progress(f"{topology.name}: {topology.about}")
+    working = list(programs)
     with Bed(topology) as bed, BedCluster(bed, encrypts=options.encrypted) as cluster:
-        if GREEDW in able:
+        if GREEDW in working:
             try:
                 form(topology, cluster)
             except (CommandError, DaemonError) as error:
-                able.remove(GREEDW)
-                note(failures, GREEDW, topology, error)
+                working.remove(GREEDW)
+                record_failure(failures, GREEDW, topology, error)
                 cluster.close()
-        return Bench(bed, cluster, options, failures).run(able)
+        return Bench(bed, cluster, options, failures).run(working)
 
 
 def form(topology: Topology, cluster: BedCluster) -> None:
     """Form the cluster and print how many of its links are measured."""
     quiet_s = cluster.form(LINKS_S)
-    told = cluster.topology()
-    links = f"{told['links_known']} of {told['links_wanted']} links measured"
-    tell(f"{topology.name}: {links}, stable after {quiet_s:.0f} s")
+    topology_info = cluster.topology()
+    links = f"{topology_info['links_known']} of {topology_info['links_wanted']} links measured"
+    print_progress(f"{topology.name}: {links}, stable after {quiet_s:.0f} s")
 
 
 def write(run: Run, output: Path) -> None:
@@ -203,10 +207,10 @@ def draw(output: Path, pythons: Sequence[str]) -> None:
         command = [python, str(PLOT), *files]
         done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603
         if done.returncode == 0:
-            tell(f"wrote {files[1]}")
+            print_progress(f"wrote {files[1]}")
             return
         reason = done.stderr.strip().rpartition("\n")[2]
-    tell(f"no plot, because matplotlib is missing or failed: {reason}")
+    print_progress(f"no plot, because matplotlib is missing or failed: {reason}")
 
 
 def parse() -> argparse.Namespace:
@@ -214,7 +218,7 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("topologies", nargs="*", default=own_names(), metavar="TOPOLOGY")
+    parser.add_argument("topologies", nargs="*", default=bundled_names(), metavar="TOPOLOGY")
     parser.add_argument("--bytes", nargs="+", default=list(BYTES), metavar="SIZE")
     parser.add_argument("--repetitions", type=int, default=7)
     parser.add_argument(
@@ -247,7 +251,7 @@ def main() -> int:
     options = parse()
     prepare_process()
     try:
-        refuse_unless_possible()
+        check_requirements()
         topologies = [load(name) for name in options.topologies]
         programs, missing = choose(options.peers, options.peer_python)
         cases: list[Case] = []

@@ -38,21 +38,21 @@ from greedw_p2p.errors import DaemonError
 from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN, training_kinds
 from network.bed import Bed, prepare_process
 from network.cluster import PORT, BedCluster, CommandError
-from network.commands import BedError, refuse_unless_possible
-from network.programs import tell
+from network.commands import BedError, check_requirements
+from network.programs import print_progress
 from network.topology import Topology, TopologyError, load
 from report import output_path, spread, table
 
-COMPUTES_MOST: Final = f"{MNIST_CNN} --epochs 2 --batch 512"
-ORDERS: Final = {
-    "equal4": (MNIST_2NN, f"{MNIST_CNN} --epochs 1", COMPUTES_MOST, f"{TEXT_CNN} --epochs 1")
+COMPUTE_BOUND_JOB: Final = f"{MNIST_CNN} --epochs 2 --batch 512"
+SHORT_JOBS: Final = {
+    "equal4": (MNIST_2NN, f"{MNIST_CNN} --epochs 1", COMPUTE_BOUND_JOB, f"{TEXT_CNN} --epochs 1")
 }
 """Shorter jobs for topologies on which the default epochs would take an hour."""
 
 LINKS_S: Final = 60.0
 START_S: Final = 300.0
 JOB_S: Final = 900.0
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 
 GOAL: Final = 1.05
 """Maximum time of all machines over that of the best one, after subtracting ``STARTUP_S``."""
@@ -60,11 +60,11 @@ GOAL: Final = 1.05
 STARTUP_S: Final = 5.0
 """Allowed start-up cost of a job on several machines: it waits until the members have loaded."""
 
-SHARED_GOAL: Final = 0.8
-EVERYBODY: Final = "all"
+EFFICIENCY_GOAL: Final = 0.8
+ALL_NODES: Final = "all"
 
 
-class Trained(msgspec.Struct, frozen=True):
+class JobTimes(msgspec.Struct, frozen=True):
     """One job's times until it started, finished and was committed, and its compute time."""
 
     loaded_s: float
@@ -75,12 +75,12 @@ class Trained(msgspec.Struct, frozen=True):
     trainers: str
 
 
-class Compared(msgspec.Struct, frozen=True):
+class SoloComparison(msgspec.Struct, frozen=True):
     """Pairs of runs of one job on one network: the best machine alone, then all machines."""
 
     topology: str
     order: str
-    turns: list[tuple[Trained, Trained]]
+    turns: list[tuple[JobTimes, JobTimes]]
     speeds: float
     """Sum of the nodes' speeds, relative to the best machine."""
 
@@ -92,7 +92,7 @@ class Compared(msgspec.Struct, frozen=True):
     @property
     def steady_ratio(self) -> float | None:
         """The time ratio at equal host speed, or None if all nodes computed."""
-        if any(every.trainers == EVERYBODY for _, every in self.turns):
+        if any(every.trainers == ALL_NODES for _, every in self.turns):
             return None
         return median(
             (every.took_s - every.computed_s + one.computed_s) / one.took_s
@@ -100,7 +100,7 @@ class Compared(msgspec.Struct, frozen=True):
         )
 
     @property
-    def used(self) -> float:
+    def efficiency(self) -> float:
         """Scaling efficiency: the speedup after loading, divided by the sum of the speeds."""
         gains = ((a.took_s - a.loaded_s) / (b.took_s - b.loaded_s) for a, b in self.turns)
         return median(gains) / self.speeds
@@ -108,7 +108,7 @@ class Compared(msgspec.Struct, frozen=True):
     @property
     def is_met(self) -> bool:
         """Whether the goals are met."""
-        is_enough = self.order != COMPUTES_MOST or self.used >= SHARED_GOAL
+        is_enough = self.order != COMPUTE_BOUND_JOB or self.efficiency >= EFFICIENCY_GOAL
         alone_s = median(one.took_s for one, _ in self.turns)
         return is_enough and (self.steady_ratio or self.ratio) <= GOAL + STARTUP_S / alone_s
 
@@ -123,7 +123,7 @@ class Compared(msgspec.Struct, frozen=True):
             spread((every.took_s - one.took_s for one, every in self.turns), "s", 1),
             f"{self.ratio:.2f}",
             "-" if steady is None else f"{steady:.2f}",
-            f"{self.used:.2f}" if steady is None else "-",
+            f"{self.efficiency:.2f}" if steady is None else "-",
             " or ".join(sorted({every.trainers for _, every in self.turns})),
             f"{median(every.agreed_s for _, every in self.turns):.1f} s",
             " and ".join(f"{100 * run.accuracy:.1f} %" for run in self.turns[-1]),
@@ -137,7 +137,7 @@ HEAD: Final = (
 )  # fmt: skip
 
 
-def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> Trained:
+def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> JobTimes:
     """Run a job and wait until all members have its result, so the next run is undisturbed.
 
     Raises:
@@ -153,14 +153,14 @@ def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> Traine
             raise CommandError(f"{order} did not finish: {job}")
         if job["state"] == "finished" and len(job["digests"]) == len(cluster.daemons):
             break
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     loaded_s, took_s, agreed_s = (when_s - asked_s for when_s in job_times_s(first))
     each_s = [_computed_s(d) - s for d, s in zip(cluster.daemons, before_s, strict=True)]
     names = [d.name for d, s in zip(cluster.daemons, each_s, strict=True) if s > sum(each_s) / 20]
     # Scale each node's compute time to the speed of the best machine.
     computed_s = sum(s * slowdowns[0] / slow for s, slow in zip(each_s, slowdowns, strict=False))
-    trainers = EVERYBODY if len(names) == len(each_s) > 1 else ", ".join(names)
-    return Trained(loaded_s, took_s, agreed_s, computed_s, job["accuracy"], trainers)
+    trainers = ALL_NODES if len(names) == len(each_s) > 1 else ", ".join(names)
+    return JobTimes(loaded_s, took_s, agreed_s, computed_s, job["accuracy"], trainers)
 
 
 def _computed_s(daemon: DaemonProcess) -> float:
@@ -172,13 +172,13 @@ def job_times_s(daemon: DaemonProcess) -> tuple[float, float, float]:
 
     The times come from the daemon's log file, because frequent polling would slow the daemon down.
     """
-    told = re.findall(r'timestamp=(\S+) .*event="job (\w+)".* job=(\S+)', daemon.log())
-    job = told[-1][2]
-    times = {what: datetime.fromisoformat(at).timestamp() for at, what, of in told if of == job}
+    events = re.findall(r'timestamp=(\S+) .*event="job (\w+)".* job=(\S+)', daemon.log())
+    job = events[-1][2]
+    times = {what: datetime.fromisoformat(at).timestamp() for at, what, of in events if of == job}
     return times["started"], times.get("trained", times["finished"]), times["finished"]
 
 
-def set_apart(cluster: BedCluster) -> None:
+def pin_cores(cluster: BedCluster) -> None:
     """Pin node 0 to one core and all other nodes to the rest. Call before they start."""
     first, *rest = map(str, sorted(os.sched_getaffinity(0)))
     for number, daemon in enumerate(cluster.daemons):
@@ -186,36 +186,38 @@ def set_apart(cluster: BedCluster) -> None:
         daemon.prefix = ["taskset", "--cpu-list", cores, *daemon.prefix]
 
 
-def compare(topology: Topology, models: Sequence[str], turns: int, for_s: float) -> list[Compared]:
+def compare(
+    topology: Topology, models: Sequence[str], turns: int, for_s: float
+) -> list[SoloComparison]:
     """Set up a network and train on one node and on all nodes."""
-    tell(f"{topology.name}: {topology.about}")
+    print_progress(f"{topology.name}: {topology.about}")
     slowdowns = [1 / (node.cores or 1.0) for node in topology.nodes]
     speeds = sum(slowdowns[0] / slowdown for slowdown in slowdowns)
     nodes = tuple(replace(node, cores=0) for node in topology.nodes)
-    shorter = ORDERS.get(topology.name, ())
+    shorter = SHORT_JOBS.get(topology.name, ())
     orders = [
         order
         for model in models
         for order in [each for each in shorter if each.split()[0] == model] or [model]
     ]
-    found = [Compared(topology.name, order, [], speeds) for order in orders]
+    found = [SoloComparison(topology.name, order, [], speeds) for order in orders]
     with (
         Bed(replace(topology, nodes=nodes)) as bed,
         BedCluster(bed, members=1, slowdowns=slowdowns[:1], port=PORT + 1) as one,
-        BedCluster(bed, slowdowns=slowdowns) as everybody,
+        BedCluster(bed, slowdowns=slowdowns) as cluster,
     ):
         if slowdowns[0] == 1:
-            set_apart(one)
-            set_apart(everybody)
+            pin_cores(one)
+            pin_cores(cluster)
         one.form(LINKS_S)
-        everybody.form(LINKS_S)
+        cluster.form(LINKS_S)
         one.command(0, "warm", timeout_s=START_S)  # otherwise the first run would compile
         for case in found:
             until_s = time.monotonic() + for_s
             while len(case.turns) < turns and time.monotonic() < until_s:
-                alone, every = (train(c, case.order, slowdowns) for c in (one, everybody))
+                alone, every = (train(c, case.order, slowdowns) for c in (one, cluster))
                 case.turns.append((alone, every))
-                tell(f"{case.order}: {alone}, {every}")
+                print_progress(f"{case.order}: {alone}, {every}")
     return found
 
 
@@ -250,7 +252,7 @@ def main() -> int:
     options = parse()
     prepare_process()
     try:
-        refuse_unless_possible()
+        check_requirements()
         topologies = [load(name) for name in options.topologies]
         found = [
             case

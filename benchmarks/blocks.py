@@ -47,8 +47,8 @@ def main() -> int:
         job = _job(name, max(shares))
         for samples in shares:
             for blocks in map(int, options.blocks.split(",")):
-                told = _told(_Share(job, samples, blocks), options.turns)
-                rows.append([name, f"{samples:,}", f"{blocks}", *told])
+                cells = _timing_cells(_Share(job, samples, blocks), options.turns)
+                rows.append([name, f"{samples:,}", f"{blocks}", *cells])
     sys.stdout.write(table(HEAD, rows))
     return 0
 
@@ -66,18 +66,18 @@ class _Share:
         is_integer = layout.kind is ElementKind.INT64
         self._sum = summation.sum_integer_parts if is_integer else summation.sum_parts
 
-    def at_once(self) -> None:
-        self._compute(0, self.samples, self._own, _nobody_waits)
+    def in_one_piece(self) -> None:
+        self._compute(0, self.samples, self._own, _ignore_bucket)
 
     def in_blocks(self) -> None:
         self._compute_blocks(self._add)
 
     def without_additions(self) -> None:
-        self._compute_blocks(_nobody_waits)
+        self._compute_blocks(_ignore_bucket)
 
     def _compute_blocks(self, add: Callable[[int], None]) -> None:
         ends = [self.samples * number // self.blocks for number in range(self.blocks + 1)]
-        self._compute(0, ends[1], self._own, _nobody_waits)
+        self._compute(0, ends[1], self._own, _ignore_bucket)
         for start, stop in pairwise(ends[1:]):
             self._compute(start, stop - start, self._addend, add)
 
@@ -102,15 +102,15 @@ def _job(name: str, batch: int) -> Job:
     return job
 
 
-def _told(share: _Share, turns: int) -> list[str]:
-    rivals = share.at_once, share.in_blocks, share.without_additions
-    times: list[list[int]] = [[] for _ in rivals]
+def _timing_cells(share: _Share, turns: int) -> list[str]:
+    variants = share.in_one_piece, share.in_blocks, share.without_additions
+    times: list[list[int]] = [[] for _ in variants]
     for turn in range(turns + 1):
-        for rival, found in zip(rivals, times, strict=True):
-            began = time.thread_time_ns()
-            rival()
+        for variant, found in zip(variants, times, strict=True):
+            started = time.thread_time_ns()
+            variant()
             if turn:  # the first run is a warm-up
-                found.append(time.thread_time_ns() - began)
+                found.append(time.thread_time_ns() - started)
     whole, *others = times
     extras = [
         spread(
@@ -121,7 +121,7 @@ def _told(share: _Share, turns: int) -> list[str]:
     return [spread((ns / 1e6 for ns in whole), "ms", 1), *extras]
 
 
-def _nobody_waits(bucket: int) -> None:
+def _ignore_bucket(bucket: int) -> None:
     """Ignore the notification that a bucket is ready."""
 
 

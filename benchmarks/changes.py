@@ -27,18 +27,18 @@ import msgspec
 from greedw_cli.measuring.bench_train import machine_info
 from greedw_p2p.errors import DaemonError
 from network import results
-from network.bed import Bed, prepare_process
-from network.cluster import BedCluster, CommandError
-from network.commands import BedError, refuse_unless_possible
-from network.following import (
+from network.adaptation import (
     FLAPS_MAX,
-    FOLLOW_ROUNDS_MAX,
     QUIET_ROUNDS,
-    Followed,
-    followed,
+    RECOVERY_ROUNDS_MAX,
+    Adaptation,
+    evaluate_change,
     plan_changes,
 )
-from network.rounds import BackgroundJob, PlanNews, Round
+from network.bed import Bed, prepare_process
+from network.cluster import BedCluster, CommandError
+from network.commands import BedError, check_requirements
+from network.rounds import BackgroundJob, PlanChangeFeed, Round
 from network.topology import TopologyError, bound, load
 from report import failed, output_path, spread, table
 
@@ -54,7 +54,8 @@ ROUND_S: Final = 5.0
 BOUNDS: Final = 8.0
 HEAD: Final = ("change", "detected after", "recovered after", "plan changes", "round")
 GOALS: Final = (
-    f"Goals: recovery within {FOLLOW_ROUNDS_MAX} rounds, and at most {FLAPS_MAX} plan changes on a"
+    f"Goals: recovery within {RECOVERY_ROUNDS_MAX} rounds, and at most {FLAPS_MAX} plan changes "
+    "on a"
     " stable network."
 )
 
@@ -83,7 +84,7 @@ def busiest(topology: Mapping[str, Any]) -> str:
     return min(ends, key=lambda name: (-ends[name], name))
 
 
-SCENES: Final = {
+SCENARIOS: Final = {
     "node": (
         "homogeneous8",
         (
@@ -101,7 +102,7 @@ SCENES: Final = {
 }
 
 
-class Told(msgspec.Struct, frozen=True):
+class ScenarioResult(msgspec.Struct, frozen=True):
     """Results of one scenario: the stable rounds and the outcome of each change."""
 
     scene: str
@@ -109,14 +110,14 @@ class Told(msgspec.Struct, frozen=True):
     nbytes: int
     quiet_rounds: int
     flaps: int
-    changes: list[Followed]
+    changes: list[Adaptation]
     rounds: list[Round]
 
 
-class Watch:
+class RoundWatcher:
     """Prints and records rounds as they finish."""
 
-    def __init__(self, bed: Bed, job: BackgroundJob, news: PlanNews, nbytes: int) -> None:
+    def __init__(self, bed: Bed, job: BackgroundJob, news: PlanChangeFeed, nbytes: int) -> None:
         self._bed = bed
         self._job = job
         self._news = news
@@ -134,34 +135,35 @@ class Watch:
 
     def watch(self, count: int) -> list[Round]:
         """Wait for ``count`` rounds and return them."""
-        least_s = self.bound_s()
-        limit_s = START_S + count * (ROUND_S + BOUNDS * least_s)
+        lower_bound_s = self.bound_s()
+        limit_s = START_S + count * (ROUND_S + BOUNDS * lower_bound_s)
         watched: list[Round] = []
-        for told in self._job.rounds(count, limit_s):
-            watched.append(told)
-            self._print(told, least_s)
+        for result in self._job.rounds(count, limit_s):
+            watched.append(result)
+            self._print(result, lower_bound_s)
         self.rounds += watched
         return watched
 
-    def _print(self, told: Round, least_s: float) -> None:
+    def _print(self, result: Round, lower_bound_s: float) -> None:
         for reason in self._news.take():
             sys.stdout.write(f"        plan changed: {reason}\n")
         sys.stdout.write(
-            f"  {told.number:4}  {told.seconds:7.3f} s  {told.seconds / least_s:5.2f}x"
-            f"  predicted {told.predicted_s:7.3f} s  bound by the view {told.view_bound_s:7.3f} s"
-            f"  plan {told.plan}, depth {told.depth}, stripes {told.stripes}\n"
+            f"  {result.number:4}  {result.seconds:7.3f} s  {result.seconds / lower_bound_s:5.2f}x"
+            f"  predicted {result.predicted_s:7.3f} s  bound by the view "
+            f"{result.view_bound_s:7.3f} s"
+            f"  plan {result.plan}, depth {result.depth}, stripes {result.stripes}\n"
         )
         sys.stdout.flush()
 
 
-def play(scene: str, nbytes: int, plan: str) -> Told:
+def run_scenario(scene: str, nbytes: int, plan: str) -> ScenarioResult:
     """Set up a scenario's network, run the stable rounds, and apply the changes."""
-    name, changes = SCENES[scene]
+    name, changes = SCENARIOS[scene]
     with Bed(load(name)) as bed, BedCluster(bed) as cluster:
         sys.stdout.write(f"{scene}: {name}, {results.megabytes(nbytes)}\n")
         cluster.form(LINKS_S)
-        with PlanNews(cluster) as news, BackgroundJob(cluster, nbytes, plan) as job:
-            watch = Watch(bed, job, news, nbytes)
+        with PlanChangeFeed(cluster) as news, BackgroundJob(cluster, nbytes, plan) as job:
+            watch = RoundWatcher(bed, job, news, nbytes)
             watch.watch(SETTLE_ROUNDS)
             sys.stdout.write(f"  -- {QUIET_ROUNDS} rounds on a stable network --\n")
             before = watch.plan
@@ -169,25 +171,25 @@ def play(scene: str, nbytes: int, plan: str) -> Told:
             name_of_busiest = busiest(cluster.topology())
             number = [daemon.name for daemon in cluster.daemons].index(name_of_busiest)
             sys.stdout.write(f"  -- {name_of_busiest} is the busiest node --\n")
-            outcomes: list[Followed] = []
+            outcomes: list[Adaptation] = []
             for change in changes:
                 change.make(bed, number)
-                least_s = watch.bound_s()
-                sys.stdout.write(f"  -- {change.what}; the bound is {least_s:.3f} s now --\n")
+                lower_bound_s = watch.bound_s()
+                sys.stdout.write(f"  -- {change.what}; the bound is {lower_bound_s:.3f} s now --\n")
                 before = watch.plan
                 seen = watch.watch(WATCHED_ROUNDS)
-                outcomes.append(followed(change.what, least_s, before, seen))
-            return Told(scene, name, nbytes, QUIET_ROUNDS, flaps, outcomes, watch.rounds)
+                outcomes.append(evaluate_change(change.what, lower_bound_s, before, seen))
+            return ScenarioResult(scene, name, nbytes, QUIET_ROUNDS, flaps, outcomes, watch.rounds)
 
 
-def summary(told: Told) -> list[list[str]]:
+def summary(result: ScenarioResult) -> list[list[str]]:
     """Return a scenario's table rows: one for the stable rounds and one for each change."""
-    quiet = f"none, {told.quiet_rounds} rounds on {told.topology}"
-    start = SETTLE_ROUNDS + told.quiet_rounds
-    rows = [[quiet, "-", "-", f"{told.flaps}", _round_times(told.rounds[SETTLE_ROUNDS:start])]]
-    for change in told.changes:
+    quiet = f"none, {result.quiet_rounds} rounds on {result.topology}"
+    start = SETTLE_ROUNDS + result.quiet_rounds
+    rows = [[quiet, "-", "-", f"{result.flaps}", _round_times(result.rounds[SETTLE_ROUNDS:start])]]
+    for change in result.changes:
         delays = _rounds(change.known_after), _rounds(change.fast_after)
-        times = _round_times(told.rounds[start : start + change.rounds])
+        times = _round_times(result.rounds[start : start + change.rounds])
         rows.append([change.what, *delays, f"{change.plan_changes}", times])
         start += change.rounds
     return rows
@@ -206,13 +208,13 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("scenes", nargs="*", default=list(SCENES), metavar="SCENE")
+    parser.add_argument("scenes", nargs="*", default=list(SCENARIOS), metavar="SCENE")
     parser.add_argument("--bytes", default="6.65MB", metavar="SIZE")
     parser.add_argument("--plan", default="auto")
     parser.add_argument("--output", type=output_path, default=Path("changes"))
     options = parser.parse_args()
-    if unknown := [scene for scene in options.scenes if scene not in SCENES]:
-        parser.error(f"unknown scenario {unknown[0]}; choose from {', '.join(SCENES)}")
+    if unknown := [scene for scene in options.scenes if scene not in SCENARIOS]:
+        parser.error(f"unknown scenario {unknown[0]}; choose from {', '.join(SCENARIOS)}")
     try:
         options.bytes = results.parse_bytes(options.bytes)
     except ValueError as error:
@@ -224,17 +226,17 @@ def main() -> int:
     """Run the scenarios, and print and write the results."""
     options = parse()
     prepare_process()
-    told: list[Told] = []
+    result: list[ScenarioResult] = []
     try:
-        refuse_unless_possible()
-        told.extend(play(scene, options.bytes, options.plan) for scene in options.scenes)
+        check_requirements()
+        result.extend(run_scenario(scene, options.bytes, options.plan) for scene in options.scenes)
     except (BedError, TopologyError, CommandError, DaemonError) as error:
         return failed(error)
     except KeyboardInterrupt:
         return 130
-    sys.stdout.write("\n" + table(HEAD, [row for scene in told for row in summary(scene)]))
+    sys.stdout.write("\n" + table(HEAD, [row for scene in result for row in summary(scene)]))
     sys.stdout.write(f"\n{GOALS}\n")
-    text = msgspec.json.encode({"schema": 1, "machine": machine_info(), "scenes": told})
+    text = msgspec.json.encode({"schema": 1, "machine": machine_info(), "scenes": result})
     options.output.with_suffix(".json").write_bytes(msgspec.json.format(text, indent=1) + b"\n")
     return 0
 

@@ -34,7 +34,7 @@ from greedw_p2p.ids import Ballot, EntryIndex, Incarnation, LineageId, MemberId,
 from greedw_p2p.kernels import summation
 from greedw_p2p.node.events import AttemptBroken, AttemptFinished
 from greedw_p2p.reduction.layout import BucketLayout
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport
 
 ID_BYTES = 32
@@ -70,24 +70,24 @@ Parents = dict[int, int]
 
 def trees_of(plan: str, nodes: int) -> list[tuple[Parents, Parents]]:
     """Return the reduce and broadcast trees of each stripe. All stripes have equal weight."""
-    everybody = range(nodes)
+    numbers = range(nodes)
     match plan:
         case "chain":
-            chain = {number: number - 1 for number in everybody[1:]}
+            chain = {number: number - 1 for number in numbers[1:]}
             return [(chain, chain)]
         case "star":
-            star = dict.fromkeys(everybody[1:], 0)
+            star = dict.fromkeys(numbers[1:], 0)
             return [(star, star)]
         case "sharded-star":
-            stars = [{n: root for n in everybody if n != root} for root in everybody]
+            stars = [{n: root for n in numbers if n != root} for root in numbers]
             return [(star, star) for star in stars]
         case "ring":
             return [
                 (
-                    {n: (n + 1) % nodes for n in everybody if n != root},
-                    {n: (n - 1) % nodes for n in everybody if n != root},
+                    {n: (n + 1) % nodes for n in numbers if n != root},
+                    {n: (n - 1) % nodes for n in numbers if n != root},
                 )
-                for root in everybody
+                for root in numbers
             ]
         case _:
             raise ValueError(plan)
@@ -171,7 +171,7 @@ class BenchNode:
         resident = _resident_bytes()
         for index in range(1, self.setting.rounds + 1):
             await self._next()
-            busy_s, started_s = _processor_s(), time.monotonic()
+            busy_s, started_s = _cpu_s(), time.monotonic()
             self.ended = loop.create_future()
             self._begin(index, layout)
             event = await self.ended
@@ -179,7 +179,7 @@ class BenchNode:
             assert isinstance(event, AttemptFinished), event
             if index == 1:
                 self._check()
-            busy_s = _processor_s() - busy_s
+            busy_s = _cpu_s() - busy_s
             grown = _resident_bytes() - resident
             self.pipe.send((started_s, ended_s, event.digest, busy_s, grown))
         await self._next()
@@ -212,7 +212,7 @@ class BenchNode:
             order.index,
             ballot,
             (Contribution(member(number), number, 1),),
-            Tally(1, 0.0, 0),
+            MetricSums(1, 0.0, 0),
             RoundReport(member(number).node, 1, 0, 0, 0, 0, 0),
             (),
         )
@@ -250,11 +250,11 @@ class BenchNode:
 
     def _accept(self, transport: asyncio.Transport, greeting: bytes) -> None:
         transport.write(b"+")
-        who = MemberId(NodeId(greeting[:ID_BYTES].decode()), Incarnation(1))
-        self.plane.adopt(who, int(greeting[ID_BYTES:]), transport)
+        sender = MemberId(NodeId(greeting[:ID_BYTES].decode()), Incarnation(1))
+        self.plane.adopt(sender, int(greeting[ID_BYTES:]), transport)
 
 
-def _processor_s() -> float:
+def _cpu_s() -> float:
     usage = resource.getrusage(resource.RUSAGE_SELF)
     return usage.ru_utime + usage.ru_stime
 

@@ -22,8 +22,8 @@ from greedw_p2p.errors import DaemonError
 from network import peers, results
 from network.bed import Bed, prepare_process
 from network.cluster import BedCluster, CommandError
-from network.commands import BedError, refuse_unless_possible
-from network.programs import choose, limit_s, run_greedw, tell
+from network.commands import BedError, check_requirements
+from network.programs import choose, limit_s, print_progress, run_greedw
 from network.results import GREEDW, Spread
 from network.topology import Topology, TopologyError, bound, load
 from report import failed, output_path, spread, table
@@ -34,7 +34,7 @@ GOAL: Final = 1.3
 LINKS_S: Final = 60.0
 
 
-class Delayed(msgspec.Struct, frozen=True):
+class DelayResult(msgspec.Struct, frozen=True):
     """Times of all programs at one delay."""
 
     delay_ms: float
@@ -49,7 +49,7 @@ class Delayed(msgspec.Struct, frozen=True):
 
 def measure(
     topology: Topology, delay_ms: float, programs: Sequence[str], options: argparse.Namespace
-) -> Delayed:
+) -> DelayResult:
     """Set up the network with one delay and run the programs in alternating blocks."""
     delay_s, nbytes = delay_ms / 1000, options.bytes
     times: dict[str, list[float]] = {name: [] for name in programs}
@@ -60,27 +60,29 @@ def measure(
         for share in filter(None, results.split(options.repetitions, options.blocks)):
             for name in programs:
                 work = {nbytes: share}
-                most_s = limit_s(topology, work)
+                timeout_s = limit_s(topology, work)
                 if name == GREEDW:
-                    block = run_greedw(cluster, nbytes, share, options.plan, most_s)
+                    block = run_greedw(cluster, nbytes, share, options.plan, timeout_s)
                     predicted_s = block.own.predicted_s
                     seconds = block.times_s
                 else:
-                    seconds = peers.measure(name, bed, options.peer_python, work, most_s)[nbytes]
+                    seconds = peers.measure(name, bed, options.peer_python, work, timeout_s)[nbytes]
                 times[name] += seconds
-                tell(f"{delay_ms:g} ms, {name}: " + " ".join(f"{each:.4g}" for each in seconds))
+                print_progress(
+                    f"{delay_ms:g} ms, {name}: " + " ".join(f"{each:.4g}" for each in seconds)
+                )
     bound_s = bound(topology, nbytes).seconds
     spreads = {name: Spread.of(seconds) for name, seconds in times.items()}
     least_s = bound_s + CROSSINGS * delay_s
-    return Delayed(delay_ms, nbytes, bound_s, least_s, spreads, predicted_s)
+    return DelayResult(delay_ms, nbytes, bound_s, least_s, spreads, predicted_s)
 
 
-def markdown(told: Sequence[Delayed], programs: Sequence[str]) -> str:
+def markdown(measured: Sequence[DelayResult], programs: Sequence[str]) -> str:
     """Return a table of the times, divided by the bound plus the delays."""
     head = ["one-way delay", "size", "bound + delays", *programs, "predicted / measured"]
     rows: list[list[str]] = []
     missed: list[str] = []
-    for each in told:
+    for each in measured:
         cells = [f"{each.delay_ms:g} ms", results.megabytes(each.nbytes), f"{each.least_s:.4g} s"]
         cells += [
             spread(time_s / each.least_s for time_s in each.programs[name].times_s)
@@ -132,19 +134,19 @@ def main() -> int:
     """Measure at each delay, and print and write the results."""
     options = parse()
     prepare_process()
-    told: list[Delayed] = []
+    measured: list[DelayResult] = []
     try:
-        refuse_unless_possible()
+        check_requirements()
         topology = load(options.topology)
         programs, _ = choose(options.peers.split(","), options.peer_python)
-        told.extend(measure(topology, delay, programs, options) for delay in options.delays_ms)
+        measured.extend(measure(topology, delay, programs, options) for delay in options.delays_ms)
     except (BedError, TopologyError, CommandError, DaemonError, peers.PeerError) as error:
         return failed(error)
     except KeyboardInterrupt:
         return 130
-    document = markdown(told, programs)
+    document = markdown(measured, programs)
     sys.stdout.write(document)
-    text = msgspec.json.encode({"schema": 1, "machine": machine_info(), "delays": told})
+    text = msgspec.json.encode({"schema": 1, "machine": machine_info(), "delays": measured})
     options.output.with_suffix(".json").write_bytes(msgspec.json.format(text, indent=1) + b"\n")
     options.output.with_suffix(".md").write_text(document, encoding="utf-8")
     return 0

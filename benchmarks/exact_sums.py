@@ -28,7 +28,7 @@ SHARES: Final = (16, 64, 256)
 STEPS: Final = 8
 RUNS: Final = 5
 ROUNDS: Final = 20
-ORDER: Final[dict[str, Any]] = {"batch": 400, "epochs": 1, "reduction": Reduction.EXACT}
+JOB_OPTIONS: Final[dict[str, Any]] = {"batch": 400, "epochs": 1, "reduction": Reduction.EXACT}
 DEATHS: Final = 2
 ROUNDS_BETWEEN: Final = 3
 LIMIT_S: Final = 120.0
@@ -42,21 +42,21 @@ def main() -> int:
     parser.add_argument("--plans", default="star,chain,ring", help="plans to run on each cluster")
     options = parser.parse_args()
     if options.what == "price":
-        tell_price()
+        print_cost()
         return 0
     sizes = [int(size) for size in options.nodes.split(",")]
     return compare(sizes, [PlanStyle(name) for name in options.plans.split(",")])
 
 
-def tell_price() -> None:
+def print_cost() -> None:
     """Print the time of shares of several sizes, and each reduction's ratio to float32."""
     rows: list[list[str]] = []
     for kind in training_kinds():
         for samples in SHARES:
-            rivals = [_share(kind, reduction, samples) for reduction in Reduction]
-            runs = [interleaved_medians(rivals, STEPS) for _ in range(RUNS)]
+            variants = [_share(kind, reduction, samples) for reduction in Reduction]
+            runs = [interleaved_medians(variants, STEPS) for _ in range(RUNS)]
             floats = spread((1000 * run[0] for run in runs), "ms")
-            ratios = [spread(run[i] / run[0] for run in runs) for i in range(1, len(rivals))]
+            ratios = [spread(run[i] / run[0] for run in runs) for i in range(1, len(variants))]
             rows.append([kind, f"{samples}", floats, *ratios])
     sys.stdout.write(table(["model", "samples", *Reduction], rows))
 
@@ -66,10 +66,10 @@ def compare(sizes: list[int], plans: list[PlanStyle]) -> int:
     found: set[str] = set()
     for size in sizes:
         for plan in plans if size > 1 else plans[:1]:
-            found |= _trained(size, plan, deaths=0)
+            found |= _final_digests(size, plan, deaths=0)
     if max(sizes) > 2 * DEATHS:
-        found |= _trained(max(sizes), plans[0], deaths=DEATHS)
-    _tell("all states are identical" if len(found) == 1 else f"{len(found)} different states")
+        found |= _final_digests(max(sizes), plans[0], deaths=DEATHS)
+    _print("all states are identical" if len(found) == 1 else f"{len(found)} different states")
     return int(len(found) != 1)
 
 
@@ -87,12 +87,12 @@ def _share(kind: str, reduction: Reduction, samples: int) -> Callable[[], None]:
     return compute
 
 
-def _trained(size: int, plan: PlanStyle, *, deaths: int) -> set[str]:
+def _final_digests(size: int, plan: PlanStyle, *, deaths: int) -> set[str]:
     """Return the state digests of all surviving nodes after ``ROUNDS`` rounds."""
     with LocalCluster([f"node-{number}" for number in range(size)]) as cluster:
         cluster.start()
         cluster.form()
-        job = Training.start(cluster, cluster.first, **ORDER, plan=plan)
+        job = Training.start(cluster, cluster.first, **JOB_OPTIONS, plan=plan)
         alive = dict(cluster.daemons)
         for victim in list(alive)[1 : 1 + deaths]:
             job.wait_for_rounds(alive.values(), ROUNDS_BETWEEN, LIMIT_S)
@@ -100,11 +100,11 @@ def _trained(size: int, plan: PlanStyle, *, deaths: int) -> set[str]:
         ended = job.wait_for_end(alive.values(), LIMIT_S)
     digests = {state["digests"].get(name, "unknown") for name, state in ended.items()}
     assert all(state["round"] == ROUNDS for state in ended.values()), ended
-    _tell(f"{size} nodes, {plan}, {deaths} killed: {', '.join(sorted(digests))}")
+    _print(f"{size} nodes, {plan}, {deaths} killed: {', '.join(sorted(digests))}")
     return digests
 
 
-def _tell(text: str) -> None:
+def _print(text: str) -> None:
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 

@@ -36,9 +36,9 @@ WINDOW_S: Final = 1.0
 BEFORE_S: Final = 3.0
 """Time over which rounds are counted before a freeze."""
 
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 GIVE_UP_S: Final = 90.0
-LONG_ONES: Final = 0.1
+LONG_FRACTION: Final = 0.1
 """Fraction of the freezes that may last up to ``--longest``."""
 
 SHORT_S: Final = 5.0
@@ -56,7 +56,7 @@ class Freeze:
     computes_after_s: float
 
 
-class Watched:
+class FreezeBench:
     """A training cluster, observed through a member that is not frozen."""
 
     def __init__(self, cluster: LocalCluster, job: Training, enough: float) -> None:
@@ -93,7 +93,7 @@ class Watched:
             self._cluster.check_running("the end of a freeze")
             if condition():
                 return time.monotonic() - since_s
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         return GIVE_UP_S
 
 
@@ -111,20 +111,20 @@ def run(freezes: int, longest_s: float, enough: float, seed: int) -> list[Freeze
         cluster.form("freezes")
         job = Training.start(cluster, cluster.first, epochs=EPOCHS)
         job.wait_for_rounds(cluster.daemons.values(), 50, WAIT_S)
-        watched = Watched(cluster, job, enough)
+        watched = FreezeBench(cluster, job, enough)
         for _ in range(freezes):
-            most_s = longest_s if rng.random() < LONG_ONES else min(SHORT_S, longest_s)
+            most_s = longest_s if rng.random() < LONG_FRACTION else min(SHORT_S, longest_s)
             daemon = cluster.daemons[rng.choice(NAMES)]
             worker = rng.random() < 1 / 3
             seen.append(
                 watched.freeze(daemon, rng.uniform(min(1.0, most_s), most_s), worker=worker)
             )
             sys.stderr.write(_line(seen[-1]))
-            _check_sound(cluster)
+            _check_no_internal_errors(cluster)
     return seen
 
 
-def _check_sound(cluster: LocalCluster) -> None:
+def _check_no_internal_errors(cluster: LocalCluster) -> None:
     """Raise a DaemonError if any daemon reports an internal error."""
     for daemon in cluster.daemons.values():
         failed = [c["text"] for c in daemon.status()["concerns"] if c["subject"] == SUBJECT]
@@ -141,7 +141,7 @@ def _line(seen: Freeze) -> str:
     )
 
 
-def print_worst(seen: Sequence[Freeze]) -> None:
+def print_summary(seen: Sequence[Freeze]) -> None:
     """Print the median and the maximum of the recovery times."""
     for name in ("fast_after_s", "computes_after_s"):
         found = sorted(getattr(freeze, name) for freeze in seen)
@@ -169,7 +169,7 @@ def main() -> int:
         seen.extend(run(options.freezes, options.longest, options.enough, options.seed))
         return seen
 
-    code = report(options, "freezes", measure, print_worst)
+    code = report(options, "freezes", measure, print_summary)
     return code or int(any(freeze.fast_after_s > options.within for freeze in seen))
 
 

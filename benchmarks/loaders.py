@@ -75,8 +75,8 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=5, help="alternating runs of each variant")
     options = parser.parse_args()
     threadpool_limits(1)
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "slow_images.py")
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "slow_images.py")
         path.write_text(PROGRAM_FILE, encoding="utf-8")
         spec = _spec(path, options.batch)
         images = sys.modules[path.stem].Images
@@ -130,9 +130,9 @@ def _times(spec: JobSpec, rounds: int, count: int) -> list[float]:
     compute = partial(job.compute, state, count=spec.batch, gradient=gradient, ready=lambda _: None)
     waits, times = RunQueueWait(), list[float]()
     for number in range(WARM_UP + rounds):
-        began_ns = waits.begin()
+        started_ns = waits.begin()
         compute(round_number=number, start=spec.batch_range(number)[0])
-        times.append(waits.worked_ns(began_ns) / 1e6)
+        times.append(waits.worked_ns(started_ns) / 1e6)
     for loaders in made:
         loaders.close()
     return times[WARM_UP:]

@@ -42,11 +42,11 @@ from greedw_p2p.kernels.summation import sum_slots
 from network import peers
 from network.bed import Bed, prepare_process
 from network.cluster import BedCluster, CommandError
-from network.commands import BedError, refuse_unless_possible
-from network.programs import tell
+from network.commands import BedError, check_requirements
+from network.programs import print_progress
 from network.topology import QUEUE_MS, Node, Topology
 from report import output_path, spread, table
-from training import Trace, followed
+from training import Trace, collect_trace
 
 MODELS: Final = Path(__file__).parent / "models"
 NODES: Final = 4
@@ -63,7 +63,7 @@ SETTLING: Final = 2
 
 LINKS_S: Final = 40.0
 START_S: Final = 200.0
-LOOK_S: Final = 0.02
+POLL_S: Final = 0.02
 LOSS_GOAL: Final = 0.03
 SPEEDS: Final = (4, 4, 2, 1)
 """Relative speeds of the simulated nodes in the loss comparison."""
@@ -86,7 +86,7 @@ CASES: Final = {
 }
 
 
-class Timed(msgspec.Struct, frozen=True):
+class MethodTime(msgspec.Struct, frozen=True):
     """Time per 1,000 samples with one method."""
 
     way: str
@@ -95,13 +95,13 @@ class Timed(msgspec.Struct, frozen=True):
     """Seconds per 1,000 samples in each timed round."""
 
 
-def measure(case: Case, peer_python: str) -> list[Timed]:
+def measure(case: Case, peer_python: str) -> list[MethodTime]:
     """Train with each method in turn, on the same network."""
     node = Node(UP_MBIT, DOWN_MBIT)
     topology = Topology("slow4", "", (node,) * NODES, {}, QUEUE_MS, "reno")
     local = ["--local-steps", str(case.steps), "--batch", str(STEP)]
     plain = ["--batch", str(NODES * STEP), "--together"]
-    ways = {
+    methods = {
         "data-parallel": (plain, 1, case.rounds),
         "data-parallel, int8": ([*plain, "--reduction", "int8"], 1, case.rounds),
         f"local SGD, {case.steps} steps, int8": (
@@ -110,11 +110,11 @@ def measure(case: Case, peer_python: str) -> list[Timed]:
             case.local_rounds,
         ),
     }
-    found: list[Timed] = []
+    found: list[MethodTime] = []
     with Bed(topology) as bed:
         with BedCluster(bed, slowdowns=[SLOWDOWN] * NODES) as cluster:
             cluster.form(LINKS_S)
-            for name, (options, steps, rounds) in ways.items():
+            for name, (options, steps, rounds) in methods.items():
                 trace = train(bed, cluster, [str(case.program), *options], rounds)
                 found.append(_timed(name, trace, steps))
         order = {
@@ -127,8 +127,8 @@ def measure(case: Case, peer_python: str) -> list[Timed]:
             "slowdowns": [SLOWDOWN] * NODES,
         }
         words = [str(case.program), json.dumps(order)]
-        told = peers.run_torch(bed, peer_python, "ddp", words, START_S)
-        found.append(_timed("DistributedDataParallel", msgspec.convert(told, Trace), 1))
+        answer = peers.run_torch(bed, peer_python, "ddp", words, START_S)
+        found.append(_timed("DistributedDataParallel", msgspec.convert(answer, Trace), 1))
     return found
 
 
@@ -139,18 +139,18 @@ def train(bed: Bed, cluster: BedCluster, options: Sequence[str], rounds: int) ->
     could otherwise take minutes.
     """
     _limit(bed, 0, 0)
-    told = cluster.command(
+    output = cluster.command(
         0, "train", *options, "--epochs", "1000", "--evaluate-every", "1000", "--detach",
         timeout_s=START_S,
     )  # fmt: skip
-    job, first = told.split()[-1], cluster.daemons[0]
+    job, first = output.split()[-1], cluster.daemons[0]
     deadline_s = time.monotonic() + START_S
     while not (first.newest_job() or {}).get("round"):
         if time.monotonic() > deadline_s:
             raise CommandError(f"{job} has not finished a round after {START_S:.0f} s")
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     _limit(bed, UP_MBIT, DOWN_MBIT)
-    trace = followed(first, job, 1 + SETTLING + rounds)
+    trace = collect_trace(first, job, 1 + SETTLING + rounds)
     return Trace(trace.ends_s[SETTLING:], trace.losses[SETTLING:])
 
 
@@ -159,11 +159,11 @@ def _limit(bed: Bed, up_mbit: float, down_mbit: float) -> None:
         bed.set_node(number, up_mbit=up_mbit, down_mbit=down_mbit)
 
 
-def _timed(way: str, trace: Trace, steps: int) -> Timed:
+def _timed(method: str, trace: Trace, steps: int) -> MethodTime:
     samples = NODES * STEP * steps * (len(trace.ends_s) - 1)
     seconds = (trace.ends_s[-1] - trace.ends_s[0]) * 1000 / samples
-    tell(f"{way}: {seconds:.2f} s per 1,000 samples")
-    return Timed(way, seconds, [s * 1000 / (NODES * STEP * steps) for s in trace.steps_s()])
+    print_progress(f"{method}: {seconds:.2f} s per 1,000 samples")
+    return MethodTime(method, seconds, [s * 1000 / (NODES * STEP * steps) for s in trace.steps_s()])
 
 
 def compare_losses(names: Sequence[str], seeds: Sequence[int], epochs: int) -> float:
@@ -193,13 +193,13 @@ def _losses(kind: str, steps: int, epochs: int, seed: int) -> tuple[float, float
     os.environ["OMP_NUM_THREADS"] = "1"  # before PyTorch is imported
     threadpool_limits(1)
     kind = str(Path(kind).absolute()) if kind.endswith(".py") else kind
-    told = {"epochs": epochs, "seed": seed}
-    plain = _spec(kind, **told, optimizer="adamw", batch=len(SPEEDS) * STEP)
+    options = {"epochs": epochs, "seed": seed}
+    plain = _spec(kind, **options, optimizer="adamw", batch=len(SPEEDS) * STEP)
     local = _spec(
-        kind, **told, local_steps=steps, batch=STEP, members=len(SPEEDS), reduction="int8"
+        kind, **options, local_steps=steps, batch=STEP, members=len(SPEEDS), reduction="int8"
     )
     found = held_out_loss(plain, [1]), held_out_loss(local, SPEEDS)
-    tell(f"{Path(kind).name}, seed {seed}: plain {found[0]:.4f}, local {found[1]:.4f}")
+    print_progress(f"{Path(kind).name}, seed {seed}: plain {found[0]:.4f}, local {found[1]:.4f}")
     return found
 
 
@@ -223,10 +223,10 @@ def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
     nothing: Callable[..., None] = lambda *_: None  # noqa: E731 - a no-op callback
     for number in range(spec.rounds):
         start, stop = spec.batch_range(number)
-        grains, done = -(-(stop - start) // spec.micro_batch_size), 0
+        micro_batches, done = -(-(stop - start) // spec.micro_batch_size), 0
         for node, speed, (own,) in zip(jobs, speeds, parts, strict=True):
             first, last = (
-                min(start + grains * part // sum(speeds) * spec.micro_batch_size, stop)
+                min(start + micro_batches * part // sum(speeds) * spec.micro_batch_size, stop)
                 for part in (done, done + speed)
             )
             done += speed
@@ -263,7 +263,7 @@ def main() -> int:
     prepare_process()
     case = CASES[options.what]
     try:
-        refuse_unless_possible()
+        check_requirements()
         found = measure(case, options.peer_python)
     except (BedError, DaemonError, CommandError, peers.PeerError) as error:
         sys.stderr.write(f"local_steps: {error}\n")

@@ -4,7 +4,7 @@
     python benchmarks/overhead.py lone
 
 ``entry``: four daemons repeatedly all-reduce four bytes; prints the CPU time per daemon and log
-entry. ``lone``: one daemon trains, alternating with a plain loop over the same kernels.
+entry. ``single_member``: one daemon trains, alternating with a plain loop over the same kernels.
 """
 
 import argparse
@@ -32,7 +32,7 @@ QUIET_S: Final = 3.0
 """Time for which a job is not polled, because the plain loop is not disturbed either."""
 
 JOB_S: Final = 300.0
-ORDER: Final = {"kind": MNIST_2NN, "epochs": 20}
+JOB_OPTIONS: Final = {"kind": MNIST_2NN, "epochs": 20}
 """The model with the shortest rounds, where overhead is most visible."""
 
 
@@ -41,33 +41,35 @@ def entry() -> str:
     with LocalCluster("abcd") as cluster:
         cluster.start()
         cluster.form()
-        told = cluster.first.call("allreduce", timeout_s=JOB_S, payload_bytes=4, rounds=1_000_000)
-        job = Training(cluster, told["job"])
+        answer = cluster.first.call("allreduce", timeout_s=JOB_S, payload_bytes=4, rounds=1_000_000)
+        job = Training(cluster, answer["job"])
         daemons = [psutil.Process(daemon.pid) for daemon in cluster.daemons.values()]
-        looks: list[tuple[float, int]] = []
+        samples: list[tuple[float, int]] = []
         for _ in range(1 + TURNS):
             cluster.pause(TURN_S)
             used_s = sum(sum(daemon.cpu_times()[:2]) for daemon in daemons) / len(daemons)
-            looks.append(
+            samples.append(
                 (used_s, 2 * job.round_at(cluster.first))
             )  # an evaluation follows each round
-    found = [1000 * used_s / entries for used_s, entries in np.diff(looks, axis=0)]
+    found = [1000 * used_s / entries for used_s, entries in np.diff(samples, axis=0)]
     row = [str(len(daemons)), spread(found, "ms")]
     return table(["daemons", "CPU time per daemon and log entry"], [row])
 
 
-def lone() -> str:
+def single_member() -> str:
     """Return a table of the training time on a single member and in a plain loop."""
     turns: list[tuple[float, float]] = []
     with LocalCluster("a") as cluster:
         cluster.start()
         cluster.form()
         for _ in range(TURNS):
-            job = Training(cluster, cluster.first.call("train", timeout_s=JOB_S, **ORDER)["job"])
+            job = Training(
+                cluster, cluster.first.call("train", timeout_s=JOB_S, **JOB_OPTIONS)["job"]
+            )
             cluster.pause(QUIET_S)
             job.wait_for_end([cluster.first], JOB_S)
-            began_s, ended_s, _ = job_times_s(cluster.first)
-            turns.append((ended_s - began_s, loop_s()))
+            started_s, ended_s, _ = job_times_s(cluster.first)
+            turns.append((ended_s - started_s, loop_s()))
     times = (spread(side, "s") for side in zip(*turns, strict=True))
     row = [MNIST_2NN, *times, spread(own / plain for own, plain in turns)]
     return table(["model", "single member", "plain loop", "time ratio"], [row])
@@ -75,13 +77,13 @@ def lone() -> str:
 
 def loop_s() -> float:
     """Return the time of the same rounds and evaluations in this process."""
-    spec = JobRequest.parse(dict(ORDER)).spec(JobId("loop-1"), open_data(MNIST_2NN, ""))
+    spec = JobRequest.parse(dict(JOB_OPTIONS)).spec(JobId("loop-1"), open_data(MNIST_2NN, ""))
     job = open_job(spec)
     job.warm()
     state, other = aligned_floats(2, job.layout.state_bytes // 4).view(np.uint8)
     gradient = aligned_floats(job.layout.gradient.elements)
     job.initial_state(state)
-    began_s = time.perf_counter()
+    started_s = time.perf_counter()
     for number in range(spec.rounds):
         start, stop = spec.batch_range(number)
         job.compute(state, number, start, stop - start, gradient=gradient, ready=lambda _: None)
@@ -90,7 +92,7 @@ def loop_s() -> float:
         state, other = other, state
         if spec.is_evaluated_after(number + 1):
             job.evaluate(state, 0, spec.held_out)
-    return time.perf_counter() - began_s
+    return time.perf_counter() - started_s
 
 
 def main() -> int:
@@ -100,7 +102,7 @@ def main() -> int:
     )
     parser.add_argument("what", choices=("entry", "lone"))
     try:
-        sys.stdout.write(entry() if parser.parse_args().what == "entry" else lone())
+        sys.stdout.write(entry() if parser.parse_args().what == "entry" else single_member())
     except DaemonError as error:
         return failed(error)
     return 0

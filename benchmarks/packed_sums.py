@@ -47,7 +47,7 @@ CHUNK: Final = 16 * 1024
 """Elements per chunk (64 KiB)."""
 
 CHILDREN: Final = (1, 3)
-RIVALS: Final = Reduction.FLOAT32, Reduction.INT8
+REDUCTIONS: Final = Reduction.FLOAT32, Reduction.INT8
 
 LINKS_S: Final = 10.0
 """Time for the daemons to measure their links, as in a running cluster."""
@@ -88,54 +88,62 @@ def main() -> int:
     options = parser.parse_args()
     threadpool_limits(1)
     if options.what == "price":
-        tell_price()
+        print_cost()
     elif options.what == "links":
         runs = [
-            [first_round(reduction, options.nodes, options.mbit) for reduction in RIVALS]
+            [first_round(reduction, options.nodes, options.mbit) for reduction in REDUCTIONS]
             for _ in range(options.runs)
         ]
         cells = (spread(times_s, "s", 1) for times_s in zip(*runs, strict=True))
         row = [f"{options.mbit:g} Mbit/s", *cells]
-        sys.stdout.write(table(["uplink", *RIVALS], [row]))
+        sys.stdout.write(table(["uplink", *REDUCTIONS], [row]))
     else:
         compare(options.kind, [int(seed) for seed in options.seeds.split(",")], options.nodes)
     return 0
 
 
-def tell_price() -> None:
+def print_cost() -> None:
     """Print the CPU time of each step of a reduction."""
     values = np.random.default_rng(0).standard_normal(FLOATS).astype(np.float32)
-    packed = aligned_floats(quantization.block_count(FLOATS) * 16)
+    quantized = aligned_floats(quantization.block_count(FLOATS) * 16)
     rows = [
-        ["quantize the local gradient", "-", _told(lambda: quantization.quantize(values, packed))]
+        [
+            "quantize the local gradient",
+            "-",
+            _cpu_time_cell(lambda: quantization.quantize(values, quantized)),
+        ]
     ]
     for children in CHILDREN:
-        floats = _told(_adding(summation.sum_slots, values, children))
-        packs = _told(_adding(quantization.sum_quantized_slots, packed, children))
-        rows.append([f"add partial sums, {children} received", floats, packs])
+        floats = _cpu_time_cell(_adding(summation.sum_slots, values, children))
+        int8s = _cpu_time_cell(_adding(quantization.sum_quantized_slots, quantized, children))
+        rows.append([f"add partial sums, {children} received", floats, int8s])
     rows.append(
-        ["dequantize the result", "-", _told(lambda: quantization.dequantize(packed, values))]
+        [
+            "dequantize the result",
+            "-",
+            _cpu_time_cell(lambda: quantization.dequantize(quantized, values)),
+        ]
     )
-    sys.stdout.write(table(["operation", *RIVALS], rows))
+    sys.stdout.write(table(["operation", *REDUCTIONS], rows))
 
 
 def compare(kind: str, seeds: list[int], nodes: int) -> None:
     """Train with each seed in float32 and in int8, and print the losses."""
-    found = {reduction: list[float]() for reduction in RIVALS}
+    found = {reduction: list[float]() for reduction in REDUCTIONS}
     for seed in seeds:
-        for reduction in RIVALS:
+        for reduction in REDUCTIONS:
             found[reduction].append(held_out_loss(kind, reduction, seed, nodes))
-        told = ", ".join(f"{reduction} {losses[-1]:.4f}" for reduction, losses in found.items())
-        sys.stderr.write(f"{kind}, seed {seed}: {told}\n")
+        line = ", ".join(f"{reduction} {losses[-1]:.4f}" for reduction, losses in found.items())
+        sys.stderr.write(f"{kind}, seed {seed}: {line}\n")
     row = [kind, *(spread(losses, digits=4) for losses in found.values())]
-    sys.stdout.write(table(["model", *RIVALS], [row]))
+    sys.stdout.write(table(["model", *REDUCTIONS], [row]))
 
 
 def first_round(reduction: Reduction, nodes: int, mbit: float) -> float:
     """Return the time of a job's first round in seconds."""
     names = [f"node-{number}" for number in range(nodes)]
-    with tempfile.TemporaryDirectory() as folder, LocalCluster(names) as cluster:
-        program = Path(folder) / "ten_million.py"
+    with tempfile.TemporaryDirectory() as directory, LocalCluster(names) as cluster:
+        program = Path(directory) / "ten_million.py"
         program.write_text(PROGRAM, encoding="utf-8")
         set_conditions(cluster, dict.fromkeys(names, NodeConditions(mbit, 5 * mbit)))
         for daemon in cluster.daemons.values():
@@ -147,7 +155,7 @@ def first_round(reduction: Reduction, nodes: int, mbit: float) -> float:
         order = upload_program(
             ControlClient(first.state_dir, START_S), PackedProgram.of(program, (), (), ())
         )
-        told = first.call(
+        answer = first.call(
             "train",
             timeout_s=START_S,
             **order,
@@ -156,9 +164,9 @@ def first_round(reduction: Reduction, nodes: int, mbit: float) -> float:
             batch=64,
             together=True,
         )
-        began = time.monotonic()
-        Training(cluster, str(told["job"])).wait_for_rounds([first], 1, START_S)
-        return time.monotonic() - began
+        started = time.monotonic()
+        Training(cluster, str(answer["job"])).wait_for_rounds([first], 1, START_S)
+        return time.monotonic() - started
 
 
 def held_out_loss(kind: str, reduction: Reduction, seed: int, nodes: int) -> float:
@@ -177,9 +185,9 @@ def held_out_loss(kind: str, reduction: Reduction, seed: int, nodes: int) -> flo
             job.compute(
                 state, number, first, last - first, gradient=own, ready=lambda _bucket: None
             )
-            coming = total.reshape(1, 1, -1)[: bool(node)].copy()
+            received = total.reshape(1, 1, -1)[: bool(node)].copy()
             divisor = np.float32(stop - start if node == nodes - 1 else 1)
-            add(total, own, coming, 0, 0, len(total), divisor)
+            add(total, own, received, 0, 0, len(total), divisor)
         job.apply(state, number, total, other)
         state, other = other, state
     scored = job.evaluate(state, 0, spec.held_out)
@@ -199,13 +207,13 @@ def _adding(add: Add, vector: Floats, children: int) -> Callable[[], None]:
     return call
 
 
-def _told(work: Callable[[], None]) -> str:
+def _cpu_time_cell(work: Callable[[], None]) -> str:
     work()  # the first call compiles the kernel
     times_ms: list[float] = []
     for _ in range(TURNS):
-        began = time.thread_time()
+        started = time.thread_time()
         work()
-        times_ms.append((time.thread_time() - began) * 1e3 / (4 * FLOATS / 1e6))
+        times_ms.append((time.thread_time() - started) * 1e3 / (4 * FLOATS / 1e6))
     return spread(times_ms, "ms")
 
 

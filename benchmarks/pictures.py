@@ -68,12 +68,12 @@ def main() -> None:
             if change is not None:
                 change()
             time.sleep(part_s)
-        with page_of(cluster.first.state_dir) as address:
-            take(address, given.directory)
+        with serve_dashboard(cluster.first.state_dir) as address:
+            take_screenshots(address, given.directory)
 
 
 @contextlib.contextmanager
-def page_of(state_dir: Path) -> Generator[str]:
+def serve_dashboard(state_dir: Path) -> Generator[str]:
     """Run ``greedw web`` for a node and yield its URL."""
     command = ["web", "--listen", "127.0.0.1:0", "--state-dir", str(state_dir)]
     with subprocess.Popen(  # noqa: S603 - our own interpreter and module
@@ -84,22 +84,22 @@ def page_of(state_dir: Path) -> Generator[str]:
         web.terminate()
 
 
-def take(address: str, directory: Path) -> None:
+def take_screenshots(address: str, directory: Path) -> None:
     """Take all screenshots of the dashboard. None of them shows the URL."""
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
-        for name, like in PICTURES.items():
-            context = browser.new_context(locale="en-GB", **like)
+        for name, settings in PICTURES.items():
+            context = browser.new_context(locale="en-GB", **settings)
             page = context.new_page()
             page.goto(address)
             page.wait_for_selector("#events li")
-            asked = {"format": "webp", "quality": QUALITY}
-            if not like.get("is_mobile"):  # crop below the machines card
+            parameters = {"format": "webp", "quality": QUALITY}
+            if not settings.get("is_mobile"):  # crop below the machines card
                 machines = page.locator("#machines").bounding_box()
                 assert machines is not None
                 height = round(machines["y"] + machines["height"] + MARGIN)
-                page.set_viewport_size({"width": like["viewport"]["width"], "height": height})
-            taken = context.new_cdp_session(page).send("Page.captureScreenshot", asked)
+                page.set_viewport_size({"width": settings["viewport"]["width"], "height": height})
+            taken = context.new_cdp_session(page).send("Page.captureScreenshot", parameters)
             (directory / name).write_bytes(base64.b64decode(taken["data"]))
         browser.close()
 

@@ -42,7 +42,7 @@ EPOCHS: Final = 10_000
 
 
 @dataclass(frozen=True)
-class Loss:
+class Crash:
     """Times around one SIGKILL, in seconds."""
 
     role: str
@@ -60,7 +60,7 @@ class Bench:
         self._cluster = cluster
         self._job = job
 
-    def lose(self, role: str) -> Loss:
+    def crash(self, role: str) -> Crash:
         """Kill the daemon with the given role, time the survivors, and restart it."""
         self._settle()
         victim = self._victim(role)
@@ -72,7 +72,7 @@ class Bench:
         self._cluster.start(victim.name)
         answered_s = time.time()
         (back,) = self._commits_of(victim, started_s, 1)
-        return Loss(
+        return Crash(
             role=role,
             pace_s=pace_s,
             next_s=max(first.at_s for first, _ in after) - killed_s,
@@ -112,12 +112,12 @@ def _rounds_since(daemon: DaemonProcess, after_s: float, count: int) -> list[Log
     return rounds[:count] if len(rounds) >= count else None
 
 
-def measure(*, nodes: int, repetitions: int, batch: int, mbit: float) -> list[Loss]:
+def measure(*, nodes: int, repetitions: int, batch: int, mbit: float) -> list[Crash]:
     """Form a cluster, start a job, and kill each role ``repetitions`` times."""
     names = [f"lab-{number}" for number in range(nodes)]
-    told = {"GREEDW_LOG_LEVEL": "debug"}
+    environment = {"GREEDW_LOG_LEVEL": "debug"}
     network = RelayNetwork(names) if mbit > 0 else None
-    with LocalCluster(names, environment=told, network=network) as cluster:
+    with LocalCluster(names, environment=environment, network=network) as cluster:
         cluster.start()
         cluster.form("recovery")
         if network is not None:
@@ -125,21 +125,21 @@ def measure(*, nodes: int, repetitions: int, batch: int, mbit: float) -> list[Lo
                 network.limit(name, mbit)
         job = Training.start(cluster, cluster.first, epochs=EPOCHS, batch=batch)
         bench = Bench(cluster, job)
-        losses: list[Loss] = []
+        crashes: list[Crash] = []
         for number in range(repetitions):
             for role in ROLES:
-                losses.append(bench.lose(role))
-                sys.stderr.write(f"{number + 1} of {repetitions}: {losses[-1]}\n")
-        return losses
+                crashes.append(bench.crash(role))
+                sys.stderr.write(f"{number + 1} of {repetitions}: {crashes[-1]}\n")
+        return crashes
 
 
-def print_table(losses: Sequence[Loss]) -> None:
+def print_table(crashes: Sequence[Crash]) -> None:
     """Print one row per role, with medians and ranges in milliseconds."""
     rows: list[list[str]] = []
-    for role, told in ROLES.items():
-        rows.append([told])
+    for role, label in ROLES.items():
+        rows.append([label])
         for name in COLUMNS:
-            values = [1000 * float(asdict(loss)[name]) for loss in losses if loss.role == role]
+            values = [1000 * float(asdict(crash)[name]) for crash in crashes if crash.role == role]
             rows[-1].append(spread(values, "ms", 0))
     sys.stdout.write(table(["killed", *COLUMNS.values()], rows))
 

@@ -44,7 +44,7 @@ PR_SET_PDEATHSIG: Final = 1
 
 
 @dataclass(slots=True)
-class Line:
+class DelayQueue:
     """One link direction: a rate-limited queue followed by a delay."""
 
     bytes_per_s: float
@@ -52,9 +52,9 @@ class Line:
     delay_s: float
     dropped: int = 0
     _free_at_s: float = 0.0
-    _under_way: deque[tuple[float, bytes]] = field(default_factory=deque[tuple[float, bytes]])
+    _in_flight: deque[tuple[float, bytes]] = field(default_factory=deque[tuple[float, bytes]])
 
-    def take(self, packet: bytes, now_s: float) -> None:
+    def enqueue(self, packet: bytes, now_s: float) -> None:
         """Queue a packet, or drop it if the queue is full."""
         begin_s = max(now_s, self._free_at_s)
         if begin_s - now_s > self.queue_s:
@@ -63,17 +63,17 @@ class Line:
         if self.bytes_per_s:
             begin_s += wire_bytes(packet) / self.bytes_per_s
         self._free_at_s = begin_s
-        self._under_way.append((begin_s + self.delay_s, packet))
+        self._in_flight.append((begin_s + self.delay_s, packet))
 
-    def due(self, now_s: float) -> bytes | None:
+    def pop_arrived(self, now_s: float) -> bytes | None:
         """Remove and return a packet that has arrived by ``now_s``, or return None."""
-        if self._under_way and self._under_way[0][0] <= now_s:
-            return self._under_way.popleft()[1]
+        if self._in_flight and self._in_flight[0][0] <= now_s:
+            return self._in_flight.popleft()[1]
         return None
 
     def next_s(self) -> float | None:
         """Return when the next packet arrives, or None if none is in flight."""
-        return self._under_way[0][0] if self._under_way else None
+        return self._in_flight[0][0] if self._in_flight else None
 
 
 def wire_bytes(packet: bytes) -> int:
@@ -87,51 +87,51 @@ def wire_bytes(packet: bytes) -> int:
     return whole + (frames - 1) * headers
 
 
-def make_card(name: str) -> int:
+def create_tap(name: str) -> int:
     """Create a TAP interface and return its file descriptor."""
-    card = os.open(TUN, os.O_RDWR | os.O_NONBLOCK)
+    tap = os.open(TUN, os.O_RDWR | os.O_NONBLOCK)
     flags = IFF_TAP | IFF_NO_PI | IFF_VNET_HDR
-    fcntl.ioctl(card, TUNSETIFF, struct.pack("16sH22x", name.encode("ascii"), flags))
-    fcntl.ioctl(card, TUNSETOFFLOAD, OFFLOADS)
-    return card
+    fcntl.ioctl(tap, TUNSETIFF, struct.pack("16sH22x", name.encode("ascii"), flags))
+    fcntl.ioctl(tap, TUNSETOFFLOAD, OFFLOADS)
+    return tap
 
 
-def serve(cards: tuple[int, int], lines: tuple[Line, Line]) -> None:
+def serve(cards: tuple[int, int], lines: tuple[DelayQueue, DelayQueue]) -> None:
     """Forward frames forever. Line n carries frames from interface n to the other one."""
     while True:
         arrivals = [at_s for line in lines if (at_s := line.next_s()) is not None]
         wait_s = max(0.0, min(arrivals) - time.monotonic()) if arrivals else None
         readable, _, _ = select.select(cards, [], [], wait_s)
-        for card, line in zip(cards, lines, strict=True):
-            if card in readable:
-                take_in(card, line)
+        for tap, line in zip(cards, lines, strict=True):
+            if tap in readable:
+                read_frames(tap, line)
         for line, target in zip(lines, reversed(cards), strict=True):
-            while (packet := line.due(time.monotonic())) is not None:
-                give_out(target, packet)
+            while (packet := line.pop_arrived(time.monotonic())) is not None:
+                write_frame(target, packet)
 
 
-def take_in(card: int, line: Line) -> None:
+def read_frames(tap: int, line: DelayQueue) -> None:
     """Queue the frames that an interface has received."""
     for _ in range(READS_MAX):
         try:
-            packet = os.read(card, FRAME_BYTES_MAX)
+            packet = os.read(tap, FRAME_BYTES_MAX)
         except BlockingIOError:
             return
         except OSError:  # the interface is not up yet
             time.sleep(0.01)
             return
-        line.take(packet, time.monotonic())
+        line.enqueue(packet, time.monotonic())
 
 
-def give_out(card: int, packet: bytes) -> None:
+def write_frame(tap: int, packet: bytes) -> None:
     """Write a packet to an interface, or drop it if the write fails."""
     try:
-        os.write(card, packet)
+        os.write(tap, packet)
     except OSError:
         return
 
 
-def end_with_starter() -> None:
+def exit_with_parent() -> None:
     """Make the kernel terminate this process when its parent exits."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
     # Ctrl-C reaches the whole process group; the parent stops the relay during its cleanup.
@@ -148,16 +148,16 @@ def main() -> int:
     parser.add_argument("--mbit", type=float, default=0.0, help="in each direction; 0: no limit")
     parser.add_argument("--queue-ms", type=float, default=50.0, help="queue capacity")
     options = parser.parse_args()
-    end_with_starter()
+    exit_with_parent()
     try:
-        one, other = (make_card(name) for name in options.cards)
+        one, other = (create_tap(name) for name in options.cards)
     except OSError as error:
         sys.stderr.write(f"relay: cannot create the interfaces with {TUN}: {error.strerror}\n")
         return 1
     rate = options.mbit * 1e6 / 8
     lines = (
-        Line(rate, options.queue_ms / 1000, options.delay_ms / 1000),
-        Line(rate, options.queue_ms / 1000, options.delay_ms / 1000),
+        DelayQueue(rate, options.queue_ms / 1000, options.delay_ms / 1000),
+        DelayQueue(rate, options.queue_ms / 1000, options.delay_ms / 1000),
     )
     sys.stdout.write("ready\n")
     sys.stdout.flush()

@@ -44,7 +44,7 @@ EPOCHS: Final = 1_000_000
 
 MIB: Final = 1024.0 * 1024.0
 _URL: Final = re.compile(r"url=(http://\S+/metrics)")
-_HELD: Final = {
+_METRICS: Final = {
     "rss_mib": "greedw_process_resident_memory_bytes",
     "descriptors": "greedw_process_open_fds",
     "tasks": "greedw_tasks",
@@ -52,7 +52,7 @@ _HELD: Final = {
 
 
 @dataclass(frozen=True)
-class Look:
+class ResourceSample:
     """One sample of the resource use of a daemon and its worker, with the job's round."""
 
     at_s: float
@@ -91,20 +91,20 @@ class Soak:
         self._job.wait_for_rounds(self._cluster.daemons.values(), 10, WAIT_S)
         return daemon.name
 
-    def look(self) -> list[Look]:
+    def sample(self) -> list[ResourceSample]:
         """Sample the resource use of each daemon."""
-        return [self._look_at(daemon) for daemon in self._cluster.daemons.values()]
+        return [self._sample_daemon(daemon) for daemon in self._cluster.daemons.values()]
 
-    def _look_at(self, daemon: DaemonProcess) -> Look:
-        held = _metrics(_URL.findall(daemon.log())[-1])
-        return Look(
+    def _sample_daemon(self, daemon: DaemonProcess) -> ResourceSample:
+        usage = _metrics(_URL.findall(daemon.log())[-1])
+        return ResourceSample(
             at_s=time.monotonic() - self._begin_s,
             node=daemon.name,
             round=self._job.round_at(daemon),
-            rss_mib=held["rss_mib"] / MIB,
+            rss_mib=usage["rss_mib"] / MIB,
             worker_mib=sum(_own_mib(pid) for pid in daemon.children()),
-            descriptors=held["descriptors"],
-            tasks=held["tasks"],
+            descriptors=usage["descriptors"],
+            tasks=usage["tasks"],
         )
 
 
@@ -112,7 +112,7 @@ def _metrics(url: str) -> dict[str, float]:
     with urllib.request.urlopen(url, timeout=WAIT_S) as answer:  # noqa: S310 - our own daemon's
         lines = answer.read().decode().splitlines()
     values = dict(line.rsplit(" ", 1) for line in lines if not line.startswith("#"))
-    return {name: float(values[metric]) for name, metric in _HELD.items()}
+    return {name: float(values[metric]) for name, metric in _METRICS.items()}
 
 
 def _own_mib(pid: int) -> float:
@@ -122,7 +122,7 @@ def _own_mib(pid: int) -> float:
     return int(found[1]) / 1024 if found else 0.0
 
 
-def run(minutes: float, every_s: float) -> list[Look]:
+def run(minutes: float, every_s: float) -> list[ResourceSample]:
     """Train for ``minutes``, with a membership change every ``every_s`` seconds."""
     with LocalCluster(list(NAMES)) as cluster:
         for daemon in cluster.daemons.values():
@@ -132,37 +132,41 @@ def run(minutes: float, every_s: float) -> list[Look]:
         job = Training.start(cluster, cluster.first, epochs=EPOCHS)
         job.wait_for_rounds(cluster.daemons.values(), 10, WAIT_S)
         soak = Soak(cluster, job)
-        looks = _tell(soak.look())
+        samples = _print_samples(soak.sample())
         begin_s = time.monotonic()
         for number in range(1, max(1, round(minutes * MINUTE_S / every_s)) + 1):
             cluster.pause(max(0.0, begin_s + number * every_s - time.monotonic()))
             soak.change(number)
-            looks += _tell(soak.look())
-        return looks
+            samples += _print_samples(soak.sample())
+        return samples
 
 
-def _tell(looks: Sequence[Look]) -> list[Look]:
-    for look in looks:
+def _print_samples(samples: Sequence[ResourceSample]) -> list[ResourceSample]:
+    for sample in samples:
         sys.stderr.write(
-            f"{look.at_s:6.0f} s  {look.node:10} round {look.round:6}"
-            f"  {look.rss_mib:6.1f} MiB  worker {look.worker_mib:6.1f} MiB"
-            f"  {look.descriptors:3.0f} descriptors  {look.tasks:3.0f} tasks\n"
+            f"{sample.at_s:6.0f} s  {sample.node:10} round {sample.round:6}"
+            f"  {sample.rss_mib:6.1f} MiB  worker {sample.worker_mib:6.1f} MiB"
+            f"  {sample.descriptors:3.0f} descriptors  {sample.tasks:3.0f} tasks\n"
         )
-    return list(looks)
+    return list(samples)
 
 
-def print_halves(looks: Sequence[Look]) -> None:
+def print_halves(samples: Sequence[ResourceSample]) -> None:
     """Print each node's median and range for the first and the second half of the run."""
-    half_s = max(look.at_s for look in looks) / 2
+    half_s = max(sample.at_s for sample in samples) / 2
     rows: list[list[str]] = []
-    for node, told in NAMES.items():
+    for node, label in NAMES.items():
         halves = [
-            [asdict(look) for look in looks if look.node == node and (look.at_s > half_s) == later]
+            [
+                asdict(sample)
+                for sample in samples
+                if sample.node == node and (sample.at_s > half_s) == later
+            ]
             for later in (False, True)
         ]
         for which, half in zip(("first", "second"), halves, strict=True):
             cells = (spread((each[name] for each in half), digits=0) for name in COLUMNS)
-            rows.append([told, which, *cells])
+            rows.append([label, which, *cells])
     sys.stdout.write(table(["daemon", "half", *COLUMNS.values()], rows))
 
 

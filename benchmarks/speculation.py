@@ -26,11 +26,11 @@ from greedw_p2p.errors import DaemonError
 from greedw_p2p.jobs.kinds import MNIST_CNN
 from network.bed import Bed, prepare_process
 from network.cluster import BedCluster, CommandError
-from network.commands import BedError, refuse_unless_possible
-from network.programs import tell
+from network.commands import BedError, check_requirements
+from network.programs import print_progress
 from network.topology import QUEUE_MS, Node, Topology
 from report import failed, spread, table
-from training import LINKS_S, LOOK_S, START_S
+from training import LINKS_S, POLL_S, START_S
 
 NODES: Final = 4
 SLOWDOWN: Final = 12.0
@@ -78,7 +78,7 @@ def wait_for_round(cluster: BedCluster, number: int) -> int:
     while (finished := int((cluster.daemons[0].newest_job() or {}).get("round", 0))) < number:
         if time.monotonic() > deadline_s:
             raise CommandError(f"the job has not finished round {number} after {START_S:.0f} s")
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     return finished
 
 
@@ -95,7 +95,7 @@ def round_ends_s(daemon: DaemonProcess, job: str, count: int) -> list[float]:
         ends_s = [line["time"] for line in map(json.loads, lines) if line["event"] == "round"]
         if len(ends_s) >= count:
             return ends_s
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     raise CommandError(f"{path} does not list {count} rounds after {START_S:.0f} s")
 
 
@@ -137,7 +137,7 @@ def measure(name: str, runs: int, rounds: int) -> list[tuple[Run, Run]]:
             off = run_job(cluster, name, rounds, speculates=False)
             on = run_job(cluster, name, rounds, speculates=True)
             pairs.append((off, on))
-            tell(f"{name}: without {off}, with {on}")
+            print_progress(f"{name}: without {off}, with {on}")
     return pairs
 
 
@@ -170,7 +170,7 @@ def main() -> int:
     options = parser.parse_args()
     prepare_process()
     try:
-        refuse_unless_possible()
+        check_requirements()
         results = {name: measure(name, options.runs, options.rounds) for name in options.models}
     except (BedError, DaemonError, CommandError) as error:
         return failed(error)

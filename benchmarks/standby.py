@@ -14,13 +14,13 @@ from dataclasses import replace
 from statistics import median
 from typing import Final
 
-from alone import LINKS_S, START_S, Trained, train
+from alone import LINKS_S, START_S, JobTimes, train
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.jobs.kinds import MNIST_CNN
 from network.bed import Bed, prepare_process
 from network.cluster import PORT, BedCluster, CommandError
-from network.commands import BedError, refuse_unless_possible
-from network.programs import tell
+from network.commands import BedError, check_requirements
+from network.programs import print_progress
 from network.topology import Topology, TopologyError, load
 from report import failed, spread, table
 
@@ -34,7 +34,7 @@ STANDBY: Final = "default options"
 HEAD: Final = ("run", "job time", "time over default", "nodes that computed")
 
 
-def measure(topology: Topology, job: str, runs: int) -> dict[str, list[Trained]]:
+def measure(topology: Topology, job: str, runs: int) -> dict[str, list[JobTimes]]:
     """Return the runs of each variant, in the order in which they alternated."""
     slowdowns = [1 / (node.cores or 1.0) for node in topology.nodes]
     nodes = tuple(replace(node, cores=0) for node in topology.nodes)
@@ -51,21 +51,21 @@ def measure(topology: Topology, job: str, runs: int) -> dict[str, list[Trained]]
             "`--together`": (cluster, f"{job} --together"),
             "best machine alone": (single, job),
         }
-        results: dict[str, list[Trained]] = {name: [] for name in variants}
+        results: dict[str, list[JobTimes]] = {name: [] for name in variants}
         for _ in range(runs):
             for name, (members, arguments) in variants.items():
                 results[name].append(train(members, arguments, slowdowns))
-                tell(f"{name}: {results[name][-1]}")
+                print_progress(f"{name}: {results[name][-1]}")
     return results
 
 
-def ratios(results: dict[str, list[Trained]], name: str) -> list[float]:
+def ratios(results: dict[str, list[JobTimes]], name: str) -> list[float]:
     """Return the time of each run of a variant over that of the adjacent default run."""
     pairs = zip(results[name], results[STANDBY], strict=True)
     return [run.took_s / default.took_s for run, default in pairs]
 
 
-def rows(results: dict[str, list[Trained]]) -> list[list[str]]:
+def rows(results: dict[str, list[JobTimes]]) -> list[list[str]]:
     """Return one table row for each variant."""
     return [
         [
@@ -89,7 +89,7 @@ def main() -> int:
     options = parser.parse_args()
     prepare_process()
     try:
-        refuse_unless_possible()
+        check_requirements()
         results = measure(load(options.topology), options.job, options.runs)
     except (BedError, TopologyError, DaemonError, CommandError) as error:
         return failed(error)

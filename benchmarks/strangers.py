@@ -26,12 +26,12 @@ from network.bed import Bed, prepare_process
 from network.cluster import PORT, BedCluster, CommandError
 from network.commands import BedError
 from network.peers import clean_environment
-from network.programs import tell
+from network.programs import print_progress
 from network.topology import Node, Topology
 from report import failed, output_path, spread
 from support import Training
 
-STRANGER: Final = Path(__file__).parent / "peers" / "stranger.py"
+CLIENT: Final = Path(__file__).parent / "peers" / "stranger.py"
 MEMBERS: Final = 2
 MEMBER, OUTSIDER = Node(cores=0.7), Node(cores=0.6)
 """The quotas add up to the two cores that the benchmark needs."""
@@ -42,7 +42,7 @@ LINKS_S: Final = 20.0
 GOAL: Final = 0.10
 
 
-class Turn(msgspec.Struct, frozen=True):
+class FloodResult(msgspec.Struct, frozen=True):
     """Rounds per second without and with the flood, and the outcomes of the connections."""
 
     calm: float
@@ -58,42 +58,42 @@ class Flood:
         self._member = cluster.daemons[0]
         self._job = job
 
-    def turn(self, per_second: float, seconds: float) -> Turn:
+    def measure(self, per_second: float, seconds: float) -> FloodResult:
         """Count rounds for ``seconds`` without the flood, and then with it."""
-        calm = self._pace(seconds)
+        calm = self._rounds_per_s(seconds)
         order = [self._bed.host(0), str(PORT), str(per_second), str(seconds + 1)]
-        command = [*self._bed.entering(MEMBERS), sys.executable, str(STRANGER), *order]
+        command = [*self._bed.command_prefix(MEMBERS), sys.executable, str(CLIENT), *order]
         with subprocess.Popen(  # noqa: S603 - our own interpreter and program
             command, stdout=subprocess.PIPE, text=True, env=clean_environment()
-        ) as stranger:
+        ) as client:
             time.sleep(1.0)
-            flooded = self._pace(seconds)
-            out, _ = stranger.communicate(timeout=WAIT_S)
-        if stranger.returncode != 0:
-            raise CommandError(f"the flooding client exited with {stranger.returncode}")
-        return Turn(calm, flooded, json.loads(out))
+            flooded = self._rounds_per_s(seconds)
+            out, _ = client.communicate(timeout=WAIT_S)
+        if client.returncode != 0:
+            raise CommandError(f"the flooding client exited with {client.returncode}")
+        return FloodResult(calm, flooded, json.loads(out))
 
-    def _pace(self, seconds: float) -> float:
+    def _rounds_per_s(self, seconds: float) -> float:
         begin_s, before = time.monotonic(), self._job.round_at(self._member)
         time.sleep(seconds)
         done = self._job.round_at(self._member) - before
         return done / (time.monotonic() - begin_s)
 
 
-def measure(per_second: float, seconds: float, repetitions: int) -> list[Turn]:
+def measure(per_second: float, seconds: float, repetitions: int) -> list[FloodResult]:
     """Set up the network and the cluster, and run the repetitions."""
     nodes = (*[MEMBER] * MEMBERS, OUTSIDER)
     topology = Topology(
         "strangers", "two members and an unauthenticated client", nodes, {}, 50.0, "reno"
     )
-    turns: list[Turn] = []
+    turns: list[FloodResult] = []
     with Bed(topology) as bed, BedCluster(bed, encrypts=True, members=MEMBERS) as cluster:
         cluster.form(LINKS_S)
         flood = Flood(bed, cluster, cluster.train(epochs=EPOCHS, wait_s=WAIT_S))
         for _ in range(repetitions):
-            turns.append(flood.turn(per_second, seconds))
-            tell(f"{turns[-1].calm:.1f} rounds/s, flooded {turns[-1].flooded:.1f}")
-            tell(f"connections of the unauthenticated client: {turns[-1].ends}")
+            turns.append(flood.measure(per_second, seconds))
+            print_progress(f"{turns[-1].calm:.1f} rounds/s, flooded {turns[-1].flooded:.1f}")
+            print_progress(f"connections of the unauthenticated client: {turns[-1].ends}")
     return turns
 
 

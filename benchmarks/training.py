@@ -32,8 +32,8 @@ from greedw_p2p.errors import DaemonError
 from network import peers
 from network.bed import Bed, prepare_process
 from network.cluster import BedCluster, CommandError
-from network.commands import BedError, refuse_unless_possible
-from network.programs import tell
+from network.commands import BedError, check_requirements
+from network.programs import print_progress
 from network.topology import Topology, TopologyError, load
 from report import output_path, spread, table
 from support import ENDED
@@ -54,9 +54,9 @@ STEP_S: Final = 10.0
 """Timeout per step, in addition to ``START_S``."""
 
 LINKS_S: Final = 60.0
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 GOAL: Final = 2.0
-ALONE_GOAL: Final = 1.05
+SINGLE_NODE_GOAL: Final = 1.05
 
 
 class Trace(msgspec.Struct, frozen=True):
@@ -87,7 +87,7 @@ class Trace(msgspec.Struct, frozen=True):
         return [sum(self.losses[at : at + SMOOTHED]) / SMOOTHED for at in range(last)]
 
 
-class Compared(msgspec.Struct, frozen=True):
+class DdpComparison(msgspec.Struct, frozen=True):
     """Results of greedw and DistributedDataParallel on one topology."""
 
     topology: str
@@ -103,13 +103,13 @@ class Compared(msgspec.Struct, frozen=True):
         return self.peer_s / self.greedw_s
 
     @classmethod
-    def of(cls, topology: str, own: Trace, peer: Trace) -> "Compared":
+    def of(cls, topology: str, own: Trace, peer: Trace) -> "DdpComparison":
         """Compare two traces at the lowest loss that both have reached."""
         loss = max(own.lowest(), peer.lowest())
         seconds = own.seconds_to(loss), peer.seconds_to(loss)
         return cls(topology, loss, *seconds, own.steps_s(), peer.steps_s())
 
-    def told(self) -> str:
+    def row(self) -> str:
         """Return the table row."""
         own, peer = (
             spread((1000 * step_s for step_s in steps_s), "ms", 0)
@@ -135,27 +135,29 @@ def slowdowns(nodes: int) -> list[float]:
     return [fits / speed for speed in speeds]
 
 
-def compare(topology: Topology, options: argparse.Namespace) -> Compared:
+def compare(topology: Topology, options: argparse.Namespace) -> DdpComparison:
     """Set up a network and train with greedw and with DistributedDataParallel."""
-    tell(f"{topology.name}: node speeds cycle through {', '.join(map(str, SPEEDS))}")
+    print_progress(f"{topology.name}: node speeds cycle through {', '.join(map(str, SPEEDS))}")
     nodes = tuple(replace(node, cores=0) for node in topology.nodes)
     slow = slowdowns(len(nodes))
     with Bed(replace(topology, nodes=nodes)) as bed:
         with BedCluster(bed, slowdowns=slow) as cluster:
             cluster.form(LINKS_S)
             job = cluster.command(0, *_command(options), timeout_s=START_S).split()[-1]
-            own = followed(cluster.daemons[0], job, options.steps)
-        tell(f"{topology.name}: greedw took {own.step_s():.2f} s per round")
-        order = json.dumps(_order(options, micro_batch=0) | {"slowdowns": slow})
+            own = collect_trace(cluster.daemons[0], job, options.steps)
+        print_progress(f"{topology.name}: greedw took {own.step_s():.2f} s per round")
+        order = json.dumps(_ddp_options(options, micro_batch=0) | {"slowdowns": slow})
         words = [str(PROGRAM), order]
         limit_s = START_S + STEP_S * options.steps
-        told = peers.run_torch(bed, options.peer_python, "ddp", words, limit_s)
-        peer = msgspec.convert(told, Trace)
-        tell(f"{topology.name}: DistributedDataParallel took {peer.step_s():.2f} s per step")
-    return Compared.of(topology.name, own, peer)
+        answer = peers.run_torch(bed, options.peer_python, "ddp", words, limit_s)
+        peer = msgspec.convert(answer, Trace)
+        print_progress(
+            f"{topology.name}: DistributedDataParallel took {peer.step_s():.2f} s per step"
+        )
+    return DdpComparison.of(topology.name, own, peer)
 
 
-def _order(options: argparse.Namespace, micro_batch: int) -> dict[str, Any]:
+def _ddp_options(options: argparse.Namespace, micro_batch: int) -> dict[str, Any]:
     return {
         "steps": options.steps,
         "batch": options.batch,
@@ -168,7 +170,7 @@ def _order(options: argparse.Namespace, micro_batch: int) -> dict[str, Any]:
 
 def _command(options: argparse.Namespace) -> list[str]:
     """Return the command that starts the job, without evaluations, like the PyTorch run."""
-    told = {
+    flags = {
         "--batch": options.batch,
         "--epochs": options.steps,  # more than are needed
         "--evaluate-every": options.steps,
@@ -178,11 +180,11 @@ def _command(options: argparse.Namespace) -> list[str]:
         "--micro-batch": MICRO_BATCH,
         "--seed": options.seed,
     }
-    words = [word for name, value in told.items() for word in (name, str(value))]
+    words = [word for name, value in flags.items() for word in (name, str(value))]
     return ["train", str(PROGRAM), *words, "--together", "--detach"]
 
 
-def followed(daemon: DaemonProcess, job: str, steps: int) -> Trace:
+def collect_trace(daemon: DaemonProcess, job: str, steps: int) -> Trace:
     """Wait for ``steps`` rounds, stop the job, and return the trace from its metrics log.
 
     Raises:
@@ -201,17 +203,19 @@ def followed(daemon: DaemonProcess, job: str, steps: int) -> Trace:
             raise CommandError(f"the job {newest['state']}: {newest['reason']}")
         if time.monotonic() > deadline_s:
             raise CommandError(f"timed out after {len(rounds)} of {steps} rounds")
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
-def alone(options: argparse.Namespace) -> tuple[list[float], list[float], list[float]]:
+def compare_single_node(
+    options: argparse.Namespace,
+) -> tuple[list[float], list[float], list[float]]:
     """Return, for each run, the round times of greedw and the plain loop, and their ratio.
 
     Each ratio compares adjacent runs, because the host's speed varies.
     """
     own: list[float] = []
     plain: list[float] = []
-    order = json.dumps(_order(options, micro_batch=MICRO_BATCH))
+    order = json.dumps(_ddp_options(options, micro_batch=MICRO_BATCH))
     command = [options.peer_python, str(peers.PROGRAMS / "ddp.py"), str(PROGRAM), order]
     with LocalCluster(["a"]) as cluster:
         cluster.start()
@@ -219,10 +223,10 @@ def alone(options: argparse.Namespace) -> tuple[list[float], list[float], list[f
         for turn in range(options.turns):
             greedw = [sys.executable, "-P", "-m", "greedw_cli"]
             where = ["--state-dir", str(cluster.first.state_dir)]
-            told = _run([*greedw, *where, *_command(options)])
-            own.append(followed(cluster.first, told.split()[-1], options.steps).step_s())
+            output = _run([*greedw, *where, *_command(options)])
+            own.append(collect_trace(cluster.first, output.split()[-1], options.steps).step_s())
             plain.append(msgspec.json.decode(_run(command), type=Trace).step_s())
-            tell(f"run {turn + 1}: {own[-1] * 1e3:.1f} and {plain[-1] * 1e3:.1f} ms")
+            print_progress(f"run {turn + 1}: {own[-1] * 1e3:.1f} and {plain[-1] * 1e3:.1f} ms")
     ratios = [one / other for one, other in zip(own, plain, strict=True)]
     return own, plain, ratios
 
@@ -270,18 +274,18 @@ def main() -> int:
     prepare_process()
     try:
         if options.alone:
-            own_s, plain_s, ratios = alone(options)
+            own_s, plain_s, ratios = compare_single_node(options)
             times = (spread((1000 * s for s in side), "ms", 0) for side in (own_s, plain_s))
             head = "nodes", "greedw round", "PyTorch loop step", "time ratio"
             sys.stdout.write(table(head, [["1", *times, spread(ratios)]]))
-            return int(median(ratios) > ALONE_GOAL)
-        refuse_unless_possible()
+            return int(median(ratios) > SINGLE_NODE_GOAL)
+        check_requirements()
         topologies = [load(name) for name in options.topologies]
         found = [compare(topology, options) for topology in topologies]
     except (BedError, TopologyError, DaemonError, CommandError, peers.PeerError) as error:
         sys.stderr.write(f"training: {error}\n")
         return 1
-    sys.stdout.write("\n".join([HEAD, *(each.told() for each in found)]) + "\n")
+    sys.stdout.write("\n".join([HEAD, *(each.row() for each in found)]) + "\n")
     if options.output:
         whole = {"machine": machine_info(), "steps": options.steps, "cases": found}
         options.output.write_bytes(msgspec.json.format(msgspec.json.encode(whole), indent=1))

@@ -29,8 +29,8 @@ def row_of(kind: str, runs: Sequence[dict[str, Any]]) -> list[str]:
     for steps in (ones, twos):
         row.append(f"{median(step['ours_ms'] for step in steps):.2f} ms")
         row.append(spread([step["ratio"] for step in steps]))
-    for whose in ("ours_ms", "torch_ms"):
-        gains = (one[whose] / two[whose] for one, two in zip(ones, twos, strict=True))
+    for key in ("ours_ms", "torch_ms"):
+        gains = (one[key] / two[key] for one, two in zip(ones, twos, strict=True))
         row.append(f"{median(gains):.2f}")
     return row
 
@@ -39,8 +39,8 @@ def measured(batch: int) -> dict[str, Any]:
     """Run the command once and return its JSON. A model may reduce a batch that is too large."""
     command = [sys.executable, "-m", "greedw_cli", "bench", "kernels", "--json", "--threads", "2"]
     command += ["--batch", str(batch), "--steps", str(SAMPLES // max(batch, 1))]
-    told = subprocess.check_output(command, env=clean_environment())  # noqa: S603 - our own module
-    return dict(json.loads(told))
+    output = subprocess.check_output(command, env=clean_environment())  # noqa: S603 - our own module
+    return dict(json.loads(output))
 
 
 def main() -> int:

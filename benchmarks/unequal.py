@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from report import spread, table
 
-RIVALS: Final = {
+VARIANTS: Final = {
     "greedw": ("greedw", "adaptive", "on", "off"),
     "stealing": ("greedw", "adaptive", "on", "on"),
     "undivided": ("greedw", "adaptive", "off", "off"),
@@ -45,31 +45,31 @@ def main() -> int:
     parser.add_argument("--batch", type=int, help="default: depends on the model")
     parser.add_argument("--rounds", type=int, default=100, help="maximum rounds per run")
     parser.add_argument("--target", type=float, default=0.9, help="the accuracy that ends a run")
-    parser.add_argument("--rivals", default=",".join(RIVALS), metavar="A,B")
+    parser.add_argument("--rivals", default=",".join(VARIANTS), metavar="A,B")
     options = parser.parse_args()
     rivals = options.rivals.split(",")
-    if unknown := [name for name in rivals if name not in RIVALS]:
-        parser.error(f"--rivals: unknown variant {unknown[0]}; choose from {', '.join(RIVALS)}")
+    if unknown := [name for name in rivals if name not in VARIANTS]:
+        parser.error(f"--rivals: unknown variant {unknown[0]}; choose from {', '.join(VARIANTS)}")
     rows: list[list[str]] = []
-    with tempfile.TemporaryDirectory() as folder:
-        profile = Path(folder, "unequal.json")
+    with tempfile.TemporaryDirectory() as directory:
+        profile = Path(directory, "unequal.json")
         link = {"up_mbit": options.mbit, "down_mbit": options.mbit}
         profile.write_text(json.dumps({"about": "", "nodes": [s | link for s in SPEEDS]}))
         for model in options.models.split(","):
             for name in rivals:
-                told = train(options, model, RIVALS[name], profile)
-                if told is None:
+                cells = train(options, model, VARIANTS[name], profile)
+                if cells is None:
                     return 1
-                rows.append([model, *RIVALS[name], *told])
+                rows.append([model, *VARIANTS[name], *cells])
     sys.stdout.write(table(HEAD, rows))
     return 0
 
 
 def train(
-    options: argparse.Namespace, model: str, rival: tuple[str, ...], profile: Path
+    options: argparse.Namespace, model: str, variant: tuple[str, ...], profile: Path
 ) -> list[str] | None:
     """Return the table cells of one run, or None if the command failed and printed an error."""
-    told = {
+    flags = {
         "--nodes": options.nodes,
         "--slow-all": options.slow_all,
         "--rounds": options.rounds,
@@ -77,12 +77,12 @@ def train(
         "--profiles": profile,
         "--models": model,
         "--output": profile.parent / "runs",
-        **dict(zip(("--plans", "--shares", "--division", "--stealing"), rival, strict=True)),
+        **dict(zip(("--plans", "--shares", "--division", "--stealing"), variant, strict=True)),
     }
     if options.batch:
-        told["--batch"] = options.batch
+        flags["--batch"] = options.batch
     command = [sys.executable, "-m", "greedw_cli", "bench", "train", "--json"]
-    command += [str(word) for option in told.items() for word in option]
+    command += [str(word) for option in flags.items() for word in option]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)  # noqa: S603
     if done.returncode:
         return None

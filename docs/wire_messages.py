@@ -27,10 +27,10 @@ def setup(app: "Sphinx") -> dict[str, bool]:
 
 def _add_list(_: "Sphinx", page: str, source: list[str]) -> None:
     if page == PAGE:
-        source[0] += "\n" + listed()
+        source[0] += "\n" + message_reference()
 
 
-def listed() -> str:
+def message_reference() -> str:
     """Return the fields of all messages and their nested records, as Markdown."""
     parts: list[str] = ["## Messages, field by field\n"]
     inner: dict[str, types.StructType] = {}

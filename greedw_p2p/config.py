@@ -112,8 +112,8 @@ class Config(Record, frozen=True, dict=True):
 
         A joining member replaces any earlier incarnation of its node.
         """
-        gone = set(removed)
+        removed_ids = set(removed)
         newcomers = tuple(joined)
         replaced = {member.node for member in newcomers}
-        kept = (m for m in self.members if m.id not in gone and m.node not in replaced)
+        kept = (m for m in self.members if m.id not in removed_ids and m.node not in replaced)
         return Config((*kept, *newcomers))

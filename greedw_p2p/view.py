@@ -29,7 +29,7 @@ class Speed(Record, frozen=True, order=True):
     """A node's smoothed compute speed. Every node derives the same integers from the log.
 
     Plans use ``unit_ns`` and ``fixed_ns``, which include run-queue wait and are equalized among
-    nodes of indistinguishable speed. Both are derived from ``core_ns``, ``core_fixed_ns`` and
+    nodes of indistinguishable speed. Both are derived from ``cpu_unit_ns``, ``cpu_fixed_ns`` and
     ``run_queue_us_per_s``, which describe this node alone.
 
     Attributes:
@@ -39,12 +39,12 @@ class Speed(Record, frozen=True, order=True):
         outliers: the number of consecutive recent reports that were far slower than the estimate.
         allowed_percent: the CPU limit, in percent of the node's speed; 0 means paused.
         is_new: whether the estimate is based on a single report.
-        core_ns: the time per sample without run-queue wait.
-        core_fixed_ns: the overhead per round without run-queue wait.
-        ran_us: the measured CPU time on which ``core_ns`` and ``core_fixed_ns`` are based.
+        cpu_unit_ns: the time per sample without run-queue wait.
+        cpu_fixed_ns: the overhead per round without run-queue wait.
+        cpu_time_us: the measured CPU time on which ``cpu_unit_ns`` and ``cpu_fixed_ns`` are based.
         run_queue_us_per_s: the run-queue wait in microseconds per second of CPU time.
-        best_core_ns: the best ``core_ns`` that the node can sustain as the solo trainer; 0 before
-            its first segment.
+        best_cpu_unit_ns: the best ``cpu_unit_ns`` that the node can sustain as the solo trainer; 0
+            before its first segment.
     """
 
     node: NodeIdField
@@ -54,11 +54,11 @@ class Speed(Record, frozen=True, order=True):
     outliers: Counter
     allowed_percent: Percent = 100
     is_new: bool = False
-    core_ns: Counter = 0
-    core_fixed_ns: Counter = 0
-    ran_us: Counter = 0
+    cpu_unit_ns: Counter = 0
+    cpu_fixed_ns: Counter = 0
+    cpu_time_us: Counter = 0
     run_queue_us_per_s: Counter = 0
-    best_core_ns: Counter = 0
+    best_cpu_unit_ns: Counter = 0
 
 
 class RoundReport(Record, frozen=True, order=True):
@@ -84,7 +84,7 @@ class RoundReport(Record, frozen=True, order=True):
         is_finite: whether the node's loss and gradients were finite.
         allowed_percent: the CPU limit from now on, in percent of the node's speed.
         apply_us: the most recent time needed to apply the previous round's result before computing.
-        waited_us: the part of ``compute_us`` in which the worker waited for a CPU core;
+        run_queue_us: the part of ``compute_us`` in which the worker waited for a CPU core;
             ``fixed_us`` and ``apply_us`` exclude such waits.
         solo_rounds: the number of rounds in a solo segment, else 0.
         reserved: unused; it keeps its position because stored entries contain it.
@@ -105,7 +105,7 @@ class RoundReport(Record, frozen=True, order=True):
     is_finite: bool = True
     allowed_percent: Percent = 100
     apply_us: Counter = 0
-    waited_us: Counter = 0
+    run_queue_us: Counter = 0
     solo_rounds: Counter = 0
     reserved: Counter = 0
     is_origin: bool = False
@@ -172,7 +172,7 @@ class Stripe(Record, frozen=True):
     down: Tree
 
 
-class Traffic(Record, frozen=True):
+class Workload(Record, frozen=True):
     """The properties of the running job's rounds that plans depend on.
 
     Attributes:
@@ -222,48 +222,48 @@ class View(Record, frozen=True, dict=True):
     """The input of the plan of ``entry``: members, link costs, speeds and current decisions.
 
     Members, links and speeds are sorted by node id, so that equal views have equal digests.
-    ``basis``, ``next_basis`` and ``stripes`` use hysteresis, so that measurement noise does not
-    change the plan.
+    ``share_speeds``, ``next_share_speeds`` and ``stripes`` use hysteresis, so that measurement
+    noise does not change the plan.
 
     Attributes:
-        since: for each of ``links``, in the same order, the index of the entry that last changed
-            its costs. It shows which measurements of a shared link are out of date.
+        link_updated_at: for each of ``links``, in the same order, the index of the entry that last
+            changed its costs. It shows which measurements of a shared link are out of date.
         speeds: the newest estimates, for the nodes that have trained.
-        basis: the speeds from which this round's shares are computed; the current or an earlier
-            value of ``speeds``.
-        next_basis: the speeds from which the next round's shares will be computed.
-        stripes: the stripes among all members, selected for ``traffic``. The first stripe is rooted
-            at the preferred leader for a round of all members.
+        share_speeds: the speeds from which this round's shares are computed; the current or an
+            earlier value of ``speeds``.
+        next_share_speeds: the speeds from which the next round's shares will be computed.
+        stripes: the stripes among all members, selected for ``workload``. The first stripe is
+            rooted at the preferred leader for a round of all members.
         solo_trainer: the solo trainer, which is also the next leader; None in data-parallel mode.
-        surplus_ns: the EWMA of the measured minus the predicted time of data-parallel rounds; None
-            until measured.
+        prediction_error_ns: the EWMA of the measured minus the predicted time of data-parallel
+            rounds; None until measured.
         active_set: the active set; None if it consists of all members.
         sustained_percent: the round time of the job's first solo segment in percent of its
             prediction; 0 before that segment.
-        lost_percent: the time that consecutive entries have lost by not using the best other
-            execution mode, in percent of the cost of a switch. A switch is permitted at 100
+        switch_progress_percent: the time that consecutive entries have lost by not using the best
+            other execution mode, in percent of the cost of a switch. A switch is permitted at 100
             (``plan.mode``).
     """
 
     entry: EntryIndexField
     members: tuple[NodeIdField, ...]
     links: tuple[LinkCell, ...]
-    since: tuple[EntryIndexField, ...]
+    link_updated_at: tuple[EntryIndexField, ...]
     speeds: tuple[Speed, ...]
-    basis: tuple[Speed, ...]
-    next_basis: tuple[Speed, ...]
-    traffic: Traffic
+    share_speeds: tuple[Speed, ...]
+    next_share_speeds: tuple[Speed, ...]
+    workload: Workload
     stripes: tuple[Stripe, ...]
     solo_trainer: NodeIdField | None = None
-    surplus_ns: Nanoseconds | None = None
+    prediction_error_ns: Nanoseconds | None = None
     active_set: ActiveMembers | None = None
     sustained_percent: Counter = 0
-    lost_percent: Counter = 0
+    switch_progress_percent: Counter = 0
 
     def __post_init__(self) -> None:
         if list(self.members) != sorted(set(self.members)):
             raise ValueError("the members of a view are not sorted, or one is listed twice")
-        if len(self.since) != len(self.links):
+        if len(self.link_updated_at) != len(self.links):
             raise ValueError("a view's links and their entry indices differ in length")
 
     @property

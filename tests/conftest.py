@@ -30,7 +30,7 @@ os.environ.pop("GREEDW_STATE_DIR", None)
 os.environ["GREEDW_CONFIG"] = os.devnull
 os.environ.pop("NOTIFY_SOCKET", None)
 
-SLOW_LEFT_OUT = pytest.StashKey[int]()
+SLOW_DESELECTED = pytest.StashKey[int]()
 WITHOUT_KERNELS = frozenset(
     {"links", "log", "membership", "node", "reduction", "simulation", "wire"}
 )
@@ -101,7 +101,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if slow and not config.option.markexpr:
         config.hook.pytest_deselected(items=slow)
         items[:] = [item for item in items if not item.get_closest_marker("slow")]
-        config.stash[SLOW_LEFT_OUT] = len(slow)
+        config.stash[SLOW_DESELECTED] = len(slow)
     items[:] = spread(items)
 
 
@@ -126,20 +126,20 @@ def spread(items: list[pytest.Item]) -> list[pytest.Item]:
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
     if hasattr(session.config, "workeroutput"):
-        session.config.workeroutput["slow_left_out"] = session.config.stash.get(SLOW_LEFT_OUT, 0)
+        session.config.workeroutput["slow_left_out"] = session.config.stash.get(SLOW_DESELECTED, 0)
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node) -> None:
     """Read the number of deselected slow tests from a worker. Each worker collects all tests."""
     deselected = getattr(node, "workeroutput", {}).get("slow_left_out", 0)
-    node.config.stash[SLOW_LEFT_OUT] = deselected or node.config.stash.get(SLOW_LEFT_OUT, 0)
+    node.config.stash[SLOW_DESELECTED] = deselected or node.config.stash.get(SLOW_DESELECTED, 0)
 
 
 def pytest_terminal_summary(
     terminalreporter: pytest.TerminalReporter, config: pytest.Config
 ) -> None:
-    if deselected := config.stash.get(SLOW_LEFT_OUT, 0):
+    if deselected := config.stash.get(SLOW_DESELECTED, 0):
         tests = "1 slow test" if deselected == 1 else f"{deselected} slow tests"
         terminalreporter.write_line(
             f"{tests} deselected; to include slow tests, use pytest -m slow"

@@ -141,8 +141,8 @@ def test_quorum_size_is_the_smallest_quorum_that_includes_the_oldest_member(
 def test_votes_of_other_incarnations_and_non_members_do_not_count() -> None:
     config = config_of(3)
     older = [MemberId(node, Incarnation(2)) for node in config.nodes]
-    strangers = [MemberId(NodeId(f"{number:032x}"), Incarnation(1)) for number in (7, 8, 9)]
-    assert not config.is_quorum([*older, *strangers, config.ids[0]])
+    non_members = [MemberId(NodeId(f"{number:032x}"), Incarnation(1)) for number in (7, 8, 9)]
+    assert not config.is_quorum([*older, *non_members, config.ids[0]])
 
 
 def test_voters_may_come_from_an_iterator() -> None:

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import IO, Any, Final, Self
 
 from greedw_daemon.harness.cpu_group import V1_ROOT, V2_ROOT, CpuGroup
-from network.commands import BedError, refuse_unless_possible, run
+from network.commands import BedError, check_requirements, run
 from network.delay import DelayLine
 from network.topology import Node, Topology
 
@@ -43,7 +43,7 @@ BURST_BYTES_MIN: Final = 16_000
 DEVICE: Final = "eth0"
 """Name of the network interface in every node."""
 
-_TAKE_NAME: Final = (
+_SET_HOSTNAME: Final = (
     'echo "$0" > /proc/sys/kernel/hostname && mount --bind "$1" /etc/hosts && shift && exec "$@"'
 )
 
@@ -69,7 +69,7 @@ class Bed:
         Raises:
             BedError: privileges or tools are missing, or another network is up.
         """
-        refuse_unless_possible()
+        check_requirements()
         self._take_lock()
         try:
             _remove_all()
@@ -110,7 +110,7 @@ class Bed:
         """Return the address of a node."""
         return f"{NET}.{number + 1}"
 
-    def entering(self, number: int) -> list[str]:
+    def command_prefix(self, number: int) -> list[str]:
         """Return the command prefix that executes a command inside a node."""
         name = _name(number)
         # `ip netns exec` hides the cgroups, so a node could not start a process in another node.
@@ -120,7 +120,7 @@ class Bed:
             *enter,
             "sh",
             "-c",
-            _TAKE_NAME,
+            _SET_HOSTNAME,
             name,
             str(HOSTS),
         ]
@@ -148,8 +148,8 @@ class Bed:
     def set_cut(self, one: str, other: str, mbit: float) -> None:
         """Change the bandwidth between two sites, in both directions."""
         assert self._delay_line is None, "the limit of a delay line is fixed"
-        for way in ((one, other), (other, one)):
-            self._shape(self._queues[way], mbit)
+        for direction in ((one, other), (other, one)):
+            self._shape(self._queues[direction], mbit)
         cuts = {**self.topology.cuts, (one, other): mbit, (other, one): mbit}
         self.topology = replace(self.topology, cuts=cuts)
 
@@ -223,17 +223,17 @@ class Bed:
         run(*tc, "qdisc", "replace", "dev", device, "root", "handle", "1:", "tbf", *rate, *queue)
 
     def _make_cuts(self) -> None:
-        for index, (way, mbit) in enumerate(self.topology.cuts.items()):
-            self._queues[way] = device = f"{PREFIX}-i{index}"
+        for index, (direction, mbit) in enumerate(self.topology.cuts.items()):
+            self._queues[direction] = device = f"{PREFIX}-i{index}"
             run("ip", "link", "add", device, "type", "ifb")
             run("ip", "link", "set", device, "up")
             self._shape(device, mbit)
-            source, target = way
+            source, target = direction
             for number, node in enumerate(self.topology.nodes):
                 if node.site == source:
-                    self._lead_through(device, number, target)
+                    self._redirect(device, number, target)
 
-    def _lead_through(self, device: str, number: int, target: str) -> None:
+    def _redirect(self, device: str, number: int, target: str) -> None:
         """Redirect a node's traffic to another site through the device of the cut."""
         at = ["dev", _cable(number)]
         if "ingress" not in run("tc", "qdisc", "show", *at):
@@ -300,12 +300,12 @@ def _remove_all() -> None:
     """Remove all objects with the testbed's prefix, including those of a killed run."""
     namespaces = [line.split()[0] for line in run("ip", "netns", "list").splitlines() if line]
     namespaces = [name for name in namespaces if name.startswith(f"{PREFIX}-")]
-    folders = [path.name for parent in (V1_ROOT, V2_ROOT) for path in parent.glob(f"{PREFIX}-*")]
+    groups = [path.name for parent in (V1_ROOT, V2_ROOT) for path in parent.glob(f"{PREFIX}-*")]
     for name in namespaces:
         for pid in run("ip", "netns", "pids", name).split():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(int(pid), signal.SIGKILL)
-    for name in sorted(set(folders)):
+    for name in sorted(set(groups)):
         CpuGroup(name).remove()
     links: list[dict[str, Any]] = json.loads(run("ip", "-json", "link"))
     for link in links:

@@ -21,10 +21,10 @@ QUICK_S: Final = 60.0
 """Timeout of a command that does not wait for a job; a node may have only a quarter core."""
 
 MEMBERS_S: Final = 120.0
-QUIET_S: Final = 3.0
+STABLE_S: Final = 3.0
 """Time for which the agreed tree must be unchanged to count as stable."""
 
-LOOK_S: Final = 0.25
+POLL_S: Final = 0.25
 
 DISTURBED: Final = 1.1
 """Ratio of the predicted time to its idle value above which the links count as disturbed."""
@@ -61,7 +61,7 @@ class BedCluster:
             nodes = zip(names, slowdowns, strict=True)
             set_conditions(self._cluster, {n: NodeConditions(slowdown=slow) for n, slow in nodes})
         for number, daemon in enumerate(self.daemons):
-            daemon.prefix = bed.entering(number)
+            daemon.prefix = bed.command_prefix(number)
             daemon.listen = f"{bed.host(number)}:{port}"
             daemon.options = [] if encrypts else ["--insecure"]
 
@@ -101,7 +101,7 @@ class BedCluster:
             for number in range(1, 1 + joiners):
                 self.command(number, "join", "--programs", token)
         self._cluster.wait_for_members(self._cluster.daemons, MEMBERS_S)
-        quiet_s = self._wait_until_quiet(links_s)
+        quiet_s = self._wait_until_stable(links_s)
         self._quiet_ms = self.topology()["predicted_ms"]
         return quiet_s
 
@@ -116,7 +116,7 @@ class BedCluster:
             now_ms = self.topology()["predicted_ms"]
             if now_ms is not None and now_ms <= DISTURBED * self._quiet_ms:
                 break
-            self._cluster.pause(LOOK_S)
+            self._cluster.pause(POLL_S)
 
     def train(self, *, wait_s: float, **changes: object) -> Training:
         """Start a job on node 0 and wait until all nodes take part; see ``Training.start``."""
@@ -155,14 +155,14 @@ class BedCluster:
         """Return the command line that runs ``greedw`` in a node with its state directory."""
         where = ["--state-dir", str(self.daemons[number].state_dir)]
         greedw = [sys.executable, "-P", "-m", "greedw_cli", *where, *arguments]
-        return [*self._bed.entering(number), *greedw]
+        return [*self._bed.command_prefix(number), *greedw]
 
     def answer(self, number: int, *arguments: str, timeout_s: float = QUICK_S) -> dict[str, Any]:
         """Run a command with ``--json`` and return the parsed output."""
-        told: dict[str, Any] = json.loads(
+        info: dict[str, Any] = json.loads(
             self.command(number, *arguments, "--json", timeout_s=timeout_s)
         )
-        return told
+        return info
 
     def topology(self) -> dict[str, Any]:
         """Return node 0's current tree and its predicted time."""
@@ -176,16 +176,16 @@ class BedCluster:
         except FileNotFoundError:  # the daemon is exiting
             return [daemon.pid]
 
-    def _wait_until_quiet(self, links_s: float) -> float:
+    def _wait_until_stable(self, links_s: float) -> float:
         begin_s = quiet_since_s = time.monotonic()
         before: object = None
         while time.monotonic() - begin_s < links_s:
-            told = self.topology()
-            tree = (told["root"], told["edges"], told["links_known"])
+            info = self.topology()
+            tree = (info["root"], info["edges"], info["links_known"])
             if tree != before:
                 before, quiet_since_s = tree, time.monotonic()
-            is_measured = told["links_known"] >= told["links_wanted"]
-            if is_measured and time.monotonic() - quiet_since_s >= QUIET_S:
+            is_measured = info["links_known"] >= info["links_wanted"]
+            if is_measured and time.monotonic() - quiet_since_s >= STABLE_S:
                 return quiet_since_s - begin_s
-            self._cluster.pause(LOOK_S)
+            self._cluster.pause(POLL_S)
         return links_s

@@ -20,7 +20,7 @@ class BedError(Exception):
     """A network could not be created or changed."""
 
 
-def refuse_unless_possible() -> None:
+def check_requirements() -> None:
     """Check the privileges and commands that the testbed needs.
 
     Raises:

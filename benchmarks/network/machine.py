@@ -8,7 +8,7 @@ from typing import Final, Self
 
 from network.results import Memory
 
-LOOK_S: Final = 0.2
+POLL_S: Final = 0.2
 KIB_PER_MIB: Final = 1024.0
 
 
@@ -43,7 +43,7 @@ class MemoryWatch:
 
     def __enter__(self) -> Self:
         self._ended.clear()
-        self._thread = threading.Thread(target=self._look, name="memory", daemon=True)
+        self._thread = threading.Thread(target=self._sample, name="memory", daemon=True)
         self._thread.start()
         return self
 
@@ -52,7 +52,7 @@ class MemoryWatch:
         assert self._thread is not None
         self._thread.join()
 
-    def most(self) -> Memory:
+    def peak(self) -> Memory:
         """Return the peak values over all nodes so far."""
         return Memory(
             daemon_idle_mib=max(self._idle),
@@ -63,8 +63,8 @@ class MemoryWatch:
             shared_mib=max(self._shared),
         )
 
-    def _look(self) -> None:
-        while not self._ended.wait(LOOK_S):
+    def _sample(self) -> None:
+        while not self._ended.wait(POLL_S):
             for number in range(self._nodes):
                 daemon, *workers = self._processes(number)
                 held = memory_kib(daemon)

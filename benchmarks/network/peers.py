@@ -17,8 +17,8 @@ from network.bed import DEVICE, Bed
 PROGRAMS: Final = Path(__file__).parent.parent / "peers"
 STORE_PORT: Final = 29_500
 END_S: Final = 5.0
-LOOK_S: Final = 0.05
-TOLD_BYTES: Final = 2000
+POLL_S: Final = 0.05
+TAIL_BYTES: Final = 2000
 """Length of the output tail that is quoted when a program fails."""
 
 NAMES: Final = {
@@ -84,8 +84,8 @@ def run_torch(
     """
     with tempfile.TemporaryDirectory(dir=bed.scratch) as scratch:
         answer = _run_ranks(bed, python, program, words, Path(scratch), timeout_s)
-    told: dict[str, Any] = json.loads(answer)
-    return told
+    result: dict[str, Any] = json.loads(answer)
+    return result
 
 
 def _run_ranks(
@@ -94,17 +94,17 @@ def _run_ranks(
     """Run one rank per node, with rank 0's store as the rendezvous."""
     commands: list[list[str]] = []
     for rank in range(bed.node_count):
-        told = {
+        variables = {
             "RANK": str(rank),
             "WORLD_SIZE": str(bed.node_count),
             "MASTER_ADDR": bed.host(0),
             "MASTER_PORT": str(STORE_PORT),
             "GLOO_SOCKET_IFNAME": DEVICE,
         }
-        settings = [f"{name}={value}" for name, value in told.items()]
+        settings = [f"{name}={value}" for name, value in variables.items()]
         command = [python, str(PROGRAMS / f"{program}.py"), *words]
-        commands.append([*bed.entering(rank), "env", *settings, *command])
-    return _run_together(program, commands, scratch, timeout_s)
+        commands.append([*bed.command_prefix(rank), "env", *settings, *command])
+    return _run_all(program, commands, scratch, timeout_s)
 
 
 def _run_open_mpi(
@@ -131,21 +131,21 @@ def _run_open_mpi(
     options += ["--allow-run-as-root", "--oversubscribe", "--bind-to", "none"]
     options += ["-np", str(bed.node_count), "--host", hosts]
     program = [python, str(PROGRAMS / "open_mpi.py"), *words]
-    command = [*bed.entering(0), "mpirun", *options, *program]
-    return _run_together("openmpi", [command], scratch, timeout_s)
+    command = [*bed.command_prefix(0), "mpirun", *options, *program]
+    return _run_all("openmpi", [command], scratch, timeout_s)
 
 
 def _agent(bed: Bed) -> str:
     """Return an ssh replacement that runs a command line in the node with a given address."""
     cases = [
-        f'{bed.host(number)}) exec {shlex.join(bed.entering(number))} sh -c "$*" ;;'
+        f'{bed.host(number)}) exec {shlex.join(bed.command_prefix(number))} sh -c "$*" ;;'
         for number in range(bed.node_count)
     ]
     unknown = '*) echo "no node at $host" >&2; exit 1 ;;'
     return "\n".join(["#!/bin/sh", "host=$1; shift", 'case "$host" in', *cases, unknown, "esac\n"])
 
 
-def _run_together(name: str, commands: Sequence[list[str]], scratch: Path, timeout_s: float) -> str:
+def _run_all(name: str, commands: Sequence[list[str]], scratch: Path, timeout_s: float) -> str:
     """Run commands concurrently until all succeed; return the output of the first."""
     logs = [scratch / f"{index}.log" for index in range(len(commands))]
     answers = [scratch / f"{index}.out" for index in range(len(commands))]
@@ -177,12 +177,12 @@ def _wait(
         codes = [process.poll() for process in processes]
         for code, log in zip(codes, logs, strict=True):
             if code:
-                raise PeerError(f"{name} ended with {code}:\n{_last_words(log)}")
+                raise PeerError(f"{name} ended with {code}:\n{_log_tail(log)}")
         if all(code == 0 for code in codes):
             return
         if time.monotonic() > deadline_s:
-            raise PeerError(f"{name} took more than {timeout_s:.0f} s:\n{_last_words(logs[0])}")
-        time.sleep(LOOK_S)
+            raise PeerError(f"{name} took more than {timeout_s:.0f} s:\n{_log_tail(logs[0])}")
+        time.sleep(POLL_S)
 
 
 def _end(processes: Sequence[subprocess.Popen[bytes]]) -> None:
@@ -192,8 +192,8 @@ def _end(processes: Sequence[subprocess.Popen[bytes]]) -> None:
             os.killpg(process.pid, number)
         deadline_s = time.monotonic() + wait_s
         while any(p.poll() is None for p in running) and time.monotonic() < deadline_s:
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
 
-def _last_words(log: Path) -> str:
-    return log.read_text(encoding="utf-8", errors="replace")[-TOLD_BYTES:].strip()
+def _log_tail(log: Path) -> str:
+    return log.read_text(encoding="utf-8", errors="replace")[-TAIL_BYTES:].strip()

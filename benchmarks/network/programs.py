@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from network import peers
 from network.cluster import BedCluster
-from network.results import GREEDW, OwnFacts
+from network.results import GREEDW, GreedwMetrics
 from network.topology import Topology, bound
 
 START_S: Final = 180.0
@@ -19,27 +19,27 @@ bound. It allows for as many warm-up rounds as greedw's command runs at most."""
 
 
 @dataclass(frozen=True)
-class OwnBlock:
+class GreedwBlock:
     """One run of ``greedw bench allreduce``."""
 
     times_s: list[float]
-    own: OwnFacts
+    own: GreedwMetrics
 
 
-def tell(line: str) -> None:
+def print_progress(line: str) -> None:
     """Print a progress line on standard error."""
     sys.stderr.write(line + "\n")
     sys.stderr.flush()
 
 
-def choose(wanted: Sequence[str], python: str) -> tuple[list[str], dict[str, str]]:
+def choose(requested: Sequence[str], python: str) -> tuple[list[str], dict[str, str]]:
     """Return the programs that can run on this host, and why the others cannot."""
     missing: dict[str, str] = {}
-    for name in wanted:
+    for name in requested:
         if name != GREEDW and (reason := peers.missing(name, python)):
             missing[name] = reason
-            tell(f"skipping {name}: {reason}")
-    return [name for name in wanted if name not in missing], missing
+            print_progress(f"skipping {name}: {reason}")
+    return [name for name in requested if name not in missing], missing
 
 
 def limit_s(topology: Topology, work: peers.Work) -> float:
@@ -52,7 +52,7 @@ def limit_s(topology: Topology, work: peers.Work) -> float:
 
 def run_greedw(
     cluster: BedCluster, nbytes: int, rounds: int, plan: str, timeout_s: float
-) -> OwnBlock:
+) -> GreedwBlock:
     """Run ``greedw bench allreduce`` on node 0.
 
     Raises:
@@ -60,12 +60,12 @@ def run_greedw(
     """
     order = ["bench", "allreduce", "--bytes", str(nbytes), "--rounds", str(rounds), "--plan", plan]
     answer = cluster.answer(0, *order, timeout_s=timeout_s)
-    told: dict[str, Any] = answer["plans"][plan]
-    own = OwnFacts(
-        predicted_s=told["predicted_s"],
+    result: dict[str, Any] = answer["plans"][plan]
+    own = GreedwMetrics(
+        predicted_s=result["predicted_s"],
         view_bound_s=answer["bound_s"],
-        depth=told["depth"],
-        stripes=told["stripes"],
-        sent_bytes_per_node=told["sent_bytes_per_node"],
+        depth=result["depth"],
+        stripes=result["stripes"],
+        sent_bytes_per_node=result["sent_bytes_per_node"],
     )
-    return OwnBlock(told["times_s"], own)
+    return GreedwBlock(result["times_s"], own)

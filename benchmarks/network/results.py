@@ -44,7 +44,7 @@ class Spread(msgspec.Struct, frozen=True):
         return cls(list(times_s), middle, low, high)
 
 
-class OwnFacts(msgspec.Struct, frozen=True):
+class GreedwMetrics(msgspec.Struct, frozen=True):
     """Values that only greedw reports, from the newest block."""
 
     predicted_s: float
@@ -77,7 +77,7 @@ class Case(msgspec.Struct, frozen=True):
     bound_s: float
     bound_reason: str
     programs: dict[str, Spread]
-    own: OwnFacts | None = None
+    own: GreedwMetrics | None = None
     memory: Memory | None = None
 
     def ratio(self, program: str) -> float | None:
@@ -158,7 +158,7 @@ def megabytes(nbytes: int) -> str:
     return f"{nbytes / 1e6:g} MB"
 
 
-def shortfalls(case: Case) -> list[str]:
+def missed_goals(case: Case) -> list[str]:
     """Return a description of each goal that the case misses."""
     missed: list[str] = []
     ratio = case.ratio(GREEDW)
@@ -201,7 +201,7 @@ def markdown(run: Run) -> str:
     missed = [
         f"- {case.topology}, {megabytes(case.nbytes)}: {'; '.join(words)}."
         for case in run.cases
-        if (words := shortfalls(case))
+        if (words := missed_goals(case))
     ]
     if missed:
         parts.append("Goals missed:\n\n" + "\n".join(missed))
@@ -246,24 +246,26 @@ def _cell(case: Case, program: str) -> str:
 
 
 def _memory_part(cases: Sequence[Case]) -> list[str]:
-    told = [case for case in cases if case.memory is not None]
-    if not told:
+    measured = [case for case in cases if case.memory is not None]
+    if not measured:
         return []
     head = ["topology", "size", "idle daemon", "daemon growth", "worker", "shared buffers"]
-    rows = [[case.topology, megabytes(case.nbytes), *_memory_cells(case.memory)] for case in told]
+    rows = [
+        [case.topology, megabytes(case.nbytes), *_memory_cells(case.memory)] for case in measured
+    ]
     table = _table(head, ["---", *["---:"] * (len(head) - 1)], rows)
     return ["Peak memory of any node in MiB, with shared memory listed separately:\n\n" + table]
 
 
 def _memory_cells(memory: Memory | None) -> list[str]:
     assert memory is not None
-    figures = (
+    values = (
         memory.daemon_idle_mib,
         memory.daemon_grown_mib,
         memory.worker_mib,
         memory.shared_mib,
     )
-    return [f"{figure:.0f}" for figure in figures]
+    return [f"{value:.0f}" for value in values]
 
 
 def _table(head: Sequence[str], rule: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

@@ -18,7 +18,7 @@ from support import ENDED
 ROUNDS: Final = 100_000
 """Enough rounds that the job runs until it is stopped."""
 
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 END_S: Final = 20.0
 START_S: Final = 120.0
 PLAN_EVENT: Final = "tree changed"
@@ -64,9 +64,9 @@ class BackgroundJob:
         """
         deadline_s = time.monotonic() + timeout_s
         while count:
-            for told in self._told():
-                self._seen = told.number
-                yield told
+            for measured in self._new_rounds():
+                self._seen = measured.number
+                yield measured
                 count -= 1
                 if not count:
                     return
@@ -77,14 +77,14 @@ class BackgroundJob:
                 raise CommandError(
                     f"timed out after {timeout_s:.0f} s waiting for {count} more rounds"
                 )
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
-    def _told(self) -> list[Round]:
+    def _new_rounds(self) -> list[Round]:
         answer = self._daemon.call("measurements", job=self.id, after=self._seen)
-        return [_round(told) for told in answer["rounds"]]
+        return [_round(measured) for measured in answer["rounds"]]
 
 
-class PlanNews:
+class PlanChangeFeed:
     """Collects the reasons for plan changes from ``greedw events --follow --json`` on node 0."""
 
     def __init__(self, cluster: BedCluster) -> None:
@@ -96,7 +96,7 @@ class PlanNews:
             text=True,
             env=clean_environment(),
         )
-        self._news: list[str] = []
+        self._reasons: list[str] = []
         self._lock = threading.Lock()
         self._thread = threading.Thread(target=self._read, name="events", daemon=True)
         self._thread.start()
@@ -114,8 +114,8 @@ class PlanNews:
     def take(self) -> list[str]:
         """Return the reasons received since the last call."""
         with self._lock:
-            news, self._news = self._news, []
-        return news
+            reasons, self._reasons = self._reasons, []
+        return reasons
 
     def _read(self) -> None:
         assert self._process.stdout is not None
@@ -124,19 +124,19 @@ class PlanNews:
                 event: dict[str, Any] = json.loads(line)
                 if event.get("event") == PLAN_EVENT:
                     with self._lock:
-                        self._news.append(str(event["fields"].get("reason", "")))
+                        self._reasons.append(str(event["fields"].get("reason", "")))
 
 
-def _round(told: dict[str, Any]) -> Round:
-    wrong = [name for name, node in told["nodes"].items() if node["correct"] < node["units"]]
+def _round(measured: dict[str, Any]) -> Round:
+    wrong = [name for name, node in measured["nodes"].items() if node["correct"] < node["units"]]
     if wrong:
-        raise CommandError(f"round {told['number']} gave {', '.join(wrong)} a wrong sum")
+        raise CommandError(f"round {measured['number']} gave {', '.join(wrong)} a wrong sum")
     return Round(
-        number=told["number"],
-        seconds=max(node["round_s"] for node in told["nodes"].values()),
-        predicted_s=told["predicted_s"],
-        view_bound_s=told["bound_s"],
-        plan=told["plan"],
-        depth=told["depth"],
-        stripes=told["stripes"],
+        number=measured["number"],
+        seconds=max(node["round_s"] for node in measured["nodes"].values()),
+        predicted_s=measured["predicted_s"],
+        view_bound_s=measured["bound_s"],
+        plan=measured["plan"],
+        depth=measured["depth"],
+        stripes=measured["stripes"],
     )

@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-OWN: Final = Path(__file__).parent / "topologies"
+BUNDLED: Final = Path(__file__).parent / "topologies"
 NODES_MAX: Final = 64
 QUEUE_MS: Final = 50.0
 """Capacity of each queue, as time. An empty queue adds no delay."""
@@ -91,9 +91,9 @@ class _File(msgspec.Struct, forbid_unknown_fields=True):
     congestion_control: str = "reno"
 
 
-def own_names() -> list[str]:
+def bundled_names() -> list[str]:
     """Return the names of the bundled topologies."""
-    return sorted(path.stem for path in OWN.glob("*.json"))
+    return sorted(path.stem for path in BUNDLED.glob("*.json"))
 
 
 def load(name: str) -> Topology:
@@ -104,11 +104,11 @@ def load(name: str) -> Topology:
     """
     path = Path(name)
     if not path.suffix:
-        path = OWN / f"{name}.json"
+        path = BUNDLED / f"{name}.json"
     try:
         text = path.read_text(encoding="utf-8")
     except OSError as error:
-        known = ", ".join(own_names())
+        known = ", ".join(bundled_names())
         raise TopologyError(
             f"cannot read the topology {name}: {error.strerror}; give a .json or .toml file, or "
             f"one of {known}"
@@ -139,22 +139,22 @@ def bound(topology: Topology, nbytes: int) -> Bound:
     ]
     sites = sorted({node.site for node in nodes})
     bounds += [
-        Bound(mbits / _rate(topology, ways), "the cut")
+        Bound(mbits / _rate(topology, paths), "the cut")
         for site in sites
-        for ways in _ways(site, sites)
+        for paths in _paths(site, sites)
     ]
     longest = max(bounds, key=lambda each: each.seconds)
     return longest if longest.seconds else Bound(0.0, "nothing limits the rate")
 
 
-def _ways(site: str, sites: Sequence[str]) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
+def _paths(site: str, sites: Sequence[str]) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
     others = [other for other in sites if other != site]
     return [(site, other) for other in others], [(other, site) for other in others]
 
 
-def _rate(topology: Topology, ways: Sequence[tuple[str, str]]) -> float:
+def _rate(topology: Topology, paths: Sequence[tuple[str, str]]) -> float:
     """Return the total bandwidth of the paths, or infinity if there are none."""
-    rates = [topology.cuts.get(way, 0) or float("inf") for way in ways]
+    rates = [topology.cuts.get(path, 0) or float("inf") for path in paths]
     return sum(rates) if rates else float("inf")
 
 

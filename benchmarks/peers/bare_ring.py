@@ -49,11 +49,11 @@ class BareRing(Gloo):
             stripes = np.array_split(own[0], self.size), np.array_split(buffer, self.size)
             for start in range(0, len(stripes[0][0]), len(self._slot)):
                 chunk = slice(start, start + len(self._slot))
-                self._go_round(*([stripe[chunk] for stripe in some] for some in stripes))
+                self._reduce_chunk(*([stripe[chunk] for stripe in some] for some in stripes))
 
         return reduce
 
-    def _go_round(self, own: list[Buffer], result: list[Buffer]) -> None:
+    def _reduce_chunk(self, own: list[Buffer], result: list[Buffer]) -> None:
         """Reduce and broadcast one chunk of each stripe."""
         sent = own[self.rank]
         for step in range(1, 2 * self.size - 1):

@@ -31,11 +31,11 @@ def main() -> None:
     if size > 1:
         dist.init_process_group("gloo")
     ends_s, losses = _train(program, order, size)
-    told = torch.tensor(losses)
+    total = torch.tensor(losses)
     if size > 1:
-        dist.all_reduce(told)
+        dist.all_reduce(total)
     if size == 1 or dist.get_rank() == 0:
-        answer = {"ends_s": ends_s, "losses": (told / size).tolist()}
+        answer = {"ends_s": ends_s, "losses": (total / size).tolist()}
         sys.stdout.write(json.dumps(answer) + "\n")
         sys.stdout.flush()
     if size > 1:
@@ -43,14 +43,14 @@ def main() -> None:
         dist.destroy_process_group()
 
 
-class Pace:
+class ThreadSlowdown:
     """Slows this thread down by a factor, like greedw's workers in a lab."""
 
     def __init__(self, slowdown: float) -> None:
         self._more = slowdown - 1
         self._before_s = time.thread_time()
 
-    def keep(self, *_: object) -> None:
+    def sleep(self, *_: object) -> None:
         """Sleep in proportion to the CPU time used since the last call."""
         if self._more:
             time.sleep((time.thread_time() - self._before_s) * self._more)
@@ -73,9 +73,9 @@ def _train(
     """Return the Unix time at the end of each step, and this rank's losses."""
     train, _ = program.data()
     model = program.model()
-    pace = Pace(order["slowdowns"][dist.get_rank()] if "slowdowns" in order else 1.0)
+    slowdown = ThreadSlowdown(order["slowdowns"][dist.get_rank()] if "slowdowns" in order else 1.0)
     for parameter in model.parameters():  # slow down per layer, to keep the overlap realistic
-        parameter.register_post_accumulate_grad_hook(pace.keep)
+        parameter.register_post_accumulate_grad_hook(slowdown.sleep)
     if size > 1:
         # The seed gives all ranks the same parameters, so no initial broadcast is needed.
         model = DistributedDataParallel(model, init_sync=False)
@@ -100,7 +100,7 @@ def _train(
                 continue
             optimizer.step()
             optimizer.zero_grad()
-            pace.keep()
+            slowdown.sleep()
             ends_s.append(time.time())
             if len(ends_s) == order["steps"]:
                 return ends_s, losses

@@ -17,7 +17,7 @@ from typing import Final
 HELD_S: Final = 10.0
 
 
-def first_message() -> bytes:
+def client_hello() -> bytes:
     """Return a valid ClientHello."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -29,7 +29,7 @@ def first_message() -> bytes:
     raise AssertionError("a handshake cannot complete without a response")
 
 
-async def knock(host: str, port: int, hello: bytes) -> str:
+async def connect(host: str, port: int, hello: bytes) -> str:
     """Open one connection and hold it; return the outcome."""
     try:
         async with asyncio.timeout(HELD_S):
@@ -49,15 +49,15 @@ async def knock(host: str, port: int, hello: bytes) -> str:
 
 async def main(host: str, port: int, per_second: float, seconds: float) -> None:
     """Open connections at the given rate, regardless of their outcomes."""
-    loop, hello = asyncio.get_running_loop(), first_message()
+    loop, hello = asyncio.get_running_loop(), client_hello()
     begin_s = loop.time()
-    knocks: list[asyncio.Task[str]] = []
+    connections: list[asyncio.Task[str]] = []
     while (passed_s := loop.time() - begin_s) < seconds:
-        while len(knocks) < per_second * passed_s:
-            knocks.append(asyncio.create_task(knock(host, port, hello)))
+        while len(connections) < per_second * passed_s:
+            connections.append(asyncio.create_task(connect(host, port, hello)))
         await asyncio.sleep(0.005)
-    ends = Counter(await asyncio.gather(*knocks))
-    sys.stdout.write(json.dumps({"connections": len(knocks), **ends}) + "\n")
+    ends = Counter(await asyncio.gather(*connections))
+    sys.stdout.write(json.dumps({"connections": len(connections), **ends}) + "\n")
 
 
 if __name__ == "__main__":

@@ -78,9 +78,11 @@ def _replace_unencodable(error: UnicodeError) -> tuple[str, int]:
     Non-UTF-8 bytes of a path become hex escapes, so that paths stay distinguishable.
     """
     assert isinstance(error, UnicodeEncodeError)
-    lost = error.object[error.start : error.end]
-    shown = (rf"\x{ord(c) - 0xDC00:02x}" if "\udc80" <= c <= "\udcff" else "?" for c in lost)
-    return "".join(shown), error.end
+    unencodable = error.object[error.start : error.end]
+    replacements = (
+        rf"\x{ord(c) - 0xDC00:02x}" if "\udc80" <= c <= "\udcff" else "?" for c in unencodable
+    )
+    return "".join(replacements), error.end
 
 
 codecs.register_error(_ENCODING_ERROR_HANDLER, _replace_unencodable)
@@ -114,11 +116,14 @@ def _escaped(text: Text) -> Text:
     if shown == text.plain:
         return text
 
-    def moved(offset: int) -> int:
+    def escaped_offset(offset: int) -> int:
         return len(escape_controls(text.plain[:offset]))
 
     escaped = text.blank_copy(shown)
-    escaped.spans = [Span(moved(span.start), moved(span.end), span.style) for span in text.spans]
+    escaped.spans = [
+        Span(escaped_offset(span.start), escaped_offset(span.end), span.style)
+        for span in text.spans
+    ]
     return escaped
 
 
@@ -137,9 +142,9 @@ def print_line(text: str) -> None:
     sys.stdout.flush()
 
 
-def print_json(answer: dict[str, Any]) -> None:
+def print_json(fields: dict[str, Any]) -> None:
     """Write the single object that is the output of ``--json``."""
-    print_line(json_text(answer))
+    print_line(json_text(fields))
 
 
 def print_stderr(text: str) -> None:
@@ -164,7 +169,7 @@ def report_crash(
     print_stderr("".join(traceback.format_exception(kind, error, trace)).rstrip("\n"))
 
 
-def json_text(answer: Mapping[str, Any], *, indent: int | None = None) -> str:
+def json_text(fields: Mapping[str, Any], *, indent: int | None = None) -> str:
     r"""Return an object as JSON, on one line unless ``indent`` is given.
 
     Control characters are written as ``\uXXXX``, so values stay exact.
@@ -174,9 +179,9 @@ def json_text(answer: Mapping[str, Any], *, indent: int | None = None) -> str:
     from that, and most other programs get a replacement character.
     """
     try:
-        encoded = msgspec.json.encode(answer)
+        encoded = msgspec.json.encode(fields)
     except UnicodeEncodeError:
         separators = (",", ":") if indent is None else None
-        return json.dumps(msgspec.to_builtins(answer), indent=indent, separators=separators)
+        return json.dumps(msgspec.to_builtins(fields), indent=indent, separators=separators)
     formatted = encoded if indent is None else msgspec.json.format(encoded, indent=indent)
     return escape_json_controls(formatted.decode())

@@ -33,7 +33,7 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print exactly one JSON obj
 CALL_TIMEOUT_S: Final = 10.0
 """Timeout of a call that the daemon answers from memory."""
 
-AnswerT = TypeVar("AnswerT")
+ResponseT = TypeVar("ResponseT")
 
 
 def chosen_state_dir(context: typer.Context, given: Path | None) -> Path:
@@ -44,9 +44,9 @@ def chosen_state_dir(context: typer.Context, given: Path | None) -> Path:
     Raises:
         DaemonError: the path exists and is not a directory.
     """
-    before: object = context.obj
-    given_or_before = given if given is not None else before
-    chosen = given_or_before if isinstance(given_or_before, Path) else default_state_dir()
+    global_option: object = context.obj
+    option_value = given if given is not None else global_option
+    chosen = option_value if isinstance(option_value, Path) else default_state_dir()
     # Uses os.path because the methods of Path raise if permission is denied.
     if os.path.exists(chosen) and not os.path.isdir(chosen):
         raise DaemonError(
@@ -79,17 +79,17 @@ def member_status(client: ControlClient) -> NodeDetails:
     Raises:
         DaemonError: the node is not in a cluster, or its daemon does not respond.
     """
-    answer = fetch_status(client)
-    if not answer.get("prepared", True):
+    response = fetch_status(client)
+    if not response.get("prepared", True):
         raise DaemonError(
             "this node is not in a cluster yet",
             hint="greedw init creates a cluster, greedw join TOKEN joins one",
             exit_code=Exit.INCOMPATIBLE,
         )
-    return convert(answer, NodeDetails)
+    return convert(response, NodeDetails)
 
 
-def convert(answer: Mapping[str, Any], kind: type[AnswerT]) -> AnswerT:
+def convert(response: Mapping[str, Any], kind: type[ResponseT]) -> ResponseT:
     """Convert a daemon's response to a typed value.
 
     Raises:
@@ -97,7 +97,7 @@ def convert(answer: Mapping[str, Any], kind: type[AnswerT]) -> AnswerT:
             version than this command.
     """
     try:
-        return msgspec.convert(answer, kind, strict=False)
+        return msgspec.convert(response, kind, strict=False)
     except msgspec.ValidationError as error:
         raise DaemonError(
             f"the daemon's response is not what this version of greedw expects ({error})",

@@ -47,10 +47,10 @@ def daemon_environment(state_dir: Path, *, as_owner: bool = False) -> dict[str, 
     try:
         if not as_owner and state_dir.stat().st_uid != os.geteuid():
             return None
-        answer = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0).call("environment")
+        response = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0).call("environment")
     except (DaemonError, OSError):
         return None
-    return dict(answer["variables"])
+    return dict(response["variables"])
 
 
 def run_isolated(
@@ -147,24 +147,24 @@ class _OutputRelay:
     def __init__(self) -> None:
         self._decoder = codecs.getincrementaldecoder("utf-8")(errors="backslashreplace")
         self._line = ""
-        self._shown = ""
-        self._due_s = time.monotonic() + _PARTIAL_LINE_S
+        self._written_text = ""
+        self._next_write_s = time.monotonic() + _PARTIAL_LINE_S
 
     def feed(self, data: bytes) -> None:
         """Write the lines that these bytes complete."""
         *lines, self._line = (self._line + self._decoder.decode(data)).split("\n")
         for line in lines:
             self._show(line, end="\n")
-            self._shown, self._due_s = "", time.monotonic() + _PARTIAL_LINE_S
+            self._written_text, self._next_write_s = "", time.monotonic() + _PARTIAL_LINE_S
         if len(self._line) > _LINE_CHARS_MAX:
             self._show(self._line)
-            self._line = self._shown = ""
+            self._line = self._written_text = ""
 
     def show_partial_line(self) -> None:
         """Write the unfinished line, at most once per ``_PARTIAL_LINE_S``."""
-        if self._line and time.monotonic() >= self._due_s:
+        if self._line and time.monotonic() >= self._next_write_s:
             self._show(self._line)
-            self._due_s = time.monotonic() + _PARTIAL_LINE_S
+            self._next_write_s = time.monotonic() + _PARTIAL_LINE_S
 
     def close(self) -> None:
         """Write the last line, even if it has no newline."""
@@ -174,8 +174,12 @@ class _OutputRelay:
     def _show(self, line: str, end: str = "") -> None:
         """Write the new part of a line; if the program overwrote the line, start a new one."""
         text = plain(line)
-        new = text.removeprefix(self._shown) if text.startswith(self._shown) else f"\n{text}"
-        self._shown = text
+        new = (
+            text.removeprefix(self._written_text)
+            if text.startswith(self._written_text)
+            else f"\n{text}"
+        )
+        self._written_text = text
         with contextlib.suppress(OSError):  # a closed stderr must not lose the response
             sys.stderr.write(new + end)
             sys.stderr.flush()
@@ -199,8 +203,8 @@ def serve(handler: Callable[[bytes], msgspec.Struct]) -> None:
 
     descriptor, request, PROGRAM_HOST.device = int(sys.argv[1]), sys.argv[2].encode(), sys.argv[3]
     response = handler(request)
-    with open(descriptor, "wb") as answer:
-        answer.write(msgspec.json.encode(response))
+    with open(descriptor, "wb") as response_file:
+        response_file.write(msgspec.json.encode(response))
     sys.stdout.flush()
     os._exit(0)  # do not wait for threads or processes that the program left running
 

@@ -78,17 +78,17 @@ def unavailable_members(members: Iterable[MemberStatus]) -> list[MemberStatus]:
 # of any constant prediction.
 ENDED: Final = frozenset({"finished", "paused", "stopped", "interrupted"})
 
-_SHORT_ROUNDS: Final = 100
+_SHORT_JOB_ROUNDS: Final = 100
 """A job with fewer rounds may not have had time to learn. Such a job fails the check only if its
 loss is at least log(classes), the loss of the uniform prediction at which training starts."""
 
 _MARGIN: Final = 0.1
 """Required margin over chance accuracy, as a fraction of min(chance, 1 - chance)."""
 
-_FEW_SAMPLES: Final = 30
+_HELD_OUT_SAMPLES_MIN: Final = 30
 """With fewer held-out samples, overfitting cannot be distinguished from sampling noise."""
 
-_RISEN_FACTOR: Final = 1.1
+_INITIAL_LOSS_FACTOR: Final = 1.1
 """Built-in models start within this factor of the loss of a uniform prediction."""
 
 _SMALL_BATCH: Final = 8
@@ -99,19 +99,19 @@ def beats_baseline(job: Mapping[str, Any]) -> bool | None:
 
     The result is None for running jobs, programs, graphs, and jobs that had too little time.
     """
-    guess, accuracy, loss = job.get("guess"), job["accuracy"], job.get("held_out_loss")
-    if job["state"] not in ENDED or not guess or accuracy is None or loss is None:
+    baseline, accuracy, loss = job.get("guess"), job["accuracy"], job.get("held_out_loss")
+    if job["state"] not in ENDED or not baseline or accuracy is None or loss is None:
         return None
-    chance, baseline_loss = guess["share"], guess["loss"]
+    chance, baseline_loss = baseline["share"], baseline["loss"]
     if accuracy > chance + _MARGIN * min(chance, 1 - chance):
         return True
     smoothed = job["smoothed"]
-    is_short = job["round"] - job.get("first_round", 0) < _SHORT_ROUNDS
+    is_short = job["round"] - job.get("first_round", 0) < _SHORT_JOB_ROUNDS
     is_falling = smoothed is not None and smoothed["trend"] == "falling"
-    if loss < (log(guess["classes"]) if is_short or is_falling else baseline_loss):
+    if loss < (log(baseline["classes"]) if is_short or is_falling else baseline_loss):
         return None
     is_overfitted = smoothed is not None and smoothed["mean"] < baseline_loss * (1 - _MARGIN)
-    return None if is_overfitted and job["held_out"] < _FEW_SAMPLES else False
+    return None if is_overfitted and job["held_out"] < _HELD_OUT_SAMPLES_MIN else False
 
 
 def learning_check(job: Mapping[str, Any]) -> dict[str, Any]:
@@ -132,14 +132,14 @@ def _no_learning_message(job: Mapping[str, Any]) -> str:
 
 
 def _advice(job: Mapping[str, Any]) -> str:
-    guess, smoothed, batch = job["guess"], job["smoothed"], job["batch"]
+    baseline, smoothed, batch = job["guess"], job["smoothed"], job["batch"]
     loss = smoothed["mean"] if smoothed else job["held_out_loss"]
-    if loss < guess["loss"] * (1 - _MARGIN):
+    if loss < baseline["loss"] * (1 - _MARGIN):
         return (
             "Only the training loss fell (overfitting): use more training samples, or fewer "
             "--epochs."
         )
-    has_risen = loss > _RISEN_FACTOR * log(guess["classes"])
+    has_risen = loss > _INITIAL_LOSS_FACTOR * log(baseline["classes"])
     trend = "rose from the start" if has_risen else "did not fall"
     if batch < _SMALL_BATCH:
         return f"The loss {trend}: try a larger --batch than {batch}, or a smaller --lr."

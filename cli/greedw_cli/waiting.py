@@ -57,9 +57,11 @@ _REASONS: Final = {
 its reason is empty."""
 
 
-def version_mismatch_text(running: str) -> str:
+def version_mismatch_text(daemon_version: str) -> str:
     """Return a message that the daemon and this command have different versions."""
-    return f"greedwd runs greedw {running}, but this command is version {version('greedw-p2p')}"
+    return (
+        f"greedwd runs greedw {daemon_version}, but this command is version {version('greedw-p2p')}"
+    )
 
 
 @contextmanager
@@ -90,7 +92,7 @@ class WaitingClient(ControlClient):
     """A control client that waits for a starting daemon and explains slow calls."""
 
     _is_ready = False
-    _is_older = False
+    _is_daemon_outdated = False
     """Whether the daemon is too old to report which build it runs."""
 
     _wait_reason = _STARTING
@@ -110,10 +112,12 @@ class WaitingClient(ControlClient):
             if not self._is_ready and name != "shutdown":
                 self._wait_until_ready()
             self._is_ready, self._wait_reason = True, _REASONS.get(name, _NO_RESPONSE)
-            if self._is_older and name in _SUBMIT_CALLS:
-                running = str(super().call("status")["version"])
+            if self._is_daemon_outdated and name in _SUBMIT_CALLS:
+                daemon_version = str(super().call("status")["version"])
                 raise DaemonError(
-                    version_mismatch_text(running), hint=RESTART_HINT, exit_code=Exit.INCOMPATIBLE
+                    version_mismatch_text(daemon_version),
+                    hint=RESTART_HINT,
+                    exit_code=Exit.INCOMPATIBLE,
                 )
             return super().call(name, **arguments)
 
@@ -157,6 +161,6 @@ class WaitingClient(ControlClient):
                 raise
             if error.exit_code != Exit.INCOMPATIBLE:
                 return ""  # the caller's own call reports the error
-        self._is_older = True
+        self._is_daemon_outdated = True
         # An older daemon lacks the "starting" call. Its first event signals that it is ready.
         return "" if poller.call("events", last=1)["newest"] else _COMPILING

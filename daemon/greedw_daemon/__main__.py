@@ -87,12 +87,16 @@ async def _run(
         settings = replace(settings, name=directory.identity.name)
         notifier = Notifier()
         try:
-            late = AddressWaiter(settings, raw_settings, directory, notifier, reload_settings)
-            if not await late.wait():
+            address_waiter = AddressWaiter(
+                settings, raw_settings, directory, notifier, reload_settings
+            )
+            if not await address_waiter.wait():
                 return 0
             check_port(*settings.listen)  # never store an address that cannot be bound
             save_last_start(directory.path, raw_settings, os.environ)
-            daemon = Daemon(late.settings, raw_settings, directory, notifier, reload_settings)
+            daemon = Daemon(
+                address_waiter.settings, raw_settings, directory, notifier, reload_settings
+            )
             exit_code = await daemon.run()
             notifier.feed_watchdog()  # reset the watchdog: re-executing takes time too
             return None if daemon.restarts else exit_code

@@ -33,8 +33,8 @@ from greedw_daemon.network.reachability import LISTEN_HINT, LOOPBACK_ONLY, is_lo
 from greedw_daemon.process.address_wait import connection_warnings
 from greedw_daemon.process.kernels import Kernels
 from greedw_daemon.process.previous_run import (
-    RESTARTS,
-    STARTED,
+    RESTART_EVENT,
+    STARTED_EVENT,
     listen_on_previous_port,
     previous_run,
 )
@@ -101,17 +101,17 @@ class Daemon:
         self._throttle = CpuThrottle(settings)
         self._program_permission = ProgramPermission(settings, read_settings)
         self._metrics = Metrics(self._feed)
-        self._reception = ConnectionAcceptor(directory, self._feed, lambda: self._runtime)
+        self._acceptor = ConnectionAcceptor(directory, self._feed, lambda: self._runtime)
         self._authenticator = TlsAuthenticator(
             insecure=settings.insecure,
-            has_open_invitation=self._reception.has_open_invitation,
+            has_open_invitation=self._acceptor.has_open_invitation,
             exclusions=Exclusions(directory.evicted(), directory.write_evicted),
         )
-        self._listener = Listener(self._reception, authenticator=self._authenticator)
+        self._listener = Listener(self._acceptor, authenticator=self._authenticator)
         self._control = ControlServer(directory.path, self._call, abandonable=_ABANDONABLE)
         self._kernels = Kernels(directory.path)
-        self._process = os.urandom(PROCESS_BYTES)
-        self._bound: Address | None = None
+        self._process_token = os.urandom(PROCESS_BYTES)
+        self._bound_address: Address | None = None
         self._address: Address | None = None
         self._listening: dict[str, str] = {}
         """The bound addresses. Recorded in events, so that the next run can reuse the ports."""
@@ -119,15 +119,15 @@ class Daemon:
         self._follows_upgrade = False
         self._runtime: NodeRuntime | None = None
         self._loaded_history: JobHistoryStore | None = None
-        self._leaving: NodeRuntime | None = None
+        self._leaving_runtime: NodeRuntime | None = None
         self._ready = asyncio.Event()
-        self._ending = Shutdown()
+        self._shutdown_state = Shutdown()
         self._version: Final = version("greedw-p2p")
         self._is_stopping = False
         self._failures = FailureTracker()
         self._installation = installation_of_process()
         writers = {CONSENSUS_STATE: self._write_consensus_state, HISTORY: self._write_history}
-        self._keeper = StateKeeper(directory.path, self._feed, writers)
+        self._state_keeper = StateKeeper(directory.path, self._feed, writers)
         self._bottlenecks = BottleneckDetector(lambda: self._require_runtime().cluster_snapshot())
         self._tick_loop = TickLoop(
             lambda: self._runtime,
@@ -135,7 +135,7 @@ class Daemon:
             notifier,
             self._metrics,
             {
-                "checking the state directory": self._keeper.periodic_check,
+                "checking the state directory": self._state_keeper.periodic_check,
                 "checking the control socket": self._check_directory,
                 "checking for a new address": self._follow_address,
                 "checking for a newer greedw": self._follow_upgrade,
@@ -146,7 +146,7 @@ class Daemon:
         # Sources of health warnings about this machine, one per line.
         self._warning_sources: tuple[Callable[[], Iterable[HealthWarning]], ...] = (
             self._failures.health_warnings,
-            self._keeper.health_warnings,
+            self._state_keeper.health_warnings,
             self._installation.health_warnings,
         )
         self._calls: dict[str, Call] = {
@@ -162,15 +162,15 @@ class Daemon:
             "settings": partial(handle_settings, raw_settings),
             "consent": self._program_permission.handle_call,
             "burden": self._bottleneck,
-            "shutdown": self._shutdown,
-            **self._reception.by_name(),
+            "shutdown": self._handle_shutdown,
+            **self._acceptor.by_name(),
             **NodeCalls(self._require_runtime).by_name(),
         }
 
     @property
     def restarts(self) -> bool:
         """Whether the process must re-execute itself after ``run`` returns."""
-        return self._ending.restarts
+        return self._shutdown_state.restarts
 
     async def run(self) -> int:
         """Serve until a signal or a failure; return the exit code.
@@ -178,22 +178,22 @@ class Daemon:
         Raises:
             ConfigError, DaemonError: the daemon cannot start with these settings.
         """
-        self._ending.watch_signals(self._on_reload)
+        self._shutdown_state.watch_signals(self._on_reload)
         asyncio.get_running_loop().set_exception_handler(self._failures.handle)
         try:
             await self._start()
-            await self._ending.requested.wait()
-            if self._ending.restarts:
+            await self._shutdown_state.requested.wait()
+            if self._shutdown_state.restarts:
                 # Do not report STOPPING: systemd would kill the process after the stop timeout,
                 # even after it has re-executed.
                 self._notifier.feed_watchdog()
             else:
                 self._notifier.stopping()
             self._is_stopping = True
-            await self._ending.leave_gracefully(self._runtime, self._notifier)
+            await self._shutdown_state.leave_gracefully(self._runtime, self._notifier)
         finally:
             await self._close()
-        return 0 if self._ending.failure is None else 1
+        return 0 if self._shutdown_state.failure is None else 1
 
     # -- startup and shutdown ---------------------------------------------------------------------
 
@@ -204,17 +204,17 @@ class Daemon:
         await self._control.open()
         previous = previous_run(self._feed, self._directory)
         self._follows_upgrade = previous.ended_for_upgrade
-        bound = self._bound = await listen_on_previous_port(
+        bound = self._bound_address = await listen_on_previous_port(
             self._listener.open, settings.listen, previous.port
         )
         self._listening["listening"] = str(bound)
         self._address = address_for_peers(bound, settings.advertise)
         self._authenticator.set_listen_hosts(bound.host, self._address.host)
         if (metrics_address := settings.metrics_listen) is not None:
-            served = await listen_on_previous_port(
+            bound_metrics_address = await listen_on_previous_port(
                 self._metrics.open, metrics_address, previous.metrics_port
             )
-            self._listening["metrics"] = str(served)
+            self._listening["metrics"] = str(bound_metrics_address)
         self._tick_loop.start()
         loop = asyncio.get_running_loop()
         loading = loop.run_in_executor(None, self._kernels.load)
@@ -223,14 +223,14 @@ class Daemon:
         loading.result()
         self._loaded_history = await asyncio.to_thread(JobHistoryStore, self._directory)
         record = self._directory.cluster()
-        async with self._keeper.changing():
-            should_run = record is not None and not self._ending.is_requested
+        async with self._state_keeper.changing():
+            should_run = record is not None and not self._shutdown_state.is_requested
             if should_run and self._runtime is None:
                 await self._start_incarnation()
         self._follows_upgrade = False
         self._feed.record(
             Severity.INFO,
-            STARTED,
+            STARTED_EVENT,
             version=version("greedw-p2p"),
             pid=os.getpid(),
             **self._listening,
@@ -261,12 +261,12 @@ class Daemon:
         await self._tasks.close()
         if self._loaded_history is not None:
             await self._loaded_history.close()
-        self._keeper.close()
+        self._state_keeper.close()
         self._feed.close()
         self._directory.close()
-        if self._ending.failure is not None:
-            log.error("daemon stopped", reason=self._ending.failure)
-        elif self._ending.is_requested:
+        if self._shutdown_state.failure is not None:
+            log.error("daemon stopped", reason=self._shutdown_state.failure)
+        elif self._shutdown_state.is_requested:
             log.info("daemon stopped", reason="as asked")
 
     def _on_reload(self) -> None:
@@ -287,7 +287,7 @@ class Daemon:
         assert self._address is not None
         # Use a thread: reading and verifying a large state is slow.
         checkpoint = await asyncio.to_thread(newest_checkpoint, self._directory)
-        if self._ending.is_requested:
+        if self._shutdown_state.is_requested:
             return
         self._authenticator.set_contexts(TlsContexts.of(self._directory.path))
         runtime = self._runtime = NodeRuntime(
@@ -296,7 +296,7 @@ class Daemon:
             self._address,
             feed=self._feed,
             authenticator=self._authenticator,
-            process=self._process,
+            process=self._process_token,
             checkpoint=checkpoint,
             follows_upgrade=self._follows_upgrade,
             history=self._history,
@@ -326,20 +326,22 @@ class Daemon:
 
     async def _start_next_incarnation(self, runtime: "NodeRuntime") -> None:
         """Replace an ended incarnation with a new one; control calls stay available."""
-        async with self._keeper.changing():
+        async with self._state_keeper.changing():
             if runtime is not self._runtime:
                 return
             await runtime.close()
-            self._keeper.check()  # the new incarnation reads the state files
-            if not self._ending.is_requested:
+            self._state_keeper.check()  # the new incarnation reads the state files
+            if not self._shutdown_state.is_requested:
                 await self._start_incarnation()
 
     async def _watch(self, runtime: "NodeRuntime") -> None:
         """Wait for the node to stop, then re-execute, start a new incarnation, or exit."""
         stopped: Stopped = await asyncio.shield(runtime.ended)
         if stopped.restarts and not self._is_stopping:
-            self._feed.record(Severity.INFO, RESTARTS, reason=stopped.reason, **self._listening)
-            self._ending.restart()
+            self._feed.record(
+                Severity.INFO, RESTART_EVENT, reason=stopped.reason, **self._listening
+            )
+            self._shutdown_state.restart()
             return
         if stopped.reincarnates and not self._is_stopping:
             self._feed.record(Severity.WARNING, "node began a new life", reason=stopped.reason)
@@ -350,12 +352,12 @@ class Daemon:
                 # node.
                 if not isinstance(error, StateDirError):
                     log.exception("no new life")
-                self._ending.fail(f"cannot start a new incarnation: {error}")
+                self._shutdown_state.fail(f"cannot start a new incarnation: {error}")
             return
-        if self._is_stopping or runtime is not self._runtime or runtime is self._leaving:
+        if self._is_stopping or runtime is not self._runtime or runtime is self._leaving_runtime:
             return
         log.error("node stopped", reason=stopped.reason, failed=stopped.failed)
-        self._ending.fail(stopped.reason)
+        self._shutdown_state.fail(stopped.reason)
 
     def _write_consensus_state(self) -> bool:
         return self._runtime is not None and self._runtime.rewrite_consensus_state()
@@ -368,32 +370,36 @@ class Daemon:
 
     def _check_directory(self) -> None:
         """Exit if the state directory is gone, since commands cannot reach the daemon."""
-        if self._ending.is_requested or self._control.is_in_place():
+        if self._shutdown_state.is_requested or self._control.is_in_place():
             return
         reason = f"the control socket in {self._directory.path} was removed or replaced"
         log.error("state directory lost", reason=reason)
-        self._ending.fail(reason)
+        self._shutdown_state.fail(reason)
 
     def _sample_bottleneck(self) -> None:
         self._bottlenecks.sample(time.monotonic())
 
     def _follow_upgrade(self) -> None:
-        if self._runtime is not None and not self._ending.is_requested:
+        if self._runtime is not None and not self._shutdown_state.is_requested:
             self._runtime.follow_upgrade()
 
     def _follow_address(self) -> None:
         """Start a new incarnation at the new address if this machine's address has changed."""
-        assert self._bound is not None
+        assert self._bound_address is not None
         assert self._address is not None
-        moved = replacement_address(self._bound, self._settings.advertise, self._address)
-        if moved is None or self._ending.is_requested:
+        new_address = replacement_address(
+            self._bound_address, self._settings.advertise, self._address
+        )
+        if new_address is None or self._shutdown_state.is_requested:
             return
-        before, self._address = self._address, moved
-        self._authenticator.set_listen_hosts(self._bound.host, moved.host)
-        self._feed.record(Severity.WARNING, "address changed", before=str(before), now=str(moved))
+        old_address, self._address = self._address, new_address
+        self._authenticator.set_listen_hosts(self._bound_address.host, new_address.host)
+        self._feed.record(
+            Severity.WARNING, "address changed", before=str(old_address), now=str(new_address)
+        )
         if self._runtime is not None:
             self._runtime.end(
-                Stopped(f"this machine's address changed to {moved.host}", reincarnates=True)
+                Stopped(f"this machine's address changed to {new_address.host}", reincarnates=True)
             )
 
     # -- control calls ----------------------------------------------------------------------------
@@ -426,14 +432,15 @@ class Daemon:
         ]
         for get_warnings in sources:
             run_isolated(
-                "collecting health warnings", partial(_gather, get_warnings, local_warnings)
+                "collecting health warnings",
+                partial(_collect_warnings, get_warnings, local_warnings),
             )
         return status | {
             "concerns": [*status["concerns"], *msgspec.to_builtins(local_warnings)],
             "pid": os.getpid(),
             "version": self._version,
             "build": self._installation.running,
-            "listening": str(self._bound),
+            "listening": str(self._bound_address),
             "insecure": self._settings.insecure,
             "cut_off": runtime is not None and is_loopback_only(status, runtime.boot.contacts),
             "prepared": runtime is not None,
@@ -459,7 +466,7 @@ class Daemon:
 
     async def _init(self, arguments: dict[str, Any]) -> dict[str, Any]:
         name = str(arguments.get("name", "greedw"))
-        async with self._keeper.changing():
+        async with self._state_keeper.changing():
             response = found_cluster(self._directory, name)
             self._program_permission.update(arguments)
             await self._start_first_incarnation()
@@ -467,7 +474,7 @@ class Daemon:
 
     async def _join(self, arguments: dict[str, Any]) -> dict[str, Any]:
         token = str(arguments.get("token") or "")
-        async with self._keeper.changing():
+        async with self._state_keeper.changing():
             assert self._address is not None
             if self._runtime is not None:
                 self._runtime.removals.check_not_evicted()
@@ -481,32 +488,32 @@ class Daemon:
     async def _leave(self, arguments: dict[str, Any]) -> dict[str, Any]:
         del arguments
         self._require_runtime()
-        async with self._keeper.changing():
-            runtime = self._leaving = self._require_runtime()
+        async with self._state_keeper.changing():
+            runtime = self._leaving_runtime = self._require_runtime()
             try:
                 await runtime.removals.leave()
             except DaemonError:
-                self._leaving = None
+                self._leaving_runtime = None
                 raise
             try:
                 await runtime.close()
             finally:
                 # Runs even if the daemon is being stopped, because the node has already left.
-                self._runtime = self._leaving = None
+                self._runtime = self._leaving_runtime = None
                 self._directory.clear_cluster()
                 self._program_permission.reload()
                 self._authenticator.set_contexts(None)
                 self._authenticator.exclusions.clear()
-            self._reception.reset()
+            self._acceptor.reset()
             self._feed.record(Severity.INFO, "left the cluster", cluster=runtime.record.name)
         return {"cluster_name": runtime.record.name}
 
-    async def _shutdown(self, arguments: dict[str, Any]) -> dict[str, Any]:
+    async def _handle_shutdown(self, arguments: dict[str, Any]) -> dict[str, Any]:
         del arguments
         log.info("stopping after the round in progress", asked_by="shutdown")
         # Delay the shutdown: a daemon without a cluster exits immediately and would cut off this
         # response.
-        asyncio.get_running_loop().call_later(_SHUTDOWN_DELAY_S, self._ending.requested.set)
+        asyncio.get_running_loop().call_later(_SHUTDOWN_DELAY_S, self._shutdown_state.requested.set)
         return {}
 
     # -- internals --------------------------------------------------------------------------------
@@ -536,5 +543,7 @@ class Daemon:
         return self._runtime
 
 
-def _gather(get_warnings: Callable[[], Iterable[HealthWarning]], into: list[HealthWarning]) -> None:
+def _collect_warnings(
+    get_warnings: Callable[[], Iterable[HealthWarning]], into: list[HealthWarning]
+) -> None:
     into.extend(get_warnings())

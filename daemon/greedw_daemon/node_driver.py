@@ -16,7 +16,7 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.errors import StateDirError
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 from greedw_p2p.node import effects as fx
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
@@ -53,7 +53,7 @@ class NodeDriver:
         perform: Callable[[fx.Effect], None],
         end: Callable[[fx.Stopped], None],
         *,
-        durable: Durable | None,
+        durable: DurableState | None,
     ) -> None:
         """``end`` is called if the node cannot continue; ``durable`` is already on disk."""
         self._loop = asyncio.get_running_loop()
@@ -69,7 +69,7 @@ class NodeDriver:
         self._is_persisting = False
         self._is_reading_paused = False
         self._is_halted = False
-        self._writing: asyncio.Future[None] | None = None
+        self._pending_write: asyncio.Future[None] | None = None
         self._tasks = TaskSet()
 
     @property
@@ -110,8 +110,8 @@ class NodeDriver:
         self._inbox.clear()
         self._effects.clear()
         await self._tasks.close()
-        if self._writing is not None:
-            await asyncio.wait((self._writing,))
+        if self._pending_write is not None:
+            await asyncio.wait((self._pending_write,))
 
     def _schedule(self) -> None:
         if not self._is_scheduled and not self._is_persisting and not self._is_halted:
@@ -162,7 +162,7 @@ class NodeDriver:
         writing = self._loop.run_in_executor(
             None, self._directory.write_consensus_state, effect.durable
         )
-        self._writing = writing
+        self._pending_write = writing
         # The write is not canceled with this task: its thread would continue and write after
         # ``close``.
         await asyncio.wait((writing,))

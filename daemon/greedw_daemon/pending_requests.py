@@ -28,7 +28,7 @@ class Requests:
 
     def __init__(self, post: Callable[[Event], None]) -> None:
         self._post = post
-        self._waiting: dict[int, asyncio.Future[Reply]] = {}
+        self._pending_replies: dict[int, asyncio.Future[Reply]] = {}
         self._last_number = 0
 
     async def make(
@@ -46,20 +46,20 @@ class Requests:
         """
         self._last_number += 1
         number = self._last_number
-        waiting: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = waiting
+        pending_reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        self._pending_replies[number] = pending_reply
         self._post(event(number))
         try:
-            while not (await asyncio.wait((waiting,), timeout=timeout_s))[0]:
+            while not (await asyncio.wait((pending_reply,), timeout=timeout_s))[0]:
                 if not is_progressing():
                     raise DaemonError(
                         f"the cluster did not complete the request within {timeout_s:.0f} s",
                         hint="greedw status shows what it is waiting for",
                         exit_code=Exit.UNREACHABLE,
                     )
-            reply = waiting.result()
+            reply = pending_reply.result()
         finally:
-            del self._waiting[number]
+            del self._pending_replies[number]
         if reply.error:
             raise DaemonError(
                 reply.error,
@@ -75,12 +75,12 @@ class Requests:
 
     def on_reply(self, reply: Reply) -> None:
         """Deliver a reply to the caller that is waiting for it, if any."""
-        waiting = self._waiting.get(reply.request)
+        waiting = self._pending_replies.get(reply.request)
         if waiting is not None and not waiting.done():
             waiting.set_result(reply)
 
     def fail_all(self, reason: str) -> None:
         """Fail all pending requests because this incarnation has ended."""
-        for waiting in self._waiting.values():
+        for waiting in self._pending_replies.values():
             if not waiting.done():
                 waiting.set_exception(DaemonError(reason, exit_code=Exit.NOT_RUNNING))

@@ -115,7 +115,7 @@ class NodeRuntime:
         self.throttle = throttle
         self.worker_threads = worker_threads
         self.worker_resources = worker_resources
-        self._metrics = MetricsLog(directory.path)
+        self._metrics_log = MetricsLog(directory.path)
         self._totals = RoundTotals()
         self.record = record
         identity = directory.identity
@@ -134,9 +134,9 @@ class NodeRuntime:
         self.mesh = Mesh(
             self.member, record.cluster, self, process=process, greet=authenticator.greet
         )
-        written = self.boot.durable if (directory.path / CONSENSUS_STATE).exists() else None
+        stored_durable = self.boot.durable if (directory.path / CONSENSUS_STATE).exists() else None
         self._driver = NodeDriver(
-            self._node, directory, self.mesh, self._perform, self.end, durable=written
+            self._node, directory, self.mesh, self._perform, self.end, durable=stored_durable
         )
         self.post = self._driver.post
         self.data_plane = DataPlane(
@@ -146,9 +146,9 @@ class NodeRuntime:
             on_finished=self._attempt_finished,
             on_broken=self._attempt_broken,
         )
-        lost = self.data_plane.peer_lost
+        on_peer_lost = self.data_plane.peer_lost
         self._evictor = Evictor(
-            authenticator.exclusions, self.mesh, self._send_content, lost, self._alarm
+            authenticator.exclusions, self.mesh, self._send_content, on_peer_lost, self._alarm
         )
         self._sampler = TrafficSampler(self.data_plane.flows, self.post)
         self.recorder = self.data_plane.recorder
@@ -183,7 +183,7 @@ class NodeRuntime:
         )
         self._checkpoints = _cleaned_store(directory)
         self.provisional_results = ProvisionalResults(
-            self._node, self._checkpoints, history, self._metrics, feed
+            self._node, self._checkpoints, history, self._metrics_log, feed
         )
         self._last_checkpoint = LastCheckpoint(self._node, self.provisional_results)
         self._jobs = JobTable(self)
@@ -204,7 +204,7 @@ class NodeRuntime:
             status=self.status,
         )
         self._closing: asyncio.Task[None] | None = None
-        self._ticked_us = monotonic_us()
+        self._last_tick_us = monotonic_us()
         self._ticks = self._progress = self._free_mib = 0
         self._active_peers: tuple[NodeId, ...] = ()
 
@@ -213,7 +213,7 @@ class NodeRuntime:
     def tick(self, lag_us: int) -> None:
         """Run one heartbeat interval's upkeep; the node gets its tick even if a step fails."""
         now_us = monotonic_us()
-        elapsed_us, self._ticked_us = now_us - self._ticked_us, now_us
+        elapsed_us, self._last_tick_us = now_us - self._last_tick_us, now_us
         run_isolated("maintaining connections", lambda: self.data_plane.tick(now_us))
         run_isolated("supervising workers", lambda: self._jobs.tick(elapsed_us))
         if self._ticks % MEMORY_EVERY_TICKS == 0:
@@ -234,16 +234,18 @@ class NodeRuntime:
         self._active_peers = tuple(
             sorted({*self.mesh.take_active_peers(), *self.data_plane.take_active_peers()})
         )
-        parts = self.data_plane.progress, self._jobs.progress, self.exchange.client.progress
-        self._progress = sum(parts)
+        counters = self.data_plane.progress, self._jobs.progress, self.exchange.client.progress
+        self._progress = sum(counters)
 
     def _post_round_trips(self) -> None:
         """Post the kernel's minimum round-trip time to each peer."""
         nodes = [member.node for member in self.mesh.members()]
         infos = [(node, self.mesh.tcp_info(node)) for node in nodes]
-        found = tuple((node, info.min_rtt_us) for node, info in infos if info and info.min_rtt_us)
+        round_trips_us = tuple(
+            (node, info.min_rtt_us) for node, info in infos if info and info.min_rtt_us
+        )
         self.exchange.link_checker.tick(self.mesh.members())
-        self.post(events.RoundTripsSeen(found, self.exchange.link_checker.dials_only))
+        self.post(events.RoundTripsSeen(round_trips_us, self.exchange.link_checker.dials_only))
 
     @property
     def lineage(self) -> LineageId:
@@ -261,11 +263,11 @@ class NodeRuntime:
         status["totals"] = msgspec.to_builtins(self._totals.snapshot())
         status["identity_conflict"] = self._alarm.text
         listed = {job["id"] for job in status["jobs"]}
-        before, preparing = (
+        past_jobs, preparing = (
             self._history.status_entries(listed),
             self._jobs.preparing_entries(listed),
         )
-        jobs = [*before, *status["jobs"], *preparing]
+        jobs = [*past_jobs, *status["jobs"], *preparing]
         jobs = self.provisional_results.overlay_status(jobs, status["name"])
         status["jobs"] = [self._last_checkpoint.with_save_status(job) for job in jobs]
         for job in status["jobs"]:
@@ -349,7 +351,7 @@ class NodeRuntime:
         self._sampler.close()
         await self.provisional_results.close()
         await self._checkpoint_writer.close()
-        await self._metrics.flush()
+        await self._metrics_log.flush()
         await self.exchange.link_checker.close()
         await self.exchange.upgrader.close()
         await self._jobs.close()
@@ -433,7 +435,7 @@ class NodeRuntime:
         entry = effect.entry
         history, records = self._history, self._node.records
         run_isolated("recording the end of a job", lambda: history.on_commit(effect.job, records))
-        run_isolated("writing metrics", lambda: self._metrics.on_commit(entry))
+        run_isolated("writing metrics", lambda: self._metrics_log.on_commit(entry))
         run_isolated("counting rounds", lambda: self._totals.on_commit(entry, self.me.node))
         if is_debug_enabled():
             log.debug("entry committed", entry=effect.index, kind=effect.kind.value)
@@ -448,8 +450,8 @@ class NodeRuntime:
             return
         copying = self._jobs.copy_state(checkpoint.state)
         if copying is None:
-            lost = "the job's state is no longer in this node's memory"
-            self.post(events.CheckpointEnded(checkpoint.index, lost))
+            reason = "the job's state is no longer in this node's memory"
+            self.post(events.CheckpointEnded(checkpoint.index, reason))
             return
         job = checkpoint.entry.job
         labels = "" if job is None else self._jobs.labels_of(job.spec.id)
@@ -467,7 +469,7 @@ class NodeRuntime:
     def peer_connected(self, member: Member) -> None:
         """Record the peer's name, and notify the evictor and the node."""
         self._names[member.node] = member.name
-        self._evictor.connected(member.id)
+        self._evictor.peer_connected(member.id)
         self.post(events.PeerConnected(member))
 
     def peer_disconnected(self, peer: MemberId, reason: str) -> None:
@@ -486,7 +488,7 @@ class NodeRuntime:
 
     def identity_conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
         """Report a duplicate node identity; ``is_mine`` is true if this node's is duplicated."""
-        self._alarm.conflict(peer, reason, is_mine=is_mine)
+        self._alarm.report_conflict(peer, reason, is_mine=is_mine)
 
     def message_received(
         self, sender: MemberId, lineage: LineageId, message: ControlMessage
@@ -508,7 +510,7 @@ class NodeRuntime:
         elif not (
             isinstance(message, GetBytes) and self._data_server.handle_request(sender, message)
         ):
-            self.exchange.received(sender, message, body)
+            self.exchange.handle_message(sender, message, body)
 
     def bulk_accepted(self, member: MemberId, tree: int, transport: asyncio.Transport) -> None:
         """Hand a bulk connection to the data plane."""

@@ -71,25 +71,25 @@ def hashed(counters: NDArray[np.uint64], stream: int) -> NDArray[np.uint64]:
 class EpochOrders:
     """The sample orders of a job's epochs; the most recently requested one is cached."""
 
-    def __init__(self, seed: int, samples: int, *, is_sorted: bool = True) -> None:
-        self._seed, self._samples, self._is_sorted = seed, samples, is_sorted
+    def __init__(self, seed: int, samples: int, *, shuffles_by_sorting: bool = True) -> None:
+        self._seed, self._samples, self._shuffles_by_sorting = seed, samples, shuffles_by_sorting
         self._epoch = -1
         self._order = np.empty(0, np.int64)
 
     @classmethod
     def of_program(cls, seed: int, samples: int) -> Self:
         """Return the orders for a program, whose data set may have billions of samples."""
-        return cls(seed, samples, is_sorted=samples <= SORTED_SAMPLES_MAX)
+        return cls(seed, samples, shuffles_by_sorting=samples <= SORTED_SAMPLES_MAX)
 
     def at(self, epoch: int, positions: range) -> list[int]:
         """Return the samples at the given positions of an epoch."""
-        if self._is_sorted:
+        if self._shuffles_by_sorting:
             return list(self.of(epoch)[positions.start : positions.stop].tolist())
         return list(permuted(self._seed, epoch, self._samples, positions).tolist())
 
     def of(self, epoch: int) -> NDArray[np.int64]:
         """Return the epoch's permutation."""
-        assert self._is_sorted
+        assert self._shuffles_by_sorting
         if epoch != self._epoch:
             self._order = epoch_permutation(self._seed, epoch, self._samples)
             self._epoch = epoch

@@ -54,12 +54,12 @@ class Table:
         self._pieces = [_normalized(text.encode()) for text in texts_of(file, notes)]
         self.lines = sum(map(count_lines, self._pieces))
         self._has_quotes = any(b'"' in piece for piece in self._pieces)
-        declared = _SEPARATOR_DIRECTIVE.match(self._pieces[0]) if self._pieces else None
-        if declared:  # a "sep=" line, which Excel reads and hides
-            self._pieces[0] = b"\n" + self._pieces[0][declared.end() :]
-        self.set_separator(declared[1].decode() if declared else self._detect_separator())
+        directive = _SEPARATOR_DIRECTIVE.match(self._pieces[0]) if self._pieces else None
+        if directive:  # a "sep=" line, which Excel reads and hides
+            self._pieces[0] = b"\n" + self._pieces[0][directive.end() :]
+        self.set_separator(directive[1].decode() if directive else self._detect_separator())
         if self._has_quotes and not self.is_quoted:
-            self._try_escapes(declared[1].decode() if declared else None)
+            self._try_escapes(directive[1].decode() if directive else None)
 
     @property
     def is_quoted_like_csv(self) -> bool:
@@ -71,20 +71,21 @@ class Table:
         self.separator = separator
         self.is_quoted = self._has_valid_quoting(separator)
 
-    def _try_escapes(self, declared: str | None) -> None:
+    def _try_escapes(self, declared_separator: str | None) -> None:
         """Treat backslash-escaped quotes as doubled quotes, if that makes the quoting valid."""
         if not any(b'\\"' in piece for piece in self._pieces):
             return
-        written, separator = self._pieces, self.separator
+        original_pieces, separator = self._pieces, self.separator
         self._pieces = [
-            _ESCAPED.sub(lambda found: found[1].replace(b'"', b'""'), piece) for piece in written
+            _ESCAPED.sub(lambda found: found[1].replace(b'"', b'""'), piece)
+            for piece in original_pieces
         ]
         if any(
             map(self._has_valid_quoting, TAB + _OTHER_SEPARATORS + ONE_COLUMN)
         ):  # fast if none matches
-            self.set_separator(declared or self._detect_separator())
+            self.set_separator(declared_separator or self._detect_separator())
         if not self.is_quoted:
-            self._pieces = written
+            self._pieces = original_pieces
             self.set_separator(separator)
 
     def rows(self) -> Iterator[Row]:
@@ -161,14 +162,14 @@ class Table:
     def _quoted_rows(self) -> Iterator[Row]:
         csv.field_size_limit(LINE_BYTES_MAX)
         reader = csv.reader(self._lines(), delimiter=self.separator, skipinitialspace=True)
-        before = 0
+        previous_line = 0
         try:
             for row in reader:
                 if any(map(str.strip, row)):
-                    yield before + 1, row
-                before = reader.line_num
+                    yield previous_line + 1, row
+                previous_line = reader.line_num
         except csv.Error as error:
-            raise malformed(self.file, before + 1, str(error)) from error
+            raise malformed(self.file, previous_line + 1, str(error)) from error
 
 
 def _normalized(piece: bytes) -> bytes:

@@ -63,7 +63,7 @@ class RunningAttempt:
     """The samples that this node's next share probably starts with; None if speculation is not
     allowed."""
 
-    arrived: list[int] = field(default_factory=list[int])
+    arrived_buckets: list[int] = field(default_factory=list[int])
     """The result buckets that have arrived completely."""
 
     ticket: int = 0
@@ -90,8 +90,8 @@ class AttemptExecutor:
         self._solo: Final = SoloTraining(queue)
         self._running: RunningAttempt | None = None
         self._share: Share | None = None
-        self._fetching: tuple[FetchResult, int] | None = None
-        self._tickets = 0
+        self._active_fetch: tuple[FetchResult, int] | None = None
+        self._last_ticket = 0
         self._share_us = SPECULATION_US_MIN
         """The compute time of the latest share. Until one is measured, shares are assumed long
         enough for speculation."""
@@ -124,7 +124,7 @@ class AttemptExecutor:
             self._queue.cancel(self._share)
             self.own_vector = self._next_own_vector
             share = self._share = Share(key, runs)
-            request = self._request(event, runs, cut=self._offer_for_stealing(event, share))
+            request = self._request(event, runs, blocks=self._offer_for_stealing(event, share))
         if request is not None:
             # Start the worker first, because setting up a large attempt is slow.
             self._queue.submit(request, share, sum(run.units for run in request.ranges))
@@ -152,7 +152,7 @@ class AttemptExecutor:
 
     def commit(self) -> None:
         """Advance to a new committed state, which makes the current share obsolete."""
-        self._solo.committed(self.results.accepted, self._copies.version)
+        self._solo.on_committed(self.results.accepted, self._copies.version)
         self.results.commit()
         self._queue.cancel(self._share)
 
@@ -176,7 +176,7 @@ class AttemptExecutor:
         """Handle the worker's report of a finished solo segment."""
         assert isinstance(segment, SoloSegment), "the reply must belong to a solo segment"
         is_current, running = self._solo.on_finished(segment, report), self._running
-        is_canceled = not report.rounds and math.isfinite(report.tally.loss_sum)
+        is_canceled = not report.rounds and math.isfinite(report.metric_sums.loss_sum)
         if not is_current or running is None or is_canceled:
             self.results.release(segment.region)
             if running is not None and running.region == segment.region:
@@ -196,13 +196,13 @@ class AttemptExecutor:
         runs: Runs,
         *,
         extends: bool = False,
-        cut: ShareBlocks | None = None,
+        blocks: ShareBlocks | None = None,
     ) -> Compute | Evaluate:
         attempt = event.attempt
         if attempt.kind is not EntryKind.ROUND:
             return Evaluate(attempt.index, attempt.ballot, runs)
         share = attempt.index, attempt.ballot, attempt.round_number, runs
-        return Compute(*share, extends, cut, event.allowed_percent, self.own_vector)
+        return Compute(*share, extends, blocks, event.allowed_percent, self.own_vector)
 
     def _offer_for_stealing(self, event: ev.AttemptStarted, share: Share) -> ShareBlocks | None:
         """Offer a new share for work stealing and return its blocks; None if it is not split."""
@@ -214,13 +214,13 @@ class AttemptExecutor:
         if blocks is None:
             return None
         share.is_stealable = True
-        self._tickets += 1
-        self._queue.out.append(ev.OfferShare(attempt, blocks, self._tickets))
-        return ShareBlocks(self._tickets, blocks.block_units, blocks.last_block_units)
+        self._last_ticket += 1
+        self._queue.out.append(ev.OfferShare(attempt, blocks, self._last_ticket))
+        return ShareBlocks(self._last_ticket, blocks.block_units, blocks.last_block_units)
 
     # -- the share ------------------------------------------------------------------------------
 
-    def bucket_ready(self, bucket: int) -> None:
+    def on_bucket_ready(self, bucket: int) -> None:
         """Release a bucket to the all-reduce if its partial sum is final."""
         share = self._share
         if share is not None and share is self._queue.next_reply_context and share.is_final:
@@ -280,11 +280,11 @@ class AttemptExecutor:
 
     # -- speculative rounds ---------------------------------------------------------------------
 
-    def result_arrived(self, bucket: int) -> None:
+    def on_result_bucket(self, bucket: int) -> None:
         """Record a complete result bucket, and notify the worker if it is speculating."""
         running = self._running
         if running is not None:
-            running.arrived.append(bucket)
+            running.arrived_buckets.append(bucket)
             if running.ticket:
                 self._queue.submit(BucketArrived(running.ticket, bucket))
 
@@ -322,11 +322,11 @@ class AttemptExecutor:
             return None
         if self._share_us < SPECULATION_US_MIN:
             return None  # this share will most likely be too short as well
-        cut = request.blocks if isinstance(request, Compute) else None
+        blocks = request.blocks if isinstance(request, Compute) else None
         return (
             samples
-            if cut is None
-            else UnitRun(samples.start, min(samples.units, cut.last_block_units))
+            if blocks is None
+            else UnitRun(samples.start, min(samples.units, blocks.last_block_units))
         )
 
     def _speculate(self, running: RunningAttempt) -> None:
@@ -340,9 +340,14 @@ class AttemptExecutor:
         ):
             return
         if queue.state is WorkerState.READY and self._copies.is_spare_free and not queue.has_unsent:
-            self._tickets += 1
-            running.ticket = self._tickets
-            args = running.ticket, running.attempt.round_number, region, tuple(running.arrived)
+            self._last_ticket += 1
+            running.ticket = self._last_ticket
+            args = (
+                running.ticket,
+                running.attempt.round_number,
+                region,
+                tuple(running.arrived_buckets),
+            )
             queue.submit(BeginSpeculation(*args, samples, self._next_own_vector))
 
     # -- results --------------------------------------------------------------------------------
@@ -352,17 +357,17 @@ class AttemptExecutor:
         if self.results.find(request.digest) is not None:
             self._queue.out.append(ResultFetched(request.index, request.digest))
             return
-        if self._fetching is not None:
-            self.results.release(self._fetching[1])
+        if self._active_fetch is not None:
+            self.results.release(self._active_fetch[1])
         region = self._reserve_region()
-        self._fetching = request, region
+        self._active_fetch = request, region
         self._queue.out.append(ev.FetchInto(request, region))
 
     def on_fetch_finished(self, event: ResultFetched | ResultNotFetched) -> None:
         """Handle the success or failure of a fetch."""
-        if self._fetching is None or self._fetching[0].digest != event.digest:
+        if self._active_fetch is None or self._active_fetch[0].digest != event.digest:
             return  # a newer fetch has replaced this one
-        (request, region), self._fetching = self._fetching, None
+        (request, region), self._active_fetch = self._active_fetch, None
         if isinstance(event, ResultFetched):
             self.results.publish(region, event.digest, is_state=request.is_state)
         else:

@@ -126,7 +126,7 @@ class JobExecutor:
             ):
                 self._on_report(event)
             case ev.ResultBucket(bucket):
-                attempts.result_arrived(bucket)
+                attempts.on_result_bucket(bucket)
             case ev.AttemptStarted():
                 attempts.begin(event)
             case AttemptFinished():
@@ -192,7 +192,7 @@ class JobExecutor:
         was_silent = queue.state is WorkerState.SILENT
         match report:
             case BucketReady(bucket=bucket):
-                self._attempts.bucket_ready(bucket)
+                self._attempts.on_bucket_ready(bucket)
             case Computed(compute_us=compute_us):
                 self._attempts.on_computed(queue.on_reply(compute_us), report)
             case SegmentTrained(rounds=rounds, compute_us=compute_us):
@@ -216,9 +216,9 @@ class JobExecutor:
         queue, watchdog = self._queue, self._queue.watchdog
         if not queue.has_worker:
             return
-        hangs = watchdog.tick(elapsed_us)
+        is_hung = watchdog.tick(elapsed_us)
         silent_s, allowed_s = watchdog.silent_us / 1e6, watchdog.hang_timeout_us / 1e6
-        if hangs:
+        if is_hung:
             reason = f"it did not respond for {silent_s:.0f} s; the limit is {allowed_s:.0f} s"
             queue.out.append(ev.EndWorker(reason))
         elif watchdog.is_stalled and queue.state is not WorkerState.SILENT:

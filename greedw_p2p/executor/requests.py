@@ -20,7 +20,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.limits import ENTRIES_KEPT
 from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Evaluations, Losses
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.parts import FaultText, Tally, UnitRun
+from greedw_p2p.reduction.parts import FaultText, MetricSums, UnitRun
 from greedw_p2p.view import Percent
 
 RANGES_MAX: Final = CONTRIBUTIONS_MAX
@@ -226,11 +226,11 @@ class BucketReady(Record, frozen=True, tag="bucket-ready"):
 
 
 class Computed(Record, frozen=True, tag="computed"):
-    """A computation has finished; the fields are its metrics (``Tally``) and timings.
+    """A computation has finished; the fields are its metrics (``MetricSums``) and timings.
 
     ``apply_us`` is the time to apply the newest result, or 0 if none arrived since the last share.
-    ``compute_us`` includes ``waited_us``, the time spent waiting for a CPU; ``apply_us`` includes
-    no such wait.
+    ``compute_us`` includes ``run_queue_us``, the time spent waiting for a CPU; ``apply_us``
+    includes no such wait.
     """
 
     index: EntryIndexField
@@ -240,16 +240,16 @@ class Computed(Record, frozen=True, tag="computed"):
     correct: Counter
     compute_us: Counter
     apply_us: Counter = 0
-    waited_us: Counter = 0
+    run_queue_us: Counter = 0
     weight: float = 0.0
     skipped: Counter = 0
     fault: FaultText = ""
 
     @property
-    def tally(self) -> Tally:
+    def metric_sums(self) -> MetricSums:
         """The metrics without the timings."""
         sums = self.samples, self.loss_sum, self.correct
-        return Tally(*sums, self.weight, self.skipped, self.fault)
+        return MetricSums(*sums, self.weight, self.skipped, self.fault)
 
 
 class Applied(Record, frozen=True, tag="applied"):
@@ -264,15 +264,16 @@ class SegmentTrained(Record, frozen=True, tag="trained-alone"):
 
     ``result`` is the digest of the state in the region. With zero rounds there is no state: the
     segment was canceled, or the first round's loss or gradient was not finite, which the metrics
-    show. ``compute_us`` includes ``waited_us``, the time spent waiting for a CPU. Both exclude the
-    scheduled evaluations within the segment. ``last_loss`` is the last of ``losses``, unrounded.
+    show. ``compute_us`` includes ``run_queue_us``, the time spent waiting for a CPU. Both exclude
+    the scheduled evaluations within the segment. ``last_loss`` is the last of ``losses``,
+    unrounded.
     """
 
     rounds: Counter
-    tally: Tally
+    metric_sums: MetricSums
     result: ContentDigestField
     compute_us: Counter
-    waited_us: Counter
+    run_queue_us: Counter
     evaluations: Evaluations = ()
     losses: Losses = b""
     last_loss: float = 0.0

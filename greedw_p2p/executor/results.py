@@ -38,13 +38,13 @@ class ResultRing:
         self._accepted: ContentDigest | None = None
         self._clock = 0
 
-    def reserve(self, applied: int | None = None) -> int:
+    def reserve(self, applied_region: int | None = None) -> int:
         """Reserve a region for writing; ``publish`` or ``release`` ends the reservation.
 
-        ``applied`` is the region that the worker is applying, if any.
+        ``applied_region`` is the region that the worker is applying, if any.
         """
         newest = max([r.completed_at for r in self._regions if not r.committed_at], default=0)
-        protected = {applied, None if self._accepted is None else self.find(self._accepted)}
+        protected = {applied_region, None if self._accepted is None else self.find(self._accepted)}
         free = [
             (
                 region.digest is not None,

@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 from greedw_p2p.executor.requests import Computed
 from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.reduction.parts import Tally, UnitRun
+from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 Runs: TypeAlias = tuple[UnitRun, ...]
 """Non-empty, non-overlapping ranges of samples."""
@@ -25,15 +25,16 @@ class ShareMetrics:
     """The metrics and timings of a computed share.
 
     ``apply_us`` is the time spent beforehand on applying the previous round's result; 0 if there
-    was none. ``waited_us`` is the part of ``compute_us`` spent waiting for a CPU. ``computations``
-    is the number of requests that made up the share. ``is_representative`` means that the share was
-    computed in one request without work stealing, so its time is typical of its size.
+    was none. ``run_queue_us`` is the part of ``compute_us`` spent waiting for a CPU.
+    ``computations`` is the number of requests that made up the share. ``is_representative`` means
+    that the share was computed in one request without work stealing, so its time is typical of its
+    size.
     """
 
-    tally: Tally
+    metric_sums: MetricSums
     compute_us: int
     apply_us: int
-    waited_us: int
+    run_queue_us: int
     computations: int
     is_representative: bool
 
@@ -74,14 +75,14 @@ class Share:
     def metrics(self) -> ShareMetrics:
         """The metrics of the whole share, summed over its requests."""
         first, *others = self.replies
-        tally = first.tally
+        metric_sums = first.metric_sums
         for reply in others:
-            tally = tally.plus(reply.tally)
+            metric_sums = metric_sums.plus(reply.metric_sums)
         return ShareMetrics(
-            tally,
+            metric_sums,
             sum(reply.compute_us for reply in self.replies),
             sum(reply.apply_us for reply in self.replies),
-            sum(reply.waited_us for reply in self.replies),
+            sum(reply.run_queue_us for reply in self.replies),
             computations=self.request_count,
             is_representative=self.request_count == 1 and not self.is_rebalanced,
         )
@@ -103,18 +104,18 @@ def missing_runs(held: Runs, required: Runs) -> Runs | None:
         return ()
     if not held:
         return None  # accumulating onto zeros costs as much as recomputing
-    found: list[UnitRun] = []
-    rest = _merged(held)
+    missing: list[UnitRun] = []
+    unmatched = _merged(held)
     for run in _merged(required):
-        reached, stop = run.start, run.start + run.units
-        while rest and rest[0].start < stop:
-            first = rest.pop(0)
+        position, stop = run.start, run.start + run.units
+        while unmatched and unmatched[0].start < stop:
+            first = unmatched.pop(0)
             if first.start < run.start or first.start + first.units > stop:
                 return None
-            found.append(UnitRun(reached, first.start - reached))
-            reached = first.start + first.units
-        found.append(UnitRun(reached, stop - reached))
-    return None if rest else tuple(run for run in found if run.units)
+            missing.append(UnitRun(position, first.start - position))
+            position = first.start + first.units
+        missing.append(UnitRun(position, stop - position))
+    return None if unmatched else tuple(run for run in missing if run.units)
 
 
 def _merged(runs: Sequence[UnitRun]) -> list[UnitRun]:

@@ -41,22 +41,22 @@ class SoloTraining:
         """A canceled segment that the worker has not replied to yet. The next segment waits for it.
         """
 
-        self._tickets = 0
+        self._last_ticket = 0
         self._last_finished: tuple[ContentDigest, int] | None = None
         """The state digest and the ticket of the newest finished segment."""
 
-        self._base: tuple[int, int] = 0, 0
+        self._committed_segment: tuple[int, int] = 0, 0
         """The ticket of the segment whose state was committed, and that state's version."""
 
     def begin(self, event: AttemptStarted, region: int, version: int) -> None:
         """Request a segment that starts from this version of the committed state."""
         attempt = event.attempt
-        self._tickets += 1
-        ticket, base = self._base
-        segment = self._segment = SoloSegment(attempt, region, self._tickets)
+        self._last_ticket += 1
+        ticket, committed_version = self._committed_segment
+        segment = self._segment = SoloSegment(attempt, region, self._last_ticket)
         request = TrainSegment(
             segment.ticket,
-            ticket if base == version else 0,
+            ticket if committed_version == version else 0,
             attempt.round_number,
             attempt.min_duration_us,
             region,
@@ -90,12 +90,12 @@ class SoloTraining:
             self._last_finished = report.result, segment.ticket
         return True
 
-    def committed(self, result: ContentDigest | None, version: int) -> None:
+    def on_committed(self, result: ContentDigest | None, version: int) -> None:
         """Record the result that produced this version of the committed state."""
         if self._last_finished is None:
             return
         if self._last_finished[0] == result:
-            self._base = self._last_finished[1], version
+            self._committed_segment = self._last_finished[1], version
         elif self._segment is None and self._canceled is None:
             self._last_finished = None
             self._queue.send_immediately(CancelComputation())
@@ -103,5 +103,5 @@ class SoloTraining:
     def on_worker_lost(self) -> int | None:
         """Discard all pending segments; return the region of a canceled one, if any."""
         dropped, self._canceled = self._canceled, None
-        self._segment, self._last_finished, self._base = None, None, (0, 0)
+        self._segment, self._last_finished, self._committed_segment = None, None, (0, 0)
         return None if dropped is None else dropped.region

@@ -170,13 +170,13 @@ class StateCopies:
             self._queue.submit(DigestState(), pending, 0)
 
     def _write(self) -> None:
-        pending, other = self._pending, 1 - self.committed
+        pending, spare = self._pending, 1 - self.committed
         if (
             isinstance(pending, IncomingState)
             and pending.is_worker_drained
-            and not self._readers[other]
+            and not self._readers[spare]
         ):
-            self._queue.out.append(WriteCopy(other, pending.state))
+            self._queue.out.append(WriteCopy(spare, pending.state))
 
     # -- readers and worker restarts ------------------------------------------------------------
 

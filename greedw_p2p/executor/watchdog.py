@@ -53,14 +53,14 @@ class WorkerWatchdog:
         self._unit_us = 0.0
         self._calibration_units = self._calibration_us = 0
         self._newest_units = self._extra_units = 0
-        self._is_new = True
+        self._awaits_first_computation = True
         """Whether the current worker process has not finished a computation yet."""
 
     @property
     def hang_timeout_us(self) -> int:
         """The silence permitted for the current request before the worker is killed."""
         is_first = (
-            self._is_new
+            self._awaits_first_computation
             and bool(self._outstanding_units and self._outstanding_units[0])
             and not self._reports_progress
         )
@@ -98,10 +98,10 @@ class WorkerWatchdog:
         units = self._outstanding_units.popleft()
         if units and compute_us:
             unit_us = compute_us / units
-            usual = self._unit_us or unit_us
-            self._unit_us = usual + EWMA_WEIGHT * (unit_us - usual)
+            usual_unit_us = self._unit_us or unit_us
+            self._unit_us = usual_unit_us + EWMA_WEIGHT * (unit_us - usual_unit_us)
             self._newest_units = units
-            self._is_new = False
+            self._awaits_first_computation = False
 
     def reset(self) -> None:
         """Reset the timer for a replacement worker, but keep the time estimates.
@@ -114,7 +114,7 @@ class WorkerWatchdog:
         self.silent_us = self._longest_silence_us = self._extra_units = 0
         self._reports_progress = False
         self._outstanding_units.clear()
-        self._is_new = True
+        self._awaits_first_computation = True
 
     def on_message(self, *, reports_progress: bool = False, extra_units: int = 0) -> None:
         """Record a message from the worker.

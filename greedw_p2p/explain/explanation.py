@@ -41,16 +41,17 @@ def explain(snapshot: ClusterSnapshot, member: str | None) -> ExplanationStatus:
     Raises:
         DaemonError: the member is unknown or on standby, or no tree connects the members.
     """
-    found = None if member is None else snapshot.find(member)
-    if found is not None and found in snapshot.view.standby:
+    member_id = None if member is None else snapshot.find(member)
+    if member_id is not None and member_id in snapshot.view.standby:
         raise DaemonError(
-            f"{snapshot.names[found]} is on standby: the running job finishes sooner without it",
+            f"{snapshot.names[member_id]} is on standby: the running job finishes sooner without "
+            "it",
             hint="greedw status shows the round time with and without it",
         )
     snapshot = without_standby(snapshot)
     view = snapshot.view
     check_connected(snapshot, view)
-    only_rank = None if found is None else view.members.index(found)
+    only_rank = None if member_id is None else view.members.index(member_id)
     sources = _BandwidthSources(snapshot)
     return ExplanationStatus(
         entry=view.entry,
@@ -58,7 +59,7 @@ def explain(snapshot: ClusterSnapshot, member: str | None) -> ExplanationStatus:
         members=len(view.members),
         nbytes=snapshot.nbytes,
         is_idle=snapshot.is_idle,
-        style=view.traffic.style,
+        style=view.workload.style,
         plan=plan_status(snapshot, view),
         hops=sources.hops(only_rank),
         loads=sources.loads(only_rank),
@@ -82,21 +83,21 @@ def peer_bandwidths(
 
 def _alternatives(snapshot: ClusterSnapshot) -> tuple[AlternativeStatus, ...]:
     """Return the plans of every style, including the current plan, fastest first."""
-    network, traffic = snapshot.network, snapshot.view.traffic
+    network, traffic = snapshot.network, snapshot.view.workload
     current_edges = _edges(snapshot.stripes)
     name = describe_shape(shape_of(snapshot.stripes), len(snapshot.stripes))
-    found: list[AlternativeStatus] = []
+    other_plans: list[AlternativeStatus] = []
     for option, names in alternatives(network, traffic):
         if _edges(option.stripes) == current_edges:
             name = ", ".join(names)
         else:
             named = ", ".join(names)
-            found.append(_alternative(snapshot, named, option.stripes, option.predicted_ns))
+            other_plans.append(_alternative(snapshot, named, option.stripes, option.predicted_ns))
     current = _alternative(
         snapshot, name, snapshot.stripes, predict(snapshot.stripes, network, traffic)
     )
     current = msgspec.structs.replace(current, is_in_force=True)
-    return tuple(sorted([current, *found], key=lambda other: other.predicted_ms))
+    return tuple(sorted([current, *other_plans], key=lambda other: other.predicted_ms))
 
 
 def _placements(snapshot: ClusterSnapshot, node: int) -> tuple[AlternativeStatus, ...]:
@@ -106,7 +107,7 @@ def _placements(snapshot: ClusterSnapshot, node: int) -> tuple[AlternativeStatus
         if load.part in _NODE_LINKS:
             busy[load.source] = max(busy[load.source], load.busy_ns)
     parents = sorted(range(len(busy)), key=lambda rank: (busy[rank], rank))
-    found = placements(snapshot.stripes, node, parents, snapshot.network, snapshot.view.traffic)
+    moves = placements(snapshot.stripes, node, parents, snapshot.network, snapshot.view.workload)
     has_children = any(
         node in (up for n, up in enumerate(tree.parents) if n != up)
         for stripe in snapshot.stripes
@@ -120,7 +121,7 @@ def _placements(snapshot: ClusterSnapshot, node: int) -> tuple[AlternativeStatus
             place.stripes,
             place.predicted_ns,
         )
-        for place in found
+        for place in moves
     )
 
 
@@ -149,10 +150,10 @@ class _BandwidthSources:
         self._snapshot = snapshot
         self._network = snapshot.network
         self._cells = {(cell.writer, cell.peer): cell for cell in snapshot.view.links}
-        strains = link_loads(snapshot.stripes, snapshot.network)
-        self._link_loads = {(load.part, load.source): load for load in strains}
-        self._longest_ns = strains[0].busy_ns if strains else 1
-        self._total = sum(stripe.weight for stripe in snapshot.stripes)
+        loads = link_loads(snapshot.stripes, snapshot.network)
+        self._link_loads = {(load.part, load.source): load for load in loads}
+        self._longest_ns = loads[0].busy_ns if loads else 1
+        self._total_weight = sum(stripe.weight for stripe in snapshot.stripes)
         self._cut_cells = self._newest_cut_cells()
 
     def hops(self, only_rank: int | None) -> tuple[HopStatus, ...]:
@@ -180,8 +181,8 @@ class _BandwidthSources:
             receiver=self._snapshot.name(hop.receiver),
             rate=rate,
             latency_ms=known[0] if known else None,
-            carries=hop.parts / self._total,
-            percent=100 * cost * hop.parts / self._total / self._longest_ns,
+            carries=hop.parts / self._total_weight,
+            percent=100 * cost * hop.parts / self._total_weight / self._longest_ns,
             stripes=hop.stripes,
         )
 
@@ -249,12 +250,12 @@ class _BandwidthSources:
         view, site_of = self._snapshot.view, self._network.cuts.site_of
         rank = {node: place for place, node in enumerate(view.members)}
         newest: dict[tuple[int, int, int], tuple[int, LinkCell]] = {}
-        for cell, since in zip(view.links, view.since, strict=True):
+        for cell, entry_index in zip(view.links, view.link_updated_at, strict=True):
             one, other = site_of[rank[cell.peer]], site_of[rank[cell.writer]]
             if one != other and cell.cost != CODE_UNKNOWN:
                 key = one, other, cost_ns_per_mib(cell.cost)
-                if key not in newest or newest[key][0] < since:
-                    newest[key] = since, cell
+                if key not in newest or newest[key][0] < entry_index:
+                    newest[key] = entry_index, cell
         return {key: cell for key, (_, cell) in newest.items()}
 
     def _age_ms(self, cell: LinkCell | None) -> int | None:

@@ -80,7 +80,7 @@ def forecast(snapshot: ClusterSnapshot, changes: Sequence[str]) -> ForecastStatu
     snapshot = replace(snapshot, names={**snapshot.names, **names})
     check_connected(snapshot, after)
     same_members = after.members == view.members
-    kept_ns = predict(snapshot.stripes, network_of(after), view.traffic) if same_members else None
+    kept_ns = predict(snapshot.stripes, network_of(after), view.workload) if same_members else None
     outbound_only, estimates = (
         outbound_only_members(view),
         estimate_modes(after, snapshot.local_units),

@@ -46,12 +46,12 @@ class ClusterSnapshot:
     @property
     def nbytes(self) -> int:
         """The all-reduce payload per round, or a default size if no job is running."""
-        return self.view.traffic.nbytes or IDLE_BYTES
+        return self.view.workload.nbytes or IDLE_BYTES
 
     @property
     def is_idle(self) -> bool:
         """Whether no job is running."""
-        return not self.view.traffic.nbytes
+        return not self.view.workload.nbytes
 
     @cached_property
     def network(self) -> Network:
@@ -134,7 +134,7 @@ def plan_status(snapshot: ClusterSnapshot, view: View) -> PlanStatus:
     network, stripes = network_of(view), snapshot.stripes_in(view)
     names = [snapshot.names[node] for node in view.members]
     total = sum(stripe.weight for stripe in stripes)
-    predicted_ns = predict(stripes, network, view.traffic)
+    predicted_ns = predict(stripes, network, view.workload)
     return PlanStatus(
         form=shape_of(stripes),
         stripes=tuple(_stripe_status(stripe, total, names) for stripe in stripes),

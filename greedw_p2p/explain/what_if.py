@@ -24,29 +24,29 @@ from greedw_p2p.plan.stripe_selection import (
     select_for_network,
 )
 from greedw_p2p.plan.trees.candidates import uses_unreachable_pairs
-from greedw_p2p.view import Speed, Stripe, Traffic, Tree, View
+from greedw_p2p.view import Speed, Stripe, Tree, View, Workload
 
 PARENTS_MAX: Final = 32
 """Maximum number of alternative parents to try for a node, least loaded first."""
 
 
-def alternatives(network: Network, traffic: Traffic) -> list[tuple[ScoredCandidate, list[str]]]:
+def alternatives(network: Network, traffic: Workload) -> list[tuple[ScoredCandidate, list[str]]]:
     """Return the distinct plans of every style with all their names, fastest first."""
-    found: list[tuple[ScoredCandidate, list[str]]] = []
+    plans: list[tuple[ScoredCandidate, list[str]]] = []
     for style in PlanStyle:
         if style is not PlanStyle.AUTO:
-            for option in scored_candidates(network, Traffic(traffic.nbytes, style)):
-                _add_distinct(found, option)
-    return sorted(found, key=lambda one: one[0].predicted_ns)
+            for option in scored_candidates(network, Workload(traffic.nbytes, style)):
+                _add_distinct(plans, option)
+    return sorted(plans, key=lambda one: one[0].predicted_ns)
 
 
-def _add_distinct(found: list[tuple[ScoredCandidate, list[str]]], option: ScoredCandidate) -> None:
-    for known, names in found:
+def _add_distinct(plans: list[tuple[ScoredCandidate, list[str]]], option: ScoredCandidate) -> None:
+    for known, names in plans:
         if known.stripes == option.stripes:
             if option.name not in names:
                 names.append(option.name)
             return
-    found.append((option, [option.name]))
+    plans.append((option, [option.name]))
 
 
 # -- moving one node ----------------------------------------------------------------------------
@@ -63,7 +63,11 @@ class TreePlacement:
 
 
 def placements(
-    stripes: Sequence[Stripe], node: int, parents: Sequence[int], network: Network, traffic: Traffic
+    stripes: Sequence[Stripe],
+    node: int,
+    parents: Sequence[int],
+    network: Network,
+    traffic: Workload,
 ) -> list[TreePlacement]:
     """Return the alternative tree positions of a node, fastest first.
 
@@ -75,15 +79,15 @@ def placements(
         traffic: the payload of a round.
     """
     seen = [tuple(stripes)]
-    found: list[TreePlacement] = []
+    results: list[TreePlacement] = []
     for parent in parents[:PARENTS_MAX]:
         for is_leaf, moved in _moves(stripes, node, parent):
             if moved not in seen and not uses_unreachable_pairs(moved, network):
                 seen.append(moved)
-                found.append(
+                results.append(
                     TreePlacement(parent, is_leaf, moved, predict(moved, network, traffic))
                 )
-    return sorted(found, key=lambda place: place.predicted_ns)
+    return sorted(results, key=lambda place: place.predicted_ns)
 
 
 def _moves(
@@ -176,15 +180,17 @@ def hypothetical_view(
     kept.sort(key=lambda item: (item[0].writer, item[0].peer))
     before = view.stripes if members == view.members else ()
     links, since = tuple(cell for cell, _ in kept), tuple(entry for _, entry in kept)
-    stripes = select_for_network(Network.of(members, links, since), view.traffic, before, view.root)
+    stripes = select_for_network(
+        Network.of(members, links, since), view.workload, before, view.root
+    )
     return msgspec.structs.replace(
         view,
         members=members,
         links=links,
-        since=since,
+        link_updated_at=since,
         speeds=_speeds_after(view, present, added),
-        basis=(),
-        next_basis=(),
+        share_speeds=(),
+        next_share_speeds=(),
         stripes=stripes,
         active_set=None,
     )
@@ -241,7 +247,9 @@ def _with_node_costs(
     upload, download = list(network.upload), list(network.download)
     for node, cost in node_costs.items():
         upload[rank[node]] = download[rank[node]] = cost
-    cells = {(c.writer, c.peer): (c, e) for c, e in zip(view.links, view.since, strict=True)}
+    cells = {
+        (c.writer, c.peer): (c, e) for c, e in zip(view.links, view.link_updated_at, strict=True)
+    }
     for key, (cell, entry) in cells.items():
         if (
             cell.is_node_cell

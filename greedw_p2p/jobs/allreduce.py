@@ -31,7 +31,7 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats, padded
 from greedw_p2p.kernels.pattern import PERIOD, fill, first_mismatch, mark
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 PAYLOAD_BYTES_MIN: Final = ELEMENT_BYTES
 PAYLOAD_BYTES_MAX: Final = 2**40
@@ -77,13 +77,13 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     return (StateArray("rounds", (1,), 0),)
 
 
-def open_data(kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
+def open_data(kind: str, data_dir: str, options: DataOptions | None) -> DataSetInfo:
     """Reject the call, because an all-reduce job has no data set.
 
     Raises:
         JobError: always.
     """
-    del data_dir, use
+    del data_dir, options
     raise JobError(f"a job of kind {kind} has no data set")
 
 
@@ -126,9 +126,9 @@ class AllReduceJob:
         self._layout = allreduce_layout(spec.payload_bytes)
         self._elements = _elements(spec.payload_bytes)
         self._units = spec.samples
-        self._filled: dict[int, _FillRecord] = {}
-        self._applied: tuple[int, Gradient] | None = None
-        self._verdict: tuple[int, bool] | None = None
+        self._fill_records: dict[int, _FillRecord] = {}
+        self._last_result: tuple[int, Gradient] | None = None
+        self._last_check: tuple[int, bool] | None = None
 
     @property
     def layout(self) -> JobLayout:
@@ -155,7 +155,7 @@ class AllReduceJob:
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-    ) -> Tally:
+    ) -> MetricSums:
         """Write the sum over units [start, start + count), reusing the vector if it matches."""
         del state
         assert 0 <= start <= start + count <= self._units
@@ -166,7 +166,7 @@ class AllReduceJob:
             fill(gradient, self._elements, np.float32(factor), round_number)
         self._record_fill(gradient, factor)
         ready(0)
-        return Tally(count, 0.0, 0)
+        return MetricSums(count, 0.0, 0)
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
@@ -175,11 +175,11 @@ class AllReduceJob:
         del round_number  # the state counts rounds from the start of the job
         new_state[...] = state
         rounds = new_state.view(np.float32)
-        self._applied = int(rounds[0]), result
-        self._verdict = None
+        self._last_result = int(rounds[0]), result
+        self._last_check = None
         rounds[0] += 1
 
-    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Report ``count`` correct samples if the latest result is exact on this node, else 0.
 
         A result that was applied by an earlier worker process counts as wrong, because it was never
@@ -187,19 +187,19 @@ class AllReduceJob:
         """
         del start
         round_number = int(state.view(np.float32)[0]) - 1
-        return Tally(count, 0.0, count if count and self._is_exact(round_number) else 0)
+        return MetricSums(count, 0.0, count if count and self._is_exact(round_number) else 0)
 
     def _is_exact(self, round_number: int) -> bool:
-        if self._verdict is None or self._verdict[0] != round_number:
-            self._verdict = round_number, self._compare(round_number)
-        return self._verdict[1]
+        if self._last_check is None or self._last_check[0] != round_number:
+            self._last_check = round_number, self._matches_expected_mean(round_number)
+        return self._last_check[1]
 
-    def _compare(self, round_number: int) -> bool:
-        if self._applied is None or self._applied[0] != round_number:
+    def _matches_expected_mean(self, round_number: int) -> bool:
+        if self._last_result is None or self._last_result[0] != round_number:
             return False
         # The mean of 1 to n is a multiple of 0.5, so it is exact.
         mean = np.float32((self._units + 1) / 2)
-        return first_mismatch(self._applied[1], self._elements, mean, round_number) < 0
+        return first_mismatch(self._last_result[1], self._elements, mean, round_number) < 0
 
     def _is_filled_with(self, gradient: Gradient, factor: int) -> bool:
         """Return whether a vector still holds ``factor`` times the pattern, markers aside.
@@ -207,13 +207,15 @@ class AllReduceJob:
         Adding to a filled vector changes every element, so two probe elements are enough to detect
         a change: the one after the first marker, and the last one.
         """
-        filled = self._filled.get(gradient.ctypes.data)
+        filled = self._fill_records.get(gradient.ctypes.data)
         if filled is None or filled.factor != factor or self._elements < REUSE_ELEMENTS_MIN:
             return False
         return (filled.first, filled.last) == self._probe_elements(gradient)
 
     def _record_fill(self, gradient: Gradient, factor: int) -> None:
-        self._filled[gradient.ctypes.data] = _FillRecord(factor, *self._probe_elements(gradient))
+        self._fill_records[gradient.ctypes.data] = _FillRecord(
+            factor, *self._probe_elements(gradient)
+        )
 
     def _probe_elements(self, gradient: Gradient) -> tuple[float, float]:
         """Return the element after the first marker and the last element."""

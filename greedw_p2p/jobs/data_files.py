@@ -77,20 +77,20 @@ def list_data_files(kind: str, data_dir: str) -> tuple[DataListing, dict[str, Pa
     path = path_of(data_dir)
     try:
         is_directory = path.is_dir()
-        found = {SINGLE_FILE_NAME: path}
+        paths = {SINGLE_FILE_NAME: path}
         if is_directory:
-            found = _files_in(kind, path)
+            paths = _files_in(kind, path)
             for directory in sorted(path.iterdir()):
                 # Some archive tools extract each file into a directory that is named like the file.
                 if directory.is_dir() and _is_data_file_name(kind, directory.name):
-                    found = _files_in(kind, directory) | found
-        sizes = {name: found[name].stat().st_size for name in sorted(found)}
+                    paths = _files_in(kind, directory) | paths
+        sizes = {name: paths[name].stat().st_size for name in sorted(paths)}
     except OSError as error:
         raise DataSetError(f"cannot list the files of {data_dir}: {error}") from error
     if not 0 < len(sizes) <= FILES_MAX:
         raise DataSetError(f"{data_dir} has {len(sizes)} data files; expected 1 to {FILES_MAX}")
     files = tuple(DataFile(name, nbytes) for name, nbytes in sizes.items())
-    return DataListing(is_directory, files), found
+    return DataListing(is_directory, files), paths
 
 
 def pack_listing(listing: DataListing) -> bytes:

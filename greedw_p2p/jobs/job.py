@@ -16,7 +16,7 @@ from greedw_p2p.models.text_settings import TextSettings, TextUse
 from greedw_p2p.programs.settings import ProgramFindings, ProgramOptions
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.layout import BucketLayout
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 
 class GraphOptions(Record, frozen=True, tag="graph"):
@@ -137,7 +137,7 @@ class Job(Protocol):
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-    ) -> Tally:
+    ) -> MetricSums:
         """Write the SUM of the gradients over a share of the round into ``gradient``.
 
         An int64 sum that overflows reaches ``apply`` as ``kernels.summation.OVERFLOWED``.
@@ -167,7 +167,7 @@ class Job(Protocol):
         """
         ...
 
-    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Evaluate ``count`` held-out samples from ``start``. A count of 0 gives zeros."""
         ...
 
@@ -205,7 +205,7 @@ class SpeculativeJob(Job, Protocol):
         gradient: Gradient,
         ready: Callable[[int], None],
         needs: Callable[[int], None] = ...,
-    ) -> Tally:
+    ) -> MetricSums:
         """Run ``Job.compute`` on a state whose buckets may not all be applied yet.
 
         ``needs(bucket)`` is called before reading anything that ``apply_bucket`` writes for that
@@ -244,7 +244,7 @@ class JobFamily(Protocol):
         """Return the arrays that a job's state consists of."""
         ...
 
-    def open_data(self, kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
+    def open_data(self, kind: str, data_dir: str, options: DataOptions | None) -> DataSetInfo:
         """Read the data set that a job of this kind would use."""
         ...
 
@@ -253,7 +253,7 @@ class JobFamily(Protocol):
         ...
 
 
-def check_data(spec: JobSpec, found: DataSetInfo) -> None:
+def check_data(spec: JobSpec, actual: DataSetInfo) -> None:
     """Check that the data set that was read is the one that the spec names.
 
     Raises:
@@ -261,20 +261,20 @@ def check_data(spec: JobSpec, found: DataSetInfo) -> None:
     """
     payload_bytes = spec.payload_bytes
     expected = DataSetInfo(spec.data_digest, spec.samples, spec.held_out, payload_bytes)
-    if found == expected:
+    if actual == expected:
         return
-    place = f"the data in {spec.data_dir}" if spec.data_dir else "the embedded data set"
+    location = f"the data in {spec.data_dir}" if spec.data_dir else "the embedded data set"
     raise DataSetError(
-        f"{place} is not the job's: this machine has {_describe(found)}, the job needs "
+        f"{location} is not the job's: this machine has {_describe(actual)}, the job needs "
         f"{_describe(expected)}",
         hint="put the same data files on every node, at the same path, or start the job again",
     )
 
 
-def _describe(facts: DataSetInfo) -> str:
-    sizes = f"{facts.samples} samples, {facts.held_out} held out"
-    if facts.payload_bytes:
-        sizes = f"{facts.payload_bytes // 8} nodes, {facts.samples} blocks of edges"
+def _describe(info: DataSetInfo) -> str:
+    sizes = f"{info.samples} samples, {info.held_out} held out"
+    if info.payload_bytes:
+        sizes = f"{info.payload_bytes // 8} nodes, {info.samples} blocks of edges"
     # This text is sent to members. Shorten the digest, as the full digest grants access to the
     # data.
-    return f"{short(facts.digest)} ({sizes})"
+    return f"{short(info.digest)} ({sizes})"

@@ -34,7 +34,7 @@ from greedw_p2p.kernels import pagerank as kernels
 from greedw_p2p.kernels.pagerank import FIXED_ONE, Int64s, Sources
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements, split_range
 from greedw_p2p.reduction.layout import ALIGNMENT, ELEMENT_BYTES, BucketLayout, ElementKind
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 BLOCK_EDGES: Final = 1024
 """Edges per work unit. A unit takes a few microseconds, so shares can track throughput closely."""
@@ -79,13 +79,13 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     )
 
 
-def open_data(kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
+def open_data(kind: str, data_dir: str, options: DataOptions | None) -> DataSetInfo:
     """Read the graph.
 
     Raises:
         DataSetError: the file is missing, truncated or malformed. The message names the line.
     """
-    undirected = isinstance(use, GraphOptions) and use.undirected
+    undirected = isinstance(options, GraphOptions) and options.undirected
     return graph_info(_graph_of(kind, data_dir, undirected=undirected))
 
 
@@ -107,8 +107,10 @@ def _graph_of(kind: str, path: str, *, undirected: bool) -> Graph:
 def graph_info(graph: Graph) -> DataSetInfo:
     """Return a graph's digest and sizes. Its blocks of edges count as samples."""
     blocks = -(-len(graph.sources) // BLOCK_EDGES)
-    about = (graph.facts.summary, *graph.facts.notes)
-    return DataSetInfo(graph.digest, blocks, 0, RANK_BYTES * len(graph.ids), description=about)
+    description = (graph.facts.summary, *graph.facts.notes)
+    return DataSetInfo(
+        graph.digest, blocks, 0, RANK_BYTES * len(graph.ids), description=description
+    )
 
 
 def pagerank_layout(nodes: int) -> JobLayout:
@@ -116,7 +118,7 @@ def pagerank_layout(nodes: int) -> JobLayout:
     bucket = max(BUCKET_RANKS_MIN, _padded(-(-nodes // BUCKETS_MAX)))
     ranks = [min(bucket, _padded(nodes - first)) for first in range(0, nodes, bucket)]
     words = RANK_BYTES // ELEMENT_BYTES
-    sums = BucketLayout(tuple(words * own for own in ranks), ElementKind.INT64)
+    sums = BucketLayout(tuple(words * bucket_ranks for bucket_ranks in ranks), ElementKind.INT64)
     return JobLayout(sums, RANK_BYTES * (2 * _padded(nodes) + _RANKS_PER_CACHE_LINE))
 
 
@@ -174,7 +176,7 @@ class PageRankJob:
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-    ) -> Tally:
+    ) -> MetricSums:
         """Write the contribution of edge blocks [start, start + count) to each graph node."""
         del round_number
         assert 0 <= start <= start + count <= self._units
@@ -182,24 +184,27 @@ class PageRankJob:
         sums, graph = gradient.view(np.int64), self._graph
         edges = start * BLOCK_EDGES, min((start + count) * BLOCK_EDGES, len(graph.sources))
         self._compute_contributions(ranks, graph.sources[slice(*edges)])
-        runs = self._split_ranges(edges)
+        ranges = self._split_ranges(edges)
 
         def collect(_thread: int, number: int) -> None:
-            first, stop, _ = runs[number]
+            first, stop, _ = ranges[number]
             self._collect(ranks, first, edges, sums[first:stop])
 
         def on_task_done(number: int) -> None:
-            _, _, bucket = runs[number]
+            _, _, bucket = ranges[number]
             if bucket is not None:
                 ready(bucket)
 
         self._thread_pool.run(
-            len(runs), collect, on_task_done, max((edges[1] - edges[0]) // _EDGES_PER_THREAD_MIN, 1)
+            len(ranges),
+            collect,
+            on_task_done,
+            max((edges[1] - edges[0]) // _EDGES_PER_THREAD_MIN, 1),
         )
         # Only the share with block 0 reports the loss, so no float sum depends on the shares.
         reports_loss = start == 0 and count > 0
         change = CHANGE_MAX * int(half_change[0]) / FIXED_ONE
-        return Tally(count, change * self._units if reports_loss else 0.0, 0)
+        return MetricSums(count, change * self._units if reports_loss else 0.0, 0)
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
@@ -212,28 +217,28 @@ class PageRankJob:
         ranks = self._views(state)[0]
         new_half_change[0] = kernels.apply(ranks, sums, self._damping, new_ranks, self._thread_pool)
 
-    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Return empty metrics, because no edges are held out."""
         del state, start
         assert count == 0
-        return Tally(0, 0.0, 0)
+        return MetricSums(0, 0.0, 0)
 
     def _compute_contributions(self, ranks: Int64s, sources: Sources) -> None:
         """Compute each source's rank contribution per edge. Weighted graphs skip this step."""
         graph = self._graph
         if graph.is_weighted:
             return
-        runs = split_elements(self._thread_pool, self._nodes, 3 * RANK_BYTES)
-        if len(runs) * len(sources) < self._nodes:
+        ranges = split_elements(self._thread_pool, self._nodes, 3 * RANK_BYTES)
+        if len(ranges) * len(sources) < self._nodes:
             # Keep the cost of a small share proportional to its size, not to the graph's.
             kernels.fixed_products_at(sources, ranks, graph.fractions, self._contributions)
             return
 
         def compute_range(_thread: int, number: int) -> None:
-            run = runs[number]
+            run = ranges[number]
             kernels.fixed_products(ranks[run], graph.fractions[run], self._contributions[run])
 
-        self._thread_pool.run(len(runs), compute_range)
+        self._thread_pool.run(len(ranges), compute_range)
 
     def _split_ranges(self, edges: tuple[int, int]) -> list[tuple[int, int, int | None]]:
         """Split the sums into ranges [first, stop) of graph nodes with similar edge counts.
@@ -243,22 +248,22 @@ class PageRankJob:
         threads = min(self._thread_pool.threads, (edges[1] - edges[0]) // _EDGES_PER_THREAD_MIN)
         ends: list[int] = []
         if threads > 1:
-            at = [
+            edge_cuts = [
                 edges[0] + part.stop
                 for part in split_range(edges[1] - edges[0], _TASKS_PER_THREAD * threads)
             ]
-            found = np.searchsorted(self._graph.bounds, at[:-1])
-            ends = [_padded(int(node)) for node in found]
-        runs: list[tuple[int, int, int | None]] = []
+            node_cuts = np.searchsorted(self._graph.bounds, edge_cuts[:-1])
+            ends = [_padded(int(node)) for node in node_cuts]
+        ranges: list[tuple[int, int, int | None]] = []
         first = 0
         for bucket, words in enumerate(self._layout.gradient.buckets):
             stop = first + words * ELEMENT_BYTES // RANK_BYTES
             for end in sorted({end for end in ends if first < end < stop}):
-                runs.append((first, end, None))
+                ranges.append((first, end, None))
                 first = end
-            runs.append((first, stop, bucket))
+            ranges.append((first, stop, bucket))
             first = stop
-        return runs
+        return ranges
 
     def _collect(self, ranks: Int64s, first: int, edges: tuple[int, int], sums: Int64s) -> None:
         """Write the sums of the graph nodes from ``first`` on, and zero the padding."""
@@ -269,11 +274,13 @@ class PageRankJob:
         sums[...] = 0
         if low >= high:
             return
-        bounds, own = graph.bounds[low : high + 1], sums[low - first : high - first]
+        bounds, reached_sums = graph.bounds[low : high + 1], sums[low - first : high - first]
         if graph.is_weighted:
-            kernels.collect_weighted(ranks, graph.fractions, bounds, graph.sources, edges, own)
+            kernels.collect_weighted(
+                ranks, graph.fractions, bounds, graph.sources, edges, reached_sums
+            )
         else:
-            kernels.collect(self._contributions, bounds, graph.sources, edges, own)
+            kernels.collect(self._contributions, bounds, graph.sources, edges, reached_sums)
 
     def _views(self, state: StateBytes) -> tuple[Int64s, Int64s, Int64s]:
         """Return views of a state's ranks, node IDs and half of the L1 change."""

@@ -102,9 +102,9 @@ def predict_files(
             "a label file cannot be used with texts",
             hint="put each label before its text, separated by a tab",
         )
-    known = _empty_text_set(trained.model_labels)
+    text_set = _empty_text_set(trained.model_labels)
     for source in sources:
-        corpus, has_labels = read_new_texts(_path_of(source), known, notes)
+        corpus, has_labels = read_new_texts(_path_of(source), text_set, notes)
         yield from _classify_texts(trained, corpus, has_labels=has_labels)
 
 
@@ -114,16 +114,16 @@ def predict_texts(trained: TrainedModel, texts: Sequence[str]) -> Iterator[Sampl
     Raises:
         DataSetError: a text contains no word.
     """
-    numbers = {word: n for n, word in enumerate(trained.model_labels.words, start=FIRST_WORD)}
-    found = [
-        [numbers.get(word, UNKNOWN) for word in words_of(text)[:TEXT_WORDS_MAX]] for text in texts
+    token_ids = {word: n for n, word in enumerate(trained.model_labels.words, start=FIRST_WORD)}
+    tokenized = [
+        [token_ids.get(word, UNKNOWN) for word in words_of(text)[:TEXT_WORDS_MAX]] for text in texts
     ]
-    if not all(found):
-        empty = texts[found.index([])]
+    if not all(tokenized):
+        empty = texts[tokenized.index([])]
         raise DataSetError(f"the text {empty!r} has no word", hint="type at least one")
-    starts = np.cumsum([0, *map(len, found)])
-    tokens = np.fromiter((token for text in found for token in text), np.int32, int(starts[-1]))
-    corpus = Corpus(tokens, starts, np.zeros(len(found), np.uint8))
+    starts = np.cumsum([0, *map(len, tokenized)])
+    tokens = np.fromiter((token for text in tokenized for token in text), np.int32, int(starts[-1]))
+    corpus = Corpus(tokens, starts, np.zeros(len(tokenized), np.uint8))
     return _classify_texts(trained, corpus, has_labels=False)
 
 
@@ -185,12 +185,12 @@ def _read_images(source: str, labels: str, classes: Sequence[str]) -> _Images:
 def _read_picture_directory(directory: Path, labels: str, classes: Sequence[str]) -> _Images:
     """Read a directory of pictures, or one with a subdirectory named after each class."""
     _reject_label_file(labels)
-    found = [(path, "") for path in pictures_in(directory)]
-    if not found:
+    labeled_paths = [(path, "") for path in pictures_in(directory)]
+    if not labeled_paths:
         of_class = [(name, directory / name) for name in classes if (directory / name).is_dir()]
-        found = [(path, name) for name, inner in of_class for path in pictures_in(inner)]
+        labeled_paths = [(path, name) for name, inner in of_class for path in pictures_in(inner)]
     pictures: list[Picture] = []
-    for path, _ in found:
+    for path, _ in labeled_paths:
         picture = read_picture(path)
         assert picture is not None, "the file has a picture's extension"
         pictures.append(picture)
@@ -201,25 +201,30 @@ def _read_picture_directory(directory: Path, labels: str, classes: Sequence[str]
         )
     return _Images(
         np.stack([picture.pixels.reshape(PIXELS) for picture in pictures]),
-        [name for _, name in found] if found[0][1] else None,
-        [path_text(path) for path, _ in found],
+        [name for _, name in labeled_paths] if labeled_paths[0][1] else None,
+        [path_text(path) for path, _ in labeled_paths],
         [picture.changes for picture in pictures],
     )
 
 
 def _read_idx_images(path: Path, labels: str) -> _Images:
     images = read_idx(path, dimensions=3)
-    given: NDArray[np.uint8] = np.zeros(len(images), np.uint8)
+    label_values: NDArray[np.uint8] = np.zeros(len(images), np.uint8)
     if labels:
-        given = read_idx(Path(labels), dimensions=1)
-    if images[0].size != PIXELS or len(given) != len(images) or given.max() >= CLASSES:
+        label_values = read_idx(Path(labels), dimensions=1)
+    if (
+        images[0].size != PIXELS
+        or len(label_values) != len(images)
+        or label_values.max() >= CLASSES
+    ):
         sizes = " x ".join(map(str, images.shape[1:]))
         raise DataSetError(
             f"{path_text(path)} holds {len(images)} images of {sizes}, "
-            f"{path_text(labels) or 'no file'} {len(given)} labels up to {given.max()}",
+            f"{path_text(labels) or 'no file'} {len(label_values)} labels up to "
+            f"{label_values.max()}",
             hint=f"digits are {SIDE} x {SIDE} pixels, with a label from 0 to 9 for each",
         )
-    true_labels = [str(label) for label in given.tolist()] if labels else None
+    true_labels = [str(label) for label in label_values.tolist()] if labels else None
     return _Images(images.reshape(len(images), PIXELS), true_labels)
 
 

@@ -58,10 +58,10 @@ def layout_of(spec: JobSpec) -> JobLayout:
     Raises:
         JobError: this version of greedw does not support the job kind or the spec.
     """
-    return replace(_sizes_of(spec), reserves_state_results=spec.reserves_state_results)
+    return replace(_reduction_layout(spec), reserves_state_results=spec.reserves_state_results)
 
 
-def _sizes_of(spec: JobSpec) -> JobLayout:
+def _reduction_layout(spec: JobSpec) -> JobLayout:
     layout = _family_of(spec.kind).layout_of(_unquantized_spec(spec))
     if spec.reduction == Reduction.FLOAT32:
         return layout
@@ -89,17 +89,17 @@ def parameter_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     return state_arrays(msgspec.structs.replace(spec, optimizer=stateless))
 
 
-def open_data(kind: str, data_dir: str, use: DataOptions | None = None) -> DataSetInfo:
+def open_data(kind: str, data_dir: str, options: DataOptions | None = None) -> DataSetInfo:
     """Read the data set for a job kind. An empty ``data_dir`` selects the embedded one.
 
-    ``use`` holds options that affect the result, such as a text model's size. None selects the
+    ``options`` holds options that affect the result, such as a text model's size. None selects the
     defaults.
 
     Raises:
         JobError: this version of greedw does not support the job kind, or the kind has no data.
         DataSetError: a file is missing, truncated or malformed. The message names the path.
     """
-    return _family_of(kind).open_data(kind, data_dir, use)
+    return _family_of(kind).open_data(kind, data_dir, options)
 
 
 def open_job(spec: JobSpec) -> Job:

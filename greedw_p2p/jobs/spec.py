@@ -13,7 +13,7 @@ from greedw_p2p.optim.schedule import rate_factor
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings, ScheduleSettings
 from greedw_p2p.programs.settings import ProgramSettings
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.faults import Fault, grouped
+from greedw_p2p.reduction.faults import Fault, group_by_cause
 from greedw_p2p.reduction.parts import Evaluation
 
 OUTER_OPTIMIZER: Final = OptimizerSettings(OptimizerKind.SGD)
@@ -194,8 +194,8 @@ class JobSpec(Record, frozen=True):
 
     def continues_after(self, rounds_done: int) -> bool:
         """Return whether the next entry after ``rounds_done`` rounds is another training round."""
-        is_measured = self.held_out > 0 and rounds_done % self.rounds_between_evaluations == 0
-        return rounds_done < self.rounds and not is_measured
+        is_evaluated = self.held_out > 0 and rounds_done % self.rounds_between_evaluations == 0
+        return rounds_done < self.rounds and not is_evaluated
 
     def is_evaluated_after(self, rounds_done: int) -> bool:
         """Return whether an evaluation is scheduled after ``rounds_done`` rounds."""
@@ -286,15 +286,15 @@ class JobState(Record, frozen=True):
             self, next_round=self.next_round + rounds, loss=loss, consecutive_skips=0, reason=""
         )
         if evaluations:
-            done, tally = evaluations[-1].rounds_done, evaluations[-1].tally
+            done, metric_sums = evaluations[-1].rounds_done, evaluations[-1].metrics
             after = msgspec.structs.replace(
-                after.with_skipped_held_out(tally.skipped, [tally.fault]),
+                after.with_skipped_held_out(metric_sums.skipped, [metric_sums.fault]),
                 evaluated=done,
-                accuracy=tally.correct / tally.samples,
-                held_out_loss=tally.mean_loss,
+                accuracy=metric_sums.correct / metric_sums.samples,
+                held_out_loss=metric_sums.mean_loss,
             )
-        is_scored = after.next_round == after.spec.rounds == after.evaluated
-        is_done = after.has_no_round_left or after.has_reached_target or is_scored
+        has_final_evaluation = after.next_round == after.spec.rounds == after.evaluated
+        is_done = after.has_no_round_left or after.has_reached_target or has_final_evaluation
         return msgspec.structs.replace(after, phase=JobPhase.FINISHED) if is_done else after
 
     def after_skipped_round(
@@ -333,7 +333,7 @@ class JobState(Record, frozen=True):
     def with_earlier_machines(self, faults: Sequence[Fault]) -> tuple[Fault, ...]:
         """Group faults by cause, adding the machines that skipped work for that cause before."""
         causes = {fault.cause for fault in faults}
-        return grouped((*faults, *(s.fault for s in self.skips if s.fault.cause in causes)))
+        return group_by_cause((*faults, *(s.fault for s in self.skips if s.fault.cause in causes)))
 
     def with_skipped_steps(self, samples: int, faults: Sequence[Fault]) -> "JobState":
         """Return the state with skipped local steps recorded for the next round."""
@@ -383,8 +383,8 @@ class JobState(Record, frozen=True):
         target = self.spec.target_accuracy
         if self.spec.held_out == 0:
             return self.loss is not None and self.loss <= self.spec.target_loss > 0
-        is_measured = self.accuracy is not None and self.evaluated == self.next_round
-        return is_measured and 0 < target <= (self.accuracy or 0)
+        is_evaluated = self.accuracy is not None and self.evaluated == self.next_round
+        return is_evaluated and 0 < target <= (self.accuracy or 0)
 
     @property
     def evaluation_due(self) -> bool:

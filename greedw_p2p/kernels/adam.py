@@ -28,7 +28,7 @@ class AdamFactors(NamedTuple):
     rate: np.float32
     """Learning rate, including the bias correction of the first moment."""
 
-    root_correction: np.float32
+    sqrt_bias_correction2: np.float32
     """Square root of the bias correction of the second moment."""
 
     epsilon: np.float32
@@ -44,7 +44,8 @@ def adam_reference(
 ) -> None:
     """Write the new moments m' and v' and the new parameters p' to ``new_state``.
 
-    p' = ``decay_factor`` * p - ``rate`` * m' / (sqrt(v') / ``root_correction`` + ``epsilon``).
+    p' = ``decay_factor`` * p - ``rate`` * m' / (sqrt(v') / ``sqrt_bias_correction2`` +
+    ``epsilon``).
 
     Both states have shape (3, n), with rows p, m and v, and must not overlap; ``gradient`` has
     shape (n,). All arithmetic is float32, and each operation is rounded separately.
@@ -53,7 +54,7 @@ def adam_reference(
     grad = effective_gradient(parameters, gradient[start:stop], factors.scale, factors.decay)
     new_first = factors.beta1 * first + factors.one_minus_beta1 * grad
     new_second = factors.beta2 * second + factors.one_minus_beta2 * (grad * grad)
-    root = np.sqrt(new_second) / factors.root_correction
+    root = np.sqrt(new_second) / factors.sqrt_bias_correction2
     step = factors.rate * (new_first / (root + factors.epsilon))
     new_state[0, start:stop] = factors.decay_factor * parameters - step
     new_state[1, start:stop] = new_first
@@ -78,7 +79,7 @@ def _adam(
             grad = grad + factors.decay * parameter
         first = factors.beta1 * firsts[i] + factors.one_minus_beta1 * grad
         second = factors.beta2 * seconds[i] + factors.one_minus_beta2 * (grad * grad)
-        root = np.sqrt(second) / factors.root_correction
+        root = np.sqrt(second) / factors.sqrt_bias_correction2
         step = factors.rate * (first / (root + factors.epsilon))
         new_parameters[i] = factors.decay_factor * parameter - step
         new_firsts[i] = first

@@ -136,15 +136,17 @@ class KernelCache:
         # import, and numba imports them itself before it compiles.
         _runtime.initialize(target)
         key = _key(signature, target)
-        found = self._load(key, target)
+        compile_result = self._load(key, target)
         for callback in lookup_callbacks:
-            callback(found is not None)
-        if found is None:
+            callback(compile_result is not None)
+        if compile_result is None:
             _compile_lock.acquire()
-            found = self._load(key, target)  # another process may have compiled it meanwhile
-            if found is not None:
+            compile_result = self._load(
+                key, target
+            )  # another process may have compiled it meanwhile
+            if compile_result is not None:
                 _compile_lock.release()
-        return found
+        return compile_result
 
     def save_overload(self, signature: object, result: Any) -> None:  # noqa: ANN401
         """Store a specialization in the first writable directory and release the lock."""

@@ -17,14 +17,14 @@ _dispatchers: Final[list[Any]] = []
 
 @dataclass(frozen=True, slots=True)
 class KernelCount:
-    """Number of kernels that this process compiled, or loaded from the cache in ``folder``.
+    """Number of kernels that this process compiled, or loaded from the cache in ``cache_dir``.
 
-    ``folder`` is empty if no cache directory is writable.
+    ``cache_dir`` is empty if no cache directory is writable.
     """
 
     compiled: int
     loaded: int
-    folder: str
+    cache_dir: str
 
 
 def count_kernels() -> KernelCount:
@@ -34,7 +34,7 @@ def count_kernels() -> KernelCount:
     return KernelCount(
         compiled=sum(sum(one.cache_misses.values()) for one in stats),
         loaded=sum(sum(one.cache_hits.values()) for one in stats),
-        folder=str(cache_directory) if cache_directory else "",
+        cache_dir=str(cache_directory) if cache_directory else "",
     )
 
 

@@ -185,8 +185,12 @@ def _contract(windows: Floats, weights: Floats, out: Floats, accumulate: bool) -
                 window = window_of_image + row * row_bytes + step * step_bytes
                 channel = 0
                 while channel < channels:
-                    left = channels - channel
-                    width = TILE_CHANNELS if left >= TILE_CHANNELS else min(left, LANES)
+                    channels_left = channels - channel
+                    width = (
+                        TILE_CHANNELS
+                        if channels_left >= TILE_CHANNELS
+                        else min(channels_left, LANES)
+                    )
                     for line in range(lines):
                         position = 0
                         for tiles_left in range(tiles, 0, -1):

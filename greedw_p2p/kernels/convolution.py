@@ -89,7 +89,7 @@ def _add_weight_gradient(
     factors: Floats,
 ) -> None:
     count, height, width, _ = gradient.shape
-    rows, run = weights_gradient.shape[1:]
+    rows, row_floats = weights_gradient.shape[1:]
     image_bytes, line_bytes, pixel_bytes, _ = images.strides
     for image in range(count):
         for channel in range(first, stop):
@@ -106,12 +106,12 @@ def _add_weight_gradient(
             if positions:
                 for row in range(rows):
                     add_rows_at(
-                        weights_gradient.ctypes.data + (channel * rows + row) * run * 4,
+                        weights_gradient.ctypes.data + (channel * rows + row) * row_floats * 4,
                         images.ctypes.data + image * image_bytes + row * line_bytes,
                         offsets.ctypes.data,
                         factors.ctypes.data,
                         np.int64(positions),
-                        run,
+                        row_floats,
                     )
 
 
@@ -148,9 +148,12 @@ def add_weight_gradient(
             images, gradient, argmax, weights_gradient, *span, offsets, factors
         )
     else:
-        own = slice(first, stop)
+        channel_slice = slice(first, stop)
         weight_gradient_reference(
-            images, gradient[..., own], argmax[..., own], weights_gradient[own]
+            images,
+            gradient[..., channel_slice],
+            argmax[..., channel_slice],
+            weights_gradient[channel_slice],
         )
 
 
@@ -164,7 +167,7 @@ def _write_image_gradient(
     counts: Offsets,
 ) -> None:
     images, height, width, channels = gradient.shape
-    rows, run = weights.shape[1:]
+    rows, row_floats = weights.shape[1:]
     image_bytes, line_bytes, pixel_bytes, _ = images_gradient.strides
     capacity = offsets.shape[1]
     images_gradient[...] = np.float32(0)
@@ -175,11 +178,11 @@ def _write_image_gradient(
                 first = 4 * (y * width + x)
                 for channel in range(channels):
                     winner = np.int64(argmax[image, y, x, channel])
-                    own = np.uint64(first + (winner & 3))
-                    listed = np.uint32(counts[own])
-                    offsets[own, listed] = channel * rows * run * 4
-                    factors[own, listed] = gradient[image, y, x, channel]
-                    counts[own] = listed + (winner != INACTIVE)
+                    list_index = np.uint64(first + (winner & 3))
+                    length = np.uint32(counts[list_index])
+                    offsets[list_index, length] = channel * rows * row_floats * 4
+                    factors[list_index, length] = gradient[image, y, x, channel]
+                    counts[list_index] = length + (winner != INACTIVE)
         # Process one kernel row at a time, so its weights (a fifth for 5x5) stay in the L1 cache.
         for row in range(rows):
             for y in range(height):
@@ -191,11 +194,11 @@ def _write_image_gradient(
                             add_rows_at(
                                 images_gradient.ctypes.data
                                 + image * image_bytes + line * line_bytes + column * pixel_bytes,
-                                weights.ctypes.data + row * run * 4,
+                                weights.ctypes.data + row * row_floats * 4,
                                 offsets.ctypes.data + position * capacity * 4,
                                 factors.ctypes.data + position * capacity * 4,
                                 np.int64(counts[position]),
-                                run,
+                                row_floats,
                             )  # fmt: skip
 
 
@@ -235,8 +238,8 @@ def write_image_gradient(
 def _check(images: Floats, gradient: Floats, argmax: ArgmaxIndices, weights: Floats) -> None:
     """Assert the shapes, types and contiguity that the compiled loops rely on."""
     count, height, width, channels = gradient.shape
-    rows, run = weights.shape[1:]
-    assert images.shape == (count, 2 * height + rows - 1, 2 * width + rows - 1, run // rows)
+    rows, row_floats = weights.shape[1:]
+    assert images.shape == (count, 2 * height + rows - 1, 2 * width + rows - 1, row_floats // rows)
     assert argmax.shape == gradient.shape
     assert weights.shape[0] == channels
     assert images.dtype == gradient.dtype == weights.dtype == np.float32

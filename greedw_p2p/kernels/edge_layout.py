@@ -24,5 +24,5 @@ class LineLayout(NamedTuple):
     weight: int = 2
     separator: int = NO_BYTE
     quote: int = NO_BYTE
-    point: int = ord(".")
-    group: int = NO_BYTE
+    decimal_separator: int = ord(".")
+    thousands_separator: int = NO_BYTE

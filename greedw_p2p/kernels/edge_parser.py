@@ -139,9 +139,9 @@ _is_empty = compiled(_is_empty)
 # -- numbers -------------------------------------------------------------------------------------
 
 
-def _is_thousands_separator(text: Text, offset: int, group: int) -> bool:
+def _is_thousands_separator(text: Text, offset: int, thousands_separator: int) -> bool:
     """Return whether the byte at ``offset`` is a thousands separator before exactly 3 digits."""
-    if text[offset] != group or offset + 3 >= text.shape[0]:
+    if text[offset] != thousands_separator or offset + 3 >= text.shape[0]:
         return False
     for place in range(offset + 1, offset + 4):
         if not _ZERO <= text[place] < _ZERO + 10:
@@ -157,7 +157,11 @@ def _thousands_separator(layout: LineLayout, is_quoted: bool) -> int:  # noqa: F
 
     A character that also separates fields counts only inside quotes.
     """
-    return layout.group if is_quoted or layout.group != layout.separator else NO_BYTE
+    return (
+        layout.thousands_separator
+        if is_quoted or layout.thousands_separator != layout.separator
+        else NO_BYTE
+    )
 
 
 _thousands_separator = compiled(_thousands_separator)
@@ -197,7 +201,7 @@ _append_digits = compiled(_append_digits)
 
 
 def _parse_formatted_integer(
-    text: Text, offset: int, layout: LineLayout, group: int
+    text: Text, offset: int, layout: LineLayout, thousands_separator: int
 ) -> tuple[int, int]:
     """Parse an integer such as 1.0, 1.5e+01 or 1,000; return it (or -1) and its end offset."""
     value, digits, zeros, fraction_digits = 0, 0, 0, 0
@@ -211,9 +215,13 @@ def _parse_formatted_integer(
             if byte > _ZERO:
                 value = _append_digits(value, zeros, byte - _ZERO)
                 zeros = 0
-        elif byte == layout.point and not has_point:
+        elif byte == layout.decimal_separator and not has_point:
             has_point = True
-        elif has_point or value == 0 or not _is_thousands_separator(text, offset, group):
+        elif (
+            has_point
+            or value == 0
+            or not _is_thousands_separator(text, offset, thousands_separator)
+        ):
             break  # in 0,123 the comma cannot be a thousands separator
         offset += 1
     power, offset = _parse_exponent(text, offset)
@@ -236,8 +244,8 @@ _parse_formatted_integer = compiled(_parse_formatted_integer)
 def _parse_node_id(text: Text, offset: int, layout: LineLayout) -> tuple[int, int]:
     """Parse a node id; return it (-1 if invalid or too large) and the end of its field."""
     is_quoted = offset < text.shape[0] and text[offset] == layout.quote
-    group = _thousands_separator(layout, is_quoted)
-    value, offset = _parse_formatted_integer(text, offset + is_quoted, layout, group)
+    thousands_separator = _thousands_separator(layout, is_quoted)
+    value, offset = _parse_formatted_integer(text, offset + is_quoted, layout, thousands_separator)
     return value, offset + is_quoted
 
 
@@ -307,12 +315,12 @@ def _parse_weight(text: Text, offset: int, layout: LineLayout) -> tuple[float, i
     has_point = False
     is_quoted = offset < text.shape[0] and text[offset] == layout.quote
     offset += is_quoted
-    group = _thousands_separator(layout, is_quoted)
+    thousands_separator = _thousands_separator(layout, is_quoted)
     while offset < text.shape[0]:
         # Cast through int64: numba's int() keeps a value unsigned, and mixing signed with unsigned
         # integers yields floats.
         byte = int(np.int64(text[offset]))
-        if byte == layout.point and not has_point:
+        if byte == layout.decimal_separator and not has_point:
             has_point = True
         elif _ZERO <= byte < _ZERO + 10:
             digits += 1
@@ -321,7 +329,11 @@ def _parse_weight(text: Text, offset: int, layout: LineLayout) -> tuple[float, i
                 exponent -= has_point
             else:
                 exponent += not has_point
-        elif has_point or mantissa == 0 or not _is_thousands_separator(text, offset, group):
+        elif (
+            has_point
+            or mantissa == 0
+            or not _is_thousands_separator(text, offset, thousands_separator)
+        ):
             break
         offset += 1
     power, offset = _parse_exponent(text, offset)
@@ -352,7 +364,7 @@ def _parse_weight_fast(text: Text, offset: int, layout: LineLayout) -> float:
         digit = int(np.int64(text[offset])) - _ZERO
         if 0 <= digit < 10:
             mantissa = 10 * mantissa + digit
-        elif digit + _ZERO == layout.point and not fraction_start:
+        elif digit + _ZERO == layout.decimal_separator and not fraction_start:
             fraction_start = offset + 1
         else:
             break
@@ -448,7 +460,9 @@ def _read_edges(
     name_ends: NDArray[np.int64],
     weights: NDArray[np.float64],
 ) -> tuple[int, int, int]:
-    use_fast_path = layout.source == 0 and layout.target == 1 and layout.group != _SPACE
+    use_fast_path = (
+        layout.source == 0 and layout.target == 1 and layout.thousands_separator != _SPACE
+    )
     if name_ends.shape[0] or (weights.shape[0] and (key.shape[0] or layout.weight != 2)):
         use_fast_path = False
     last_newline = text.shape[0] - 1

@@ -19,10 +19,10 @@ def is_finite_reference(vector: Floats) -> bool:
 def _is_finite(vector: Floats) -> bool:
     # An integer loop without an early exit can be vectorized.
     bits = vector.view(np.int32)
-    found = 0
+    non_finite_count = 0
     for i in range(bits.shape[0]):
-        found += (bits[i] & _EXPONENT) == _EXPONENT
-    return found == 0
+        non_finite_count += (bits[i] & _EXPONENT) == _EXPONENT
+    return non_finite_count == 0
 
 
 is_finite: Final = compiled(_is_finite)

@@ -99,13 +99,13 @@ def convolve_pooled(
     lists: SparseLists,
 ) -> None:
     """Like :func:`convolve`, for the padded and largely zero output of a previous layer."""
-    (count, height, width, out), (rows, run, _) = values.shape, weights.shape
-    assert images.shape == (count, height + rows - 1, width + rows - 1, run // rows)
+    (count, height, width, out), (rows, row_floats, _) = values.shape, weights.shape
+    assert images.shape == (count, height + rows - 1, width + rows - 1, row_floats // rows)
     assert (count, count, out) == (len(pooled), len(argmax), weights.shape[2])
     assert all(array.flags.c_contiguous for array in (images, weights, values))
     assert lists.offsets.size >= images[0].size
-    listed = lists.offsets.reshape(-1), lists.factors.reshape(-1)
-    _compiled_convolve_pooled(images, weights, bias, values, pooled, argmax, *listed)
+    scratch = lists.offsets.reshape(-1), lists.factors.reshape(-1)
+    _compiled_convolve_pooled(images, weights, bias, values, pooled, argmax, *scratch)
 
 
 def write_gradients(

@@ -249,9 +249,9 @@ def warm() -> None:
     """Compile or load all kernels of this module. A job compiles only the kernels it uses."""
     sources, bounds, edges = np.zeros(1, np.uint32), np.array([0, 1]), (0, 1)
     ranks, sums, contributions = np.full(1, FIXED_ONE), np.zeros(1, np.int64), np.zeros(1, np.int64)
-    own = fractions(sources, np.ones(1), 1)
-    fixed_products(ranks, own, contributions)
-    fixed_products_at(sources, ranks, own, contributions)
+    edge_fractions = fractions(sources, np.ones(1), 1)
+    fixed_products(ranks, edge_fractions, contributions)
+    fixed_products_at(sources, ranks, edge_fractions, contributions)
     collect(contributions, bounds, sources, edges, sums)
-    collect_weighted(ranks, own, bounds, sources, edges, sums)
+    collect_weighted(ranks, edge_fractions, bounds, sources, edges, sums)
     apply(ranks, sums, FIXED_ONE, contributions, ThreadPool())

@@ -94,8 +94,8 @@ def intrinsic(arguments: int, emit: Callable[[Builder, Sequence[Value]], Value])
     def write(
         _context: object, builder: Builder, _signature: object, values: Sequence[Value]
     ) -> Value:
-        found = emit(builder, values)
-        return number(0) if found is None else found
+        result = emit(builder, values)
+        return number(0) if result is None else result
 
     def typed(_context: object, *_argument_types: object) -> tuple[object, object]:
         return signature, write
@@ -213,11 +213,11 @@ def nonzero_lanes(builder: Builder, values: Value, table: Value) -> tuple[Value,
 
 def permuted(builder: Builder, values: Value, lanes: Value) -> Value:
     """Permute a short vector by the indices in ``lanes``; one instruction with AVX2."""
-    found = _ir.Constant(_SHORT, _ir.Undefined)
+    result = _ir.Constant(_SHORT, _ir.Undefined)
     for lane in map(_INDEX, range(SHORT_LANES)):
         value = builder.extract_element(values, builder.extract_element(lanes, lane))
-        found = builder.insert_element(found, value, lane)
-    return found
+        result = builder.insert_element(result, value, lane)
+    return result
 
 
 def scaled(builder: Builder, lanes: Value, step: Value, first: Value) -> Value:

@@ -93,23 +93,23 @@ _LN2_HIGH: Final = 0.6931471803691238
 """The leading 33 bits of ln 2, so that its products with small integers are exact."""
 _LN2_LOW: Final = 1.9082149292705877e-10
 
-_LARGEST: Final = 709.0
-_SMALLEST: Final = -745.0
+_EXP_ARGUMENT_MAX: Final = 709.0
+_EXP_ARGUMENT_MIN: Final = -745.0
 
-_FACTORIALS: Final = tuple(1 / math.factorial(n) for n in range(13, -1, -1))
-_ODD: Final = tuple(1 / n for n in range(23, 0, -2))
+_INVERSE_FACTORIALS: Final = tuple(1 / math.factorial(n) for n in range(13, -1, -1))
+_INVERSE_ODD_NUMBERS: Final = tuple(1 / n for n in range(23, 0, -2))
 
 
 def _exponential(x: float) -> float:
     """Return e**x within 2 ulp; infinity for x >= 709 and zero for x < -745."""
-    if not x < _LARGEST:
+    if not x < _EXP_ARGUMENT_MAX:
         return x * math.inf  # NaN stays NaN
-    if x < _SMALLEST:
+    if x < _EXP_ARGUMENT_MIN:
         return 0.0
     power = math.floor(x * _LOG2_E + 0.5)
     remainder = (x - power * _LN2_HIGH) - power * _LN2_LOW
     total = 0.0
-    for factor in _FACTORIALS:
+    for factor in _INVERSE_FACTORIALS:
         total = total * remainder + factor
     return math.ldexp(total, int(power))
 
@@ -128,7 +128,7 @@ def _logarithm(x: float) -> float:
     ratio = (mantissa - 1) / (mantissa + 1)
     square = ratio * ratio
     total = 0.0
-    for factor in _ODD:
+    for factor in _INVERSE_ODD_NUMBERS:
         total = total * square + factor
     return power * _LN2_HIGH + (2 * ratio * total + power * _LN2_LOW)
 

@@ -21,7 +21,7 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.compiled import compiled, compiled_for
 from greedw_p2p.kernels.simd import LANES, SHORT_LANES, Builder, Value
 from greedw_p2p.kernels.sparse_rows import Offsets, add_rows_at
-from greedw_p2p.kernels.transposition import BAND, transpose_unchecked
+from greedw_p2p.kernels.transposition import BAND_ROWS, transpose_unchecked
 
 DENSITY_MAX: Final = 0.35
 """Maximum fraction of nonzero elements for the sparse product. Above it, dense tiles are faster
@@ -108,10 +108,10 @@ def _multiply(left: Floats, right: Floats, out: Floats, accumulate: bool) -> Non
     panel = -(-steps // (panels * SHORT_LANES)) * SHORT_LANES
     # A raw address does not keep an array alive, but these arrays outlive the loop that reads them.
     offsets, factors = np.empty(panel, np.int32), np.empty(panel, np.float32)
-    transposed = np.empty((BAND, panel), np.float32)
+    transposed = np.empty((BAND_ROWS, panel), np.float32)
     for first in range(0, steps, panel):
-        for top in range(0, rows, BAND):
-            band = left[top : top + BAND, first : first + panel]
+        for top in range(0, rows, BAND_ROWS):
+            band = left[top : top + BAND_ROWS, first : first + panel]
             if left.strides[1] != 4:
                 transpose_unchecked(band.T, transposed)
                 band = transposed[: band.shape[0], : band.shape[1]]

@@ -86,12 +86,12 @@ def find_rows_reference(row_of: Indices, tokens: Indices, rows: Indices) -> int:
 
 
 def _find_rows(row_of: Indices, tokens: Indices, rows: Indices) -> int:
-    missing = 0
+    errors = 0
     for position in range(tokens.shape[0]):
         rows[position] = row_of[tokens[position]]
         if (rows[position] == NO_INDEX) != (tokens[position] == PADDING):
-            missing += 1
-    return missing
+            errors += 1
+    return errors
 
 
 find_rows: Final = compiled(_find_rows)

@@ -25,7 +25,7 @@ DoneCallback = Callable[[int], object]
 Clock = Callable[[], int]
 """Callable that returns a time in nanoseconds for the thread that created it."""
 
-PRODUCTS_MIN: Final = 8_000_000
+MULTIPLY_ADDS_MIN: Final = 8_000_000
 """Minimum number of fused multiply-adds per thread, about 350 us of work. Waking a thread takes 5
 to 20 us on an idle core and much longer on a busy one. With a quarter of this value, steps of
 Mnist-2NN became slower on a loaded machine."""
@@ -53,7 +53,7 @@ class ThreadPool:
         """
         assert threads >= 1
         self.threads: Final = threads
-        self.waited_ns: Final = [0] * threads
+        self.run_queue_ns: Final = [0] * threads
         """Run-queue wait of each thread while it ran tasks. Index 0, the calling thread, stays 0.
         """
 
@@ -94,18 +94,18 @@ class ThreadPool:
 
     def _cancel_requests(self) -> int:
         """Remove the requests that no thread has picked up, and return their number."""
-        taken = 0
+        canceled_count = 0
         while True:
             try:
                 self._requests.get_nowait()
             except Empty:
-                return taken
-            taken += 1
+                return canceled_count
+            canceled_count += 1
 
     def _start(self) -> None:
         self._pid, self._requests = os.getpid(), SimpleQueue()
         for thread_index in range(1, self.threads):
-            arguments = thread_index, self._requests, self._make_wait_clock, self.waited_ns
+            arguments = thread_index, self._requests, self._make_wait_clock, self.run_queue_ns
             threading.Thread(
                 target=_serve, args=arguments, name=f"pool-{thread_index}", daemon=True
             ).start()
@@ -123,7 +123,7 @@ class _Phase:
         self._outcomes: SimpleQueue[BaseException | None] = SimpleQueue()
         self._error: BaseException | None = None
 
-    def run_in_background(self, thread_index: int, clock: Clock, waited_ns: list[int]) -> None:
+    def run_in_background(self, thread_index: int, clock: Clock, run_queue_ns: list[int]) -> None:
         """Run tasks on a background thread until none is left."""
         error: BaseException | None = None
         before_ns = clock()
@@ -134,7 +134,7 @@ class _Phase:
         except BaseException as raised:  # noqa: BLE001 - re-raised after all threads have stopped
             error = raised
             self._skip_remaining()
-        waited_ns[thread_index] += clock() - before_ns
+        run_queue_ns[thread_index] += clock() - before_ns
         self._outcomes.put(error)
 
     def run_in_caller(self) -> None:
@@ -151,15 +151,15 @@ class _Phase:
             self._error = raised
             self._skip_remaining()
 
-    def wait_for(self, others: int) -> None:
-        """Wait until ``others`` background threads have finished this phase."""
-        while others:
+    def wait_for(self, thread_count: int) -> None:
+        """Wait until ``thread_count`` background threads have finished this phase."""
+        while thread_count:
             try:
                 error = self._outcomes.get()
             except KeyboardInterrupt as interrupt:  # keep waiting: the threads still write
                 self._error = interrupt
                 continue
-            others -= 1
+            thread_count -= 1
             self._error = self._error or error
 
     def finish(self) -> None:
@@ -184,11 +184,11 @@ def _serve(
     thread_index: int,
     requests: "SimpleQueue[_Phase]",
     make_wait_clock: Callable[[], Clock],
-    waited_ns: list[int],
+    run_queue_ns: list[int],
 ) -> None:
     clock = make_wait_clock()
     while True:
-        requests.get().run_in_background(thread_index, clock, waited_ns)
+        requests.get().run_in_background(thread_index, clock, run_queue_ns)
 
 
 class _ProcessDefaults:
@@ -229,6 +229,6 @@ def split_elements(pool: ThreadPool, elements: int, element_bytes: int) -> list[
     return split_range(elements, parts, ALIGNED_FLOATS)
 
 
-def useful_threads(pool: ThreadPool, products: int) -> int:
+def useful_threads(pool: ThreadPool, multiply_adds: int) -> int:
     """Return the number of threads, at least 1, that are worthwhile for this much work."""
-    return max(min(pool.threads, products // PRODUCTS_MIN), 1)
+    return max(min(pool.threads, multiply_adds // MULTIPLY_ADDS_MIN), 1)

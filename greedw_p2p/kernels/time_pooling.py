@@ -56,9 +56,9 @@ def pool_over_time_reference(
         argmax_rows: shape (n, filters).
     """
     for text, (first, stop) in enumerate(zip(*spans, strict=True)):
-        own = values[first - first_row : stop - width + 1 - first_row]
-        argmax = own.argmax(axis=0)  # the first NaN, if there is one
-        best = own[argmax, np.arange(own.shape[1])] + bias
+        responses = values[first - first_row : stop - width + 1 - first_row]
+        argmax = responses.argmax(axis=0)  # the first NaN, if there is one
+        best = responses[argmax, np.arange(responses.shape[1])] + bias
         pooled[text] = np.where(best <= 0, np.float32(0), best)
         argmax_rows[text] = np.where(best <= 0, NO_INDEX, first + argmax)
 
@@ -108,14 +108,16 @@ def filter_gradient_reference(
     bias_gradient: Floats,
 ) -> None:
     """Compute :func:`add_filter_gradient` with numpy only."""
-    filters, run = filters_gradient.shape
+    filters, filter_floats = filters_gradient.shape
     flat = rows.reshape(-1)
     for text in range(len(gradient)):
         for column in range(filters):
             argmax_row = argmax_rows[text, column]
             if argmax_row != NO_INDEX:
                 first = argmax_row * rows.shape[1]
-                filters_gradient[column] += gradient[text, column] * flat[first : first + run]
+                filters_gradient[column] += (
+                    gradient[text, column] * flat[first : first + filter_floats]
+                )
                 bias_gradient[column] += gradient[text, column]
 
 
@@ -130,7 +132,7 @@ def _add_filter_gradient(
     offsets: Offsets,
     factors: Floats,
 ) -> None:
-    run = filters_gradient.shape[1]
+    filter_floats = filters_gradient.shape[1]
     row_bytes = rows.shape[1] * 4
     for column in range(first, stop):
         active = 0
@@ -143,12 +145,12 @@ def _add_filter_gradient(
                 active += 1
         if active:
             add_rows_at(
-                filters_gradient.ctypes.data + column * run * 4,
+                filters_gradient.ctypes.data + column * filter_floats * 4,
                 rows.ctypes.data,
                 offsets.ctypes.data,
                 factors.ctypes.data,
                 active,
-                run,
+                filter_floats,
             )
 
 
@@ -187,9 +189,13 @@ def add_filter_gradient(
         sums = filters_gradient, bias_gradient
         _compiled_filter_gradient(rows, gradient, argmax_rows, *sums, first, stop, offsets, factors)
     else:
-        own = slice(first, stop)
+        filter_slice = slice(first, stop)
         filter_gradient_reference(
-            rows, gradient[:, own], argmax_rows[:, own], filters_gradient[own], bias_gradient[own]
+            rows,
+            gradient[:, filter_slice],
+            argmax_rows[:, filter_slice],
+            filters_gradient[filter_slice],
+            bias_gradient[filter_slice],
         )
 
 
@@ -197,14 +203,14 @@ def row_gradient_reference(
     filters: Floats, gradient: Floats, argmax_rows: Indices, rows_gradient: Floats
 ) -> None:
     """Compute :func:`add_row_gradient` with numpy only."""
-    run = filters.shape[1]
+    filter_floats = filters.shape[1]
     flat = rows_gradient.reshape(-1)
     for text in range(len(gradient)):
         for column in range(len(filters)):
             argmax_row = argmax_rows[text, column]
             if argmax_row != NO_INDEX:
                 first = argmax_row * rows_gradient.shape[1]
-                flat[first : first + run] += gradient[text, column] * filters[column]
+                flat[first : first + filter_floats] += gradient[text, column] * filters[column]
 
 
 def _add_row_gradient(
@@ -218,7 +224,7 @@ def _add_row_gradient(
     factors: Floats,
     counts: Offsets,
 ) -> None:
-    run = filters.shape[1]
+    filter_floats = filters.shape[1]
     row_bytes = rows_gradient.shape[1] * 4
     capacity = offsets.shape[1]
     for text in range(gradient.shape[0]):
@@ -228,7 +234,7 @@ def _add_row_gradient(
         for column in range(filters.shape[0]):
             if argmax_rows[text, column] != NO_INDEX and gradient[text, column] != 0:
                 position = argmax_rows[text, column] - first
-                offsets[position, counts[position]] = column * run * 4
+                offsets[position, counts[position]] = column * filter_floats * 4
                 factors[position, counts[position]] = gradient[text, column]
                 counts[position] += 1
         for position in range(positions):
@@ -239,7 +245,7 @@ def _add_row_gradient(
                     offsets.ctypes.data + position * capacity * 4,
                     factors.ctypes.data + position * capacity * 4,
                     np.int64(counts[position]),
-                    run,
+                    filter_floats,
                 )
 
 

@@ -14,7 +14,7 @@ from greedw_p2p.kernels.simd import SHORT_LANES, Builder, Value, number, shifted
 
 _ANY_MATRICES: Final = "void(float32[:,:], float32[:,:])"
 
-BAND: Final = 2 * SHORT_LANES
+BAND_ROWS: Final = 2 * SHORT_LANES
 """Number of rows processed together, so that whole cache lines of the output are written."""
 
 
@@ -50,9 +50,9 @@ def _transpose(source: Floats, out: Floats) -> None:
                 out[column, row] = source[row, column]
         return
     source_bytes, out_bytes = source.strides[0], out.strides[0]
-    for band in range(0, rows, BAND):
+    for band in range(0, rows, BAND_ROWS):
         for next_column in range(0, columns, SHORT_LANES):
-            for next_row in range(band, min(band + BAND, rows), SHORT_LANES):
+            for next_row in range(band, min(band + BAND_ROWS, rows), SHORT_LANES):
                 # The last blocks overlap the preceding ones.
                 row = min(next_row, rows - SHORT_LANES)
                 column = min(next_column, columns - SHORT_LANES)

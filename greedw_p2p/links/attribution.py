@@ -85,7 +85,7 @@ class _OutgoingReport:
 
     level: BandwidthLevel
     receivers: tuple[NodeId, ...]
-    since_us: int
+    queued_at_us: int
     is_slowdown: bool
     verdicts: dict[NodeId, FlowBottleneck] = field(default_factory=dict[NodeId, FlowBottleneck])
 
@@ -94,7 +94,7 @@ class _OutgoingReport:
 class _IncomingReport:
     sender: NodeId
     report: LimitedFlowReport
-    since_us: int
+    queued_at_us: int
 
 
 PairCodes = Callable[[NodeId], float | None]
@@ -130,20 +130,23 @@ class BottleneckAttributor:
         """Record this node's traffic; return the reports for the receivers of limited flows."""
         self._traffic, self._traffic_us = traffic, now_us
         self.record_peaks(traffic, now_us)
-        found: list[tuple[NodeId, LimitedFlowReport]] = []
+        reports: list[tuple[NodeId, LimitedFlowReport]] = []
         for flows, is_sender_limited in self._group_flows(traffic, pair_out):
             self._number += 1
             if is_sender_limited or len(flows) == 1:
-                most = max(flows, key=lambda flow: (flow.windows, flow.peer))
+                longest_flow = max(flows, key=lambda flow: (flow.windows, flow.peer))
                 is_slowdown = not is_sender_limited and not _saturates_path(
-                    most.codes, pair_out(most.peer)
+                    longest_flow.codes, pair_out(longest_flow.peer)
                 )
                 self._await_verdicts(
-                    most.sent, [flow.peer for flow in flows], now_us, is_slowdown=is_slowdown
+                    longest_flow.sent,
+                    [flow.peer for flow in flows],
+                    now_us,
+                    is_slowdown=is_slowdown,
                 )
             for flow in flows:
                 size = flow.nbytes, flow.elapsed_us, flow.windows
-                found.append(
+                reports.append(
                     (
                         flow.peer,
                         LimitedFlowReport(
@@ -151,7 +154,7 @@ class BottleneckAttributor:
                         ),
                     )
                 )
-        return tuple(found)
+        return tuple(reports)
 
     def _group_flows(
         self, traffic: TrafficSummary, pair_out: PairCodes
@@ -168,11 +171,11 @@ class BottleneckAttributor:
         rest = [f for f in traffic.limited_flows if f not in saturating_node]
         saturating_path = [f for f in rest if _saturates_path(f.codes, pair_out(f.peer))]
         rest = [f for f in rest if f not in saturating_path]
-        several = [f for f in rest if f.is_steady and 2 * f.concurrent_windows >= f.windows]
-        if len(several) < 2:
-            several = []
-        groups = [(saturating_node, True), (several, True)]
-        groups += [([f], False) for f in (*saturating_path, *rest) if f not in several]
+        competing_flows = [f for f in rest if f.is_steady and 2 * f.concurrent_windows >= f.windows]
+        if len(competing_flows) < 2:
+            competing_flows = []
+        groups = [(saturating_node, True), (competing_flows, True)]
+        groups += [([f], False) for f in (*saturating_path, *rest) if f not in competing_flows]
         return [(flows, is_sender_limited) for flows, is_sender_limited in groups if flows]
 
     def _await_verdicts(
@@ -184,7 +187,7 @@ class BottleneckAttributor:
             n for n, old in self._outgoing_reports.items() if old.receivers == outgoing.receivers
         ]:
             old = self._outgoing_reports.pop(number)
-            outgoing.since_us = old.since_us
+            outgoing.queued_at_us = old.queued_at_us
             outgoing.level = BandwidthLevel(level.codes, level.windows + old.level.windows)
             outgoing.is_slowdown |= old.is_slowdown
         self._outgoing_reports[self._number] = outgoing
@@ -201,7 +204,7 @@ class BottleneckAttributor:
     def _apply_verdicts(self, number: int, now_us: int) -> None:
         outgoing = self._outgoing_reports.pop(number)
         sender_verdicts = sum(
-            blame is FlowBottleneck.SENDER for blame in outgoing.verdicts.values()
+            bottleneck is FlowBottleneck.SENDER for bottleneck in outgoing.verdicts.values()
         )
         if sender_verdicts >= min(len(outgoing.receivers), 2):
             self._up.record_limit(outgoing.level, now_us)
@@ -221,7 +224,7 @@ class BottleneckAttributor:
         old = self._incoming_reports.get(sender)
         if old is not None:
             windows = report.windows + old.report.windows
-            report, now_us = replace(report, windows=windows), old.since_us
+            report, now_us = replace(report, windows=windows), old.queued_at_us
         self._incoming_reports[sender] = _IncomingReport(sender, report, now_us)
 
     def attribute(
@@ -240,7 +243,7 @@ class BottleneckAttributor:
         self._expire_stale(now_us)
         traffic = self._traffic
         reports = [self._incoming_reports[sender] for sender in sorted(self._incoming_reports)]
-        if traffic is None or not any(now_us - c.since_us >= REPORT_WAIT_US for c in reports):
+        if traffic is None or not any(now_us - c.queued_at_us >= REPORT_WAIT_US for c in reports):
             return ()
         self._incoming_reports = {}
         bottlenecks = self._find_bottlenecks(reports, traffic, pair_in, now_us)
@@ -258,13 +261,13 @@ class BottleneckAttributor:
     def _expire_stale(self, now_us: int) -> None:
         """Resolve timed-out outgoing reports; discard stale incoming reports and local windows."""
         for number in [
-            n for n, a in self._outgoing_reports.items() if now_us - a.since_us >= STALE_US
+            n for n, a in self._outgoing_reports.items() if now_us - a.queued_at_us >= STALE_US
         ]:
             self._apply_verdicts(number, now_us)
         if now_us - self._traffic_us >= STALE_US:
             self._traffic = None
         for sender in [
-            s for s, c in self._incoming_reports.items() if now_us - c.since_us >= STALE_US
+            s for s, c in self._incoming_reports.items() if now_us - c.queued_at_us >= STALE_US
         ]:
             del self._incoming_reports[sender]
 
@@ -302,17 +305,17 @@ class BottleneckAttributor:
         return bottlenecks
 
     def _attribute_single_flow(
-        self, one: _IncomingReport, traffic: TrafficSummary, now_us: int
+        self, incoming: _IncomingReport, traffic: TrafficSummary, now_us: int
     ) -> FlowBottleneck:
-        if one.report.has_single_neighbor and not traffic.has_single_neighbor:
+        if incoming.report.has_single_neighbor and not traffic.has_single_neighbor:
             return FlowBottleneck.SENDER
-        if traffic.has_single_neighbor and not one.report.has_single_neighbor:
+        if traffic.has_single_neighbor and not incoming.report.has_single_neighbor:
             return (
                 FlowBottleneck.RECEIVER
-                if self._down.record_limit(one.report.level, now_us)
+                if self._down.record_limit(incoming.report.level, now_us)
                 else FlowBottleneck.PAIR
             )
-        self.down_cross_check.record_slow_path(one.sender, one.report.level, now_us)
+        self.down_cross_check.record_slow_path(incoming.sender, incoming.report.level, now_us)
         return FlowBottleneck.PAIR
 
 

@@ -85,10 +85,10 @@ class Capacity:
         if level.windows < 2:
             # A single window may be a burst, so wait for a second one and use the slower of the
             # two.
-            once, self._single_window_codes = self._single_window_codes, codes
-            if once is None:
+            previous_codes, self._single_window_codes = self._single_window_codes, codes
+            if previous_codes is None:
                 return
-            codes = max(codes, once)
+            codes = max(codes, previous_codes)
         known = self.codes
         if known is None or codes < known - NOISE_CODES:
             self._raise(codes, now_us)
@@ -112,8 +112,8 @@ class Capacity:
             return True
         if known is None or abs(codes - known) <= NEAR_CODES:
             self._candidate_limit = None
-            moved = codes if known is None else known + SMOOTHING * (codes - known)
-            self._set_limit(moved, now_us)
+            new_codes = codes if known is None else known + SMOOTHING * (codes - known)
+            self._set_limit(new_codes, now_us)
             return True
         if codes < known:
             self._candidate_limit = None

@@ -43,15 +43,15 @@ class CapacityCrossCheck:
         self._level: BandwidthLevel | None = None
         self._needs_probe = False
         self._capacity = capacity
-        self._since_us: int | None = None
+        self._started_us: int | None = None
 
     def record_slow_path(self, peer: NodeId, level: BandwidthLevel, now_us: int) -> None:
         """Record a slowdown of the path with ``peer``; start a cross-check if it is severe."""
-        known, since_us = self._capacity.codes, self._since_us
+        known, started_us = self._capacity.codes, self._started_us
         if known is None or level.codes < max(known + TRIGGER_CODES, FASTEST_LIMIT_CODES):
             return
-        if since_us is None or now_us - since_us >= CROSS_CHECK_INTERVAL_US:
-            self._level, self.peer, self._since_us = level, peer, now_us
+        if started_us is None or now_us - started_us >= CROSS_CHECK_INTERVAL_US:
+            self._level, self.peer, self._started_us = level, peer, now_us
             self._needs_probe = True
 
     def take_probe_request(self) -> BandwidthLevel | None:
@@ -61,10 +61,10 @@ class CapacityCrossCheck:
 
     def record_probe(self, codes: float, now_us: int) -> None:
         """Record the probe of another path; if it is about as slow, lower the node's capacity."""
-        level, since_us = self._level, self._since_us
-        if level is None or since_us is None:
+        level, started_us = self._level, self._started_us
+        if level is None or started_us is None:
             return
         self._level = None
-        if now_us - since_us < RESULT_TIMEOUT_US and codes > level.codes - REFUTATION_CODES:
+        if now_us - started_us < RESULT_TIMEOUT_US and codes > level.codes - REFUTATION_CODES:
             windows = max(level.windows, CONFIRMATION_WINDOWS)
             self._capacity.record_limit(BandwidthLevel(level.codes, windows), now_us)

@@ -163,22 +163,22 @@ class _BandwidthEstimate:
         self.source = Source.TRAFFIC
 
     def _smooth(self, codes: float, weight: float) -> None:
-        off = codes - self.codes
-        side = 0 if abs(off) <= OUTLIER_CODES else 1 if off > 0 else -1
+        deviation = codes - self.codes
+        side = 0 if abs(deviation) <= OUTLIER_CODES else 1 if deviation > 0 else -1
         if side and side == self.outlier_side:
             self.codes, self.outlier_side = codes, 0
             return
         if not side:
             # Machine load can only slow a transfer down, so a clearly faster sample shows that the
             # earlier ones were delayed.
-            self.codes += off if off < -CLEARLY_FASTER_CODES else weight * off
+            self.codes += deviation if deviation < -CLEARLY_FASTER_CODES else weight * deviation
         self.outlier_side = side
 
 
 @dataclass(slots=True)
 class _LinkState:
     round_trip: _RoundTripMinimum | None = None
-    rate: _BandwidthEstimate | None = None
+    bandwidth: _BandwidthEstimate | None = None
     published: LinkCell | None = None
 
 
@@ -220,39 +220,41 @@ class LinkEstimator:
         link = self._links.setdefault(peer, _LinkState())
         codes = rate_codes(nbytes, elapsed_us)
         firm = elapsed_us >= TRUSTED_US
-        if link.rate is None:
-            link.rate = _BandwidthEstimate(codes, nbytes, firm)
+        if link.bandwidth is None:
+            link.bandwidth = _BandwidthEstimate(codes, nbytes, firm)
         else:
-            link.rate.add(codes, nbytes, firm=firm)
+            link.bandwidth.add(codes, nbytes, firm=firm)
 
     def record_preliminary(self, peer: NodeId, codes: float) -> None:
         """Record a preliminary measurement of the link from ``peer``; it may be far too fast."""
         link = self._links.setdefault(peer, _LinkState())
-        if link.rate is None or (link.rate.source is Source.AT_LEAST and not link.rate.nbytes):
-            self._links[peer].rate = _BandwidthEstimate(
+        if link.bandwidth is None or (
+            link.bandwidth.source is Source.AT_LEAST and not link.bandwidth.nbytes
+        ):
+            self._links[peer].bandwidth = _BandwidthEstimate(
                 codes, 0, firm=False, source=Source.AT_LEAST
             )
 
     def record_lower_bound(self, peer: NodeId, codes: float) -> None:
         """Record a bandwidth observed from ``peer`` as a lower bound for the link."""
         link = self._links.setdefault(peer, _LinkState())
-        if link.rate is None:
+        if link.bandwidth is None:
             # Zero the sample size, so that any probe replaces this estimate.
-            link.rate = _BandwidthEstimate(codes, 0, firm=False, source=Source.AT_LEAST)
+            link.bandwidth = _BandwidthEstimate(codes, 0, firm=False, source=Source.AT_LEAST)
         else:
-            link.rate.record_lower_bound(codes)
+            link.bandwidth.record_lower_bound(codes)
 
     def record_limit(self, peer: NodeId, level: BandwidthLevel) -> None:
         """Record the bandwidth of a flow from ``peer`` whose bottleneck was the link."""
         self.record_lower_bound(peer, level.codes)
-        rate = self._links[peer].rate
+        rate = self._links[peer].bandwidth
         assert rate is not None
         rate.record_limit(level)
 
     def pair_codes(self, peer: NodeId) -> float | None:
         """Return the estimated cost code of the link from ``peer``, or None if unknown."""
         link = self._links.get(peer)
-        return None if link is None or link.rate is None else link.rate.codes
+        return None if link is None or link.bandwidth is None else link.bandwidth.codes
 
     def cells(
         self, table: LinkTable, unreachable: Collection[NodeId] = (), *, dials_only: bool = False
@@ -284,7 +286,7 @@ class LinkEstimator:
 
     def _update_best_links(self, table: LinkTable) -> None:
         """Update the fastest link of the download and of the upload capacity."""
-        rates = [link.rate for link in self._links.values() if link.rate is not None]
+        rates = [link.bandwidth for link in self._links.values() if link.bandwidth is not None]
         outgoing = (table.get(writer=peer, peer=self._me) for peer in sorted(self._links))
         cells = [cell for cell in outgoing if cell is not None and cell.cost != CODE_UNKNOWN]
         self.down.best_link_codes = _fastest_link([(rate.codes, rate.source) for rate in rates])
@@ -299,14 +301,14 @@ class LinkEstimator:
         )
         cost = code_to_publish(
             CODE_UNKNOWN if before is None else before.cost,
-            None if link.rate is None else link.rate.codes,
+            None if link.bandwidth is None else link.bandwidth.codes,
             DEAD_BAND_CODES,
         )
         if before is None and latency == cost == CODE_UNKNOWN and not is_unreachable:
             return None
         published = None if before is None else (before.latency, before.cost, before.is_unreachable)
         if (latency, cost, is_unreachable) != published:
-            source = Source.NONE if link.rate is None else link.rate.source
+            source = Source.NONE if link.bandwidth is None else link.bandwidth.source
             link.published = LinkCell(
                 self._me,
                 peer,

@@ -93,18 +93,18 @@ class Window:
 class _ConnectionCounters:
     """One connection's counters in the current window.
 
-    ``waited`` counts the readings at which unsent data was queued.
+    ``backlogged_readings`` counts the readings at which unsent data was queued.
     """
 
     sent_bytes: int = 0
     received_bytes: int = 0
     busy_us: int = 0
     readings: int = 0
-    waited: int = 0
+    backlogged_readings: int = 0
 
     def limited_us(self, elapsed_us: int) -> int:
         was_busy = 100 * self.busy_us >= BUSY_PERCENT * elapsed_us
-        had_more = 100 * self.waited >= WAITING_PERCENT * self.readings
+        had_more = 100 * self.backlogged_readings >= WAITING_PERCENT * self.readings
         return min(self.busy_us, elapsed_us) if self.sent_bytes and was_busy and had_more else 0
 
 
@@ -176,7 +176,7 @@ class FlowMeter:
         counters.received_bytes += received
         counters.busy_us += now.busy_us - before.busy_us - window_limited_us
         counters.readings += 1
-        counters.waited += now.waiting_bytes > 0
+        counters.backlogged_readings += now.waiting_bytes > 0
         return sent > 0 or received > 0
 
     def _close(self, end_us: int) -> None:

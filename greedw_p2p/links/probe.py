@@ -197,15 +197,15 @@ def combine_with_kernel_rate(sample: Sample, kernel_bytes_per_s: int) -> Sample:
 class _ProbeHistory:
     """The probe history of one peer: time and size of the last probe, and counters.
 
-    ``times`` counts the probes at this size, and ``inconclusive`` those without a kernel rate.
-    ``reprobes`` counts the repeat probes since the link last changed between bad and not bad.
+    ``probes_at_size`` counts the probes at this size, and ``inconclusive`` those without a kernel
+    rate. ``reprobes`` counts the repeat probes since the link last changed between bad and not bad.
     ``is_short`` is whether the last probe was too short to be trusted. ``is_reprobe`` is whether
     the initial probes had finished before it.
     """
 
     at_us: int
     nbytes: int
-    times: int
+    probes_at_size: int
     inconclusive: int
     reprobes: int = 0
     was_bad: bool = False
@@ -222,11 +222,11 @@ class ProbeSchedule:
 
     def __init__(self, me: NodeId) -> None:
         self._me = me
-        self._probed: dict[NodeId, _ProbeHistory] = {}
-        self._checked: dict[NodeId, tuple[int, int]] = {}
-        self._last: NodeId = me
+        self._histories: dict[NodeId, _ProbeHistory] = {}
+        self._download_checks: dict[NodeId, tuple[int, int]] = {}
+        self._last_peer: NodeId = me
         self._last_us: int | None = None
-        self._sent = 0
+        self._probe_count = 0
 
     def next_probe(
         self,
@@ -250,7 +250,7 @@ class ProbeSchedule:
         ]
         check_targets = _upload_check_targets(eligible, checks)
         ring = sorted({*peers, self._me})
-        found: list[tuple[int, bool, NodeId]] = []
+        candidates: list[tuple[int, bool, NodeId]] = []
         only_checks = checks.is_throttled and self._probed_within(THROTTLED_INTERVAL_US, now_us)
         for peer in eligible:
             is_check = peer in check_targets or self._should_check_download(
@@ -260,19 +260,19 @@ class ProbeSchedule:
                 continue
             urgency = self._urgency(peer, table, now_us, is_check=is_check)
             if checks.is_throttled and not is_check:
-                took_us = len(peers) * self._took_us(peer, table)
-                if not self._is_allowed_during_rounds(peer, urgency, now_us, took_us):
+                duration_us = len(peers) * self._last_probe_duration_us(peer, table)
+                if not self._is_allowed_during_rounds(peer, urgency, now_us, duration_us):
                     continue
             if urgency is not None:
-                found.append((urgency, peer <= self._last, peer))
-        if not found:
+                candidates.append((urgency, peer <= self._last_peer, peer))
+        if not candidates:
             return None
         # Take the peer after the last probed one in id order, so that nodes that start together
         # begin with different receivers.
-        _, _, peer = min(found)
+        _, _, peer = min(candidates)
         node_cell = table.get(writer=peer, peer=peer)
         if node_cell is not None:
-            self._checked[peer] = node_cell.version, now_us
+            self._download_checks[peer] = node_cell.version, now_us
         return self._send(peer, table, now_us, is_check_of_sender=peer in check_targets)
 
     def probe_now(self, peer: NodeId, table: LinkTable, now_us: int) -> Probe | None:
@@ -287,12 +287,12 @@ class ProbeSchedule:
         Until they finish, the link's estimate may be too slow, or many times too fast because of a
         burst.
         """
-        probed, cell = self._probed.get(peer), table.get(writer=peer, peer=self._me)
-        if probed is None or cell is None or cell.cost == CODE_UNKNOWN:
+        history, cell = self._histories.get(peer), table.get(writer=peer, peer=self._me)
+        if history is None or cell is None or cell.cost == CODE_UNKNOWN:
             return True
-        if probed.is_reprobe:
+        if history.is_reprobe:
             return False
-        return not (_is_trusted(probed, cell.cost) and self._is_interval_over(peer, now_us))
+        return not (_is_trusted(history, cell.cost) and self._is_interval_over(peer, now_us))
 
     def record_too_short(self, peer: NodeId) -> None:
         """Record that the last probe was too short to be trusted, so that the next is larger.
@@ -300,40 +300,42 @@ class ProbeSchedule:
         The receiver may publish nothing about that probe if round traffic has already established
         the limit of either end.
         """
-        probed = self._probed.get(peer)
-        if probed is not None:
-            self._probed[peer] = replace(probed, is_short=True)
+        history = self._histories.get(peer)
+        if history is not None:
+            self._histories[peer] = replace(history, is_short=True)
 
     def record_inconclusive(self, peer: NodeId) -> None:
         """Discount the last probe, which had no kernel rate, so that the next is larger.
 
         After ``INCONCLUSIVE_PROBES_MAX`` inconclusive probes, further ones are not discounted.
         """
-        probed = self._probed.get(peer)
-        if probed is not None and probed.inconclusive < INCONCLUSIVE_PROBES_MAX:
-            self._probed[peer] = replace(
-                probed, times=probed.times - 1, inconclusive=probed.inconclusive + 1
+        history = self._histories.get(peer)
+        if history is not None and history.inconclusive < INCONCLUSIVE_PROBES_MAX:
+            self._histories[peer] = replace(
+                history,
+                probes_at_size=history.probes_at_size - 1,
+                inconclusive=history.inconclusive + 1,
             )
 
     def discard(self, peer: NodeId) -> None:
         """Discard a lost peer's history, so that probing starts over when it returns."""
-        self._probed.pop(peer, None)
-        self._checked.pop(peer, None)
+        self._histories.pop(peer, None)
+        self._download_checks.pop(peer, None)
 
     def _probed_within(self, time_us: int, now_us: int) -> bool:
         """Return whether this node has sent any probe within the last ``time_us``."""
         return self._last_us is not None and now_us - self._last_us < time_us
 
     def _is_interval_over(self, peer: NodeId, now_us: int) -> bool:
-        probed = self._probed.get(peer)
-        return probed is None or now_us - probed.at_us >= PAIR_INTERVAL_US
+        history = self._histories.get(peer)
+        return history is None or now_us - history.at_us >= PAIR_INTERVAL_US
 
-    def _took_us(self, peer: NodeId, table: LinkTable) -> int:
+    def _last_probe_duration_us(self, peer: NodeId, table: LinkTable) -> int:
         """Return the estimated duration of a peer's last probe; 0 if the link is unmeasured."""
-        probed, cell = self._probed.get(peer), table.get(writer=peer, peer=self._me)
-        if probed is None or cell is None or cell.cost == CODE_UNKNOWN:
+        history, cell = self._histories.get(peer), table.get(writer=peer, peer=self._me)
+        if history is None or cell is None or cell.cost == CODE_UNKNOWN:
             return 0
-        return 2 * _second_half_us(probed, cell.cost)
+        return 2 * _second_half_us(history, cell.cost)
 
     def _urgency(
         self, peer: NodeId, table: LinkTable, now_us: int, *, is_check: bool
@@ -344,31 +346,31 @@ class ProbeSchedule:
         estimates.
         """
         cell = table.get(writer=peer, peer=self._me)
-        probed = self._probed.get(peer)
+        history = self._histories.get(peer)
         if cell is None or cell.cost == CODE_UNKNOWN:
             return UNKNOWN
         if is_check:
             return CHECK
-        if probed is None or not _is_trusted(probed, cell.cost):
+        if history is None or not _is_trusted(history, cell.cost):
             return UNTRUSTED
         is_bad = self._is_bad(cell, table)
-        more = min(probed.reprobes_in_state(is_bad=is_bad), 10)
-        pause_us = (BAD_REPROBE_AFTER_US if is_bad else REPROBE_AFTER_US) << more
-        if now_us - probed.at_us < min(pause_us, STALE_AFTER_US):
+        doublings = min(history.reprobes_in_state(is_bad=is_bad), 10)
+        pause_us = (BAD_REPROBE_AFTER_US if is_bad else REPROBE_AFTER_US) << doublings
+        if now_us - history.at_us < min(pause_us, STALE_AFTER_US):
             return None
         return BAD if is_bad else STALE
 
     def _is_allowed_during_rounds(
-        self, peer: NodeId, urgency: int | None, now_us: int, took_us: int
+        self, peer: NodeId, urgency: int | None, now_us: int, duration_us: int
     ) -> bool:
         """Return whether the probe is allowed while rounds run.
 
-        ``took_us`` is the total duration if every node sent the peer a probe like the last one.
+        ``duration_us`` is the total duration if every node sent the peer a probe like the last one.
         """
         if urgency is None or urgency == STALE:
             return False
-        probed = self._probed.get(peer)
-        if probed is not None and now_us - probed.at_us < THROTTLED_IDLE_FACTOR * took_us:
+        history = self._histories.get(peer)
+        if history is not None and now_us - history.at_us < THROTTLED_IDLE_FACTOR * duration_us:
             return False
         pause_us = BAD_INTERVAL_US if urgency == BAD else THROTTLED_INTERVAL_US
         return not self._probed_within(pause_us, now_us)
@@ -398,39 +400,44 @@ class ProbeSchedule:
         others = [node for node in ring if node != peer]
         if others[(node_cell.version + now_us // CHECK_SLOT_US) % len(others)] != self._me:
             return False
-        version, at_us = self._checked.get(peer, (node_cell.version, now_us - CHECK_AFTER_US))
+        version, at_us = self._download_checks.get(
+            peer, (node_cell.version, now_us - CHECK_AFTER_US)
+        )
         return version != node_cell.version or now_us - at_us >= CHECK_AFTER_US
 
     def _send(
         self, peer: NodeId, table: LinkTable, now_us: int, *, is_check_of_sender: bool
     ) -> Probe:
-        probed = self._probed.get(peer)
+        history = self._histories.get(peer)
         cell = table.get(writer=peer, peer=self._me)
-        nbytes, times, is_reprobe = PROBE_BYTES_FIRST, 1, False
-        if probed is not None:
-            was_inconclusive, took_us = not probed.times, self._took_us(peer, table) // 2
+        nbytes, probes_at_size, is_reprobe = PROBE_BYTES_FIRST, 1, False
+        if history is not None:
+            was_inconclusive, duration_us = (
+                not history.probes_at_size,
+                self._last_probe_duration_us(peer, table) // 2,
+            )
             known = cell is not None and cell.cost != CODE_UNKNOWN
-            has_result = known or was_inconclusive or probed.is_short
-            grows = has_result and took_us < (
+            has_result = known or was_inconclusive or history.is_short
+            grows = has_result and duration_us < (
                 INCONCLUSIVE_US_MAX if was_inconclusive else TRUSTED_US
             )
-            nbytes = min(probed.nbytes * 2, PROBE_BYTES_MAX) if grows else probed.nbytes
-            again = nbytes == probed.nbytes and now_us - probed.at_us < STALE_AFTER_US
-            times = probed.times + 1 if again else 1
+            nbytes = min(history.nbytes * 2, PROBE_BYTES_MAX) if grows else history.nbytes
+            is_same_size = nbytes == history.nbytes and now_us - history.at_us < STALE_AFTER_US
+            probes_at_size = history.probes_at_size + 1 if is_same_size else 1
             is_reprobe = not self.is_provisional(peer, table, now_us)
         is_bad = cell is not None and self._is_bad(cell, table)
         inconclusive, reprobes = 0, 0
-        if probed is not None:
-            inconclusive = probed.inconclusive
-            if times > PROBES_OF_LAST_SIZE:
-                reprobes = probed.reprobes_in_state(is_bad=is_bad) + 1
-        self._probed[peer] = _ProbeHistory(
-            now_us, nbytes, times, inconclusive, reprobes, is_bad, is_reprobe
+        if history is not None:
+            inconclusive = history.inconclusive
+            if probes_at_size > PROBES_OF_LAST_SIZE:
+                reprobes = history.reprobes_in_state(is_bad=is_bad) + 1
+        self._histories[peer] = _ProbeHistory(
+            now_us, nbytes, probes_at_size, inconclusive, reprobes, is_bad, is_reprobe
         )
-        self._last, self._last_us = peer, now_us
-        self._sent += 1
+        self._last_peer, self._last_us = peer, now_us
+        self._probe_count += 1
         pieces = nbytes // PIECE_BYTES
-        return Probe(peer, self._sent, pieces, PIECE_BYTES, is_check_of_sender)
+        return Probe(peer, self._probe_count, pieces, PIECE_BYTES, is_check_of_sender)
 
 
 def _upload_check_targets(peers: Collection[NodeId], checks: CapacityChecks) -> Collection[NodeId]:
@@ -440,13 +447,15 @@ def _upload_check_targets(peers: Collection[NodeId], checks: CapacityChecks) -> 
     return [peer for peer in peers if peer not in checks.avoid] or peers
 
 
-def _second_half_us(probed: _ProbeHistory, cost_code: int) -> int:
-    return cost_ns_per_mib(cost_code) * (probed.nbytes // 2) // MIB // 1000
+def _second_half_us(history: _ProbeHistory, cost_code: int) -> int:
+    return cost_ns_per_mib(cost_code) * (history.nbytes // 2) // MIB // 1000
 
 
-def _is_trusted(probed: _ProbeHistory, cost_code: int) -> bool:
-    long_enough = _second_half_us(probed, cost_code) >= TRUSTED_US
-    return (long_enough or probed.nbytes >= PROBE_BYTES_MAX) and probed.times >= PROBES_OF_LAST_SIZE
+def _is_trusted(history: _ProbeHistory, cost_code: int) -> bool:
+    long_enough = _second_half_us(history, cost_code) >= TRUSTED_US
+    return (
+        long_enough or history.nbytes >= PROBE_BYTES_MAX
+    ) and history.probes_at_size >= PROBES_OF_LAST_SIZE
 
 
 @dataclass(slots=True)
@@ -463,7 +472,7 @@ class ProbeReceiver:
     """Times the second half of arriving probes; at most one in progress per peer."""
 
     def __init__(self) -> None:
-        self._arriving: dict[NodeId, _IncomingProbe] = {}
+        self._incoming_probes: dict[NodeId, _IncomingProbe] = {}
 
     def record_piece(self, peer: NodeId, piece: ProbePiece, now_us: int) -> Sample | None:
         """Record a piece; return the sample if it was the last piece of its probe.
@@ -472,15 +481,15 @@ class ProbeReceiver:
         sample.
         """
         if piece.number == 0:
-            self._arriving[peer] = _IncomingProbe(
+            self._incoming_probes[peer] = _IncomingProbe(
                 piece.probe, piece.count, piece.size, now_us, 0, now_us
             )
-        current = self._arriving.get(peer)
+        current = self._incoming_probes.get(peer)
         if current is None:
             return None
         expected = (current.probe, current.next_number, current.count, current.size)
         if (piece.probe, piece.number, piece.count, piece.size) != expected:
-            del self._arriving[peer]
+            del self._incoming_probes[peer]
             return None
         current.next_number += 1
         timed = current.count // 2
@@ -488,7 +497,7 @@ class ProbeReceiver:
             current.half_us = now_us
         if current.next_number < current.count:
             return None
-        del self._arriving[peer]
+        del self._incoming_probes[peer]
         elapsed_us = now_us - current.half_us
         if current.count > 1:
             # If the second half was faster than the whole probe, this process read it late.
@@ -498,4 +507,4 @@ class ProbeReceiver:
 
     def discard(self, peer: NodeId) -> None:
         """Discard the incomplete probe from a lost peer."""
-        self._arriving.pop(peer, None)
+        self._incoming_probes.pop(peer, None)

@@ -36,7 +36,7 @@ class LinkTable:
     """The newest cell of each directed link. A join semilattice: merge keeps the greater cell."""
 
     def __init__(self, cells: Iterable[LinkCell] = ()) -> None:
-        self._written: dict[NodeId, dict[NodeId, LinkCell]] = {}
+        self._cells_by_writer: dict[NodeId, dict[NodeId, LinkCell]] = {}
         """The cells, by writer and then by peer."""
 
         self._sorted: tuple[LinkCell, ...] | None = None
@@ -48,39 +48,39 @@ class LinkTable:
         Merging is commutative, associative and idempotent.
         """
         changed: dict[LinkKey, LinkCell] = {}
-        writer, written = None, dict[NodeId, LinkCell]()
+        writer, cells_by_peer = None, dict[NodeId, LinkCell]()
         for cell in cells:
             if cell.writer != writer:  # usually sorted by writer
                 writer = cell.writer
-                written = self._written.setdefault(writer, {})
-            existing = written.get(cell.peer)
+                cells_by_peer = self._cells_by_writer.setdefault(writer, {})
+            existing = cells_by_peer.get(cell.peer)
             if existing is not None and (existing is cell or _rank(cell) <= _rank(existing)):
                 continue
-            written[cell.peer] = changed[cell.writer, cell.peer] = cell
+            cells_by_peer[cell.peer] = changed[cell.writer, cell.peer] = cell
         if changed:
             self._sorted = None
         return tuple(changed[key] for key in sorted(changed))
 
     def get(self, *, writer: NodeId, peer: NodeId) -> LinkCell | None:
         """Return ``writer``'s measurement of the link from ``peer``, or None."""
-        return self._written.get(writer, {}).get(peer)
+        return self._cells_by_writer.get(writer, {}).get(peer)
 
     def cells(self) -> tuple[LinkCell, ...]:
         """Return all cells, sorted by writer and peer."""
         if self._sorted is None:
             self._sorted = tuple(
-                cell for writer in sorted(self._written) for cell in self.written_by(writer)
+                cell for writer in sorted(self._cells_by_writer) for cell in self.written_by(writer)
             )
         return self._sorted
 
     def written_by(self, writer: NodeId) -> tuple[LinkCell, ...]:
         """Return the cells that one node published, sorted by peer."""
-        written = self._written.get(writer, {})
-        return tuple(map(written.__getitem__, sorted(written)))
+        cells_by_peer = self._cells_by_writer.get(writer, {})
+        return tuple(map(cells_by_peer.__getitem__, sorted(cells_by_peer)))
 
     def nodes(self) -> frozenset[NodeId]:
         """Return all nodes at either end of a measured link."""
-        return frozenset(self._written).union(*self._written.values())
+        return frozenset(self._cells_by_writer).union(*self._cells_by_writer.values())
 
     def newer_than(
         self,
@@ -113,10 +113,10 @@ class LinkTable:
 
     def discard(self, nodes: Collection[NodeId]) -> None:
         """Discard all cells of links to or from ``nodes``, which have left the cluster."""
-        for writer, written in list(self._written.items()):
-            kept = {peer: cell for peer, cell in written.items() if peer not in nodes}
+        for writer, cells_by_peer in list(self._cells_by_writer.items()):
+            kept = {peer: cell for peer, cell in cells_by_peer.items() if peer not in nodes}
             if writer in nodes or not kept:
-                del self._written[writer]
+                del self._cells_by_writer[writer]
             else:
-                self._written[writer] = kept
+                self._cells_by_writer[writer] = kept
         self._sorted = None

@@ -18,7 +18,7 @@ from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.faults import NOT_FINITE, Fault
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums
 
 RUNS_MAX: Final = 1024
 """Maximum number of runs of consecutive rounds, which bounds the trail's size."""
@@ -135,16 +135,16 @@ def trail_after(
     if trail is None or not entry.kind.trains:
         return trail
     samples = 0 if entry.outcome is None else entry.outcome.samples
-    first, parts = before.next_round, entry.contributions
+    first, contributions = before.next_round, entry.contributions
     rounds = job.next_round - first if entry.kind is EntryKind.SEGMENT else 1
-    trail = count_rounds(trail, before.spec, first, entry.index, samples, parts, rounds)
+    trail = count_rounds(trail, before.spec, first, entry.index, samples, contributions, rounds)
     if entry.outcome is None or not entry.outcome.skipped:
         return trail
     return _with_skipped_steps(trail, entry.index, first, entry.outcome)
 
 
 def _with_skipped_steps(
-    trail: AuditTrail, index: EntryIndex, round_number: int, outcome: Tally
+    trail: AuditTrail, index: EntryIndex, round_number: int, outcome: MetricSums
 ) -> AuditTrail:
     """Return the trail with the samples of a round's skipped local steps recorded as missing."""
     cause = Fault.parse(outcome.fault.partition("\n")[0] or NOT_FINITE)
@@ -208,12 +208,12 @@ def _add_run(
     """Return the runs with ``new`` added, and any ordering fault with its description."""
     if any(run.first < new.stop and new.first < run.stop for run in runs):
         return runs, FaultKind.DOUBLED, "it was counted before"
-    grown = _with_run(runs, new)
-    if len(grown) > RUNS_MAX:
+    new_runs = _with_run(runs, new)
+    if len(new_runs) > RUNS_MAX:
         return runs, FaultKind.NOT_RECORDED, f"there are {RUNS_MAX} gaps before it"
     if runs and new.first < runs[-1].stop:
-        return grown, FaultKind.OUT_OF_ORDER, f"round {runs[-1].stop} was counted before it"
-    return grown, None, ""
+        return new_runs, FaultKind.OUT_OF_ORDER, f"round {runs[-1].stop} was counted before it"
+    return new_runs, None, ""
 
 
 def _with_run(runs: tuple[AuditRun, ...], new: AuditRun) -> tuple[AuditRun, ...]:
@@ -230,11 +230,11 @@ def _with_run(runs: tuple[AuditRun, ...], new: AuditRun) -> tuple[AuditRun, ...]
     return (*runs[:begin], AuditRun(first, stop, total), *runs[end:])
 
 
-def _coverage_errors(parts: list[Contribution], samples: int, units: int) -> list[str]:
+def _coverage_errors(contributions: list[Contribution], samples: int, units: int) -> list[str]:
     """Describe where the sorted contributions fail to cover ``units`` samples exactly once."""
     problems: list[str] = []
     at = 0
-    for part in parts:
+    for part in contributions:
         stop = part.start + part.units
         problems += _describe_range(at, min(part.start, units), "are missing")
         problems += _describe_range(part.start, min(stop, at), "are doubled")
@@ -251,11 +251,11 @@ def _describe_range(start: int, stop: int, description: str) -> list[str]:
 
 
 def _with_nodes(
-    nodes: tuple[NodeSamples, ...], parts: list[Contribution]
+    nodes: tuple[NodeSamples, ...], contributions: list[Contribution]
 ) -> tuple[NodeSamples, ...]:
     """Return the per-node sample counts with one round's contributions added."""
     samples = {known.node: known.samples for known in nodes}
-    for part in parts:
+    for part in contributions:
         if part.units:
             node = part.member.node
             samples[node] = samples.get(node, 0) + part.units

@@ -146,14 +146,14 @@ def _epochs(trail: AuditTrail, state: JobState) -> Iterator[EpochSamples]:
         # The fault list overflowed, so the counts of later epochs are unknown.
         last = min(last, spec.epoch_of(trail.faults[-1].round + 1) - 1)
     boundary_epochs = sorted({spec.epoch_of(mark) for mark in boundaries} | {last + 1})
-    found: list[EpochSamples] = []
+    epoch_counts: list[EpochSamples] = []
     at = spec.epoch_of(spec.first_round)
     for epoch in boundary_epochs:
         for first, after in ((at, epoch), (epoch, epoch + 1)):
             if first < after and first <= last:
-                found.append(_epoch(trail, state, first, min(after, last + 1)))
+                epoch_counts.append(_epoch(trail, state, first, min(after, last + 1)))
         at = max(at, epoch + 1)
-    yield from _merged(found)
+    yield from _merged(epoch_counts)
 
 
 def _epoch(trail: AuditTrail, state: JobState, first: int, after: int) -> EpochSamples:
@@ -161,20 +161,20 @@ def _epoch(trail: AuditTrail, state: JobState, first: int, after: int) -> EpochS
     spec = state.spec
     begin, end = first * spec.rounds_per_epoch, (first + 1) * spec.rounds_per_epoch
     # Bisect, because in a trail with many gaps nearly all runs are in other epochs.
-    since = bisect_right(trail.runs, begin, key=lambda run: run.stop)
-    until = bisect_left(trail.runs, end, key=lambda run: run.first)
+    first_run = bisect_right(trail.runs, begin, key=lambda run: run.stop)
+    stop_run = bisect_left(trail.runs, end, key=lambda run: run.first)
     samples = sum(
         _samples_of(spec, max(run.first, begin), min(run.stop, end))
-        for run in trail.runs[since:until]
+        for run in trail.runs[first_run:stop_run]
     )
     samples += sum(_sample_correction(spec, f) for f in trail.faults if begin <= f.round < end)
     expected = _samples_of(spec, max(spec.first_round, begin), min(state.next_round, end))
     return EpochSamples(first + 1, after, samples, expected)
 
 
-def _merged(found: Iterable[EpochSamples]) -> Iterator[EpochSamples]:
+def _merged(epoch_counts: Iterable[EpochSamples]) -> Iterator[EpochSamples]:
     before: EpochSamples | None = None
-    for epochs in found:
+    for epochs in epoch_counts:
         if before is not None:
             if (before.samples, before.expected) == (epochs.samples, epochs.expected):
                 before = msgspec.structs.replace(before, last=epochs.last)

@@ -72,7 +72,7 @@ Ancestors = Annotated[tuple[Ancestor, ...], msgspec.Meta(max_length=ANCESTORS_MA
 ExcludedMemberList = Annotated[tuple[Member, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
-class Durable(Record, frozen=True):
+class DurableState(Record, frozen=True):
     """A node's complete on-disk consensus state, always replaced as a whole.
 
     ``config`` is the newest config known to be committed, as of entry ``index``; None for a node
@@ -91,7 +91,7 @@ class Durable(Record, frozen=True):
     ancestors: Ancestors = ()
     excluded: ExcludedMemberList = ()
 
-    def with_committed(self, index: EntryIndex, config: Config) -> "Durable":
+    def with_committed(self, index: EntryIndex, config: Config) -> "DurableState":
         """Return the record after learning that ``config`` is committed as of entry ``index``.
 
         Newer information is never discarded, because a restarted node may for a while follow the
@@ -106,7 +106,7 @@ class Durable(Record, frozen=True):
 
     def with_vote(
         self, index: EntryIndex, config: Config, accepted: AcceptedConfig | None
-    ) -> "Durable":
+    ) -> "DurableState":
         """Return the record to persist before voting on the entry after ``index``.
 
         ``accepted`` is that entry's config change, or None if it has none. It replaces any change
@@ -124,13 +124,13 @@ class Durable(Record, frozen=True):
         index: EntryIndex,
         config: Config,
         ancestors: tuple[Ancestor, ...],
-    ) -> "Durable":
+    ) -> "DurableState":
         """Return the record after switching to a later lineage, which voids all votes."""
         known = {member.node: member for member in self.excluded}
         if ancestors and ancestors[-1].forced and self.config is not None:
             known |= {member.node: member for member in self.config.members}
         excluded = tuple(known[node] for node in sorted(known) if config.find(node) is None)
-        return Durable(
+        return DurableState(
             lineage,
             index,
             config,

@@ -21,7 +21,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.record import Record, digest
-from greedw_p2p.reduction.parts import Contribution, Evaluation, Tally
+from greedw_p2p.reduction.parts import Contribution, Evaluation, MetricSums
 from greedw_p2p.view import ViewDelta
 
 
@@ -88,7 +88,7 @@ class Entry(Record, frozen=True, dict=True):
     previous: EntryIdField
     state: StateDigestField
     result: ContentDigestField
-    outcome: Tally | None
+    outcome: MetricSums | None
     contributions: Annotated[tuple[Contribution, ...], msgspec.Meta(max_length=CONTRIBUTIONS_MAX)]
     config: Config
     leader: NodeIdField
@@ -119,9 +119,9 @@ class Entry(Record, frozen=True, dict=True):
     def is_finite(self) -> bool:
         """Whether all losses and metrics are finite; an entry with NaN would not equal itself."""
         losses = () if self.job is None else (self.job.loss, self.job.held_out_loss)
-        tallies = (self.outcome, *(found.tally for found in self.evaluations))
+        all_metrics = (self.outcome, *(evaluation.metrics for evaluation in self.evaluations))
         return all(math.isfinite(loss) for loss in losses if loss is not None) and all(
-            tally.is_usable for tally in tallies if tally is not None
+            metrics.is_usable for metrics in all_metrics if metrics is not None
         )
 
 

@@ -18,10 +18,10 @@ from greedw_p2p.limits import ENTRIES_KEPT
 from greedw_p2p.log.audit import AuditTrail, trail_after
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, unwitnessed_after
-from greedw_p2p.log.traffic import remaining_work, traffic_after
+from greedw_p2p.log.workload import remaining_work, workload_after
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.mode import RemainingWork
-from greedw_p2p.view import Traffic, View, ViewDelta
+from greedw_p2p.view import View, ViewDelta, Workload
 
 
 def genesis(lineage: LineageId, config: Config) -> Entry:
@@ -51,7 +51,7 @@ class Ledger:
         self.trail = trail
         """The audit trail of ``job``; None if this node does not know it."""
 
-        self.named_state = _named_state(None, entry)
+        self.logged_state_digest = _logged_state_digest(None, entry)
         """The running job's state digest according to the log; None right after a training entry.
         """
 
@@ -60,7 +60,7 @@ class Ledger:
         """The newest entry that changed the job: a round, an evaluation, its start or its end."""
 
         self._next_view_cache: (
-            tuple[Config, ViewDelta, Traffic, RemainingWork | None, View] | None
+            tuple[Config, ViewDelta, Workload, RemainingWork | None, View] | None
         ) = None
         self._job_history: deque[JobRecord] = deque(maxlen=JOB_HISTORY_MAX)
         self._unwitnessed = unwitnessed_after((), None, entry.job)
@@ -111,15 +111,15 @@ class Ledger:
 
     def view_after(self, config: Config, delta: ViewDelta, job: JobState | None) -> View:
         """Return the view that an entry with this config, delta and job would lead to."""
-        traffic, remaining = traffic_after(job), remaining_work(job)
+        workload, remaining = workload_after(job), remaining_work(job)
         if self._next_view_cache is None or self._next_view_cache[:4] != (
             config,
             delta,
-            traffic,
+            workload,
             remaining,
         ):
-            view = next_view(self.view, config, delta, traffic, remaining)
-            self._next_view_cache = (config, delta, traffic, remaining, view)
+            view = next_view(self.view, config, delta, workload, remaining)
+            self._next_view_cache = (config, delta, workload, remaining, view)
         return self._next_view_cache[4]
 
     def commit(self, entry: Entry) -> None:
@@ -129,7 +129,7 @@ class Ledger:
         if not _is_same_job(self.entry, entry):
             self._unwitnessed = ()
         self.trail = trail_after(self.trail, self.entry.job, entry)
-        self.named_state = _named_state(self.named_state, entry)
+        self.logged_state_digest = _logged_state_digest(self.logged_state_digest, entry)
         self.view = self.view_after(entry.config, entry.delta, entry.job)
         self._next_view_cache = None
         self._set_newest(entry)
@@ -141,7 +141,7 @@ class Ledger:
         self._record_job_change(entry)
         self._unwitnessed = unwitnessed_after(self._unwitnessed, self.entry.job, entry.job)
         self.trail = trail
-        self.named_state = _named_state(None, entry)
+        self.logged_state_digest = _logged_state_digest(None, entry)
         self._set_newest(entry)
         self.view = view
         self._next_view_cache = None
@@ -163,7 +163,7 @@ class Ledger:
             self._job_history.append(JobRecord(before, self.trail, self._unwitnessed))
 
 
-def _named_state(before: StateDigest | None, entry: Entry) -> StateDigest | None:
+def _logged_state_digest(before: StateDigest | None, entry: Entry) -> StateDigest | None:
     """Return the digest of the state after an entry, if the log up to it contains the digest.
 
     A proposer that lacks the state omits the digest. Such an entry leaves the state unchanged.

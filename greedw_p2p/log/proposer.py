@@ -32,7 +32,7 @@ class BallotPhase(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Promised:
+class ReceivedPromise:
     """One member's promise, with the ballot and entry that it last accepted, if any."""
 
     ballot: Ballot | None
@@ -46,8 +46,8 @@ class Proposer:
         self._me = me
         self._config = config
         self._leader = leader
-        self._floor: Ballot | None = None
-        self._promises: dict[MemberId, Promised] = {}
+        self._highest_refusal: Ballot | None = None
+        self._promises: dict[MemberId, ReceivedPromise] = {}
         self._acks: set[MemberId] = set()
         self.ballot: Ballot | None = None
         self.phase = BallotPhase.IDLE
@@ -58,8 +58,8 @@ class Proposer:
 
     def on_refusal(self, promised: Ballot) -> None:
         """Record a ballot that an acceptor promised; this node's next ballot must be higher."""
-        if self._floor is None or promised > self._floor:
-            self._floor = promised
+        if self._highest_refusal is None or promised > self._highest_refusal:
+            self._highest_refusal = promised
         if (
             self.ballot is not None
             and promised > self.ballot
@@ -69,7 +69,7 @@ class Proposer:
 
     def can_lead(self) -> bool:
         """Return whether this node owns ballot 0 and has not started or been refused a ballot."""
-        return self._leader == self._me and self.ballot is None and self._floor is None
+        return self._leader == self._me and self.ballot is None and self._highest_refusal is None
 
     def start_leading(self) -> Ballot:
         """Start ballot 0."""
@@ -80,7 +80,7 @@ class Proposer:
 
     def start_higher(self, promised: Ballot | None) -> Ballot:
         """Start the prepare phase of a ballot above all that this node used or knows of."""
-        known = [b.number for b in (self.ballot, self._floor, promised) if b is not None]
+        known = [b.number for b in (self.ballot, self._highest_refusal, promised) if b is not None]
         ballot = Ballot(max([0, *known]) + 1, self._me)
         assert self.ballot is None or ballot > self.ballot, "a ballot is never started twice"
         self.ballot = ballot
@@ -91,7 +91,7 @@ class Proposer:
         self._acks = set()
         return ballot
 
-    def on_promise(self, sender: MemberId, ballot: Ballot, promised: Promised) -> bool:
+    def on_promise(self, sender: MemberId, ballot: Ballot, promise: ReceivedPromise) -> bool:
         """Count a promise and return True if it completes the quorum.
 
         ``value`` is then the entry that must be proposed, or None if the ballot may proceed with
@@ -101,7 +101,7 @@ class Proposer:
             return False
         if sender not in self._config:
             return False
-        self._promises[sender] = promised
+        self._promises[sender] = promise
         if not self._config.is_quorum(self._promises):
             return False
         self.phase = BallotPhase.OPEN

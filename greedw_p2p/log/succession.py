@@ -43,9 +43,9 @@ from greedw_p2p.ids import (
 from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import AcceptedSuccession, Durable, Succession
+from greedw_p2p.log.durable import AcceptedSuccession, DurableState, Succession
 from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.log.traffic import traffic_after
+from greedw_p2p.log.workload import workload_after
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.view import ViewDelta
 
@@ -53,14 +53,14 @@ Incarnations = Mapping[NodeId, Incarnation]
 """The newest incarnation in which each node has responded."""
 
 
-def with_promise(durable: Durable, ballot: Ballot) -> Durable | None:
+def with_promise(durable: DurableState, ballot: Ballot) -> DurableState | None:
     """Return the record with ``ballot`` promised; None if a higher ballot was promised."""
     if durable.promised is not None and ballot < durable.promised:
         return None
     return msgspec.structs.replace(durable, promised=ballot)
 
 
-def with_accepted(durable: Durable, ballot: Ballot, value: Succession) -> Durable | None:
+def with_accepted(durable: DurableState, ballot: Ballot, value: Succession) -> DurableState | None:
     """Return the record with the successor accepted, or None if it must be refused.
 
     It is refused if a higher ballot was promised or if it succeeds a different lineage.
@@ -75,7 +75,7 @@ def with_accepted(durable: Durable, ballot: Ballot, value: Succession) -> Durabl
     return msgspec.structs.replace(record, succession=AcceptedSuccession(ballot, value))
 
 
-def required_configs(records: Iterable[Durable]) -> tuple[Config, ...]:
+def required_configs(records: Iterable[DurableState]) -> tuple[Config, ...]:
     """Return the configs that need a proven-dead quorum; empty if no config is known."""
     known = tuple(records)
     committed = [(r.index, r.config) for r in known if r.config is not None]
@@ -105,7 +105,7 @@ class SuccessorPromise:
     """A recovery promise: the node's incarnation, durable votes and offered state."""
 
     member: Member
-    durable: Durable
+    durable: DurableState
     base: Checkpoint | None
 
 
@@ -221,11 +221,11 @@ class SuccessionBallot:
         holder, base = self.best_base()
         config = self._members(holder)
         entry = self._genesis(config, base)
-        traffic = traffic_after(entry.job)
+        workload = workload_after(entry.job)
         view = (
             genesis_view(config)
             if base is None
-            else next_view(base.view, config, entry.delta, traffic)
+            else next_view(base.view, config, entry.delta, workload)
         )
         state = NO_STATE if base is None else base.state
         trail = None if base is None else base.trail

@@ -32,7 +32,7 @@ class Peer:
 
     member: Member
     connected: bool = False
-    since_us: int = 0
+    connected_at_us: int = 0
     last_activity_us: int | None = None
     disconnect_reason: str = ""
     heartbeat: Heartbeat | None = None
@@ -90,7 +90,7 @@ class Peers:
         self.detector.watch(member.id, now_us)
         known.member = member
         known.connected = True
-        known.since_us = known.last_activity_us = now_us
+        known.connected_at_us = known.last_activity_us = now_us
         known.leave_heartbeat = None
         known.is_in_other_lineage = False
         known.disconnect_reason = ""
@@ -291,7 +291,7 @@ class Peers:
             known = self._quorum_cache = config, is_quorum
         return known[1]
 
-    def is_gone(self, member: MemberId, config: Config) -> bool:
+    def is_unreachable_from_quorum(self, member: MemberId, config: Config) -> bool:
         """Return whether a member is unreachable from a quorum that includes this node."""
         # If other nodes reach the member, only a link is down.
         if self.is_reachable(member) or self.reachable_via(member):

@@ -34,7 +34,7 @@ others are computed."""
 SAMPLES_MAX: Final = 512
 """Maximum batch size of one pass, which needs 2.5 MB of scratch memory."""
 
-_ROWS: Final = 6
+_TILE_ROWS: Final = 6
 """Rows are divided among threads in multiples of this tile size."""
 
 _ALL: Final = slice(None)
@@ -124,7 +124,9 @@ class Mnist2NN(Classifier[Floats]):
         for bucket in range(_W2_BUCKET, len(BUCKETS)):
             needs(bucket)
         layer_inputs = LayerInputs(inputs)
-        parts = split_range(samples, useful_threads(self._thread_pool, samples * PARAMETERS), _ROWS)
+        parts = split_range(
+            samples, useful_threads(self._thread_pool, samples * PARAMETERS), _TILE_ROWS
+        )
 
         def forward_rows(_thread_index: int, number: int) -> None:
             rows = parts[number]
@@ -151,7 +153,7 @@ class Mnist2NN(Classifier[Floats]):
         relu_backward(gradient, self._hidden2[:samples], grads.b2)
         self._input_gradient.set_gradient(gradient)
         parts = split_range(
-            HIDDEN, useful_threads(self._thread_pool, 2 * samples * params.w2.size), _ROWS
+            HIDDEN, useful_threads(self._thread_pool, 2 * samples * params.w2.size), _TILE_ROWS
         )
 
         def write_w2(_thread_index: int, number: int) -> None:
@@ -177,7 +179,7 @@ class Mnist2NN(Classifier[Floats]):
             useful_threads(self._thread_pool, len(inputs) * sums.size),
             LayerInputs(inputs),
         )
-        parts = split_range(W1_BLOCK_ROWS, -(-threads // _W1_BLOCKS), _ROWS)
+        parts = split_range(W1_BLOCK_ROWS, -(-threads // _W1_BLOCKS), _TILE_ROWS)
 
         def write(_thread_index: int, number: int) -> None:
             block, part = divmod(number, len(parts))

@@ -34,7 +34,12 @@ from greedw_p2p.kernels.image_layer import convolve, convolve_pooled, write_grad
 from greedw_p2p.kernels.pooling import add_bias_gradient
 from greedw_p2p.kernels.relu import add_bias_relu, relu_backward
 from greedw_p2p.kernels.summation import sum_slots
-from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, PRODUCTS_MIN, split_guided, split_range
+from greedw_p2p.kernels.thread_pool import (
+    MULTIPLY_ADDS_MIN,
+    PROCESS_DEFAULTS,
+    split_guided,
+    split_range,
+)
 from greedw_p2p.kernels.transposition import transpose
 from greedw_p2p.models.classifier import Classifier
 from greedw_p2p.models.dense import InputGradient, LayerInputs
@@ -109,10 +114,10 @@ SAMPLES_MAX: Final = 512
 """Maximum batch size of one pass; each sample needs 0.1 MB of scratch memory. A larger share is
 accumulated over several passes, and gradients are sent only during the last one."""
 
-_GROUP: Final = 4
+_GROUP_IMAGES: Final = 4
 """Number of images that pass through a convolution and its pooling together (400 KB)."""
 
-_COLUMNS: Final = 32
+_TILE_COLUMNS: Final = 32
 """Columns of W3 are divided among threads in multiples of this tile size, which is two or four SIMD
 vectors."""
 
@@ -162,9 +167,9 @@ class _Scratch:
 
     def __init__(self) -> None:
         # Activations before pooling; also used for their gradient.
-        self.values1 = aligned_floats(_GROUP, SIDE, SIDE, CHANNELS1)
-        self.values2 = aligned_floats(_GROUP, _SIDE1, _SIDE1, CHANNELS2)
-        self.pooled1_gradient = _padded_images(_GROUP, _SIDE1, CHANNELS1)
+        self.values1 = aligned_floats(_GROUP_IMAGES, SIDE, SIDE, CHANNELS1)
+        self.values2 = aligned_floats(_GROUP_IMAGES, _SIDE1, _SIDE1, CHANNELS2)
+        self.pooled1_gradient = _padded_images(_GROUP_IMAGES, _SIDE1, CHANNELS1)
         self.lists = SparseLists.allocate(_SIDE1 * _SIDE1, CHANNELS2)
 
 
@@ -254,7 +259,9 @@ class MnistCnn(Classifier[Floats]):
         samples, threads = len(hidden), self._thread_pool.threads
         by_samples = samples >= _SAMPLES_MIN * threads
         parts = (
-            split_range(samples, threads) if by_samples else split_range(HIDDEN, threads, _COLUMNS)
+            split_range(samples, threads)
+            if by_samples
+            else split_range(HIDDEN, threads, _TILE_COLUMNS)
         )
 
         def forward_part(_thread_index: int, number: int) -> None:
@@ -274,7 +281,7 @@ class MnistCnn(Classifier[Floats]):
         products = samples * _W3_BLOCK_ELEMENTS
         size = _W3_BLOCKS
         if needs is not no_wait:
-            size = -(-(self._thread_pool.threads - 1) * PRODUCTS_MIN // products) or 1
+            size = -(-(self._thread_pool.threads - 1) * MULTIPLY_ADDS_MIN // products) or 1
         firsts = range(0, _W3_BLOCKS, size)
         return [range(first, min(first + size, _W3_BLOCKS)) for first in firsts]
 
@@ -398,7 +405,7 @@ class MnistCnn(Classifier[Floats]):
 @cache
 def _groups(samples: int, threads: int) -> tuple[slice, ...]:
     """Split a batch into groups of images."""
-    return tuple(split_guided(samples, threads, _GROUP))
+    return tuple(split_guided(samples, threads, _GROUP_IMAGES))
 
 
 @cache
@@ -407,8 +414,8 @@ def _w3_runs(blocks: range, threads: int) -> tuple[tuple[slice, int | None], ...
     runs: list[tuple[slice, int | None]] = []
     for block in blocks:
         start, stop = _W3_ROWS[block].start, _W3_ROWS[block].stop
-        left = (blocks.stop - block) * W3_BLOCK_ROWS
-        length = split_guided(left, threads, W3_BLOCK_ROWS, _ROWS_MIN)[0].stop
+        remaining_rows = (blocks.stop - block) * W3_BLOCK_ROWS
+        length = split_guided(remaining_rows, threads, W3_BLOCK_ROWS, _ROWS_MIN)[0].stop
         for part in split_range(W3_BLOCK_ROWS, W3_BLOCK_ROWS // length):
             rows = slice(start + part.start, start + part.stop)
             runs.append((rows, _W3_FIRST_BUCKET + block if rows.stop == stop else None))

@@ -17,7 +17,7 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import AcceptedConfig, Durable
+from greedw_p2p.log.durable import AcceptedConfig, DurableState
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.peers import Peers
 from greedw_p2p.membership.roster import Roster
@@ -42,7 +42,7 @@ class Boot:
 
     cluster: ClusterId
     cluster_name: str
-    durable: Durable
+    durable: DurableState
     contacts: tuple[Member, ...]
     checkpoint: Checkpoint | None = None
     follows_upgrade: bool = False
@@ -66,7 +66,7 @@ class Context:
     links: LinkTable
     lineage: LineageId
     ledger: Ledger | None
-    durable: Durable
+    durable: DurableState
     now_us: int
     leaving: bool = False
     follows_upgrade: bool = False
@@ -261,7 +261,7 @@ class Context:
         leader, ledger = self.leader, self.ledger
         if leader is None or ledger is None or ledger.running_job is None:
             return ()
-        if not self.peers.is_gone(leader, ledger.config):
+        if not self.peers.is_unreachable_from_quorum(leader, ledger.config):
             return ()
         return tuple(member for member in ledger.config.ids if self.peers.is_reachable(member))
 
@@ -322,13 +322,13 @@ class Context:
         """Persist the config that votes on the entry after ``index``, and the accepted change."""
         self._write_if_changed(self.durable.with_vote(index, config, accepted))
 
-    def _write_if_changed(self, new: Durable) -> None:
+    def _write_if_changed(self, new: DurableState) -> None:
         old = self.durable
         if (new.config, new.accepted) != (old.config, old.accepted):
             # The index of an unchanged config need not be written, so normal rounds need no fsync.
             self.write(new)
 
-    def write(self, durable: Durable) -> None:
+    def write(self, durable: DurableState) -> None:
         """Replace the durable record; the runtime syncs it before the next effect."""
         self.durable = durable
         self.out.emit(Persist(durable))

@@ -27,7 +27,7 @@ from greedw_p2p.node.consensus.message_filter import InstanceMessage, MessageFil
 from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Boot, Context
 from greedw_p2p.node.effects import Effect, Severity
-from greedw_p2p.node.events import DataComing, DataMissing, DataNotFetched, DataSettled
+from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataSettled
 from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.outbox import Outbox
 from greedw_p2p.node.peers.connections import PeerConnections
@@ -104,7 +104,7 @@ class Node:
 
         self._checkpointing = CheckpointScheduler(self._context)
         self._voting = Voting(
-            self._context, self._committed, self._checkpointing.job_ended, self._on_other_state
+            self._context, self._committed, self._checkpointing.job_ended, self._on_state_mismatch
         )
         self._message_filter = MessageFilter(self._context, self._voting, self._on_instance_message)
         self.evictions = Evictions(self._context)
@@ -121,23 +121,25 @@ class Node:
             self._admissions,
         )
         self._changes = ChangeReporter(self._context)
-        self._probing = PeerProber(self._context, self._log_peer_loss, self._voting.abort_attempt)
-        self._measuring = LinkMonitor(self._context)
+        self._prober = PeerProber(self._context, self._log_peer_loss, self._voting.abort_attempt)
+        self._link_monitor = LinkMonitor(self._context)
         self.versions = VersionTracker(self._context)
-        self._contacts = PeerConnections(self._context, self._measuring)
+        self._connections = PeerConnections(self._context, self._link_monitor)
         self._replicas = ReplicaChecker(
-            self._context, self._voting, self._drop_out_of_job, self._contacts.send_heartbeats
+            self._context, self._voting, self._drop_out_of_job, self._connections.send_heartbeats
         )
         self._health = HealthMonitor(self._context, self._voting, self._submission, self._replicas)
         self._recovery = Recovery(
             self._context,
             self._voting,
             discard_buffered=self._message_filter.discard_buffered,
-            announce=self._contacts.send_heartbeats,
+            announce=self._connections.send_heartbeats,
         )
-        self._last_state = FinalStateTransfer(self._context, self._checkpointing)
-        greet = self._contacts.send_heartbeat
-        self._catching_up = StateCatchUp(self._context, self._voting, self._last_state, greet)
+        self._final_state = FinalStateTransfer(self._context, self._checkpointing)
+        send_heartbeat = self._connections.send_heartbeat
+        self._catch_up = StateCatchUp(
+            self._context, self._voting, self._final_state, send_heartbeat
+        )
         self._departure = Departure(self._context, self._checkpointing.waits_for_state)
         if ledger is not None:
             # A founder commits entries alone, so later incarnations must know that it existed.
@@ -186,7 +188,7 @@ class Node:
 
     def save_status(self, job: JobId) -> SaveStatus:
         """Return the progress of a job's last checkpoint on this node."""
-        return self._last_state.save_status(job)
+        return self._final_state.save_status(job)
 
     def survey(self, now_us: int) -> ClusterSnapshot:
         """Return a snapshot of the network and the plan for analysis.
@@ -200,7 +202,7 @@ class Node:
     def has_rough_links(self, now_us: int) -> bool:
         """Return whether an outgoing link's bandwidth estimate is still provisional."""
         self._context.now_us = max(now_us, self._context.now_us)
-        return self._measuring.has_provisional_links()
+        return self._link_monitor.has_provisional_links()
 
     def standstill(self, now_us: int) -> str:
         """Return why this node cannot start a job, or "" if it can."""
@@ -228,7 +230,7 @@ class Node:
         while True:
             while (message := self._context.out.pop_loopback()) is not None:
                 self._on_message(self._context.id, message)
-            self._catching_up.advance()
+            self._catch_up.advance()
             if (waiting := self._takeover.pop_deferred()) is not None:
                 self._prepare(*waiting)
             self._recovery.advance()
@@ -244,7 +246,7 @@ class Node:
             case events.Ticked(lag_us, progress, active_peers, allowed_percent, free_mib):
                 self._context.free_mib = free_mib
                 self._context.progress, self._context.allowed_percent = progress, allowed_percent
-                self._probing.tick(lag_us, active_peers)
+                self._prober.tick(lag_us, active_peers)
                 self._tick()
             case events.Woken():
                 pass  # ``_settle`` checks the deadlines, as after every event
@@ -253,7 +255,7 @@ class Node:
             case events.PeerDisconnected(peer, reason):
                 self._disconnected(peer, reason)
             case events.DialFailed(node):
-                self._contacts.dial_failed(node)
+                self._connections.dial_failed(node)
             case events.VersionDiffers():
                 self.versions.record_mismatch(event)
             case events.AttemptFinished():
@@ -264,12 +266,12 @@ class Node:
             case events.AttemptBroken():
                 self._voting.on_broken(event)
             case events.TrafficSeen():
-                self._measuring.record_traffic(event)
-                self._contacts.publish_measurements()
+                self._link_monitor.record_traffic(event)
+                self._connections.publish_measurements()
             case events.RoundTripsSeen():
-                self._measuring.record_kernel_rtts(event)
+                self._link_monitor.record_kernel_rtts(event)
             case events.DeliveryRateSeen():
-                self._measuring.record_delivery_rate(event)
+                self._link_monitor.record_delivery_rate(event)
             case events.ResultNotFetched():
                 self._voting.on_not_fetched(event)
             case events.CheckpointEnded():
@@ -304,7 +306,7 @@ class Node:
                 self._departure.begin(request)
                 self._checkpointing.leaving()
                 # Announce the leave first, so that peers can distinguish it from a failure.
-                self._contacts.send_heartbeats()
+                self._connections.send_heartbeats()
                 self._departure.tick()
 
     def _on_worker_event(self, event: WorkerEvent) -> None:
@@ -317,36 +319,36 @@ class Node:
             case events.JobLoaded():
                 self._voting.on_loaded(event)
                 self._submission.loaded(event)
-                self._catching_up.loaded(event)
+                self._catch_up.loaded(event)
             case events.JobRefused():
                 self._submission.refused(event)
                 self._voting.on_worker_failed(event.job)
             case events.JobMayLoad(job):
                 self._submission.lost_workers.retry_load(job)
-            case DataMissing() | DataComing() | DataNotFetched() | DataSettled():
+            case DataMissing() | DataProgress() | DataNotFetched() | DataSettled():
                 self._submission.data.handle(event)
                 return
             case events.StateInstalled():
-                self._catching_up.installed(event)
+                self._catch_up.installed(event)
             case events.StateNotInstalled():
-                self._catching_up.not_installed(event)
+                self._catch_up.not_installed(event)
             case events.WorkerLost():
                 self._voting.on_worker_lost(event)
             case events.WorkerFailed():
                 self._submission.worker_failed(event)
                 self._voting.on_worker_failed(event.job)
         # This node's capabilities have changed, and peers select participants by them.
-        self._contacts.send_heartbeats()
+        self._connections.send_heartbeats()
 
     def _tick(self) -> None:
-        self._contacts.tick()
+        self._connections.tick()
         self.versions.tick()
         if self._is_network_idle and not self._context.is_in_active_set:
-            self._measuring.probe(quiet=True)
+            self._link_monitor.probe(quiet=True)
         self._submission.tick(is_leader=self._leading.is_leader)
         self._voting.tick()
         self._replicas.tick()
-        self._catching_up.tick()
+        self._catch_up.tick()
         self._recovery.tick()
         self.evictions.tick()
         self._leading.tick()
@@ -364,7 +366,7 @@ class Node:
         context = self._context
         if not context.peers.record_connect(member, context.now_us):
             return
-        self._contacts.connected(member)
+        self._connections.connected(member)
         self._leading.resend_to(member.id)
         context.out.log(
             Severity.INFO,
@@ -377,7 +379,7 @@ class Node:
         known = self._context.peers.get(peer)
         if known is not None and self._context.peers.record_disconnect(peer, reason):
             self._message_filter.discard_buffered(peer)
-            self._contacts.disconnected(peer)
+            self._connections.disconnected(peer)
             if known.leave_heartbeat is not None:
                 name = self._context.name_of(peer.node)
                 self._context.roster.declare(known.member, Liveness.LEFT)
@@ -407,28 +409,28 @@ class Node:
         if lineage == context.lineage:
             self._on_message(sender, message)
         elif isinstance(message, m.Ping | m.Pong):
-            self._probing.on_message(sender, message)  # liveness is independent of the lineage
+            self._prober.on_message(sender, message)  # liveness is independent of the lineage
         else:
             self._recovery.on_other_lineage(sender, lineage, message)
 
     def _on_message(self, sender: MemberId, message: m.ControlMessage) -> None:
         peers, now_us = self._context.peers, self._context.now_us
         heartbeat = message if isinstance(message, m.Heartbeat) else None
-        self._probing.record_message(
+        self._prober.record_message(
             sender, has_recovered=peers.record_message(sender, heartbeat, now_us)
         )
         match message:
             case m.Start() | m.Accept() | m.Ack() | m.Commit():  # most frequent, so matched first
                 self._message_filter.on_message(sender, message)
             case m.Heartbeat():
-                self._contacts.on_heartbeat(sender, message)
+                self._connections.on_heartbeat(sender, message)
                 self._leading.on_heartbeat(sender, message)
                 self._replicas.on_heartbeat(sender, message)
             case m.Gossip():
-                self._contacts.on_gossip(sender, message)
-                self._probing.on_gossip_updates(message.updates)
+                self._connections.on_gossip(sender, message)
+                self._prober.on_gossip_updates(message.updates)
             case m.ProbeChunk():
-                self._measuring.on_probe(sender, message)
+                self._link_monitor.on_probe(sender, message)
             case (
                 m.ProbeTiming()
                 | m.ProbeResult()
@@ -436,8 +438,8 @@ class Node:
                 | m.FlowLimited()
                 | m.FlowAttributed()
             ):
-                self._measuring.on_message(sender, message, quiet=self._is_network_idle)
-                self._contacts.publish_measurements()
+                self._link_monitor.on_message(sender, message, quiet=self._is_network_idle)
+                self._connections.publish_measurements()
             case m.CatchUp():
                 self._message_filter.on_catch_up(sender, message)
             case m.Entries():
@@ -445,11 +447,11 @@ class Node:
             case m.NewLineage():
                 pass
             case m.GetSnapshot():
-                self._catching_up.on_get_snapshot(sender)
+                self._catch_up.on_get_snapshot(sender)
             case m.Snapshot():
-                self._catching_up.on_snapshot(sender, message)
+                self._catch_up.on_snapshot(sender, message)
             case m.Ping() | m.Pong() | m.IndirectPing() | m.IndirectPong():
-                self._probing.on_message(sender, message)
+                self._prober.on_message(sender, message)
             case (
                 m.RecoveryPrepare()
                 | m.RecoveryPromise()
@@ -509,9 +511,9 @@ class Node:
         self._departure.committed(entry)
         self._message_filter.replay()
         if entry.kind.trains and self._is_network_idle:
-            self._measuring.probe(quiet=False)
+            self._link_monitor.probe(quiet=False)
 
-    def _on_other_state(self, entry: Entry) -> None:
+    def _on_state_mismatch(self, entry: Entry) -> None:
         self._replicas.discard_state(entry.state)
 
     def _drop_out_of_job(self, job: JobId, reason: str) -> None:

@@ -23,7 +23,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.reduction.parts import UnitRun
@@ -67,7 +67,7 @@ class GiveUpOn(msgspec.Struct, frozen=True):
 class Persist(msgspec.Struct, frozen=True):
     """Write the durable part of the node's state and sync it, before the next effect."""
 
-    durable: Durable
+    durable: DurableState
 
 
 class LoadJob(msgspec.Struct, frozen=True):

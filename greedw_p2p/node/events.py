@@ -20,7 +20,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.flows import Window
-from greedw_p2p.reduction.parts import Contribution, Evaluation, Tally
+from greedw_p2p.reduction.parts import Contribution, Evaluation, MetricSums
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import ControlMessage
 
@@ -100,7 +100,7 @@ class AttemptFinished(msgspec.Struct, frozen=True):
     index: EntryIndex
     ballot: Ballot
     digest: ContentDigest
-    outcome: Tally
+    outcome: MetricSums
     contributions: tuple[Contribution, ...] = ()
     reports: tuple[RoundReport, ...] = ()
     links: tuple[LinkCell, ...] = ()
@@ -211,11 +211,11 @@ class DataMissing(msgspec.Struct, frozen=True):
     reason: str
 
 
-class DataComing(msgspec.Struct, frozen=True):
-    """Download progress of a job's missing data: ``came`` of ``nbytes`` bytes have arrived."""
+class DataProgress(msgspec.Struct, frozen=True):
+    """Download progress of a job's data: ``received_bytes`` of ``nbytes`` have arrived."""
 
     job: JobId
-    came: int
+    received_bytes: int
     nbytes: int
 
 
@@ -234,7 +234,7 @@ class DataSettled(msgspec.Struct, frozen=True):
     job: JobId
 
 
-DataEvent = DataMissing | DataComing | DataNotFetched | DataSettled
+DataEvent = DataMissing | DataProgress | DataNotFetched | DataSettled
 
 
 class WorkerFailed(msgspec.Struct, frozen=True):

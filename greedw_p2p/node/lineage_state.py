@@ -5,7 +5,7 @@ from greedw_p2p.ids import NO_STATE
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.links.scale import latency_us
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 from greedw_p2p.log.succession import Incarnations
 from greedw_p2p.membership.peers import Peer
 from greedw_p2p.node.context import Context
@@ -38,7 +38,7 @@ def newest_state(context: Context) -> Checkpoint | None:
     return memory if is_older else disk
 
 
-def known_record(context: Context) -> Durable:
+def known_record(context: Context) -> DurableState:
     """Return the durable record, updated with the configs of the checkpoint and the ledger."""
     record = context.durable
     disk, ledger = context.boot.checkpoint, context.ledger

@@ -84,7 +84,7 @@ class OpenEntry:
     cannot_vote_on_round: bool = False
     """Whether a round was proposed that this node cannot vote on, as it lacks the prior state."""
 
-    refused: tuple[int, Ballot] | None = None
+    state_refusal: tuple[int, Ballot] | None = None
     """Time of the first refusal of a proposal with a different state, and the highest refused
     ballot."""
 
@@ -114,7 +114,7 @@ class OpenEntry:
     )
     """Digests of states computed from accepted entries; None while the worker computes."""
 
-    applied: ContentDigest | None = None
+    speculated_result: ContentDigest | None = None
     """The result most recently applied speculatively."""
 
     @classmethod
@@ -134,8 +134,8 @@ class OpenEntry:
 
     def record_refusal(self, ballot: Ballot, now_us: int) -> None:
         """Record the refusal of a proposal that starts from a different state than this node's."""
-        since_us, newest = self.refused or (now_us, ballot)
-        self.refused = since_us, max(newest, ballot)
+        since_us, newest = self.state_refusal or (now_us, ballot)
+        self.state_refusal = since_us, max(newest, ballot)
 
     def should_drop_state(self, now_us: int, after_us: int) -> bool:
         """Return whether refusals have lasted ``after_us`` and no accepted value binds this node.
@@ -143,18 +143,18 @@ class OpenEntry:
         A value accepted below the highest refused ballot cannot have been chosen, because that
         ballot would have proposed it again.
         """
-        if self.refused is None or now_us - self.refused[0] < after_us:
+        if self.state_refusal is None or now_us - self.state_refusal[0] < after_us:
             return False
         accepted = self.acceptor.accepted_ballot
-        return accepted is None or accepted < self.refused[1]
+        return accepted is None or accepted < self.state_refusal[1]
 
     def speculate(self, value: Entry) -> None:
         """Record that ``value`` is applied speculatively, replacing any earlier speculation."""
-        if self.applied is not None and self.applied != value.result:
+        if self.speculated_result is not None and self.speculated_result != value.result:
             # Only the result from which the second state copy was computed is safe from being
             # overwritten.
-            self.held_results.discard(self.applied)
-        self.applied = value.result
+            self.held_results.discard(self.speculated_result)
+        self.speculated_result = value.result
         self.speculated = {value.id(): None}
 
     def discard_unaccepted_results(self) -> None:

@@ -133,7 +133,7 @@ def adam_factors(settings: OptimizerSettings, step: Step, scale: np.float32) -> 
         beta2=np.float32(settings.beta2),
         one_minus_beta2=np.float32(1 - settings.beta2),
         rate=np.float32(step.learning_rate / first_correction),
-        root_correction=np.float32(math.sqrt(second_correction)),
+        sqrt_bias_correction2=np.float32(math.sqrt(second_correction)),
         epsilon=np.float32(settings.epsilon),
     )
 

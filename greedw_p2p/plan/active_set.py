@@ -23,7 +23,7 @@ from greedw_p2p.plan.shares.allocation import (
 from greedw_p2p.plan.stripe_selection import predict, select_for_network
 from greedw_p2p.plan.trees.stripes import even_stripes
 from greedw_p2p.plan.trees.tree import build_tree
-from greedw_p2p.view import ActiveMembers, Speed, Stripe, Traffic, View
+from greedw_p2p.view import ActiveMembers, Speed, Stripe, View, Workload
 
 GAP_PERCENT: Final = 25
 """Members whose link costs or latencies are within this percentage go on standby together."""
@@ -42,7 +42,7 @@ class Links:
     """
 
     cells: tuple[LinkCell, ...]
-    since: tuple[EntryIndex, ...]
+    updated_at: tuple[EntryIndex, ...]
     cache: dict[str, object]
     are_new: bool = False
 
@@ -58,12 +58,14 @@ class Links:
 
     def among(self, nodes: tuple[NodeId, ...]) -> Network:
         """Return the network of an active set."""
-        return self.cached("active set", nodes, lambda: Network.of(nodes, self.cells, self.since))
+        return self.cached(
+            "active set", nodes, lambda: Network.of(nodes, self.cells, self.updated_at)
+        )
 
 
 def links_of(view: View) -> Links:
     """Return the links of a view, with the view's cache."""
-    return Links(view.links, view.since, view.derived)
+    return Links(view.links, view.link_updated_at, view.derived)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,61 +78,65 @@ class ActiveSet:
 
     @classmethod
     def with_stripes(
-        cls, stripes: tuple[Stripe, ...], network: Network, traffic: Traffic
+        cls, stripes: tuple[Stripe, ...], network: Network, workload: Workload
     ) -> "ActiveSet":
         """Return the active set of a network that reduces along the given stripes."""
-        return cls(network, stripes, predict(stripes, network, traffic) if len(network) > 1 else 0)
+        return cls(network, stripes, predict(stripes, network, workload) if len(network) > 1 else 0)
 
     @classmethod
-    def from_record(cls, record: ActiveMembers, links: Links, traffic: Traffic) -> "ActiveSet":
+    def from_record(cls, record: ActiveMembers, links: Links, workload: Workload) -> "ActiveSet":
         """Return the active set that a view records, with its stripes revised if links changed."""
         network, stripes = links.among(record.nodes), record.stripes
         if links.are_new:
-            stripes = select_for_network(network, traffic, stripes, record.root)
-        return cls.with_stripes(stripes, network, traffic)
+            stripes = select_for_network(network, workload, stripes, record.root)
+        return cls.with_stripes(stripes, network, workload)
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
         """The members, sorted."""
         return self.network.nodes
 
-    def planned_ns(self, speeds: Sequence[Speed], traffic: Traffic) -> int:
+    def planned_ns(self, speeds: Sequence[Speed], workload: Workload) -> int:
         """Return the predicted round time if computation and all-reduce do not overlap."""
-        timings = timings_of(self.nodes, per_micro_batch(tuple(speeds), traffic.micro_batch_size))
-        micro_batches = count_micro_batches(traffic.units, traffic.micro_batch_size)
+        timings = timings_of(self.nodes, per_micro_batch(tuple(speeds), workload.micro_batch_size))
+        micro_batches = count_micro_batches(workload.units, workload.micro_batch_size)
         return (
-            makespan_ns(timings, split(timings, micro_batches, traffic.max_share_percent))
+            makespan_ns(timings, split(timings, micro_batches, workload.max_share_percent))
             + self.all_reduce_ns
         )
 
-    def round_ns(self, speeds: Sequence[Speed], traffic: Traffic, surplus_ns: int | None) -> int:
+    def round_ns(
+        self, speeds: Sequence[Speed], workload: Workload, prediction_error_ns: int | None
+    ) -> int:
         """Return the planned time plus the measured prediction error.
 
         A negative error means that computation and all-reduce overlap, so it is limited to the
         all-reduce time.
         """
-        return self.planned_ns(speeds, traffic) + max(surplus_ns or 0, -self.all_reduce_ns)
-
-    def with_best_stripes(self, traffic: Traffic) -> "ActiveSet":
-        """Return the same members with the result of a full search for stripes."""
-        return self.with_stripes(
-            select_for_network(self.network, traffic, ()), self.network, traffic
+        return self.planned_ns(speeds, workload) + max(
+            prediction_error_ns or 0, -self.all_reduce_ns
         )
 
-    def subsets(self, links: Links, traffic: Traffic) -> tuple["ActiveSet", ...]:
+    def with_best_stripes(self, workload: Workload) -> "ActiveSet":
+        """Return the same members with the result of a full search for stripes."""
+        return self.with_stripes(
+            select_for_network(self.network, workload, ()), self.network, workload
+        )
+
+    def subsets(self, links: Links, workload: Workload) -> tuple["ActiveSet", ...]:
         """Return proper subsets of the members that may be faster, each estimated with one tree."""
 
         def derive() -> tuple[ActiveSet, ...]:
-            found: list[ActiveSet] = []
+            subsets: list[ActiveSet] = []
             candidates = list(dict.fromkeys(_candidate_ranks(self.network)))
             for ranks in candidates[: SEARCH_WORK_MAX // len(self.nodes) ** 2]:
                 nodes = tuple(self.nodes[rank] for rank in ranks)
-                network = Network.of(nodes, links.cells, links.since)
+                network = Network.of(nodes, links.cells, links.updated_at)
                 tree = build_tree(network)
-                found.append(self.with_stripes(even_stripes([(tree, tree)]), network, traffic))
-            return tuple(found)
+                subsets.append(self.with_stripes(even_stripes([(tree, tree)]), network, workload))
+            return tuple(subsets)
 
-        return links.cached("subsets", traffic, derive)
+        return links.cached("subsets", workload, derive)
 
 
 def is_quorum(config: Config, nodes: Sequence[NodeId]) -> bool:
@@ -147,12 +153,12 @@ def active_view(view: View) -> View:
     active_nodes = frozenset(active_set.nodes)
     links = [
         (cell, entry)
-        for cell, entry in zip(view.links, view.since, strict=True)
+        for cell, entry in zip(view.links, view.link_updated_at, strict=True)
         if cell.writer in active_nodes and cell.peer in active_nodes
     ]
-    speeds, basis, next_basis = (
+    speeds, share_speeds, next_share_speeds = (
         tuple(speed for speed in known if speed.node in active_nodes)
-        for known in (view.speeds, view.basis, view.next_basis)
+        for known in (view.speeds, view.share_speeds, view.next_share_speeds)
     )
     return View(
         view.entry,
@@ -160,12 +166,12 @@ def active_view(view: View) -> View:
         tuple(cell for cell, _ in links),
         tuple(entry for _, entry in links),
         speeds,
-        basis,
-        next_basis,
-        view.traffic,
+        share_speeds,
+        next_share_speeds,
+        view.workload,
         active_set.stripes,
         view.solo_trainer,
-        view.surplus_ns,
+        view.prediction_error_ns,
     )
 
 

@@ -20,7 +20,7 @@ from greedw_p2p.plan.shares.allocation import (
 )
 from greedw_p2p.plan.shares.speeds import fold_speeds
 from greedw_p2p.plan.stripe_selection import select_for_network, select_stripes
-from greedw_p2p.view import RoundReport, Speed, Traffic, View, ViewDelta
+from greedw_p2p.view import RoundReport, Speed, View, ViewDelta, Workload
 
 REBALANCE_GAIN_PERCENT: Final = 3
 """Minimum reduction of a round's compute time for which shares are rebalanced."""
@@ -38,78 +38,82 @@ nothing is discarded.
 """
 
 
-_Bases = tuple[tuple[Speed, ...], tuple[Speed, ...]]
+_ShareSpeeds = tuple[tuple[Speed, ...], tuple[Speed, ...]]
 """The speeds that determine the shares of this round and of the next round."""
 
 
 def genesis_view(config: Config) -> View:
     """Return the view from which entry 1 is planned. It has no measurements."""
     members = tuple(sorted(config.nodes))
-    traffic = Traffic()
-    stripes = select_stripes(members, (), traffic, ())
-    return View(EntryIndex(1), members, (), (), (), (), (), traffic, stripes)
+    workload = Workload()
+    stripes = select_stripes(members, (), workload, ())
+    return View(EntryIndex(1), members, (), (), (), (), (), workload, stripes)
 
 
 def next_view(
     view: View,
     config: Config,
     delta: ViewDelta,
-    traffic: Traffic,
+    workload: Workload,
     remaining: RemainingWork | None = None,
 ) -> View:
     """Return the view after an entry with this config and delta.
 
-    The function is pure and uses only integers, so every node gets the same view. ``traffic``
+    The function is pure and uses only integers, so every node gets the same view. ``workload``
     describes the rounds after the entry, and ``remaining`` is the job's remaining work.
     """
     members = tuple(sorted(config.nodes))
     same_members = members == view.members
-    links, since = view.links, view.since
+    links, link_updated_at = view.links, view.link_updated_at
     if delta.links or not same_members:
-        links, since = _fold_links(view, delta.links, members)
+        links, link_updated_at = _fold_links(view, delta.links, members)
     same_links = links == view.links and same_members
-    network = network_of(view) if same_links else Network.of(members, links, since)
+    network = network_of(view) if same_links else Network.of(members, links, link_updated_at)
     # Speeds measured for one job do not apply to another.
-    same_job = traffic == view.traffic
+    same_job = workload == view.workload
     speeds = fold_speeds(view.speeds if same_job else (), delta.reports, members)
     stripes = view.stripes
     if not same_links or not same_job:
         previous_stripes = stripes if same_members and same_job else ()
-        stripes = select_for_network(network, traffic, previous_stripes, view.root)
+        stripes = select_for_network(network, workload, previous_stripes, view.root)
     # Cached values are valid for these link costs; each one checks its other inputs itself.
     cache = dict(view.derived) if same_links else {}
     before = view if same_job else None
     mode = ModeState()
-    if traffic.units:
-        member_links = Links(links, since, cache, are_new=not same_links)
+    if workload.units:
+        member_links = Links(links, link_updated_at, cache, are_new=not same_links)
         all_members = member_links.cached(
             "all members",
-            (stripes, traffic),
-            lambda: ActiveSet.with_stripes(stripes, network, traffic),
+            (stripes, workload),
+            lambda: ActiveSet.with_stripes(stripes, network, workload),
         )
         mode = next_mode(
-            before, config, all_members, member_links, speeds, delta.reports, traffic, remaining
+            before, config, all_members, member_links, speeds, delta.reports, workload, remaining
         )
     active_nodes = members if mode.active_set is None else mode.active_set.nodes
-    bases: _Bases = ((), ())  # without any speeds, shares are equal
-    if traffic.shares is Shares.ADAPTIVE:
-        previous_bases = bases if before is None else (before.basis, before.next_basis)
-        bases = _decide_bases(previous_bases, speeds, delta.reports, active_nodes, traffic)
+    share_speeds: _ShareSpeeds = ((), ())  # without any speeds, shares are equal
+    if workload.shares is Shares.ADAPTIVE:
+        previous_share_speeds = (
+            share_speeds if before is None else (before.share_speeds, before.next_share_speeds)
+        )
+        share_speeds = _next_share_speeds(
+            previous_share_speeds, speeds, delta.reports, active_nodes, workload
+        )
     index = EntryIndex(view.entry + 1)
     after = View(
         index,
         members,
         links,
-        since,
+        link_updated_at,
         speeds,
-        *bases,
-        traffic,
+        *share_speeds,
+        workload,
         stripes,
         mode.solo,
-        mode.surplus_ns,
+        mode.prediction_error_ns,
         mode.active_set,
         mode.sustained_percent,
-        mode.lost_percent,
+        mode.switch_progress_percent,
     )
     after.derived.update(cache)
     cache_network(after, network)
@@ -135,43 +139,45 @@ def _fold_links(
     links = table.newer_than((), members)
     before = {
         (cell.writer, cell.peer): (cell.cost, cell.sent_cost, entry)
-        for cell, entry in zip(view.links, view.since, strict=True)
+        for cell, entry in zip(view.links, view.link_updated_at, strict=True)
     }
-    since: list[EntryIndex] = []
+    link_updated_at: list[EntryIndex] = []
     for cell in links:
         cost, sent_cost, entry = before.get((cell.writer, cell.peer), (None, None, view.entry))
         same = (cost, sent_cost) == (cell.cost, cell.sent_cost)
-        since.append(entry if same else view.entry)
-    return links, tuple(since)
+        link_updated_at.append(entry if same else view.entry)
+    return links, tuple(link_updated_at)
 
 
 # -- shares ----------------------------------------------------------------------------------------
 
 
-def _decide_bases(
-    before: _Bases,
+def _next_share_speeds(
+    before: _ShareSpeeds,
     speeds: tuple[Speed, ...],
     reports: Iterable[RoundReport],
     members: tuple[NodeId, ...],
-    traffic: Traffic,
-) -> _Bases:
+    workload: Workload,
+) -> _ShareSpeeds:
     """Return the speeds that determine the shares of the next two rounds.
 
     Shares are whole micro-batches. A changed CPU limit applies immediately, regardless of the gain.
     """
     present = frozenset(members)
-    current, kept = (tuple(s for s in basis if s.node in present) for basis in before)
+    current, scheduled = (
+        tuple(s for s in round_speeds if s.node in present) for round_speeds in before
+    )
     units = sum(report.units for report in reports if report.node in present)
     if not units:
-        return current, kept
-    allowed = {speed.node: speed.allowed_percent for speed in kept}
+        return current, scheduled
+    allowed = {speed.node: speed.allowed_percent for speed in scheduled}
     if any(speed.allowed_percent != allowed.get(speed.node, 100) for speed in speeds):
         return speeds, speeds
-    micro_batch_size, max_share_percent = traffic.micro_batch_size, traffic.max_share_percent
+    micro_batch_size, max_share_percent = workload.micro_batch_size, workload.max_share_percent
     micro_batches = count_micro_batches(units, micro_batch_size)
     timings = timings_of(members, per_micro_batch(speeds, micro_batch_size))
     shares = split(
-        timings_of(members, per_micro_batch(kept, micro_batch_size)),
+        timings_of(members, per_micro_batch(scheduled, micro_batch_size)),
         micro_batches,
         max_share_percent,
     )
@@ -179,8 +185,8 @@ def _decide_bases(
     rebalanced_ns = makespan_ns(timings, split(timings, micro_batches, max_share_percent))
     gain = (current_ns - rebalanced_ns) * 100
     if gain < REBALANCE_GAIN_PERCENT * current_ns and not _are_uneven(timings, shares):
-        return kept, kept
-    return (speeds if gain >= IMMEDIATE_GAIN_PERCENT * current_ns else kept), speeds
+        return scheduled, scheduled
+    return (speeds if gain >= IMMEDIATE_GAIN_PERCENT * current_ns else scheduled), speeds
 
 
 def _are_uneven(timings: Sequence[tuple[int, int]], shares: Sequence[int]) -> bool:

@@ -35,14 +35,14 @@ because a failure loses the whole segment."""
 
 
 def first_followers(
-    view: View, config: Config, me: NodeId, among: Collection[NodeId]
+    view: View, config: Config, me: NodeId, available: Collection[NodeId]
 ) -> tuple[NodeId, ...]:
     """Return the members that get this node's state first: those that fetch it fastest.
 
-    They are the fewest that form a quorum with this node. If the available members, ``among``, are
-    too few, all of them are returned.
+    They are the fewest that form a quorum with this node. If the available members, ``available``,
+    are too few, all of them are returned.
     """
-    return _fastest_quorum(network_of(view), config.nodes[0], me, among)[1]
+    return _fastest_quorum(network_of(view), config.nodes[0], me, available)[1]
 
 
 def replication_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
@@ -73,7 +73,7 @@ def state_transfer_costs(network: Network, oldest: NodeId) -> dict[NodeId, int]:
 
 
 def _fastest_quorum(
-    network: Network, oldest: NodeId, holder: NodeId, among: Collection[NodeId]
+    network: Network, oldest: NodeId, holder: NodeId, available: Collection[NodeId]
 ) -> tuple[int, tuple[NodeId, ...]]:
     """Return the nanoseconds until a quorum has one MiB from ``holder``, and its receivers.
 
@@ -84,7 +84,7 @@ def _fastest_quorum(
     cost = {
         node: max(upload, download, slow)
         for node, download, slow in zip(*ends, strict=True)
-        if node != holder and node in among
+        if node != holder and node in available
     }
     nearest = sorted(cost, key=lambda node: (cost[node], node))
     with_oldest = sorted(nearest, key=lambda node: node != oldest)[: (len(network) - 1) // 2]

@@ -12,8 +12,8 @@ the current solo trainer and one from the new one.
 
 1. It is cheaper by a margin, which grows with the uncertainty of the estimates (``select``).
 2. The time that consecutive entries have lost by not using a cheaper mode adds up to the cost of a
-   switch. ``View.lost_percent`` holds the running total. Reaching it takes two to eight entries, so
-   one late round changes nothing.
+   switch. ``View.switch_progress_percent`` holds the running total. Reaching it takes two to eight
+   entries, so one late round changes nothing.
 
 The second condition filters timing noise. It is waived when the cause is not noise: a job starts,
 the solo trainer is paused or has left, a member reports outside a segment (a newcomer's speed, a
@@ -41,7 +41,7 @@ from greedw_p2p.plan.shares.allocation import (
     timings_of,
 )
 from greedw_p2p.plan.shares.speeds import SUSTAINED_PERCENT_MAX
-from greedw_p2p.view import ActiveMembers, RoundReport, Speed, Traffic, View
+from greedw_p2p.view import ActiveMembers, RoundReport, Speed, View, Workload
 
 MARGIN_PERCENT: Final = 10
 """Speedup that a mode needs to replace the current one; it covers prediction error."""
@@ -65,7 +65,7 @@ LOSING_ENTRIES_MAX: Final = 8
 """Number of consecutive entries slower than another mode that cause a switch, however small the
 difference is."""
 
-SURPLUS_DECAY_SEGMENTS: Final = 32
+ERROR_DECAY_SEGMENTS: Final = 32
 """Time constant, in solo segments, with which the prediction error of data-parallel rounds decays
 in single-node mode. The decay makes the cluster retry data-parallel mode occasionally."""
 
@@ -95,10 +95,10 @@ class ModeState:
     """The fields of a ``View`` that ``next_mode`` decides."""
 
     solo: NodeId | None = None
-    surplus_ns: int | None = None
+    prediction_error_ns: int | None = None
     active_set: ActiveMembers | None = None
     sustained_percent: int = 0
-    lost_percent: int = 0
+    switch_progress_percent: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +179,7 @@ def next_mode(
     links: Links,
     speeds: tuple[Speed, ...],
     reports: Sequence[RoundReport],
-    traffic: Traffic,
+    workload: Workload,
     remaining: RemainingWork | None,
 ) -> ModeState:
     """Return the execution mode after an entry.
@@ -191,19 +191,31 @@ def next_mode(
         links: the links among all members.
         speeds: the members' speeds, including the entry's reports.
         reports: the entry's reports.
-        traffic: the size of a round, and which modes the job permits.
+        workload: the size of a round, and which modes the job permits.
         remaining: the job's remaining work; if None, state transfer costs are ignored.
     """
-    solo, surplus_ns, active_set, percent, lost = None, None, None, 0, 0
+    solo, prediction_error_ns, active_set, sustained_percent, progress_percent = (
+        None,
+        None,
+        None,
+        0,
+        0,
+    )
     if view is not None:
-        solo, surplus_ns, active_set = view.solo_trainer, view.surplus_ns, view.active_set
-        percent, lost = view.sustained_percent, view.lost_percent
+        solo, prediction_error_ns, active_set = (
+            view.solo_trainer,
+            view.prediction_error_ns,
+            view.active_set,
+        )
+        sustained_percent, progress_percent = view.sustained_percent, view.switch_progress_percent
         if {speed.node for speed in speeds} - {speed.node for speed in view.speeds}:
-            surplus_ns = None  # the predictions included a member that did not take part
+            prediction_error_ns = None  # the predictions included a member that did not take part
         if solo is not None:
-            percent = percent or _sustained_percent(view.speeds, speeds, traffic.solo_units)
+            sustained_percent = sustained_percent or _sustained_percent(
+                view.speeds, speeds, workload.solo_units
+            )
     if view is None or solo is not None:  # otherwise all members have just been measured
-        speeds = _sustained(speeds, percent)
+        speeds = _sustained_speeds(speeds, sustained_percent)
 
     active = all_members
     if (
@@ -211,46 +223,56 @@ def next_mode(
         and active_set.nodes != all_members.nodes
         and is_quorum(config, active_set.nodes)
     ):
-        active = ActiveSet.from_record(active_set, links, traffic)
-    planned_ns = active.planned_ns(speeds, traffic)
-    surplus_ns = next_surplus(surplus_ns, reports, planned_ns, is_solo=solo is not None)
-    if traffic.standby_units:
-        active = _next_active_set(active, all_members, config, links, speeds, traffic, surplus_ns)
+        active = ActiveSet.from_record(active_set, links, workload)
+    planned_ns = active.planned_ns(speeds, workload)
+    prediction_error_ns = next_prediction_error(
+        prediction_error_ns, reports, planned_ns, is_solo=solo is not None
+    )
+    if workload.standby_units:
+        active = _next_active_set(
+            active, all_members, config, links, speeds, workload, prediction_error_ns
+        )
     active_set = None if active is all_members else ActiveMembers(active.nodes, active.stripes)
-    state = ModeState(solo, surplus_ns, active_set, percent)
+    state = ModeState(solo, prediction_error_ns, active_set, sustained_percent)
     if len(all_members.nodes) == 1:
-        return replace(state, solo=all_members.nodes[0] if traffic.solo_units else None)
+        return replace(state, solo=all_members.nodes[0] if workload.solo_units else None)
 
     # The best active set represents data-parallel mode against the solo trainers.
     current, network = Mode(solo=solo), all_members.network
-    round_ns = {Mode(solo=n): ns for n, ns in solo_times(network.nodes, speeds, traffic).items()}
-    round_ns[Mode()] = active.round_ns(speeds, traffic, surplus_ns)
+    round_ns = {Mode(solo=n): ns for n, ns in solo_times(network.nodes, speeds, workload).items()}
+    round_ns[Mode()] = active.round_ns(speeds, workload, prediction_error_ns)
     transfer_ns = _transfer_ns(all_members, config, links, remaining, reports)
     costs = mode_costs(current, round_ns, transfer_ns)
     send_costs: dict[NodeId | None, tuple[int, int]] = {
         node: (transfer_ns.get(node, 0), upload)
         for node, upload in zip(network.nodes, network.upload, strict=True)
     }
-    is_measured = surplus_ns is not None
+    is_measured = prediction_error_ns is not None
     best = select(current, costs, send_costs, is_measured=is_measured)
     if view is None or current not in costs or len(costs) == 1:
         return replace(state, solo=best.solo)
 
-    rival_ns = min(ns for mode, ns in costs.items() if mode != current)
+    alternative_ns = min(ns for mode, ns in costs.items() if mode != current)
     if solo is None:
-        planned_ns = active.planned_ns(speeds, traffic)
+        planned_ns = active.planned_ns(speeds, workload)
         latest_ns, switch_ns = _measured_ns(reports) or planned_ns, PARALLEL_SWITCH_NS
-        is_certain = planned_ns - rival_ns >= switch_ns
+        is_certain = planned_ns - alternative_ns >= switch_ns
     else:
         latest_ns = costs[current]
         switch_ns = latest_ns * SOLO_SWITCH_PERCENT // 100
         is_certain = not all(report.solo_rounds for report in reports)
     if any(report.units for report in reports):
-        has_lost = select(current, costs | {current: latest_ns}, is_measured=is_measured) != current
-        lost = lost + _loss_percent(latest_ns - rival_ns, switch_ns) if has_lost else 0
-    if best != current and (is_certain or lost >= 100):
+        is_slower = (
+            select(current, costs | {current: latest_ns}, is_measured=is_measured) != current
+        )
+        progress_percent = (
+            progress_percent + _loss_percent(latest_ns - alternative_ns, switch_ns)
+            if is_slower
+            else 0
+        )
+    if best != current and (is_certain or progress_percent >= 100):
         return replace(state, solo=best.solo)
-    return replace(state, lost_percent=min(lost, 100))
+    return replace(state, switch_progress_percent=min(progress_percent, 100))
 
 
 def _loss_percent(loss_ns: int, switch_ns: int) -> int:
@@ -264,25 +286,28 @@ def _next_active_set(
     config: Config,
     links: Links,
     speeds: Sequence[Speed],
-    traffic: Traffic,
-    surplus_ns: int | None,
+    workload: Workload,
+    prediction_error_ns: int | None,
 ) -> ActiveSet:
     """Return the active set for data-parallel rounds. It is always a quorum."""
     candidates = [all_members]
-    current_ns = active.round_ns(speeds, traffic, surplus_ns)
+    current_ns = active.round_ns(speeds, workload, prediction_error_ns)
     # Fewer members compute no faster, so they can save the all-reduce at most.
     if speeds and _is_faster(current_ns - active.all_reduce_ns, current_ns):
-        candidates += (s for s in all_members.subsets(links, traffic) if is_quorum(config, s.nodes))
+        candidates += (
+            s for s in all_members.subsets(links, workload) if is_quorum(config, s.nodes)
+        )
 
     def mode_of(members: ActiveSet) -> Mode:
         return Mode(standby=tuple(sorted(set(all_members.nodes).difference(members.nodes))))
 
     sets = {mode_of(candidate): candidate for candidate in (*candidates, active)}
     costs = {
-        mode: candidate.round_ns(speeds, traffic, surplus_ns) for mode, candidate in sets.items()
+        mode: candidate.round_ns(speeds, workload, prediction_error_ns)
+        for mode, candidate in sets.items()
     }
     best = sets[select(mode_of(active), costs)]
-    return best if best is active or best is all_members else best.with_best_stripes(traffic)
+    return best if best is active or best is all_members else best.with_best_stripes(workload)
 
 
 def _transfer_ns(
@@ -314,20 +339,20 @@ def estimate_modes(view: View, local_units: int = 0) -> ModeEstimates | None:
     Local SGD always uses all members. Pass its samples per round as ``local_units`` to compare it
     with single-node mode for display.
     """
-    traffic, speeds = view.traffic, view.speeds
+    workload, speeds = view.workload, view.speeds
     if view.solo_trainer is not None:
-        speeds = _sustained(speeds, view.sustained_percent)
+        speeds = _sustained_speeds(speeds, view.sustained_percent)
     if local_units:
-        traffic = msgspec.structs.replace(traffic, solo_units=local_units)
-    if not traffic.units or not speeds:
+        workload = msgspec.structs.replace(workload, solo_units=local_units)
+    if not workload.units or not speeds:
         return None
-    all_members = active = ActiveSet.with_stripes(view.stripes, network_of(view), traffic)
+    all_members = active = ActiveSet.with_stripes(view.stripes, network_of(view), workload)
     if view.active_set is not None:
-        active = ActiveSet.from_record(view.active_set, links_of(view), traffic)
+        active = ActiveSet.from_record(view.active_set, links_of(view), workload)
     return ModeEstimates(
-        solo_times(view.members, speeds, traffic),
-        active.round_ns(speeds, traffic, view.surplus_ns),
-        all_members.round_ns(speeds, traffic, view.surplus_ns),
+        solo_times(view.members, speeds, workload),
+        active.round_ns(speeds, workload, view.prediction_error_ns),
+        all_members.round_ns(speeds, workload, view.prediction_error_ns),
     )
 
 
@@ -350,7 +375,9 @@ def substitutes(view: View, node: NodeId) -> list[NodeId]:
     """Return the members that are clearly faster solo trainers than ``node``, fastest first."""
     if view.solo_trainer is None:
         return []
-    times = solo_times(view.members, _sustained(view.speeds, view.sustained_percent), view.traffic)
+    times = solo_times(
+        view.members, _sustained_speeds(view.speeds, view.sustained_percent), view.workload
+    )
     ranked = sorted(times, key=lambda other: (times[other], other))
     if node not in times:
         return ranked
@@ -358,14 +385,14 @@ def substitutes(view: View, node: NodeId) -> list[NodeId]:
 
 
 def solo_times(
-    members: Sequence[NodeId], speeds: Iterable[Speed], traffic: Traffic
+    members: Sequence[NodeId], speeds: Iterable[Speed], workload: Workload
 ) -> dict[NodeId, int]:
     """Return the solo round time of each member that has a known speed and is not paused."""
-    if not traffic.solo_units:
+    if not workload.solo_units:
         return {}
     known = {speed.node: speed for speed in speeds}
-    micro_batches = count_micro_batches(traffic.solo_units, traffic.micro_batch_size)
-    timings = timings_of(members, per_micro_batch(tuple(known.values()), traffic.micro_batch_size))
+    micro_batches = count_micro_batches(workload.solo_units, workload.micro_batch_size)
+    timings = timings_of(members, per_micro_batch(tuple(known.values()), workload.micro_batch_size))
     return {
         node: fixed + micro_batches * unit
         for node, (fixed, unit) in zip(members, timings, strict=True)
@@ -373,7 +400,7 @@ def solo_times(
     }
 
 
-def next_surplus(
+def next_prediction_error(
     before: int | None, reports: Sequence[RoundReport], planned_ns: int, *, is_solo: bool
 ) -> int | None:
     """Return the EWMA of the time that data-parallel rounds take beyond ``planned_ns``.
@@ -382,7 +409,7 @@ def next_surplus(
     job's first round has warm-up costs, so it counts as twice the planned time at most.
     """
     if is_solo:
-        return None if before is None else before - before // SURPLUS_DECAY_SEGMENTS
+        return None if before is None else before - before // ERROR_DECAY_SEGMENTS
     measured_ns = _measured_ns(reports)
     if not measured_ns:
         return before
@@ -403,17 +430,17 @@ def _sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: 
 
     Run-queue wait is excluded because it does not carry over to the other members.
     """
-    predicted_ns = {speed.node: speed.core_fixed_ns + units * speed.core_ns for speed in before}
+    predicted_ns = {speed.node: speed.cpu_fixed_ns + units * speed.cpu_unit_ns for speed in before}
     for speed in speeds:
-        if speed.best_core_ns and predicted_ns.get(speed.node):
+        if speed.best_cpu_unit_ns and predicted_ns.get(speed.node):
             percent = (
-                100 * (speed.core_fixed_ns + units * speed.core_ns) // predicted_ns[speed.node]
+                100 * (speed.cpu_fixed_ns + units * speed.cpu_unit_ns) // predicted_ns[speed.node]
             )
             return min(max(percent, 100), SUSTAINED_PERCENT_MAX)
     return 0
 
 
-def _sustained(speeds: Iterable[Speed], percent: int) -> tuple[Speed, ...]:
+def _sustained_speeds(speeds: Iterable[Speed], percent: int) -> tuple[Speed, ...]:
     """Return the speeds that the members would sustain in solo segments.
 
     The times of a member that was only measured briefly, with warm caches, are scaled by
@@ -421,12 +448,12 @@ def _sustained(speeds: Iterable[Speed], percent: int) -> tuple[Speed, ...]:
     determine shares are not used, because they would make an idle member look as loaded as the solo
     trainer.
     """
-    found: list[Speed] = []
+    sustained: list[Speed] = []
     for speed in speeds:
-        own_percent = percent if percent and speed.is_new and not speed.best_core_ns else 100
+        own_percent = percent if percent and speed.is_new and not speed.best_cpu_unit_ns else 100
         unit_ns, fixed_ns = (
             ns * (1_000_000 + speed.run_queue_us_per_s) * own_percent // 100_000_000
-            for ns in (speed.core_ns, speed.core_fixed_ns)
+            for ns in (speed.cpu_unit_ns, speed.cpu_fixed_ns)
         )
-        found.append(msgspec.structs.replace(speed, unit_ns=unit_ns, fixed_ns=fixed_ns))
-    return tuple(found)
+        sustained.append(msgspec.structs.replace(speed, unit_ns=unit_ns, fixed_ns=fixed_ns))
+    return tuple(sustained)

@@ -77,9 +77,9 @@ def make_plan(
         spans=spans_for_attempt(
             (*(tuple(nodes) for nodes in before), nodes),
             units,
-            view.basis,
-            view.traffic.micro_batch_size,
-            view.traffic.max_share_percent,
+            view.share_speeds,
+            view.workload.micro_batch_size,
+            view.workload.max_share_percent,
         ),
         chunk_bytes=parameters.chunk_bytes,
         window_chunks=parameters.window_chunks,
@@ -95,7 +95,7 @@ def _agreed_topology(view: View, nodes: tuple[NodeId, ...]) -> tuple[Network, tu
         return network_of(view), view.stripes
     if view.active_set is not None and nodes == view.active_set.nodes:
         return links_of(view).among(nodes), view.active_set.stripes
-    return Network.of(nodes, view.links, view.since), ()
+    return Network.of(nodes, view.links, view.link_updated_at), ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ from greedw_p2p.plan.trees.candidates import (
     uses_unreachable_pairs,
 )
 from greedw_p2p.plan.trees.rings import SHARDS_MAX, rotate_ring
-from greedw_p2p.view import Stripe, Traffic, Tree, View
+from greedw_p2p.view import Stripe, Tree, View, Workload
 
 GAIN_PERCENT: Final = 8
 """Hysteresis: minimum predicted gain, in percent, for replacing the current stripes. New stripes
@@ -54,11 +54,11 @@ class ScoredCandidate:
 def select_stripes(
     members: tuple[NodeId, ...],
     links: Iterable[LinkCell],
-    traffic: Traffic,
+    workload: Workload,
     previous: tuple[Stripe, ...],
     *,
     root: NodeId | None = None,
-    since: Sequence[int] = (),
+    link_updated_at: Sequence[int] = (),
 ) -> tuple[Stripe, ...]:
     """Return the stripes to use: the previous ones, unless others are clearly faster.
 
@@ -68,17 +68,18 @@ def select_stripes(
     Args:
         members: the nodes, sorted.
         links: the link measurements.
-        traffic: the size and plan style of a round's all-reduce.
+        workload: the size and plan style of a round's all-reduce.
         previous: the previous stripes; empty if the members or the workload changed.
         root: the previous root of the first stripe, which is kept unless another is clearly better.
-        since: for each link, the entry that set its cost; if empty, all links are equally recent.
+        link_updated_at: for each link, the entry that set its cost; if empty, all links are equally
+            recent.
     """
-    return select_for_network(Network.of(members, links, since), traffic, previous, root)
+    return select_for_network(Network.of(members, links, link_updated_at), workload, previous, root)
 
 
 def select_for_network(
     network: Network,
-    traffic: Traffic,
+    workload: Workload,
     previous: tuple[Stripe, ...],
     root: NodeId | None = None,
 ) -> tuple[Stripe, ...]:
@@ -88,23 +89,23 @@ def select_for_network(
     if uses_unreachable_pairs(previous, network):
         previous = ()
     stripes = previous
-    if not previous or not _is_near_optimal(previous, network, traffic):
-        best = min(scored_candidates(network, traffic), key=lambda option: option.predicted_ns)
-        if not previous or _is_clear_gain(best.predicted_ns, predict(previous, network, traffic)):
+    if not previous or not _is_near_optimal(previous, network, workload):
+        best = min(scored_candidates(network, workload), key=lambda option: option.predicted_ns)
+        if not previous or _is_clear_gain(best.predicted_ns, predict(previous, network, workload)):
             stripes = best.stripes
     stripes = _with_eligible_root(stripes, network)
     if root not in network.nodes or network.nodes.index(root) not in network.eligible_leaders:
         return stripes
-    return _with_stable_root(stripes, network.nodes.index(root), network, traffic)
+    return _with_stable_root(stripes, network.nodes.index(root), network, workload)
 
 
-def scored_candidates(network: Network, traffic: Traffic) -> list[ScoredCandidate]:
+def scored_candidates(network: Network, workload: Workload) -> list[ScoredCandidate]:
     """Return the candidates for the workload's plan style, simplest first, with predictions.
 
     Candidates that cannot beat an earlier one are omitted.
     """
-    search = _CandidateSearch(network, traffic)
-    match traffic.style:
+    search = _CandidateSearch(network, workload)
+    match workload.style:
         case PlanStyle.GREEDY:
             search.add_greedy()
         case PlanStyle.STRIPED:
@@ -120,14 +121,14 @@ def scored_candidates(network: Network, traffic: Traffic) -> list[ScoredCandidat
                     search.add_baseline(style)
         case style:
             search.add_baseline(style)
-    if not search.found:  # the requested style needs an unreachable pair
+    if not search.candidates:  # the requested style needs an unreachable pair
         search.add_greedy()
-    return search.found
+    return search.candidates
 
 
-def predict(stripes: Sequence[Stripe], network: Network, traffic: Traffic) -> int:
+def predict(stripes: Sequence[Stripe], network: Network, workload: Workload) -> int:
     """Return the predicted all-reduce time in ns; assume ``IDLE_BYTES`` if no job runs."""
-    nbytes = _size_of(traffic)
+    nbytes = _size_of(workload)
     return predicted_ns(stripes, network, nbytes, chunk_bytes_of(network, nbytes))
 
 
@@ -151,10 +152,10 @@ def with_root(stripes: tuple[Stripe, ...], leader: int) -> tuple[Stripe, ...]:
 class _CandidateSearch:
     """The candidates found so far for one network and gradient size."""
 
-    def __init__(self, network: Network, traffic: Traffic) -> None:
-        self.found: list[ScoredCandidate] = []
+    def __init__(self, network: Network, workload: Workload) -> None:
+        self.candidates: list[ScoredCandidate] = []
         self._network = network
-        self._traffic = traffic
+        self._workload = workload
         self._bound = bound_ns_per_mib(network)
         self._work = 0
 
@@ -175,7 +176,7 @@ class _CandidateSearch:
         for count in counts:
             if self._is_near_bound(self._bound):
                 break
-            if self.found and self.exhausts_budget(count):
+            if self.candidates and self.exhausts_budget(count):
                 break
             for candidate in striped_candidates(self._network, count):
                 self._add(candidate)
@@ -183,33 +184,35 @@ class _CandidateSearch:
     def add_baseline(self, style: PlanStyle) -> None:
         """Add a baseline topology, unless its lower bound shows that it cannot win."""
         floor = max(self._bound, baseline_floor_ns_per_mib(self._network, style))
-        least = min_predicted_ns(floor, _size_of(self._traffic))
-        if not self.found or least < min(option.predicted_ns for option in self.found):
+        lower_bound_ns = min_predicted_ns(floor, _size_of(self._workload))
+        if not self.candidates or lower_bound_ns < min(
+            option.predicted_ns for option in self.candidates
+        ):
             candidate = baseline_candidate(self._network, style)
             if candidate is not None:
                 self._add(candidate)
 
     def _add(self, candidate: Candidate) -> None:
-        time_ns = predict(candidate.stripes, self._network, self._traffic)
-        self.found.append(ScoredCandidate(candidate.name, candidate.stripes, time_ns))
+        time_ns = predict(candidate.stripes, self._network, self._workload)
+        self.candidates.append(ScoredCandidate(candidate.name, candidate.stripes, time_ns))
 
     def _is_near_bound(self, floor_ns_per_mib: int) -> bool:
         """Return whether a candidate is within ``NEAR_BOUND_PERCENT`` of the lower bound."""
-        least = min_predicted_ns(floor_ns_per_mib, _size_of(self._traffic))
+        lower_bound_ns = min_predicted_ns(floor_ns_per_mib, _size_of(self._workload))
         return any(
-            (option.predicted_ns - least) * 100 <= NEAR_BOUND_PERCENT * least
-            for option in self.found
+            (option.predicted_ns - lower_bound_ns) * 100 <= NEAR_BOUND_PERCENT * lower_bound_ns
+            for option in self.candidates
         )
 
 
-def _size_of(traffic: Traffic) -> int:
-    return traffic.nbytes or IDLE_BYTES
+def _size_of(workload: Workload) -> int:
+    return workload.nbytes or IDLE_BYTES
 
 
-def _is_near_optimal(stripes: tuple[Stripe, ...], network: Network, traffic: Traffic) -> bool:
+def _is_near_optimal(stripes: tuple[Stripe, ...], network: Network, workload: Workload) -> bool:
     """Return whether even the lower bound gains too little, so the search can be skipped."""
-    least = min_predicted_ns(bound_ns_per_mib(network), _size_of(traffic))
-    return not _is_clear_gain(least, predict(stripes, network, traffic))
+    lower_bound_ns = min_predicted_ns(bound_ns_per_mib(network), _size_of(workload))
+    return not _is_clear_gain(lower_bound_ns, predict(stripes, network, workload))
 
 
 def _is_clear_gain(new: int, old: int) -> bool:
@@ -227,19 +230,19 @@ def _with_eligible_root(stripes: tuple[Stripe, ...], network: Network) -> tuple[
 
 
 def _with_stable_root(
-    stripes: tuple[Stripe, ...], leader: int, network: Network, traffic: Traffic
+    stripes: tuple[Stripe, ...], leader: int, network: Network, workload: Workload
 ) -> tuple[Stripe, ...]:
     """Keep the leader as root of the first stripe, unless another root is clearly better."""
     rerooted_stripes = with_root(stripes, leader)
     if rerooted_stripes[0].up == stripes[0].up:
         return rerooted_stripes
-    gains = _is_clear_gain(
-        predict(stripes, network, traffic), predict(rerooted_stripes, network, traffic)
+    is_better = _is_clear_gain(
+        predict(stripes, network, workload), predict(rerooted_stripes, network, workload)
     )
-    return stripes if gains else rerooted_stripes
+    return stripes if is_better else rerooted_stripes
 
 
 def all_reduce_ns(view: View, nbytes: int, style: PlanStyle = PlanStyle.AUTO) -> int:
     """Return the predicted time of the best all-reduce of ``nbytes`` over the view's links."""
-    network, traffic = network_of(view), Traffic(nbytes, style)
-    return predict(select_for_network(network, traffic, (), view.root), network, traffic)
+    network, workload = network_of(view), Workload(nbytes, style)
+    return predict(select_for_network(network, workload, (), view.root), network, workload)

@@ -17,29 +17,33 @@ from greedw_p2p.kernels.arrays import Floats
 CHANGE_SUFFIX: Final = " (written)"
 """Name suffix of the array that holds a program's own writes to a trained parameter."""
 
-_INFINITY: Final = np.float32(3e38)
-_NAN: Final = np.float32(2.9e38)
-_HUGE: Final = np.float32(1e30)
+_INFINITY_SENTINEL: Final = np.float32(3e38)
+_NAN_SENTINEL: Final = np.float32(2.9e38)
+_HUGE_MIN: Final = np.float32(1e30)
 
-_ZERO: Final = np.float32(2.0**-30)
+_ZERO_SENTINEL: Final = np.float32(2.0**-30)
 """Sent to replace a huge element with 0, since 0 means no change. Exact sums can represent it."""
 
 
 def has_huge(values: Floats) -> bool:
     """Return whether any stored element is so large that updates replace it."""
-    return bool((np.abs(values) >= _HUGE).any())
+    return bool((np.abs(values) >= _HUGE_MIN).any())
 
 
 def encode_buffer(values: Floats) -> Floats:
     """Encode values for the state, replacing infinities and NaN with sentinels."""
-    limit = float(_INFINITY)
-    return np.asarray(np.nan_to_num(values, nan=float(_NAN), posinf=limit, neginf=-limit))
+    limit = float(_INFINITY_SENTINEL)
+    return np.asarray(np.nan_to_num(values, nan=float(_NAN_SENTINEL), posinf=limit, neginf=-limit))
 
 
 def decode_buffer(stored: Floats) -> Floats:
     """Invert ``encode_buffer``."""
     values = stored.copy()
-    for code, value in ((_INFINITY, np.inf), (-_INFINITY, -np.inf), (_NAN, np.nan)):
+    for code, value in (
+        (_INFINITY_SENTINEL, np.inf),
+        (-_INFINITY_SENTINEL, -np.inf),
+        (_NAN_SENTINEL, np.nan),
+    ):
         values[stored == code] = value
     return values
 
@@ -47,14 +51,14 @@ def decode_buffer(stored: Floats) -> Floats:
 def change_of_huge(stored: Floats, values: Floats) -> Floats:
     """Return the update to send: new values for huge elements, differences for others."""
     new = encode_buffer(values)
-    replacement = np.where(new == stored, 0, np.where(new == 0, _ZERO, new))
+    replacement = np.where(new == stored, 0, np.where(new == 0, _ZERO_SENTINEL, new))
     with np.errstate(over="ignore"):
-        return np.where(np.abs(stored) >= _HUGE, replacement, new - stored).astype(np.float32)
+        return np.where(np.abs(stored) >= _HUGE_MIN, replacement, new - stored).astype(np.float32)
 
 
 def apply_change(stored: Floats, mean: Floats) -> Floats:
     """Return the stored values after applying a round's mean update."""
     new = stored + mean
-    is_replaced = (np.abs(stored) >= _HUGE) & (mean != 0)
-    new[is_replaced] = np.where(np.abs(mean) <= 2 * _ZERO, 0, mean)[is_replaced]
+    is_replaced = (np.abs(stored) >= _HUGE_MIN) & (mean != 0)
+    new[is_replaced] = np.where(np.abs(mean) <= 2 * _ZERO_SENTINEL, 0, mean)[is_replaced]
     return new

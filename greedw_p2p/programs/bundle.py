@@ -48,7 +48,7 @@ DEPTH_MAX: Final = 16
 
 _FORMAT: Final = 1
 _COMPRESSION_LEVEL: Final = 9
-_SKIPPED: Final = {"__pycache__"}
+_SKIPPED_NAMES: Final = {"__pycache__"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,19 +183,19 @@ def _imported_files(file: Path, name: str, source: bytes, directory: Path) -> It
     except ValueError as error:  # null bytes
         raise ProgramError(f"{name} is not Python source: {error}") from error
     for imported in imports_of(tree):
-        for found in files_of(imported, file, directory):
-            if found == file and imported.level == 0 and imported.parts == (file.stem,):
+        for imported_file in files_of(imported, file, directory):
+            if imported_file == file and imported.level == 0 and imported.parts == (file.stem,):
                 raise ProgramError(
                     f"{name} imports {file.stem}, which is itself", hint="give it another name"
                 )
-            top = found.relative_to(directory).parts[0].removesuffix(".py")
+            top = imported_file.relative_to(directory).parts[0].removesuffix(".py")
             if top in sys.stdlib_module_names:
                 raise ProgramError(
                     f"{name} imports {top}, which names both a standard library module and one of "
                     "the program's",
-                    hint=f"give {found.relative_to(directory).as_posix()} another name",
+                    hint=f"give {imported_file.relative_to(directory).as_posix()} another name",
                 )
-            yield found
+            yield imported_file
 
 
 def _walk_files(given: Path, ancestors: tuple[Path, ...] = ()) -> Iterator[Path]:
@@ -212,7 +212,7 @@ def _walk_files(given: Path, ancestors: tuple[Path, ...] = ()) -> Iterator[Path]
     except OSError as error:
         raise ProgramError(f"{given} cannot be read: {error.strerror}") from error
     for path in inside:
-        if path.name not in _SKIPPED and not path.name.startswith("."):
+        if path.name not in _SKIPPED_NAMES and not path.name.startswith("."):
             yield from _walk_files(path, (*ancestors, real))
 
 

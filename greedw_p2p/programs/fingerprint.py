@@ -32,10 +32,10 @@ _GROUPS: Final = SKETCH_BYTES_MAX // 4 - 1
 """Number of sample groups. The sketch has one float per group, and a last one for the data's
 magnitude."""
 
-_CHUNK: Final = 8
+_SAMPLES_PER_READ: Final = 8
 """Samples per read."""
 
-_READ_LIMITS: Final = ((16_384, 0.0), (64, 0.3), (_CHUNK, 5.0))
+_READ_LIMITS: Final = ((16_384, 0.0), (64, 0.3), (_SAMPLES_PER_READ, 5.0))
 """Pairs of (samples, seconds). Reading stops once both values of any pair are reached."""
 
 _COLUMNS_MAX: Final = 32
@@ -44,8 +44,8 @@ _COLUMNS_MAX: Final = 32
 _MAGNITUDE_MIN: Final = 1e-4
 """Columns of smaller magnitude are not scaled up, since they may hold only rounding errors."""
 
-_SPREAD_MIN: Final = 3e-3
-_PIXEL_SPREAD_MIN: Final = 0.1
+_RELATIVE_STD_MIN: Final = 3e-3
+_PIXEL_RELATIVE_STD_MIN: Final = 0.1
 """Minimum standard deviation, relative to the mean. Dividing by a smaller one would magnify
 rounding and decoding errors."""
 
@@ -58,7 +58,7 @@ def fingerprint_of(read: ReadSamples, size: int) -> Fingerprint:
     If floats or pixels differ between reads, as with augmentation by a generator that greedw cannot
     seed, the sketch is empty. If integers, text or shapes differ too, the count is 0.
     """
-    first, again = (_FingerprintBuilder(read, size).up_to(_CHUNK * 2) for _ in range(2))
+    first, again = (_FingerprintBuilder(read, size).up_to(_SAMPLES_PER_READ * 2) for _ in range(2))
     if first.checksum != again.checksum:
         return Fingerprint()
     builder, started = _FingerprintBuilder(read, size), time.perf_counter()
@@ -98,12 +98,12 @@ class _FingerprintBuilder:
 
     def __init__(self, read: ReadSamples, size: int) -> None:
         self.count = 0
-        self._read, self._size, self._numbers = read, size, _spread_indices(size)
+        self._read, self._size, self._indices = read, size, _spread_indices(size)
         self._checksum = 0
         self._columns: dict[tuple[int, int], _Columns] = {}
         """Keyed by the array's position in the sample and its size."""
 
-        self._signs = np.empty(0)
+        self._random_factors = np.empty(0)
 
     def up_to(self, count: int) -> Fingerprint:
         """Read until ``count`` samples are covered, and return their fingerprint."""
@@ -113,18 +113,18 @@ class _FingerprintBuilder:
 
     def add_chunk(self) -> None:
         """Read the next samples."""
-        numbers = list(islice(self._numbers, _CHUNK))
+        numbers = list(islice(self._indices, _SAMPLES_PER_READ))
         try:
             samples = self._read(numbers)
         except ProgramError:  # the error is reported when training reaches these samples
             samples = ["unreadable"] * len(numbers)
-        signs = _signs(np.array(numbers, np.uint64))
-        for sample, sign in zip(samples, signs.tolist(), strict=True):
+        factors = _random_factors(np.array(numbers, np.uint64))
+        for sample, factor in zip(samples, factors.tolist(), strict=True):
             for position, leaf in enumerate(_leaves(sample)):
-                self._add(position, leaf, sign)
+                self._add(position, leaf, factor)
             self.count += 1
 
-    def _add(self, position: int, leaf: str | NDArray[Any], sign: float) -> None:
+    def _add(self, position: int, leaf: str | NDArray[Any], factor: float) -> None:
         if isinstance(leaf, str):
             self._checksum = zlib.crc32(f"{leaf}\n".encode(errors="surrogatepass"), self._checksum)
             return
@@ -142,20 +142,20 @@ class _FingerprintBuilder:
             self._columns[key] = _Columns(values.size if is_table else 1, is_table=is_table)
         group = self.count % _GROUPS
         if is_table:
-            self._columns[key].add(group, (sign * values, sign), (values, values * values, 1))
+            self._columns[key].add(group, (factor * values, factor), (values, values * values, 1))
             return
-        if len(self._signs) < values.size:
-            self._signs = _signs(np.arange(values.size, dtype=np.uint64))
-        signs = self._signs[: values.size]
-        projected = sign * float(signs @ values), sign * float(signs.sum())
+        if len(self._random_factors) < values.size:
+            self._random_factors = _random_factors(np.arange(values.size, dtype=np.uint64))
+        factors = self._random_factors[: values.size]
+        projected = factor * float(factors @ values), factor * float(factors.sum())
         self._columns[key].add(group, projected, (values.sum(), values @ values, values.size))
 
     def _sketch(self) -> bytes:
         """Return the sketch. Columns are standardized, so a label weighs as much as an image."""
         parts = (columns.rows() for columns in self._columns.values())
         rows = np.concatenate([np.zeros((_GROUPS + 1, 0)), *parts], axis=1)
-        signs = _signs(np.arange(rows.shape[1], dtype=np.uint64))
-        sketch: NDArray[np.float64] = rows @ signs / math.sqrt(max(len(signs), 1))
+        factors = _random_factors(np.arange(rows.shape[1], dtype=np.uint64))
+        sketch: NDArray[np.float64] = rows @ factors / math.sqrt(max(len(factors), 1))
         return sketch.astype("<f4").tobytes()
 
 
@@ -167,8 +167,8 @@ class _Columns:
 
     def __init__(self, count: int, *, is_table: bool) -> None:
         self._projections, self._factors = np.zeros((_GROUPS, count)), np.zeros((_GROUPS, 1))
-        self._sums, self._squares, self._values = np.zeros(count), np.zeros(count), 0
-        self._spread_min = _SPREAD_MIN if is_table else _PIXEL_SPREAD_MIN
+        self._sums, self._squares, self._value_count = np.zeros(count), np.zeros(count), 0
+        self._relative_std_min = _RELATIVE_STD_MIN if is_table else _PIXEL_RELATIVE_STD_MIN
 
     def add(self, group: int, projected: tuple[Any, float], moments: tuple[Any, Any, int]) -> None:
         """Add one sample's array.
@@ -180,19 +180,22 @@ class _Columns:
         self._factors[group] += projected[1]
         self._sums += moments[0]
         self._squares += moments[1]
-        self._values += moments[2]
+        self._value_count += moments[2]
 
     def rows(self) -> NDArray[np.float64]:
         """Return the projections of the standardized values, and the log of their magnitude."""
-        means, squares = self._sums / self._values, self._squares / self._values + _MAGNITUDE_MIN**2
-        variances = squares - means**2 * (1 - self._spread_min**2)
-        scales = np.sqrt(variances * self._values / _GROUPS)
+        means, squares = (
+            self._sums / self._value_count,
+            self._squares / self._value_count + _MAGNITUDE_MIN**2,
+        )
+        variances = squares - means**2 * (1 - self._relative_std_min**2)
+        scales = np.sqrt(variances * self._value_count / _GROUPS)
         return np.vstack(
             [(self._projections - self._factors * means) / scales, np.log(squares) / 2]
         )
 
 
-def _signs(numbers: NDArray[np.uint64]) -> NDArray[np.float64]:
+def _random_factors(numbers: NDArray[np.uint64]) -> NDArray[np.float64]:
     """Return a pseudo-random factor for each number, with mean 0 and variance 1."""
     uniform = (hashed(numbers, 1) >> np.uint64(11)).astype(np.float64) * 2.0**-52 - 1
     return uniform * math.sqrt(3)

@@ -112,21 +112,22 @@ class FlatLayout:
             buckets.append(max(locations[-1].end, ALIGNED_FLOATS))
         total = sum(padded(math.prod(array.shape) + 1) for array in trained)
         target = max(BUCKET_ELEMENTS_MIN, -(-total // BUCKETS_MAX))
-        for bucket_members in _split_into_buckets(trained, target):
+        for bucket_arrays in _split_into_buckets(trained, target):
             start = first = sum(buckets)
-            found: dict[int, ArrayLocation] = {}
-            kinds = list(dict.fromkeys(array.settings for array in bucket_members))
+            location_by_index: dict[int, ArrayLocation] = {}
+            distinct_settings = list(dict.fromkeys(array.settings for array in bucket_arrays))
             order = sorted(
-                range(len(bucket_members)), key=lambda at: kinds.index(bucket_members[at].settings)
+                range(len(bucket_arrays)),
+                key=lambda index: distinct_settings.index(bucket_arrays[index].settings),
             )
-            for at in order:
-                array = bucket_members[at]
+            for index in order:
+                array = bucket_arrays[index]
                 stop = start + math.prod(array.shape)
                 location = ArrayLocation(
                     array.name, array.shape, start, stop, len(buckets), array.settings
                 )
-                found[at], start = location, location.end
-            locations.extend(found[at] for at in range(len(bucket_members)))
+                location_by_index[index], start = location, location.end
+            locations.extend(location_by_index[index] for index in range(len(bucket_arrays)))
             buckets.append(start - first + ALIGNED_FLOATS)
         return cls(locations, tuple(buckets), has_buffers=bool(buffers))
 
@@ -172,15 +173,15 @@ class FlatLayout:
 
 def _split_into_buckets(trained: Sequence[TrainedArray], target: int) -> list[list[TrainedArray]]:
     """Split arrays into buckets of at least ``target`` elements; the last may be smaller."""
-    found: list[list[TrainedArray]] = []
+    buckets: list[list[TrainedArray]] = []
     size = target
     for array in trained:
         if size >= target:
-            found.append([])
+            buckets.append([])
             size = 0
-        found[-1].append(array)
+        buckets[-1].append(array)
         size += padded(math.prod(array.shape) + 1)
-    return found
+    return buckets
 
 
 class GradientWriter:
@@ -195,10 +196,10 @@ class GradientWriter:
         """Start with all sums at zero."""
         self.is_last = False
         self._flat, self._vector, self._ready = flat, vector, ready
-        self._buffers = sum(location.settings is None for location in flat.locations)
-        self._missing = [len(locations) for locations in flat.bucket_arrays]
+        self._buffer_count = sum(location.settings is None for location in flat.locations)
+        self._pending_arrays = [len(locations) for locations in flat.bucket_arrays]
         self._submitted = [False] * len(flat.locations)
-        self._next = 0
+        self._next_bucket = 0
         self._samples = 0
         self._weight = 0.0
         vector[: flat.buffer_elements] = 0
@@ -208,10 +209,12 @@ class GradientWriter:
 
         The last micro-batch completes their bucket.
         """
-        for location, change in zip(self._flat.locations[: self._buffers], changes, strict=True):
+        for location, change in zip(
+            self._flat.locations[: self._buffer_count], changes, strict=True
+        ):
             self._vector[location.start : location.stop] += change.reshape(-1) * np.float32(samples)
-        if self.is_last and self._buffers:
-            self._missing[0] = 0
+        if self.is_last and self._buffer_count:
+            self._pending_arrays[0] = 0
             self._report_ready_buckets()
 
     def record_forward(self, samples: int, weight: float) -> None:
@@ -220,7 +223,7 @@ class GradientWriter:
         self._weight += weight * WEIGHT_UNIT
         if not self.is_last:
             return
-        for bucket in range(bool(self._buffers), len(self._flat.buckets)):
+        for bucket in range(bool(self._buffer_count), len(self._flat.buckets)):
             start = self._flat.weight_index(bucket)
             self._vector[start : start + ALIGNED_FLOATS] = 0
             self._vector[start] = self._weight
@@ -237,7 +240,7 @@ class GradientWriter:
             write(self._vector[location.start : location.stop].reshape(location.shape))
             self._vector[location.stop : location.end] = 0
             self._vector[location.stop] = self._samples
-        self._missing[location.bucket] -= 1
+        self._pending_arrays[location.bucket] -= 1
         self._report_ready_buckets()
 
     def is_submitted(self, number: int) -> bool:
@@ -246,11 +249,14 @@ class GradientWriter:
 
     def abort(self) -> None:
         """Zero and report all remaining buckets. The round will not be applied."""
-        for bucket in range(self._next, len(self._flat.buckets)):
+        for bucket in range(self._next_bucket, len(self._flat.buckets)):
             self._vector[self._flat.slice_of(bucket)] = 0
             self._ready(bucket)
 
     def _report_ready_buckets(self) -> None:
-        while self._next < len(self._missing) and not self._missing[self._next]:
-            self._next += 1
-            self._ready(self._next - 1)
+        while (
+            self._next_bucket < len(self._pending_arrays)
+            and not self._pending_arrays[self._next_bucket]
+        ):
+            self._next_bucket += 1
+            self._ready(self._next_bucket - 1)

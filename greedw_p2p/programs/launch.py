@@ -38,14 +38,14 @@ class LaunchSettings(Record, frozen=True):
     """A program's arguments and variables, as bytes because they need not be valid UTF-8.
 
     ``origin`` is the directory from which the files were copied, on the machine that started the
-    job. ``mentioned`` names the environment variables that the source appears to read and that
-    ``--env`` does not set.
+    job. ``referenced_variables`` names the environment variables that the source appears to read
+    and that ``--env`` does not set.
     """
 
     arguments: tuple[bytes, ...] = ()
     variables: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
     origin: bytes = b""
-    mentioned: tuple[str, ...] = ()
+    referenced_variables: tuple[str, ...] = ()
 
     @classmethod
     def create(
@@ -57,8 +57,10 @@ class LaunchSettings(Record, frozen=True):
             ValueError: a variable is not set in this process, or a job cannot set it.
         """
         given = dict(map(_parse_variable, variables))
-        mentioned = tuple(sorted(set(_mentioned(bundle)) - set(given)))
-        return cls(tuple(map(os.fsencode, arguments)), given, os.fsencode(origin), mentioned)
+        referenced_variables = tuple(sorted(set(_referenced_variables(bundle)) - set(given)))
+        return cls(
+            tuple(map(os.fsencode, arguments)), given, os.fsencode(origin), referenced_variables
+        )
 
     @classmethod
     def read(cls, directory: Path) -> Self:
@@ -87,9 +89,9 @@ class LaunchSettings(Record, frozen=True):
         argv = sys.argv = Argv([path.name, *map(os.fsdecode, self.arguments)])
         return argv
 
-    def inherited(self, environment: Mapping[str, str]) -> list[str]:
+    def inherited_variables(self, environment: Mapping[str, str]) -> list[str]:
         """Return the variables in ``environment`` that the program may read without ``--env``."""
-        return [name for name in self.mentioned if name in environment]
+        return [name for name in self.referenced_variables if name in environment]
 
 
 class Argv(list[str]):
@@ -123,7 +125,7 @@ def _parse_variable(given: str) -> tuple[str, bytes]:
     return name, os.fsencode(value if has_value else os.environ[name])
 
 
-def _mentioned(bundle: Bundle) -> Iterator[str]:
+def _referenced_variables(bundle: Bundle) -> Iterator[str]:
     """Yield the string literals that may name a variable, in files that read the environment."""
     for name, source in bundle.files.items():
         if not name.endswith(".py") or not re.search(rb"environ|getenv|expandvars", source):

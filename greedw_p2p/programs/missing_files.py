@@ -25,7 +25,7 @@ _LEVELS_UP_MAX: Final = 2
 
 _IMPORTERS: Final = ("importlib", "pkg_resources", "pkgutil")
 
-_watching: Final[list["MissingFiles"]] = []
+_active_watchers: Final[list["MissingFiles"]] = []
 
 
 class MissingFiles:
@@ -34,7 +34,7 @@ class MissingFiles:
     def __init__(self, directory: Path, origin: str) -> None:
         """``directory`` holds the copy. ``origin`` is the original directory, or empty."""
         self._directory, self._origin = directory, origin
-        self._accessed: dict[str, bool] = {}
+        self._accessed_paths: dict[str, bool] = {}
         """For each accessed path, whether it was listed as a directory."""
 
     @contextmanager
@@ -52,18 +52,18 @@ class MissingFiles:
         for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
             supported.add(recording_stat)
         os.stat = recording_stat
-        _watching.append(self)
+        _active_watchers.append(self)
         try:
             yield
         finally:
-            _watching.remove(self)
+            _active_watchers.remove(self)
             os.stat = stat
 
     def record(self, path: object, *, is_listed: bool) -> None:
         """Record one path; descriptors are ignored."""
-        if isinstance(path, str | bytes | os.PathLike) and len(self._accessed) < _PATHS_MAX:
+        if isinstance(path, str | bytes | os.PathLike) and len(self._accessed_paths) < _PATHS_MAX:
             name = os.fsdecode(path)  # pyright: ignore[reportUnknownArgumentType]
-            self._accessed[name] = is_listed or self._accessed.get(name, False)
+            self._accessed_paths[name] = is_listed or self._accessed_paths.get(name, False)
 
     def is_called_by_program(self) -> bool:
         """Return whether the current call comes from the program and not from an import.
@@ -79,23 +79,23 @@ class MissingFiles:
 
     def describe_unsent(self) -> str:
         """Describe accessed files that the original has and the copy lacks; empty if none."""
-        found: dict[str, None] = {}
-        for name, is_listed in tuple(self._accessed.items()) if self._origin else ():
+        unsent: dict[str, None] = {}
+        for name, is_listed in tuple(self._accessed_paths.items()) if self._origin else ():
             relative = os.path.relpath(os.path.join(self._directory, name), self._directory)
             if relative.split(os.sep).count(os.pardir) <= _LEVELS_UP_MAX:
-                found |= dict.fromkeys(self._unsent_paths(relative, is_listed=is_listed))
-        if not found:
+                unsent |= dict.fromkeys(self._unsent_paths(relative, is_listed=is_listed))
+        if not unsent:
             return ""
         return (
             "the program runs from a copy of its files, and looks for "
-            f"{format_names(list(found))}, "
+            f"{format_names(list(unsent))}, "
             "which the copy lacks. --with sends files of the program's directory; put other data "
             "on every machine, and read it by its absolute path"
         )
 
     def describe_missing_directories(self) -> str:
         """Describe the missing directories that the program tried to list; empty if none."""
-        listed = [name for name, is_listed in self._accessed.items() if is_listed]
+        listed = [name for name, is_listed in self._accessed_paths.items() if is_listed]
         found = [name for name in listed if not os.path.lexists(self._directory / name)]
         return f"this machine has no directory {format_names(found)}" if found else ""
 
@@ -119,10 +119,10 @@ def _install_audit_hook() -> None:
 
 
 def _audit_hook(event: str, arguments: tuple[Any, ...]) -> None:
-    if not _watching:
+    if not _active_watchers:
         return
     if event == "open":
         if not arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            _watching[-1].record(arguments[0], is_listed=False)
-    elif event in {"os.listdir", "os.scandir"} and _watching[-1].is_called_by_program():
-        _watching[-1].record(arguments[0] or os.curdir, is_listed=True)
+            _active_watchers[-1].record(arguments[0], is_listed=False)
+    elif event in {"os.listdir", "os.scandir"} and _active_watchers[-1].is_called_by_program():
+        _active_watchers[-1].record(arguments[0] or os.curdir, is_listed=True)

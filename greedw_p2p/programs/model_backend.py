@@ -14,10 +14,10 @@ from greedw_p2p.programs.settings import LossKind
 from greedw_p2p.programs.splitting import LossCall, Observation
 
 FROZEN_TOLERANCE: Final = 1e-4
-"""Tolerance for ``ModelBackend.frozen``. Weights of another revision differ by more, and weights
-initialized on another kind of processor by far less."""
+"""Tolerance for ``ModelBackend.frozen_projection``. Weights of another revision differ by more, and
+weights initialized on another kind of processor by far less."""
 
-NOT_REPEATABLE: Final = (
+NOT_REPEATABLE_NOTE: Final = (
     "the same samples gave another loss when they were computed again. State that loss() keeps"
     " belongs in the model, and random numbers should come from random, numpy.random or torch;"
     " otherwise each machine has its own"
@@ -54,7 +54,7 @@ class ModelBackend(Protocol):
         ...
 
     @property
-    def frozen(self) -> float:
+    def frozen_projection(self) -> float:
         """A scalar projection of the tensors that are not in the state; 0 if there are none.
 
         Machines compare it to check that they loaded the same frozen weights. It is insensitive to

@@ -59,17 +59,17 @@ class ModelFile(Record, frozen=True):
     """A model's tensors. ``keys`` maps each ``state_dict`` key to a tensor name.
 
     With ``needs_program``, the real ``state_dict`` has more entries: extra state, entries that
-    hooks compute, or large constants. ``frozen`` is a scalar projection of those constants, for
-    comparison. ``flags`` holds the Python numbers, such as ``initialized = True``, that the program
-    set on its first batch. ``variables`` holds the values that the program read from the daemon's
-    environment.
+    hooks compute, or large constants. ``frozen_projection`` is a scalar projection of those
+    constants, for comparison. ``flags`` holds the Python numbers, such as ``initialized = True``,
+    that the program set on its first batch. ``variables`` holds the values that the program read
+    from the daemon's environment.
     """
 
     is_torch: bool
     tensors: tuple[StoredTensor, ...]
     keys: dict[str, str]
     needs_program: bool = False
-    frozen: float = 0.0
+    frozen_projection: float = 0.0
     flags: dict[str, bool | int | float] = msgspec.field(
         default_factory=dict[str, bool | int | float]
     )

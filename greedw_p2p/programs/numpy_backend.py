@@ -17,12 +17,12 @@ from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.batches import stack_samples
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.flat_layout import ArrayLocation, GradientWriter, TrainedArray
-from greedw_p2p.programs.model_backend import NOT_REPEATABLE, BatchScore, Observer
+from greedw_p2p.programs.model_backend import NOT_REPEATABLE_NOTE, BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile, StoredTensor
 from greedw_p2p.programs.param_groups import check_listed, group_settings
 from greedw_p2p.programs.program import Batch, Program, correct_count
 from greedw_p2p.programs.settings import LossKind
-from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subset
+from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subsample
 from greedw_p2p.programs.type_guards import is_mapping
 
 _FINITE_DIFFERENCE_STEP: Final = 1e-4
@@ -47,7 +47,7 @@ class NumpyBackend:
             ProgramError: the model cannot be trained as it is.
         """
         self.buffers: Final[Shapes] = ()
-        self.frozen: Final = 0.0
+        self.frozen_projection: Final = 0.0
         self.declared_kind: Final = LossKind.MEAN
         self.initialises: Final = False
         self.has_global_state: Final = False
@@ -131,11 +131,11 @@ class NumpyBackend:
 
         def observe(batch: Batch, samples: int, call: LossCall) -> Observation:
             seed = call.seed
-            self.bind_state(self.initial if call.is_initial else near, 0)
-            gradient = np.concatenate([subset(part) for part in self._gradients(batch, seed)])
+            self.bind_state(self.initial if call.is_initial else perturbed_state, 0)
+            gradient = np.concatenate([subsample(part) for part in self._gradients(batch, seed)])
             return Observation(self._loss(batch, seed), gradient / np.float32(samples))
 
-        near = perturbed(self.initial)
+        perturbed_state = perturbed(self.initial)
         try:
             yield observe
         finally:
@@ -155,13 +155,13 @@ class NumpyBackend:
         self._program.seed(seed)  # so that gradient() draws the same numbers as loss()
         source = f"gradient() in {self._program.name}"
         with self._program.wrap_errors("gradient()"):
-            found = self._gradient(self._model, batch)
-            if not is_mapping(found) or set(map(str, found)) != set(self._names):
-                names = ", ".join(map(str, found)) if is_mapping(found) else type(found).__name__
+            result = self._gradient(self._model, batch)
+            if not is_mapping(result) or set(map(str, result)) != set(self._names):
+                names = ", ".join(map(str, result)) if is_mapping(result) else type(result).__name__
                 raise ProgramError(
                     f"{source} returned {names}", hint=f"return a dict of {', '.join(self._names)}"
                 )
-            by_name = {str(name): np.asarray(array) for name, array in found.items()}
+            by_name = {str(name): np.asarray(array) for name, array in result.items()}
         for array in self.trained:
             if by_name[array.name].shape != array.shape:
                 raise ProgramError(
@@ -176,38 +176,44 @@ class NumpyBackend:
         Returning the mean instead of the sum is an easy mistake, and would only look like a
         learning rate that is too small.
         """
-        first = self._loss(batch, seed)
+        first_loss = self._loss(batch, seed)
         gradients = self._gradients(batch, seed)
-        if not np.isclose(first, self._loss(batch, seed), 1e-5, 0, equal_nan=True):
-            self.notes.append(NOT_REPEATABLE)
+        if not np.isclose(first_loss, self._loss(batch, seed), 1e-5, 0, equal_nan=True):
+            self.notes.append(NOT_REPEATABLE_NOTE)
         rng = np.random.default_rng(seed)
         directions = [rng.standard_normal(array.shape) for array in self.initial]
-        expected = sum(
+        gradient_slope = sum(
             float((g * direction).sum()) for g, direction in zip(gradients, directions, strict=True)
         )
-        size = (
+        step = (
             _FINITE_DIFFERENCE_STEP
             * max(float(np.abs(array).max(initial=0)) for array in self.initial)
             or _FINITE_DIFFERENCE_STEP
         )
-        used, losses = self._model, list[float]()
+        saved_model, losses = self._model, list[float]()
         for sign in (1, -1):
             moved = zip(self._names, self.initial, directions, strict=True)
             self._model = {
-                name: a.astype(np.float64) + sign * size * direction for name, a, direction in moved
+                name: a.astype(np.float64) + sign * step * direction for name, a, direction in moved
             }
             losses.append(self._loss(batch, seed))
-        self._model = used
-        change = (losses[0] - losses[1]) / (2 * size) * samples
-        if np.isclose(expected * samples, change, _TOLERANCE) and samples > 1 and change:
+        self._model = saved_model
+        measured_slope = (losses[0] - losses[1]) / (2 * step) * samples
+        if (
+            np.isclose(gradient_slope * samples, measured_slope, _TOLERANCE)
+            and samples > 1
+            and measured_slope
+        ):
             raise ProgramError(
                 f"gradient() in {self._program.name} returned the mean over the batch",
                 hint="return the sum: the mean times the number of samples",
             )
-        if not np.isclose(expected, change, _TOLERANCE, abs(change) * _TOLERANCE):
+        if not np.isclose(
+            gradient_slope, measured_slope, _TOLERANCE, abs(measured_slope) * _TOLERANCE
+        ):
             self.notes.append(
                 "gradient() is not that of loss(): in one random direction the slope of the loss "
-                f"is {change:.3g}, but the gradient gives {expected:.3g}"
+                f"is {measured_slope:.3g}, but the gradient gives {gradient_slope:.3g}"
             )
 
 

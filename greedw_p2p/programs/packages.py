@@ -49,8 +49,8 @@ def packages_of(bundle: Bundle) -> tuple[Package, ...]:
     greedw is omitted, as every member has it. An optional import that is missing on this machine is
     not required of the others.
     """
-    own = {name.split("/")[0].removesuffix(".py") for name in bundle.files}
-    found = {
+    own_modules = {name.split("/")[0].removesuffix(".py") for name in bundle.files}
+    imported_modules = {
         imported.parts[0]
         for name, source in bundle.files.items()
         if name.endswith(".py")
@@ -59,7 +59,7 @@ def packages_of(bundle: Bundle) -> tuple[Package, ...]:
     }
     distributions = metadata.packages_distributions()
     packages: list[Package] = []
-    for module in sorted(found - own - sys.stdlib_module_names - {"greedw_p2p"}):
+    for module in sorted(imported_modules - own_modules - sys.stdlib_module_names - {"greedw_p2p"}):
         if importlib.util.find_spec(module) is not None:
             name = distributions.get(module, [""])[0]
             packages.append(Package(module, name, _version(name) if name else ""))
@@ -95,11 +95,11 @@ def check_installed(directory: Path) -> str:
             f"no module named {modules} in {sys.executable}, so the data was not checked yet",
             hint=f"install it there: {install_command([str(one) for one in lacking])}",
         )
-    found = [
+    differences = [
         f"{package.distribution} {installed} instead of {package.version}"
         for package, installed in version_mismatches(required)
     ]
-    return f"has other versions: {', '.join(found)}" if found else ""
+    return f"has other versions: {', '.join(differences)}" if differences else ""
 
 
 def missing_packages(required: Iterable[Package]) -> tuple[Package, ...]:
@@ -109,7 +109,7 @@ def missing_packages(required: Iterable[Package]) -> tuple[Package, ...]:
 
 def version_mismatches(required: Iterable[Package]) -> tuple[tuple[Package, str], ...]:
     """Return the packages whose installed version differs, each with that version."""
-    found: list[tuple[Package, str]] = []
+    mismatches: list[tuple[Package, str]] = []
     for package in required:
         if package.distribution:
             try:
@@ -117,8 +117,8 @@ def version_mismatches(required: Iterable[Package]) -> tuple[tuple[Package, str]
             except metadata.PackageNotFoundError:
                 continue
             if version != package.version:
-                found.append((package, version))
-    return tuple(found)
+                mismatches.append((package, version))
+    return tuple(mismatches)
 
 
 def _version(distribution: str) -> str:

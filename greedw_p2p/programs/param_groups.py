@@ -24,7 +24,7 @@ def group_settings(
     if program.param_groups is None:
         return None
     source = f"param_groups() in {program.name}"
-    found: dict[Hashable, GroupSettings] = {}
+    settings_by_key: dict[Hashable, GroupSettings] = {}
     with program.wrap_errors("param_groups()", "return a list of dicts, as torch.optim takes them"):
         groups = list(program.param_groups(model))
         for group in groups:
@@ -45,9 +45,9 @@ def group_settings(
             )
             for member in members:
                 # PyTorch also takes pairs of name and parameter.
-                one = member[1] if is_pair(member) else member
-                found[key_of(one)] = settings
-    return found
+                parameter = member[1] if is_pair(member) else member
+                settings_by_key[key_of(parameter)] = settings
+    return settings_by_key
 
 
 def check_listed(program: Program, name: str, *, is_listed: bool) -> None:

@@ -39,7 +39,7 @@ Batch = Any
 """The output of ``collate`` and the input of ``loss``."""
 
 REQUIRED_FUNCTIONS: Final = ("model", "data", "loss")
-_FIRST_DRAW: Final = random.Random(0).random()  # noqa: S311
+_FIRST_DRAW_OF_SEED_0: Final = random.Random(0).random()  # noqa: S311
 _CHECKSUM_SAMPLES: Final = 8
 """Number of evenly spaced samples per split that ``Program.checksum`` covers."""
 
@@ -180,25 +180,25 @@ class Program:
             ProgramError: a sample cannot be read. The message names it.
         """
         seeds = [seed_of(seed, epoch, number) for number in numbers]
-        found: list[Any] = []
+        loaded: list[Any] = []
         if not self._samples_use_random:
             random.seed(0)
             self.generators.seed(seeds[0] if seeds else 0)
             with suppress(Exception, SystemExit):
                 for number, sample_seed in zip(numbers, seeds, strict=True):
                     seed_libraries(sample_seed)
-                    found.append(data[number])
-            self._samples_use_random = random.random() != _FIRST_DRAW  # noqa: S311
-        if self._samples_use_random or len(found) < len(numbers):
-            found.clear()
+                    loaded.append(data[number])
+            self._samples_use_random = random.random() != _FIRST_DRAW_OF_SEED_0  # noqa: S311
+        if self._samples_use_random or len(loaded) < len(numbers):
+            loaded.clear()
             self.generators.seed(seeds[0] if seeds else 0)
             for number, sample_seed in zip(numbers, seeds, strict=True):
                 seed_global_generators(sample_seed)
                 with wrap_user_errors(self.directory, f"sample {number} of the {split} data"):
-                    found.append(data[number])
+                    loaded.append(data[number])
         if seeds:
             seed_global_generators(seeds[-1])  # collate() may draw random numbers
-        return found
+        return loaded
 
     @cached_property
     def checksum(self) -> int:
@@ -245,17 +245,17 @@ class Program:
             spec.loader.exec_module(module)
         return module
 
-    def _validate_splits(self, found: Any) -> tuple[Sequence[Any], Sequence[Any]]:  # noqa: ANN401
+    def _validate_splits(self, splits: Any) -> tuple[Sequence[Any], Sequence[Any]]:  # noqa: ANN401
         """Validate the result of ``data()`` and return its two splits."""
-        if not is_list_or_tuple(found) or len(found) != 2:
+        if not is_list_or_tuple(splits) or len(splits) != 2:
             raise ProgramError(
-                f"data() in {self.name} returned {_describe_type(found)}, not two sets of samples",
+                f"data() in {self.name} returned {_describe_type(splits)}, not two sets of samples",
                 hint=(
                     "return the training and the held-out samples: train, test. Either may be a "
                     "list, and the second one empty"
                 ),
             )
-        for samples, split in zip(found, ("training", "held-out"), strict=True):
+        for samples, split in zip(splits, ("training", "held-out"), strict=True):
             kinds = {kind.__name__ for kind in type(samples).__mro__}
             if kinds & {"IterableDataset", "Iterator", "Generator"} or not hasattr(
                 samples, "__len__"
@@ -277,9 +277,9 @@ class Program:
                     f"{SAMPLES_MAX:,}",
                     hint="use fewer, such as windows that do not overlap",
                 )
-        if not len(found[0]):
+        if not len(splits[0]):
             raise ProgramError("the training data is empty")
-        return found[0], found[1]
+        return splits[0], splits[1]
 
 
 @lru_cache(maxsize=1)
@@ -301,13 +301,13 @@ def format_samples(numbers: Sequence[int]) -> str:
     return f"sample{'s' if len(numbers) > 1 else ''} {shown}{more}"
 
 
-def correct_count(program: Program, found: Any, samples: int) -> int:  # noqa: ANN401
+def correct_count(program: Program, result: Any, samples: int) -> int:  # noqa: ANN401
     """Convert the result of ``correct()``, a count or one flag per sample, to a count.
 
     Raises:
         ProgramError: the result is not an integer from 0 to ``samples``.
     """
-    count = float(found.sum() if hasattr(found, "sum") else found)
+    count = float(result.sum() if hasattr(result, "sum") else result)
     if count != int(count) or not 0 <= count <= samples:
         raise ProgramError(
             f"correct() in {program.name} returned {count:g} for {samples} samples",

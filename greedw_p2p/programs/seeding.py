@@ -26,14 +26,14 @@ _OBJECTS_MAX: Final = 20_000
 
 
 @dataclass(slots=True)
-class _Stream:
+class _SeedState:
     """The latest seed, and the number of generators created without a seed since then."""
 
     seed: int = 0
-    created: int = 0
+    unseeded_generators: int = 0
 
 
-_STREAM: Final = _Stream()
+_SEED_STATE: Final = _SeedState()
 
 
 def seed_of(*numbers: int) -> int:
@@ -50,7 +50,7 @@ def seed_global_generators(seed: int) -> None:
 
 def seed_libraries(seed: int) -> None:
     """Seed the global generators of numpy and PyTorch."""
-    _STREAM.seed, _STREAM.created = seed, 0
+    _SEED_STATE.seed, _SEED_STATE.unseeded_generators = seed, 0
     np.random.seed(seed & 0xFFFFFFFF)  # noqa: NPY002 - augmentations use the global generator
     _seed_torch()
 
@@ -65,18 +65,18 @@ def seed_future_generators() -> None:
 
 
 def _entropy(_bits: int) -> int:
-    _STREAM.created += 1
-    return seed_of(_STREAM.seed, _STREAM.created)
+    _SEED_STATE.unseeded_generators += 1
+    return seed_of(_SEED_STATE.seed, _SEED_STATE.unseeded_generators)
 
 
 def _seed_torch() -> None:
     # torch.manual_seed takes 130 times as long, because it queries every kind of device.
     torch: Any = sys.modules.get("torch")
     if torch is not None:
-        torch.default_generator.manual_seed(_STREAM.seed)
+        torch.default_generator.manual_seed(_SEED_STATE.seed)
         if torch.cuda.is_initialized():
             for generator in torch.cuda.default_generators:
-                generator.manual_seed(_STREAM.seed)
+                generator.manual_seed(_SEED_STATE.seed)
 
 
 class _TorchImportHook:
@@ -104,7 +104,7 @@ class _TorchImportHook:
             def execute_and_seed(module: ModuleType) -> None:
                 del loader.exec_module  # an archive's loader is shared with other modules
                 execute(module)
-                module.manual_seed(_STREAM.seed)  # includes GPUs that are initialized later
+                module.manual_seed(_SEED_STATE.seed)  # includes GPUs that are initialized later
 
             loader.exec_module = execute_and_seed
         return spec
@@ -119,7 +119,7 @@ class ProgramGenerators:
     """
 
     def __init__(self) -> None:
-        self._found: list[Any] = []
+        self._generators: list[Any] = []
 
     def search(self, roots: Iterable[object]) -> None:
         """Add the generators that can be reached from these objects, in a reproducible order."""
@@ -131,12 +131,12 @@ class ProgramGenerators:
             seen.add(id(value))
             if not _is_generator(value):
                 pending.extend(_referents_of(value))
-            elif not any(value is known for known in self._found):
-                self._found.append(value)
+            elif not any(value is known for known in self._generators):
+                self._generators.append(value)
 
     def seed(self, seed: int) -> None:
         """Reseed each generator with its own seed, derived from ``seed``."""
-        for number, generator in enumerate(self._found):
+        for number, generator in enumerate(self._generators):
             own = seed_of(seed, number)
             if isinstance(generator, np.random.Generator):
                 kind: Any = type(generator.bit_generator)

@@ -47,14 +47,14 @@ class Fingerprint(Record, frozen=True):
 class ProgramFindings(Record, frozen=True):
     """The result of inspecting a program on the machine that starts its job.
 
-    ``is_splittable`` is true if micro-batches give the gradient of the whole batch. ``first_batch``
-    is the size of the model's trial batch if the model initializes itself from that batch or its
-    loss needs more than two samples, and otherwise 0.
+    ``is_splittable`` is true if micro-batches give the gradient of the whole batch.
+    ``first_batch_size`` is the size of the model's trial batch if the model initializes itself from
+    that batch or its loss needs more than two samples, and otherwise 0.
     """
 
     loss: LossKind = LossKind.MEAN
     is_splittable: bool = True
-    first_batch: Counter = 0
+    first_batch_size: Counter = 0
     train: Fingerprint = Fingerprint()
     held_out: Fingerprint = Fingerprint()
 
@@ -78,12 +78,12 @@ class ProgramOptions(Record, frozen=True, tag="program"):
     """The job options that affect how a program is inspected.
 
     ``batch`` is the number of samples of one optimizer step. ``micro_batch`` is None unless the
-    user has set it. ``options`` names the other options that the user gave, so that the inspection
-    can warn about those that have no effect on the program.
+    user has set it. ``option_names`` names the other options that the user gave, so that the
+    inspection can warn about those that have no effect on the program.
     """
 
     seed: Counter
     batch: Counter
     micro_batch: Counter | None = None
     precision: Precision = Precision.FLOAT32
-    options: tuple[str, ...] = ()
+    option_names: tuple[str, ...] = ()

@@ -24,25 +24,25 @@ from greedw_p2p.programs.errors import ProgramError, UnsupportedError
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.settings import LossKind
 
-_FIRST_SIZE: Final = 4
+_FIRST_GROUP_SIZE: Final = 4
 _GROUPS_MIN: Final = 2
 _GROUPS_MAX: Final = 32
-_SAMPLES_ENOUGH: Final = 512
+_SAMPLES_TARGET: Final = 512
 _BUDGET_S: Final = 2.0
 """Seconds after which no further group is started, once ``_GROUPS_MIN`` groups have been tested."""
 
 _NOISE_FACTOR: Final = 5
 """If draws cannot be fixed, a deviation counts only above this multiple of their noise."""
 
-_NOISY: Final = "loss() has state or random numbers that greedw cannot hold fixed"
+_NOISY_LOSS_NOTE: Final = "loss() has state or random numbers that greedw cannot hold fixed"
 
 _OBSERVED_ELEMENTS: Final = 2**16
 _PERTURBATION: Final = 0.05
 
-_PAIRS: Final = 8
+_WEIGHT_TEST_PAIRS: Final = 8
 """Number of sample pairs used to test whether the loss's second value is a weight."""
 
-_STEPS: Final = (0, 720_719, 720_720, 10, 0, 100, 1000)
+_STEP_OFFSETS: Final = (0, 720_719, 720_720, 10, 0, 100, 1000)
 """Offsets added to the step counters, one per group, because a loss term may start late or be
 periodic. 720,720 is divisible by every integer from 1 to 16."""
 
@@ -54,21 +54,21 @@ _HEADROOM_MIN: Final = 3
 class Observation:
     """The effect of one call of ``loss()`` and its backward pass.
 
-    ``second`` is the second number that the loss returned, if any. ``gradient`` may be a fixed
-    subset of the elements. ``writes`` has the values before and after the call of each tensor that
-    the loss may write. ``tolerance`` is the relative rounding error of the arithmetic.
+    ``second_value`` is the second number that the loss returned, if any. ``gradient`` may be a
+    fixed subset of the elements. ``writes`` has the values before and after the call of each tensor
+    that the loss may write. ``tolerance`` is the relative rounding error of the arithmetic.
     """
 
     loss: float
     gradient: Floats
-    second: float | None = None
+    second_value: float | None = None
     writes: Mapping[str, tuple[Floats, Floats]] = field(
         default_factory=dict[str, tuple[Floats, Floats]]
     )
     tolerance: float = 1e-3
     has_batch_norm: bool = False
     has_class_weights: bool = False
-    has_more_values: bool = False
+    has_extra_values: bool = False
     second_has_gradient: bool = False
 
     @property
@@ -88,7 +88,7 @@ class SplitAnalysis:
     kind: LossKind = LossKind.MEAN
     obstacle: str = ""
     uncertainty: str = ""
-    ignores_values: bool = False
+    has_ignored_values: bool = False
     """Whether the loss returns further values that are not a weight."""
 
     has_batch_norm: bool = False
@@ -108,14 +108,14 @@ class LossCall:
     """The settings for one call of the loss.
 
     If ``part`` is None, the call's random draws are recorded. Otherwise the call replays the
-    recorded draws, and ``part`` is the position of its samples among the recorded ones. ``steps``
-    is added to the model's step counters. ``is_negated`` flips the signs of the parameters, and
-    ``is_initial`` omits their perturbation.
+    recorded draws, and ``part`` is the position of its samples among the recorded ones.
+    ``step_offset`` is added to the model's step counters. ``is_negated`` flips the signs of the
+    parameters, and ``is_initial`` omits their perturbation.
     """
 
     seed: int
     part: range | None = None
-    steps: int = 0
+    step_offset: int = 0
     is_negated: bool = False
     is_initial: bool = False
 
@@ -134,10 +134,10 @@ class _GroupComparison:
     noise: tuple[float, float]
     """The loss and gradient deviations between two seeds."""
 
-    second: tuple[float, float] | None
+    second_values: tuple[float, float] | None
     """The second value that the loss returned for the group, and its sum over the halves."""
 
-    written: str
+    unsplittable_write: str
     """The name of a tensor whose change is not the mean of the halves' changes; empty if none."""
 
     whole: Observation
@@ -147,7 +147,7 @@ class _GroupComparison:
     halves_loss: float
 
 
-def subset(gradient: Floats) -> Floats:
+def subsample(gradient: Floats) -> Floats:
     """Return the elements of an array's gradient that an observation keeps."""
     return gradient.ravel()[:: gradient.size // _OBSERVED_ELEMENTS | 1].copy()
 
@@ -177,7 +177,7 @@ def analyze_splitting(
     Raises:
         ProgramError: the loss returns two values whose meaning is ambiguous.
     """
-    largest = min(max(batch, _FIRST_SIZE), samples)
+    largest = min(max(batch, _FIRST_GROUP_SIZE), samples)
     # Perturbed parameters may be outside the domain of a root or a logarithm.
     groups = _compare_groups(observe, samples, largest) or _compare_groups(
         lambda positions, call: observe(positions, replace(call, is_initial=True)), samples, largest
@@ -187,10 +187,10 @@ def analyze_splitting(
     is_noisy = any(max(group.noise) > 1 for group in groups)
     fitting = [kind for kind in (LossKind.MEAN, LossKind.SUM) if _fits(groups, kind)]
     kind = min(fitting, key=lambda kind: _rms([g.deviation[kind] for g in groups])[0], default=None)
-    seconds = [group.second for group in groups if group.second is not None]
-    whole, halves = (sum(pair[side] for pair in seconds) for side in (0, 1))
+    second_values = [group.second_values for group in groups if group.second_values is not None]
+    whole, halves = (sum(pair[side] for pair in second_values) for side in (0, 1))
     # A weight is the sum of its halves, and a metric such as accuracy is their mean.
-    is_count = bool(seconds) and halves != 0 and 0.75 < whole / halves < 1.25
+    is_count = bool(second_values) and halves != 0 and 0.75 < whole / halves < 1.25
     is_sum = kind is LossKind.SUM or (is_count and kind is None and _grows_like_sum(groups, name))
     second = _classify_second_value(observe, groups, samples) if is_count and is_sum else None
     is_weighted = second in {_SecondValueKind.WEIGHT, _SecondValueKind.WEIGHT_BY_MODEL}
@@ -200,13 +200,15 @@ def analyze_splitting(
         obstacle = "a mean with class weights is divided by the weights of the whole batch"
     elif kind is None:
         obstacle = "the loss of a batch is neither the mean nor the sum of the losses of its halves"
-    elif written := next((group.written for group in groups if group.written), ""):
+    elif written := next(
+        (group.unsplittable_write for group in groups if group.unsplittable_write), ""
+    ):
         obstacle = f"what loss() writes to {written} depends on the whole batch"
     return SplitAnalysis(
         LossKind.WEIGHTED if is_weighted else kind or LossKind.MEAN,
         obstacle,
-        _NOISY if is_noisy else "",
-        groups[0].whole.has_more_values and not is_weighted,
+        _NOISY_LOSS_NOTE if is_noisy else "",
+        groups[0].whole.has_extra_values and not is_weighted,
         any(group.whole.has_batch_norm for group in groups),
         second is _SecondValueKind.WEIGHT_BY_MODEL,
     )
@@ -221,7 +223,7 @@ def _grows_like_sum(groups: Sequence[_GroupComparison], name: str) -> bool:
     size = max(len(group.positions) for group in groups)
     largest = [group for group in groups if len(group.positions) == size]
     whole, halves = sum(g.whole.loss for g in largest), sum(g.halves_loss for g in largest)
-    ratio = whole / halves if halves and size > _FIRST_SIZE else math.nan
+    ratio = whole / halves if halves and size > _FIRST_GROUP_SIZE else math.nan
     # With in-batch negatives, a mean also grows with the batch: for 8 samples it is 0.75 times the
     # sum over the halves.
     if not (ratio > 0.85 or ratio < 0.8):
@@ -242,35 +244,43 @@ def _classify_second_value(
     """
     if any(group.whole.second_has_gradient for group in groups):
         return _SecondValueKind.METRIC
-    tried = [range(first, first + 2) for first in range(0, min(_PAIRS * 2, samples - 1), 2)]
-    tried += [group.positions for group in groups if group.whole.second][:_GROUPS_MIN]
-    depends, has_loss_at_zero = False, False
-    for positions in tried:
+    test_ranges = [
+        range(first, first + 2) for first in range(0, min(_WEIGHT_TEST_PAIRS * 2, samples - 1), 2)
+    ]
+    test_ranges += [group.positions for group in groups if group.whole.second_value][:_GROUPS_MIN]
+    depends_on_model, has_loss_at_zero = False, False
+    for positions in test_ranges:
         with suppress(ProgramError):
             one = observe(positions, LossCall(0))
             other = observe(positions, LossCall(0, range(len(positions)), is_negated=True))
-            depends |= other.is_finite and not math.isclose(one.second or 0, other.second or 0)
-            has_loss_at_zero |= any(seen.loss > 0 and not seen.second for seen in (one, other))
-    if not depends:
+            depends_on_model |= other.is_finite and not math.isclose(
+                one.second_value or 0, other.second_value or 0
+            )
+            has_loss_at_zero |= any(
+                seen.loss > 0 and not seen.second_value for seen in (one, other)
+            )
+    if not depends_on_model:
         return _SecondValueKind.WEIGHT
     return _SecondValueKind.METRIC if has_loss_at_zero else _SecondValueKind.WEIGHT_BY_MODEL
 
 
 def _compare_groups(observe: Observe, samples: int, largest: int) -> list[_GroupComparison]:
     groups: list[_GroupComparison] = []
-    size, start, started = min(_FIRST_SIZE, largest), 0, time.perf_counter()
-    for tried in range(_GROUPS_MAX):
+    size, start, started = min(_FIRST_GROUP_SIZE, largest), 0, time.perf_counter()
+    for group_number in range(_GROUPS_MAX):
         size -= size % 2
         is_late = time.perf_counter() - started > _BUDGET_S
-        is_covered = start >= min(_SAMPLES_ENOUGH, 2 * samples) and size >= largest - 1
-        is_enough = len(groups) >= _GROUPS_MIN or tried >= 2 * _GROUPS_MIN
+        is_covered = start >= min(_SAMPLES_TARGET, 2 * samples) and size >= largest - 1
+        is_enough = len(groups) >= _GROUPS_MIN or group_number >= 2 * _GROUPS_MIN
         if not size or (is_enough and (is_late or is_covered)):
             break
         first = min(start % samples, samples - size)
         positions = range(first, first + size)
 
-        def compare(positions: range = positions, tried: int = tried) -> None:
-            call = LossCall(tried, steps=_STEPS[tried % len(_STEPS)])
+        def compare(positions: range = positions, group_number: int = group_number) -> None:
+            call = LossCall(
+                group_number, step_offset=_STEP_OFFSETS[group_number % len(_STEP_OFFSETS)]
+            )
             if (group := _compare_group(observe, positions, call)) is not None:
                 groups.append(group)
 
@@ -304,8 +314,12 @@ def _compare_group(observe: Observe, positions: range, call: LossCall) -> _Group
     except ProgramError:
         return None
     second = None
-    if whole.second is not None and one.second is not None and other.second is not None:
-        second = whole.second, one.second + other.second
+    if (
+        whole.second_value is not None
+        and one.second_value is not None
+        and other.second_value is not None
+    ):
+        second = whole.second_value, one.second_value + other.second_value
     return _GroupComparison(
         deviation,
         noise,

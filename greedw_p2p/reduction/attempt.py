@@ -62,7 +62,13 @@ import msgspec
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import MemberId
 from greedw_p2p.limits import RECEIVE_SLOTS
-from greedw_p2p.reduction.parts import Part, Tally, check_parts, check_round, merge
+from greedw_p2p.reduction.parts import (
+    MetricSums,
+    SumMetadata,
+    check_partial_sums,
+    check_round,
+    merge,
+)
 
 
 class StripeShape(msgspec.Struct, frozen=True, gc=False):
@@ -102,7 +108,7 @@ class OwnChunksReady(msgspec.Struct, frozen=True, gc=False):
 class OwnFinished(msgspec.Struct, frozen=True, gc=False):
     """The local computation has finished; all its chunks were already reported as ready."""
 
-    part: Part
+    metadata: SumMetadata
 
 
 class ChildChunkArrived(msgspec.Struct, frozen=True, gc=False):
@@ -115,7 +121,7 @@ class ChildFinished(msgspec.Struct, frozen=True, gc=False):
     """The child sent its summary, which ends its reduce phase."""
 
     child: int
-    part: Part
+    metadata: SumMetadata
 
 
 class ResultChunkArrived(msgspec.Struct, frozen=True, gc=False):
@@ -125,7 +131,7 @@ class ResultChunkArrived(msgspec.Struct, frozen=True, gc=False):
 class ResultFinished(msgspec.Struct, frozen=True, gc=False):
     """The parent sent its summary, and the result's digest matches the one in the summary."""
 
-    metrics: Tally
+    metrics: MetricSums
 
 
 Event = (
@@ -168,23 +174,23 @@ class ResumeChild(msgspec.Struct, frozen=True, gc=False):
 class SendPartSummary(msgspec.Struct, frozen=True, gc=False):
     """Send the subtree's summary to the parent, ending the reduce phase."""
 
-    part: Part
+    metadata: SumMetadata
 
 
 class SendResultSummary(msgspec.Struct, frozen=True, gc=False):
     """Send the summary with the round's ``metrics`` to every child in the broadcast tree."""
 
-    metrics: Tally
+    metrics: MetricSums
 
 
 class Finish(msgspec.Struct, frozen=True, gc=False):
     """The result is complete.
 
-    ``part`` covers the whole round at the root, and is None elsewhere.
+    ``metadata`` covers the whole round at the root, and is None elsewhere.
     """
 
-    metrics: Tally
-    part: Part | None
+    metrics: MetricSums
+    metadata: SumMetadata | None
 
 
 Action = Reduce | SendDown | ResumeChild | SendPartSummary | SendResultSummary | Finish
@@ -223,8 +229,8 @@ class StripeAttempt:
         self._arrived: list[int] = [0] * shape.children
         self._summed: int = 0
         self._returned: int = 0
-        self._own_part: Part | None = None
-        self._child_parts: list[Part | None] = [None] * shape.children
+        self._own_metadata: SumMetadata | None = None
+        self._child_metadata: list[SumMetadata | None] = [None] * shape.children
         self._is_reduce_done = False
         self._finished = False
 
@@ -257,13 +263,13 @@ class StripeAttempt:
             return AttemptWaitState(AttemptPhase.FINISHED, None, ())
         if self._summed < self._shape.chunks:
             return self._waiting_for_chunk(self._summed)
-        missing = tuple(i for i, part in enumerate(self._child_parts) if part is None)
-        if self._own_part is None:
+        missing = tuple(i for i, metadata in enumerate(self._child_metadata) if metadata is None)
+        if self._own_metadata is None:
             return AttemptWaitState(AttemptPhase.COMPUTE, None, missing)
         if missing:
             return AttemptWaitState(AttemptPhase.REDUCE, None, missing)
-        due = self._returned if self._returned < self._shape.chunks else None
-        return AttemptWaitState(AttemptPhase.BROADCAST, due, ())
+        next_chunk = self._returned if self._returned < self._shape.chunks else None
+        return AttemptWaitState(AttemptPhase.BROADCAST, next_chunk, ())
 
     def handle(self, event: Event) -> list[Action]:
         """Apply one event and return the actions that the daemon must execute, in order.
@@ -285,16 +291,16 @@ class StripeAttempt:
             case OwnChunksReady(count):
                 assert self._own_ready <= count <= self._shape.chunks
                 self._own_ready = count
-            case OwnFinished(part):
-                assert self._own_part is None, "the local computation finished twice"
+            case OwnFinished(metadata):
+                assert self._own_metadata is None, "the local computation finished twice"
                 assert self._own_ready == self._shape.chunks, (
                     "the local computation finished before its last chunk"
                 )
-                self._own_part = part
-                if any(self._child_parts):  # the local metadata alone needs no check
-                    self._check_parts()
-            case ChildFinished(child, part):
-                self._on_child_summary(child, part)
+                self._own_metadata = metadata
+                if any(self._child_metadata):  # the local metadata alone needs no check
+                    self._check_metadata()
+            case ChildFinished(child, metadata):
+                self._on_child_summary(child, metadata)
             case ResultFinished(metrics):
                 return self._on_result_summary(metrics)
         return self._advance()
@@ -303,11 +309,11 @@ class StripeAttempt:
         """Return the reason why ``chunk`` cannot be sent up yet."""
         if not self._shape.is_root and chunk >= self._returned + self._shape.window_chunks:
             return AttemptWaitState(AttemptPhase.BROADCAST, self._returned, ())
-        behind = tuple(i for i, count in enumerate(self._arrived) if count <= chunk)
+        lagging_children = tuple(i for i, count in enumerate(self._arrived) if count <= chunk)
         if self._own_ready <= chunk:
-            return AttemptWaitState(AttemptPhase.COMPUTE, chunk, behind)
-        assert behind, "no input is missing, so the chunk should have been sent"
-        return AttemptWaitState(AttemptPhase.REDUCE, chunk, behind)
+            return AttemptWaitState(AttemptPhase.COMPUTE, chunk, lagging_children)
+        assert lagging_children, "no input is missing, so the chunk should have been sent"
+        return AttemptWaitState(AttemptPhase.REDUCE, chunk, lagging_children)
 
     def _advance(self) -> list[Action]:
         """Return all actions that the counters currently allow."""
@@ -333,12 +339,12 @@ class StripeAttempt:
         shape = self._shape
         if self._is_reduce_done:
             return
-        parts = (self._own_part, *self._child_parts)
-        whole = [part for part in parts if part is not None]
-        if len(whole) < len(parts):
+        expected = (self._own_metadata, *self._child_metadata)
+        received = [metadata for metadata in expected if metadata is not None]
+        if len(received) < len(expected):
             return
         self._is_reduce_done = True
-        merged = merge(whole)
+        merged = merge(received)
         if not shape.is_root:
             actions.append(SendPartSummary(merged))
             return
@@ -358,17 +364,17 @@ class StripeAttempt:
         forwarded: list[Action] = [SendDown(chunk)] if self._shape.down_children else []
         return forwarded + self._advance()
 
-    def _on_child_summary(self, child: int, part: Part) -> None:
+    def _on_child_summary(self, child: int, metadata: SumMetadata) -> None:
         """Record a child's summary, which ends its reduce phase."""
-        if self._child_parts[child] is not None:
+        if self._child_metadata[child] is not None:
             raise PeerError("sent its summary twice")
         missing = self._shape.chunks - self._arrived[child]
         if missing:
             raise PeerError(f"sent its summary with {missing} chunks missing")
-        self._child_parts[child] = part
-        self._check_parts(faulty_child=child)
+        self._child_metadata[child] = metadata
+        self._check_metadata(faulty_child=child)
 
-    def _on_result_summary(self, metrics: Tally) -> list[Action]:
+    def _on_result_summary(self, metrics: MetricSums) -> list[Action]:
         """Forward the parent's summary and finish the attempt."""
         assert not self._shape.is_root
         if not self._is_reduce_done or self._returned < self._shape.chunks:
@@ -377,7 +383,11 @@ class StripeAttempt:
         forwarded: list[Action] = [SendResultSummary(metrics)] if self._shape.down_children else []
         return [*forwarded, Finish(metrics, None)]
 
-    def _check_parts(self, faulty_child: int | None = None) -> None:
+    def _check_metadata(self, faulty_child: int | None = None) -> None:
         """Reject non-participants and duplicates early, while the faulty child is known."""
-        parts = [part for part in (self._own_part, *self._child_parts) if part is not None]
-        check_parts(parts, self._shape.participants, faulty_child)
+        received = [
+            metadata
+            for metadata in (self._own_metadata, *self._child_metadata)
+            if metadata is not None
+        ]
+        check_partial_sums(received, self._shape.participants, faulty_child)

@@ -60,24 +60,26 @@ class ContentHash:
     def __init__(self, content: memoryview, parts: Sequence[StripePart]) -> None:
         self._content = content
         self._blocks: list[bytes] = [b""] * -(-len(content) // BLOCK_BYTES)
-        self._missing = [len(block) for block in blocks_of(content)]
+        self._missing_bytes = [len(block) for block in blocks_of(content)]
         self.stripes = tuple(StripeHash(self, _pieces(part)) for part in parts)
 
     def digest(self) -> ContentDigest:
         """Return the digest of the result, which must be complete."""
-        assert not any(self._missing), "the result is incomplete"
+        assert not any(self._missing_bytes), "the result is incomplete"
         return combine_digests(self._blocks)
 
     def hash_piece(self, start: int, stop: int) -> bytes:
         """Hash a piece, and its block if now complete; a whole-block piece is hashed once."""
         block = start // BLOCK_BYTES
-        self._missing[block] -= stop - start
-        found = block_digest(self._content[start:stop])
-        if not self._missing[block]:
+        self._missing_bytes[block] -= stop - start
+        piece_digest = block_digest(self._content[start:stop])
+        if not self._missing_bytes[block]:
             first = block * BLOCK_BYTES
             whole = self._content[first : first + BLOCK_BYTES]
-            self._blocks[block] = found if len(whole) == stop - start else block_digest(whole)
-        return found
+            self._blocks[block] = (
+                piece_digest if len(whole) == stop - start else block_digest(whole)
+            )
+        return piece_digest
 
 
 class StripeHash:
@@ -87,17 +89,17 @@ class StripeHash:
         self._whole = whole
         self._pieces = pieces
         self._digests: list[bytes] = []
-        self._missing = _length(pieces[0]) if pieces else 0
+        self._missing_bytes = _length(pieces[0]) if pieces else 0
         """Bytes of the next piece that are not yet final."""
 
     def advance(self, nbytes: int) -> None:
         """Record that the next ``nbytes`` of the stripe are final, and hash complete pieces."""
-        self._missing -= nbytes
-        while self._missing <= 0 and len(self._digests) < len(self._pieces):
+        self._missing_bytes -= nbytes
+        while self._missing_bytes <= 0 and len(self._digests) < len(self._pieces):
             self._digests.append(self._whole.hash_piece(*self._pieces[len(self._digests)]))
             done = len(self._digests)
             if done < len(self._pieces):
-                self._missing += _length(self._pieces[done])
+                self._missing_bytes += _length(self._pieces[done])
 
     def digest(self) -> ContentDigest:
         """Return the digest of the stripe, which must be complete."""

@@ -65,7 +65,7 @@ class Fault(Record, frozen=True):
         return f"{line}\n{self.details}" if self.details else line
 
 
-def grouped(faults: Iterable[Fault]) -> tuple[Fault, ...]:
+def group_by_cause(faults: Iterable[Fault]) -> tuple[Fault, ...]:
     """Merge faults with the same cause. Exceptions come before non-finite values."""
     by_cause: dict[str, Fault] = {}
     for fault in faults:

@@ -39,7 +39,7 @@ class Contribution(Record, frozen=True):
     units: Counter
 
 
-class Tally(Record, frozen=True):
+class MetricSums(Record, frozen=True):
     """Training metrics of a set of work units, summed over their samples.
 
     ``loss_sum`` is NaN or infinite if the state or the samples produced such a loss; it is never
@@ -71,7 +71,7 @@ class Tally(Record, frozen=True):
         is_finite = math.isfinite(self.weight) and math.isfinite(self.mean_loss)
         return is_finite and (self.skipped < self.samples or not self.skipped)
 
-    def with_truncated_fault(self) -> "Tally":
+    def with_truncated_fault(self) -> "MetricSums":
         """Return a copy whose fault is at most ``FAULT_CHARS_MAX`` bytes of valid UTF-8.
 
         An exception may quote a file name that is not UTF-8, and frame limits are in bytes. A
@@ -85,9 +85,9 @@ class Tally(Record, frozen=True):
             encoded = whole_lines or encoded[:FAULT_CHARS_MAX]
         return msgspec.structs.replace(self, fault=encoded.decode(errors="ignore"))
 
-    def plus(self, other: "Tally") -> "Tally":
+    def plus(self, other: "MetricSums") -> "MetricSums":
         """Return the field-wise sum, with ``self`` as the first operand."""
-        return Tally(
+        return MetricSums(
             self.samples + other.samples,
             self.loss_sum + other.loss_sum,
             self.correct + other.correct,
@@ -101,24 +101,24 @@ class Evaluation(Record, frozen=True):
     """Held-out metrics after ``rounds_done`` rounds; a single node evaluated all samples."""
 
     rounds_done: Counter
-    tally: Tally
+    metrics: MetricSums
 
 
-class Part(msgspec.Struct, frozen=True, gc=False):
+class SumMetadata(msgspec.Struct, frozen=True, gc=False):
     """The metadata of a partial sum: its contributions, at least one per member, and metrics."""
 
     contributions: tuple[Contribution, ...]
-    metrics: Tally
+    metrics: MetricSums
 
 
-def merge(parts: Iterable[Part]) -> Part:
+def merge(partial_sums: Iterable[SumMetadata]) -> SumMetadata:
     """Combine the metadata of several partial sums, adding their metrics in order."""
-    first, *others = parts
+    first, *others = partial_sums
     contributions, metrics = first.contributions, first.metrics
-    for part in others:
-        contributions += part.contributions
-        metrics = metrics.plus(part.metrics)
-    return Part(contributions, metrics)
+    for partial_sum in others:
+        contributions += partial_sum.contributions
+        metrics = metrics.plus(partial_sum.metrics)
+    return SumMetadata(contributions, metrics)
 
 
 def _sorted_by_start(contributions: Iterable[Contribution]) -> list[Contribution]:
@@ -126,8 +126,8 @@ def _sorted_by_start(contributions: Iterable[Contribution]) -> list[Contribution
     return sorted([r for r in contributions if r.units], key=lambda r: (r.start, r.units, r.member))
 
 
-def check_parts(
-    parts: Sequence[Part], participants: Sequence[MemberId], faulty_child: int | None
+def check_partial_sums(
+    partial_sums: Sequence[SumMetadata], participants: Sequence[MemberId], faulty_child: int | None
 ) -> None:
     """Reject non-participants, members that are in two partial sums, and duplicate units.
 
@@ -136,9 +136,9 @@ def check_parts(
     """
     allowed = frozenset(participants)
     seen: set[MemberId] = set()
-    for part in parts:
+    for partial_sum in partial_sums:
         # Check in contribution order, so that every node reports the same fault.
-        members = [r.member for r in part.contributions]
+        members = [r.member for r in partial_sum.contributions]
         for member in members:
             if member not in allowed:
                 raise ContributionError(
@@ -147,7 +147,9 @@ def check_parts(
             if member in seen:
                 raise ContributionError(f"{_name(member)} is in the sum twice", faulty_child)
         seen.update(members)
-    _check_overlaps([r for part in parts for r in part.contributions], faulty_child)
+    _check_overlaps(
+        [r for partial_sum in partial_sums for r in partial_sum.contributions], faulty_child
+    )
 
 
 def check_round(
@@ -181,15 +183,15 @@ def _check_overlaps(contributions: list[Contribution], faulty_child: int | None)
     for r in contributions:
         if not r.units and members.count(r.member) > 1:
             raise ContributionError(f"{_name(r.member)} is in the sum twice", faulty_child)
-    reached = 0
+    previous_end = 0
     for r in _sorted_by_start(contributions):
-        if r.start < reached:
+        if r.start < previous_end:
             raise ContributionError(
                 f"the units overlap at {r.start}: {_name(r.member)} computed [{r.start}, "
-                f"{r.start + r.units}), the preceding units end at {reached}",
+                f"{r.start + r.units}), the preceding units end at {previous_end}",
                 faulty_child,
             )
-        reached = r.start + r.units
+        previous_end = r.start + r.units
 
 
 def _name(member: MemberId) -> str:

@@ -9,7 +9,7 @@ from greedw_p2p.ids import Ballot, EntryIndex, LineageId, NodeId, StateDigest
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import BeginAttempt
 from greedw_p2p.reduction.attempt import StripeAttempt, StripeShape
-from greedw_p2p.reduction.parts import Part, Tally, UnitRun
+from greedw_p2p.reduction.parts import MetricSums, SumMetadata, UnitRun
 from greedw_p2p.testing.arithmetic import BUCKET_VALUES, BUCKETS, SIM_VALUES, Sums
 
 AttemptKey = tuple[LineageId, EntryIndex, Ballot]
@@ -28,7 +28,7 @@ class BulkItem:
 
     stripe: int
     is_result: bool
-    content: Sums | Part | Tally
+    content: Sums | SumMetadata | MetricSums
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class SimStripe:
     ready_chunks: int = 0
     """Number of chunks of the local partial sum that are final."""
 
-    outcome: tuple[Tally, Part | None] | None = None
+    outcome: tuple[MetricSums, SumMetadata | None] | None = None
     """The round's metrics and contributions, set once this stripe of the result is complete."""
 
     @property
@@ -89,7 +89,7 @@ class SimAttempt:
         """The stripes whose part of the result is still incomplete on this host."""
         return [stripe for stripe in self.stripes if stripe.outcome is None]
 
-    def metrics(self) -> tuple[Tally, Part | None]:
+    def metrics(self) -> tuple[MetricSums, SumMetadata | None]:
         """Return the round's metrics from stripe 0, whose root is the leader."""
         outcome = self.stripes[0].outcome
         assert outcome is not None

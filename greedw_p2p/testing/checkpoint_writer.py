@@ -55,12 +55,12 @@ def remove_old(disk: Disk, checkpoint: Checkpoint, keep: int) -> None:
     Checkpoints of all lineages count toward ``keep``.
     """
     job = None if checkpoint.entry.job is None else checkpoint.entry.job.spec.id
-    same = [
+    job_checkpoints = [
         name
         for name, other in disk.checkpoints()
         if (None if other.entry.job is None else other.entry.job.spec.id) == job
     ]
-    for name in same[max(1, keep) :]:
+    for name in job_checkpoints[max(1, keep) :]:
         disk.remove(name)
     for name in disk.temporary_names():
         disk.remove(name)
@@ -73,12 +73,12 @@ class SimCheckpointWriter:
         self,
         disk: Disk,
         *,
-        when_running: Callable[[int, Callable[[], None]], None],
+        call_later: Callable[[int, Callable[[], None]], None],
         on_finished: Callable[[events.CheckpointEnded], None],
         at_step: Callable[[], bool],
     ) -> None:
         self._disk = disk
-        self._when_running = when_running
+        self._call_later = call_later
         self._on_finished = on_finished
         self._at_step = at_step
         self._steps: Iterator[str] | None = None
@@ -98,7 +98,7 @@ class SimCheckpointWriter:
             return
         self._request = request
         self._steps = write_steps(self._disk, request.checkpoint, CHECKPOINTS_KEPT)
-        self._when_running(STEP_US, self._step)
+        self._call_later(STEP_US, self._step)
 
     def reset(self) -> None:
         """Abort after the process has exited, leaving partial writes on the disk."""
@@ -115,7 +115,7 @@ class SimCheckpointWriter:
         if step is None:
             self._finish("")
         elif self._at_step():
-            self._when_running(STEP_US, self._step)
+            self._call_later(STEP_US, self._step)
 
     def _finish(self, error: str) -> None:
         assert self._request is not None, "a checkpoint is being written"

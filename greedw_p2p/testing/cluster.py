@@ -22,7 +22,7 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.jobs.spec import JobSpec, PlanStyle
 from greedw_p2p.limits import TICK_US
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 from greedw_p2p.node import effects, events
 from greedw_p2p.node.context import Boot
 from greedw_p2p.node.status import JobStatus, NodeStatus
@@ -89,7 +89,7 @@ class SimCluster:
         transfers = Transfers(self.network, result_bytes=RESULT_BYTES, state_bytes=STATE_BYTES)
         self.transfers = transfers
         self.connections = Connections(self.network, transfers, self._by_node, self.rng)
-        self._requests = 0
+        self._last_request_id = 0
         self._trace = Trace()
         self._lineage = LineageId(f"{seed % 2**64:032x}")
 
@@ -115,7 +115,7 @@ class SimCluster:
         config = Config((founder.member,))
         self.oracle.on_founded(self._lineage, config)
         self._start(
-            founder, Boot(CLUSTER, "sim", Durable(self._lineage, EntryIndex(0), config), ())
+            founder, Boot(CLUSTER, "sim", DurableState(self._lineage, EntryIndex(0), config), ())
         )
         return founder
 
@@ -125,7 +125,7 @@ class SimCluster:
         contacts = tuple(h.member for h in self.hosts if h.is_up and h is not host)
         host.disk.incarnation += 1
         self._start(
-            host, Boot(CLUSTER, "sim", Durable(self._lineage, EntryIndex(0), None), contacts)
+            host, Boot(CLUSTER, "sim", DurableState(self._lineage, EntryIndex(0), None), contacts)
         )
 
     def restart(self, number: int) -> None:
@@ -169,9 +169,9 @@ class SimCluster:
 
     def leave(self, number: int) -> int:
         """Ask a host to leave, and return the request id."""
-        self._requests += 1
-        self.hosts[number].deliver(events.Leave(self._requests))
-        return self._requests
+        self._last_request_id += 1
+        self.hosts[number].deliver(events.Leave(self._last_request_id))
+        return self._last_request_id
 
     def submit(
         self,
@@ -187,9 +187,9 @@ class SimCluster:
         data_dir: str = "",
     ) -> JobId:
         """Submit a job on a host, and return its id."""
-        self._requests += 1
+        self._last_request_id += 1
         spec = JobSpec(
-            id=JobId(f"sim-{self._requests}"),
+            id=JobId(f"sim-{self._last_request_id}"),
             kind="mnist-2nn",
             data_dir=data_dir,
             data_digest=ContentDigest(b"data"),
@@ -208,21 +208,23 @@ class SimCluster:
         host = self.hosts[number]
         host.load_for_submission(spec, INITIAL_STATE)
         round_us = measured_round_us(spec, host.unit_us)
-        host.deliver(events.SubmitJob(self._requests, spec, INITIAL_STATE, round_us=round_us))
+        host.deliver(
+            events.SubmitJob(self._last_request_id, spec, INITIAL_STATE, round_us=round_us)
+        )
         return spec.id
 
     def evict(self, number: int, victim: int) -> int:
         """Ask a host to evict another host permanently, and return the request id."""
-        self._requests += 1
+        self._last_request_id += 1
         victim_name = self.hosts[victim].name
-        self.hosts[number].deliver(events.EvictMember(self._requests, victim_name))
-        return self._requests
+        self.hosts[number].deliver(events.EvictMember(self._last_request_id, victim_name))
+        return self._last_request_id
 
     def stop_job(self, number: int, job: JobId) -> int:
         """Ask a host to stop a job, and return the request id."""
-        self._requests += 1
-        self.hosts[number].deliver(events.StopJob(self._requests, job))
-        return self._requests
+        self._last_request_id += 1
+        self.hosts[number].deliver(events.StopJob(self._last_request_id, job))
+        return self._last_request_id
 
     def run_for(self, duration_us: int) -> None:
         """Advance virtual time by ``duration_us`` microseconds."""
@@ -379,7 +381,7 @@ class SimCluster:
         """Install a state from this host's own memory or disk, or else fetch it from a peer."""
         self.transfers.cancel(host, effects.InstallState)
         if host.states.has(effect.spec.id, effect.state):
-            host.when_running(INSTALL_US, functools.partial(host.on_state_fetched, effect, 0))
+            host.call_later(INSTALL_US, functools.partial(host.on_state_fetched, effect, 0))
             return
         holder = self._by_node[effect.holder]
         if not self.connections.is_connected(host.node_id, holder.node_id):
@@ -468,8 +470,8 @@ class SimCluster:
         known.pop(host.node_id, None)
         contacts = tuple(known[node] for node in sorted(known))
         history = [durable.lineage, *(a.lineage for a in reversed(durable.ancestors))]
-        found = (host.disk.newest_checkpoint(lineage) for lineage in history)
-        checkpoint = next((c for c in found if c is not None), None)
+        checkpoints = (host.disk.newest_checkpoint(lineage) for lineage in history)
+        checkpoint = next((c for c in checkpoints if c is not None), None)
         host.disk.incarnation += 1
         self._start(host, Boot(CLUSTER, "sim", durable, contacts, checkpoint))
 

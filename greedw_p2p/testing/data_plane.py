@@ -12,7 +12,7 @@ from greedw_p2p.ids import Ballot, EntryIndex, MemberId, NodeId, StateDigest
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node import effects, events
 from greedw_p2p.reduction import attempt as reduction
-from greedw_p2p.reduction.parts import Contribution, Part, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums, SumMetadata
 from greedw_p2p.testing.arithmetic import BUCKET_VALUES, Sums, digest_of
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt, SimStripe
 from greedw_p2p.testing.memory import SimMemory
@@ -87,7 +87,7 @@ class BulkWorker(Protocol):
         ...
 
 
-class SimBulk:
+class SimDataPlane:
     """The data plane of one host. It runs at most one attempt at a time."""
 
     def __init__(self, host: BulkHost) -> None:
@@ -163,7 +163,7 @@ class SimBulk:
         me, first = self._host.node_id, effect.attempt.start
         member = next(m for m in effect.attempt.participants if m.node == me)
         parts = tuple(Contribution(member, run.start - first, run.units) for run in effect.runs)
-        part = Part(parts or (Contribution(member, 0, 0),), effect.metrics.tally)
+        part = SumMetadata(parts or (Contribution(member, 0, 0),), effect.metrics.metric_sums)
         for stripe in attempt.stripes:
             self._advance(attempt, stripe, reduction.OwnFinished(part))
 
@@ -182,13 +182,13 @@ class SimBulk:
         )
         if not report.rounds:
             round_report = msgspec.structs.replace(
-                round_report, is_finite=False, fault=report.tally.fault
+                round_report, is_finite=False, fault=report.metric_sums.fault
             )
-        parts = (Contribution(member, 0, report.tally.samples),)
+        parts = (Contribution(member, 0, report.metric_sums.samples),)
         fields = attempt_spec.index, attempt_spec.ballot, report.result
         finished = events.AttemptFinished(
             *fields,
-            report.tally,
+            report.metric_sums,
             parts,
             (round_report,),
             attempt_spec.links,
@@ -263,7 +263,7 @@ class SimBulk:
             attempt.result[start:stop] = item.content
             self._mark_final(attempt, start, stop)
             self._advance(attempt, stripe, reduction.ResultChunkArrived())
-        elif isinstance(item.content, Tally):
+        elif isinstance(item.content, MetricSums):
             self._advance(attempt, stripe, reduction.ResultFinished(item.content))
 
     def _on_child_item(
@@ -272,7 +272,7 @@ class SimBulk:
         if isinstance(item.content, tuple):
             stripe.slots[child].append(item.content)
             self._advance(attempt, stripe, reduction.ChildChunkArrived(child))
-        elif isinstance(item.content, Part):
+        elif isinstance(item.content, SumMetadata):
             self._advance(attempt, stripe, reduction.ChildFinished(child, item.content))
 
     def _advance(self, attempt: SimAttempt, stripe: SimStripe, event: reduction.Event) -> None:
@@ -327,31 +327,35 @@ class SimBulk:
         values = attempt.result[slice(*stripe.chunks[chunk])]
         self._send_down(attempt, stripe, tuple(values))
 
-    def _send_up(self, attempt: SimAttempt, stripe: SimStripe, content: Sums | Part) -> None:
+    def _send_up(self, attempt: SimAttempt, stripe: SimStripe, content: Sums | SumMetadata) -> None:
         assert stripe.up_parent is not None, "the root has no parent"
         self.progress += 1
         item = BulkItem(stripe.number, is_result=False, content=content)
         self._host.send_bulk(stripe.up_parent, attempt.key, item)
 
-    def _send_down(self, attempt: SimAttempt, stripe: SimStripe, content: Sums | Tally) -> None:
+    def _send_down(
+        self, attempt: SimAttempt, stripe: SimStripe, content: Sums | MetricSums
+    ) -> None:
         self.progress += 1
         item = BulkItem(stripe.number, is_result=True, content=content)
         for child in stripe.down_children:
             self._host.send_bulk(child, attempt.key, item)
 
-    def _finish(self, attempt: SimAttempt, metrics: Tally, part: Part | None) -> None:
+    def _finish(self, attempt: SimAttempt, metrics: MetricSums, part: SumMetadata | None) -> None:
         self._attempt = None  # all data was received and sent, so a disconnect cannot fail it
         if part is not None and not self._host.at_result():
             return
         attempt_spec = attempt.attempt_spec
         digest = digest_of(tuple(attempt.result))
         contributions = () if part is None else part.contributions
-        trained = attempt_spec.kind is EntryKind.ROUND and part is not None
-        computed = dict.fromkeys(attempt_spec.participants, 0)
+        has_reports = attempt_spec.kind is EntryKind.ROUND and part is not None
+        units_by_member = dict.fromkeys(attempt_spec.participants, 0)
         for run in contributions:
-            computed[run.member] += run.units
+            units_by_member[run.member] += run.units
         reports = (
-            tuple(self._report(attempt_spec, *item) for item in computed.items()) if trained else ()
+            tuple(self._report(attempt_spec, *item) for item in units_by_member.items())
+            if has_reports
+            else ()
         )
         finished = events.AttemptFinished(
             attempt_spec.index,

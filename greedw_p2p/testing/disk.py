@@ -18,9 +18,9 @@ from dataclasses import dataclass, field
 
 from greedw_p2p.ids import EntryIndex, LineageId, StateDigest
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 
-Content = Durable | Checkpoint | StateDigest
+Content = DurableState | Checkpoint | StateDigest
 """Content of a file. A state is represented by its digest."""
 
 DURABLE_NAME = "durable"
@@ -138,18 +138,20 @@ class Disk:
     # -- reading -------------------------------------------------------------------------------
 
     @property
-    def durable(self) -> Durable | None:
+    def durable(self) -> DurableState | None:
         """The durable record, or None if none was written yet."""
         found = self._entries.get(DURABLE_NAME)
         if found is None:
             return None
         file = found.files.get(DURABLE_NAME)
         content = None if file is None else file.content
-        assert isinstance(content, Durable), "the durable record is torn because it was not synced"
+        assert isinstance(content, DurableState), (
+            "the durable record is torn because it was not synced"
+        )
         return content
 
     @durable.setter
-    def durable(self, durable: Durable) -> None:
+    def durable(self, durable: DurableState) -> None:
         """Replace the record atomically, as the daemon does: write, sync, rename, sync."""
         temporary = f"{DURABLE_NAME}.new"
         was_full, self.full = self.full, False  # the daemon reserves a block for this record

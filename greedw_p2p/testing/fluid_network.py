@@ -58,7 +58,7 @@ class FluidNetwork:
             if demand > 0
         ]
         limits = [dict(self._limits(direction)) for direction, _, _ in flows]
-        remaining = {name: rate for found in limits for name, rate in found.items()}
+        remaining = {name: rate for flow_limits in limits for name, rate in flow_limits.items()}
         rates = [0.0] * len(flows)
         unsaturated: list[int] = [*range(len(flows))]
         while unsaturated:
@@ -84,27 +84,27 @@ class FluidNetwork:
 
     def _limits(self, direction: LinkDirection) -> list[tuple[str, float]]:
         sender, receiver = direction
-        found = [
+        limits = [
             (f"up {sender}", self.up[sender] * self.jitter),
             (f"down {receiver}", self.down[receiver] * self.jitter),
         ]
         if direction in self.pairs:
-            found.append((f"pair {direction}", self.pairs[direction] * self.jitter))
+            limits.append((f"pair {direction}", self.pairs[direction] * self.jitter))
         for number, (group, rate) in enumerate(self.cuts):
             if (sender in group) != (receiver in group):
                 side = "out of" if sender in group else "into"
-                found.append((f"cut {side} {number}", rate * self.jitter))
-        return found
+                limits.append((f"cut {side} {number}", rate * self.jitter))
+        return limits
 
 
 @dataclass
 class _Flow:
     """TCP counters of one direction of a connection."""
 
-    sent: float = 0.0
+    sent_bytes: float = 0.0
     busy_us: float = 0.0
     limited_us: float = 0.0
-    waiting: float = 0.0
+    waiting_bytes: float = 0.0
 
 
 @dataclass
@@ -157,11 +157,11 @@ class FluidConnections:
                 ConnectionReading(
                     peer=self._nodes[receiver],
                     stripe=stripe,
-                    acked_bytes=int(out.sent),
-                    received_bytes=int(back.sent),
+                    acked_bytes=int(out.sent_bytes),
+                    received_bytes=int(back.sent_bytes),
                     busy_us=int(out.busy_us),
                     window_limited_us=int(out.limited_us),
-                    waiting_bytes=int(out.waiting),
+                    waiting_bytes=int(out.waiting_bytes),
                 )
             )
         return readings
@@ -182,9 +182,9 @@ class FluidAllReduce:
         self._network = network
         self._trees = trees
         self._connections = connections
-        self._window = window_bytes
-        self._slots = slot_bytes
-        self._sent = [dict.fromkeys(tree.edges(), 0.0) for tree in trees]
+        self._window_bytes = window_bytes
+        self._slot_bytes = slot_bytes
+        self._sent_bytes = [dict.fromkeys(tree.edges(), 0.0) for tree in trees]
         for number, tree in enumerate(trees):
             for _, (one, other) in tree.edges():
                 connections.flow(number, (one, other))
@@ -195,7 +195,7 @@ class FluidAllReduce:
         """Whether every node has the complete result."""
         return all(
             sent >= tree.nbytes - 1
-            for tree, edges in zip(self._trees, self._sent, strict=True)
+            for tree, edges in zip(self._trees, self._sent_bytes, strict=True)
             for sent in edges.values()
         )
 
@@ -204,21 +204,23 @@ class FluidAllReduce:
         demands: dict[LinkDirection, list[float]] = {}
         flows: dict[LinkDirection, list[tuple[int, bool, float, bool]]] = {}
         for stripe, tree in enumerate(self._trees):
-            for is_sum, direction in self._sent[stripe]:
+            for is_sum, direction in self._sent_bytes[stripe]:
                 backlog, is_blocked = self._backlog(stripe, tree, (is_sum, direction))
                 demands.setdefault(direction, []).append(backlog / STEP_US)
                 flows.setdefault(direction, []).append((stripe, is_sum, backlog, is_blocked))
         shared = self._network.allocate(demands)
         for direction, rates in shared.items():
-            moved: dict[int, tuple[float, float, bool]] = {}
+            totals_by_stripe: dict[int, tuple[float, float, bool]] = {}
             for rate, (stripe, is_sum, backlog, is_blocked) in zip(
                 rates, flows[direction], strict=True
             ):
-                self._sent[stripe][is_sum, direction] += rate * STEP_US
-                nbytes, waited, was_blocked = moved.get(stripe, (0.0, 0.0, False))
-                sums = nbytes + rate * STEP_US, waited + backlog, was_blocked or is_blocked
-                moved[stripe] = sums
-            for stripe, (nbytes, backlog, is_blocked) in moved.items():
+                self._sent_bytes[stripe][is_sum, direction] += rate * STEP_US
+                nbytes, earlier_backlog, was_blocked = totals_by_stripe.get(
+                    stripe, (0.0, 0.0, False)
+                )
+                sums = nbytes + rate * STEP_US, earlier_backlog + backlog, was_blocked or is_blocked
+                totals_by_stripe[stripe] = sums
+            for stripe, (nbytes, backlog, is_blocked) in totals_by_stripe.items():
                 self._update_counters(stripe, direction, nbytes, backlog, is_blocked=is_blocked)
 
     def _update_counters(
@@ -232,9 +234,9 @@ class FluidAllReduce:
     ) -> None:
         """Update the counters of a connection, which partial sums and results may share."""
         flow = self._connections.flow(stripe, direction)
-        flow.sent += nbytes
-        flow.waiting = backlog - nbytes if backlog - nbytes > 1 else 0.0
-        if flow.waiting:
+        flow.sent_bytes += nbytes
+        flow.waiting_bytes = backlog - nbytes if backlog - nbytes > 1 else 0.0
+        if flow.waiting_bytes:
             flow.busy_us += STEP_US
             return
         used_us = min(nbytes / self._network.bandwidth_of(direction), STEP_US) if nbytes else 0.0
@@ -242,28 +244,28 @@ class FluidAllReduce:
         if is_blocked:
             flow.busy_us += STEP_US - used_us
             flow.limited_us += STEP_US - used_us
-            flow.waiting = 1.0
+            flow.waiting_bytes = 1.0
 
     def _backlog(self, stripe: int, tree: FluidTree, edge: Edge) -> tuple[float, bool]:
         """Return an edge's sendable bytes, and whether the receiver's window limits them."""
         is_sum, direction = edge
         sender, receiver = direction
-        sent = self._sent[stripe]
+        sent = self._sent_bytes[stripe]
         if is_sum:
             summed = min(sent[True, (child, receiver)] for child in tree.children[receiver])
             available = self._available_up(stripe, tree, sender)
-            limit = min(available, summed + self._slots)
+            limit = min(available, summed + self._slot_bytes)
             return max(limit - sent[True, direction], 0.0), available > limit + 1
         return max(self._result_bytes_at(stripe, tree, sender) - sent[False, direction], 0.0), False
 
     def _available_up(self, stripe: int, tree: FluidTree, node: int) -> float:
         children = tree.children[node]
         if children:
-            return min(self._sent[stripe][True, (child, node)] for child in children)
-        return min(tree.nbytes, self._result_bytes_at(stripe, tree, node) + self._window)
+            return min(self._sent_bytes[stripe][True, (child, node)] for child in children)
+        return min(tree.nbytes, self._result_bytes_at(stripe, tree, node) + self._window_bytes)
 
     def _result_bytes_at(self, stripe: int, tree: FluidTree, node: int) -> float:
         parent = (tree.down or tree.parents)[node]
         if parent != node:
-            return self._sent[stripe][False, (parent, node)]
+            return self._sent_bytes[stripe][False, (parent, node)]
         return self._available_up(stripe, tree, node)

@@ -22,7 +22,7 @@ from greedw_p2p.testing.arithmetic import Sums
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt
 from greedw_p2p.testing.checkpoint_writer import SimCheckpointWriter
 from greedw_p2p.testing.cluster_services import ClusterServices
-from greedw_p2p.testing.data_plane import SimBulk
+from greedw_p2p.testing.data_plane import SimDataPlane
 from greedw_p2p.testing.disk import Disk
 from greedw_p2p.testing.job_data import SimData
 from greedw_p2p.testing.network import Agenda
@@ -77,7 +77,7 @@ class SimHost:
         """Jobs that this host has abandoned, or has cause to abandon, in this incarnation."""
 
         self.is_powered_off = False
-        self.refusal = ""
+        self.refusal_reason = ""
         self.paused_until_us = 0
         self.clock_ahead_us = 0
         self.notes: list[effects.Note] = []
@@ -93,10 +93,10 @@ class SimHost:
         self._received_from: set[NodeId] = set()
         self._past_progress = 0
         self._running_job: JobId | None = None
-        self._data_plane = SimBulk(self)
+        self._data_plane = SimDataPlane(self)
         self._checkpoint_writer = SimCheckpointWriter(
             self.disk,
-            when_running=self.when_running,
+            call_later=self.call_later,
             on_finished=self._on_checkpoint_ended,
             at_step=lambda: services.at_step(self, "checkpoint"),
         )
@@ -173,7 +173,7 @@ class SimHost:
         self._received_from.clear()
         for worker in tuple(self.workers.values()):
             worker.post(work.TimePassed(TICK_US + lag_us))
-        worker_progress = sum(worker.work.progress for worker in self.workers.values())
+        worker_progress = sum(worker.executor.progress for worker in self.workers.values())
         progress = self._data_plane.progress + self._past_progress + worker_progress
         self.deliver(events.Ticked(lag_us, progress, received_from, self.allowed_percent))
 
@@ -197,7 +197,7 @@ class SimHost:
             delay_us, lambda: self.deliver(event) if generation == self._generation else None
         )
 
-    def when_running(self, delay_us: int, action: Callable[[], None]) -> None:
+    def call_later(self, delay_us: int, action: Callable[[], None]) -> None:
         """Run an action after a delay and any pause, unless the process ends first."""
         generation = self._generation
 
@@ -297,7 +297,7 @@ class SimHost:
         self.data.drop(job)
         worker = self.workers.pop(job, None)
         if worker is not None:
-            self._past_progress += worker.work.progress
+            self._past_progress += worker.executor.progress
             # The job may end before the host reports the divergence.
             if worker.memory.divergences > 1:
                 self.failed_jobs.add(job)
@@ -364,7 +364,7 @@ class SimHost:
     def on_stealing_message(self, sender: MemberId, message: StealingMessage) -> None:
         """Receive a work-stealing message, deferring it while the host is paused."""
         self._received_from.add(sender.node)
-        self.when_running(0, lambda: self._data_plane.on_stealing_message(sender, message))
+        self.call_later(0, lambda: self._data_plane.on_stealing_message(sender, message))
 
     def at_step(self, step: str) -> bool:
         """Run the fault hook for a step; return False if the host crashed."""
@@ -491,7 +491,7 @@ class SimHost:
                 worker.open()
                 worker.post(request)
 
-        self.when_running(self.load_us, loaded)
+        self.call_later(self.load_us, loaded)
 
     def _fetch(self, request: effects.FetchResult) -> None:
         """Fetch a result for the running job."""

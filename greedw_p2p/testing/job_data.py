@@ -18,7 +18,7 @@ class DataHost(Protocol):
     """The host interface that job loading uses."""
 
     load_us: int
-    refusal: str
+    refusal_reason: str
     workers: "dict[JobId, SimWorker]"
 
     def deliver_later(self, delay_us: int, event: events.Event) -> None:
@@ -48,8 +48,8 @@ class SimData:
         For a job that is waiting for its data, the latest request replaces earlier ones.
         """
         job, host = request.spec.id, self._host
-        if host.refusal:
-            host.deliver_later(host.load_us, events.JobRefused(job, host.refusal))
+        if host.refusal_reason:
+            host.deliver_later(host.load_us, events.JobRefused(job, host.refusal_reason))
             return
         if job in host.workers:
             host.workers[job].post(request)
@@ -72,7 +72,7 @@ class SimData:
             del self._waiting[request.job]
             self._host.deliver_later(0, events.JobRefused(request.job, request.reason))
             return
-        self._host.deliver_later(0, events.DataComing(request.job, 0, DATA_BYTES))
+        self._host.deliver_later(0, events.DataProgress(request.job, 0, DATA_BYTES))
         self._host.request_data(request)
 
     def on_fetched(self) -> None:
@@ -80,7 +80,7 @@ class SimData:
         self.is_present = True
         waiting, self._waiting = self._waiting, {}
         for job, request in waiting.items():
-            self._host.deliver_later(0, events.DataComing(job, DATA_BYTES, DATA_BYTES))
+            self._host.deliver_later(0, events.DataProgress(job, DATA_BYTES, DATA_BYTES))
             self._host.load_later(request)
             self._host.deliver_later(0, events.DataSettled(job))
 

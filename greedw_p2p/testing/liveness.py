@@ -83,8 +83,8 @@ class LivenessCheck:
         is_quorum = has_state and newest.config.is_quorum(members)
         committed_index = self._highest_committed(connected)
         is_known = committed_index is None or history.can_be_voted_on(committed_index, members)
-        is_found = is_quorum and is_known and self._can_learn_newest(connected)
-        return members if is_found else frozenset()
+        can_continue = is_quorum and is_known and self._can_learn_newest(connected)
+        return members if can_continue else frozenset()
 
     def can_spare(self, host: SimHost) -> bool:
         """Return whether the running job could continue without a host."""
@@ -174,9 +174,10 @@ class LivenessCheck:
         history = self._histories[self._recovery.newest]
         incarnations = {host.node_id: host.member.incarnation for host in up}
         committed_index = self._highest_committed(up)
-        found = self._recovery.can_be_discovered(history.lineage, up)
-        return found and (
-            committed_index is None or history.can_be_decided(committed_index, incarnations)
+        is_discoverable = self._recovery.can_be_discovered(history.lineage, up)
+        return is_discoverable and (
+            committed_index is None
+            or history.can_be_chosen_or_recovered(committed_index, incarnations)
         )
 
     def _highest_committed(self, up: list[SimHost]) -> EntryIndex | None:

@@ -23,7 +23,7 @@ from greedw_p2p.plan.shares import stealable_blocks
 from greedw_p2p.plan.shares.reported_speeds import implausible_reports
 from greedw_p2p.plan.shares.stealable_blocks import expected_schedule
 from greedw_p2p.testing.mutants.mutant import patch_attribute
-from greedw_p2p.view import Traffic
+from greedw_p2p.view import Workload
 
 CACHE_SIZE: Final = 64
 
@@ -32,7 +32,7 @@ ResultT = TypeVar("ResultT")
 
 
 def memoize(
-    function: Callable[P, ResultT], by_value: tuple[type, ...] = (Traffic,)
+    function: Callable[P, ResultT], by_value: tuple[type, ...] = (Workload,)
 ) -> Callable[P, ResultT]:
     """Memoize a function by the identity of its arguments, which must be immutable.
 

@@ -22,7 +22,7 @@ from greedw_p2p.ids import (
     short,
 )
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import genesis
 from greedw_p2p.node import effects
@@ -71,7 +71,7 @@ class Oracle:
         """Rounds whose gradients were not finite on some host."""
 
         self._has_checkpoint: set[NodeId] = set()
-        self._durable: dict[NodeId, Durable] = {}
+        self._durable: dict[NodeId, DurableState] = {}
         self.recovery = RecoveryOracle(self._histories, hosts, self._require, self.id_of)
         self.liveness = LivenessCheck(
             hosts, self._histories, self._committed, self.recovery, is_unreachable_pair
@@ -167,9 +167,9 @@ class Oracle:
     def on_checkpoint_written(self, host: SimHost, index: EntryIndex) -> None:
         """Check that a checkpoint that was reported as written is durable."""
         self._has_checkpoint.add(host.node_id)
-        found = host.disk.newest_durable_index()
+        durable_index = host.disk.newest_durable_index()
         self._require(
-            found is not None and found >= index,
+            durable_index is not None and durable_index >= index,
             f"the checkpoint of {host.name} after entry {index} would not survive a power loss",
         )
 
@@ -384,7 +384,8 @@ class Oracle:
         worker = host.workers.get(message.job)
         has_diverged = worker is not None and worker.memory.divergences > 1
         self._require(
-            has_diverged or bool(host.refusal), f"{host.name} abandons {message.job} without cause"
+            has_diverged or bool(host.refusal_reason),
+            f"{host.name} abandons {message.job} without cause",
         )
         host.failed_jobs.add(message.job)
 
@@ -397,19 +398,19 @@ class Oracle:
         self._check_committed_state(host, history, effect.checkpoint, "a checkpoint")
 
     def _check_committed_state(
-        self, host: SimHost, history: LineageHistory, found: Checkpoint, description: str
+        self, host: SimHost, history: LineageHistory, checkpoint: Checkpoint, description: str
     ) -> None:
         """Check that a snapshot or checkpoint holds the state after a chosen entry."""
-        if found.lineage != history.lineage:
-            history = self._history_of(found.lineage)
-        self._check_chosen(host, history, found.entry, f"creates {description} of")
-        entry_id = self.id_of(found.entry)
-        job = found.entry.job
+        if checkpoint.lineage != history.lineage:
+            history = self._history_of(checkpoint.lineage)
+        self._check_chosen(host, history, checkpoint.entry, f"creates {description} of")
+        entry_id = self.id_of(checkpoint.entry)
+        job = checkpoint.entry.job
         self._require(
-            found.state == history.states[entry_id]
-            or (job is None and not found.state)
+            checkpoint.state == history.states[entry_id]
+            or (job is None and not checkpoint.state)
             or host.is_corrupted,
-            f"{host.name} creates {description} with a wrong state after entry {found.index}",
+            f"{host.name} creates {description} with a wrong state after entry {checkpoint.index}",
         )
 
     def _check_commit(
@@ -500,7 +501,7 @@ class Oracle:
         last = self._committed.get(me)
         if last is None or last[0] != history.lineage:
             return
-        removed = next(
+        removal_index = next(
             (
                 index
                 for index in sorted(history.chosen)
@@ -511,18 +512,18 @@ class Oracle:
         )
         config = history.config_after(history.newest)
         assert config is not None, "a lineage has a genesis entry"
-        if removed is None:
+        if removal_index is None:
             known = history.config_after(last[1]) or ()
             self._require(
                 # A node that is admitted while it is leaving may not know of its admission.
                 me not in config or me not in known or len(config.members) == 1,
                 f"{host.name} stops while it is still a member",
             )
-        elif history.newest == removed:
+        elif history.newest == removal_index:
             informed = [
                 member
                 for member, (lineage, index) in self._committed.items()
-                if lineage == history.lineage and index >= removed
+                if lineage == history.lineage and index >= removal_index
             ]
             self._require(
                 # A partitioned node need not wait forever: the others learn the entry anyway.

@@ -88,7 +88,9 @@ class LineageHistory:
         entry = self.entry_at(index)
         return None if entry is None else entry.config
 
-    def can_be_decided(self, known: EntryIndex, incarnations: Mapping[NodeId, Incarnation]) -> bool:
+    def can_be_chosen_or_recovered(
+        self, known: EntryIndex, incarnations: Mapping[NodeId, Incarnation]
+    ) -> bool:
         """Return whether running nodes can choose or recover the entries after ``known``."""
         return all(
             config is not None and has_quorum_of_running_nodes(config, incarnations)
@@ -254,7 +256,7 @@ def _state_after_segment(
     spec, first, stop = job.spec, previous_job.next_round, job.next_round
     require(stop > first, f"{label} is a solo segment without rounds")
     scheduled = [done for done in range(first + 1, stop + 1) if spec.is_evaluated_after(done)]
-    reported = [found.rounds_done for found in entry.evaluations]
+    reported = [evaluation.rounds_done for evaluation in entry.evaluations]
     require(reported == scheduled, f"{label} skips an evaluation")
     require(not scheduled or job.evaluated == scheduled[-1], f"{label} has an outdated accuracy")
     check_contributions(require, entry, spec.samples_between(first, stop), before.config)

@@ -37,7 +37,7 @@ from greedw_p2p.executor.requests import (
 from greedw_p2p.ids import NO_CONTENT, Ballot, EntryId, EntryIndex, JobId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EVALUATIONS_MAX
-from greedw_p2p.reduction.parts import Evaluation, Tally, UnitRun
+from greedw_p2p.reduction.parts import Evaluation, MetricSums, UnitRun
 from greedw_p2p.testing.arithmetic import (
     BUCKET_VALUES,
     BUCKETS,
@@ -90,7 +90,7 @@ class ProcessHost(Protocol):
         """The host's current time per sample."""
         ...
 
-    def when_running(self, delay_us: int, action: Callable[[], None]) -> None:
+    def call_later(self, delay_us: int, action: Callable[[], None]) -> None:
         """Run an action after a delay and any pause, unless the daemon ends first."""
         ...
 
@@ -138,22 +138,22 @@ class _SimSoloTraining:
     """State of solo training. The rounds [first, next) have not been reported yet."""
 
     state: StateDigest
-    first: int
-    next: int
+    first_round: int
+    next_round: int
     ticket: int = 0
     elapsed_us: int = 0
     evaluations: list[Evaluation] = field(default_factory=list[Evaluation])
 
     def train(self, spec: JobSpec, round_us: int) -> None:
         """Train one more round."""
-        start, end = spec.batch_range(self.next)
-        values = gradient(self.state, spec.epoch_of(self.next), start, end - start)
+        start, end = spec.batch_range(self.next_round)
+        values = gradient(self.state, spec.epoch_of(self.next_round), start, end - start)
         self.state = next_state(self.state, values)
-        self.next += 1
+        self.next_round += 1
         self.elapsed_us += round_us
-        if spec.is_evaluated_after(self.next):
-            tally = Tally(spec.held_out, spec.held_out * 0.5, spec.held_out // 2)
-            self.evaluations.append(Evaluation(self.next, tally))
+        if spec.is_evaluated_after(self.next_round):
+            metric_sums = MetricSums(spec.held_out, spec.held_out * 0.5, spec.held_out // 2)
+            self.evaluations.append(Evaluation(self.next_round, metric_sums))
 
 
 class SimProcess:
@@ -184,7 +184,7 @@ class SimProcess:
         """Whether a sample of the current share raised an exception."""
 
         self._has_computed = False
-        self._applied: EntryId | None = None
+        self._applied_entry: EntryId | None = None
         self._speculative: _SimSpeculativeRound | None = None
         self._solo: _SimSoloTraining | None = None
         self._inbox: deque[Request] = deque()
@@ -200,7 +200,7 @@ class SimProcess:
         """Wake the process so that it rechecks the condition it is waiting for."""
         if self._is_asleep:
             self._is_asleep = False
-            self._host.when_running(0, self._step)
+            self._host.call_later(0, self._step)
 
     def stop(self) -> None:
         """Suspend the process until ``resume`` is called."""
@@ -219,7 +219,7 @@ class SimProcess:
             if duration_us is None:
                 self._is_asleep = True
             else:
-                self._host.when_running(duration_us, self._step)
+                self._host.call_later(duration_us, self._step)
 
     # -- request handling -------------------------------------------------------------------------
 
@@ -242,15 +242,17 @@ class SimProcess:
                 for count in _step_sizes(units):
                     yield count * self._host.unit_us
                 elapsed_us = FIXED_US + units * self._host.unit_us
-                tally = self._program.report_metrics(None, Tally(units, units * 0.5, units // 2))
-                self._report(_computed(index, ballot, tally, elapsed_us))
+                metric_sums = self._program.report_metrics(
+                    None, MetricSums(units, units * 0.5, units // 2)
+                )
+                self._report(_computed(index, ballot, metric_sums, elapsed_us))
             case Apply():
                 yield from self._apply(request)
             case Flip(entry_id):
                 self._flip(entry_id)
             case Adopt():
                 self._speculative = None
-                self._current, self._applied = 1 - self._current, None
+                self._current, self._applied_entry = 1 - self._current, None
             case DigestState():
                 self._speculative = None
                 self._report(StateDigested(self._memory.states[self._current].digest))
@@ -262,7 +264,7 @@ class SimProcess:
                 pass  # the computation that the request refers to has already ended
 
     def _apply(self, request: Apply) -> ProcessCoroutine:
-        self._applied = None
+        self._applied_entry = None
         if request.is_state:
             self._speculative = None
             self._memory.states[1 - self._current] = HALF_WRITTEN
@@ -276,7 +278,7 @@ class SimProcess:
         self._report_applied(request)
 
     def _report_applied(self, request: Apply) -> None:
-        self._applied = request.entry_id
+        self._applied_entry = request.entry_id
         state = self._memory.states[1 - self._current]
         if state.is_corrupted:
             self._memory.record_divergence(self._current)
@@ -297,8 +299,8 @@ class SimProcess:
         memory.states[1 - self._current] = SimState(state_of(result), is_corrupted)
 
     def _flip(self, entry_id: EntryId) -> None:
-        assert entry_id == self._applied, "a worker flips to a state that it has not computed"
-        self._current, self._applied = 1 - self._current, None
+        assert entry_id == self._applied_entry, "a worker flips to a state that it has not computed"
+        self._current, self._applied_entry = 1 - self._current, None
         if self._speculative is not None:
             self._speculative.is_committed = True
 
@@ -387,9 +389,9 @@ class SimProcess:
         is_finite = self._host.is_finite_at(self._host.node_id, request.round_number)
         loss_sum = units * 0.5 if is_finite else math.inf
         fault = f"sample {units}: {SAMPLE_ERROR}" if request.round_number in faulty_rounds else ""
-        tally = Tally(units, loss_sum, units // 2, fault=fault)
-        tally = self._program.report_metrics(request.round_number, tally)
-        self._report(_computed(*position, tally, elapsed_us))
+        metric_sums = MetricSums(units, loss_sum, units // 2, fault=fault)
+        metric_sums = self._program.report_metrics(request.round_number, metric_sums)
+        self._report(_computed(*position, metric_sums, elapsed_us))
 
     def _simulate_failure(
         self, failure_mode: ProgramFailureMode, round_number: int | None = None
@@ -417,25 +419,29 @@ class SimProcess:
         """Train until the segment is complete, a request arrives or a round is not finite."""
         self._speculative = None
         memory, spec = self._memory, self._spec
-        solo, follows, min_duration_us = (
+        solo, previous_ticket, min_duration_us = (
             self._solo,
             request.previous_ticket,
             request.min_duration_us,
         )
-        if solo is None or follows != solo.ticket or request.round_number != solo.first:
+        if (
+            solo is None
+            or previous_ticket != solo.ticket
+            or request.round_number != solo.first_round
+        ):
             state = memory.states[self._current].value
             solo = _SimSoloTraining(state, request.round_number, request.round_number)
         solo.ticket, self._solo = request.ticket, solo
         memory.sums[0][:] = memory.sums[1][:] = garbage()
-        while solo.next < spec.rounds and (
-            solo.next == solo.first
+        while solo.next_round < spec.rounds and (
+            solo.next_round == solo.first_round
             or (solo.elapsed_us < min_duration_us and len(solo.evaluations) < EVALUATIONS_MAX)
         ):
-            start, end = spec.batch_range(solo.next)
+            start, end = spec.batch_range(solo.next_round)
             failure_mode = self._program.failure_for(UnitRun(start, end - start))
             if failure_mode is not None:
-                yield from self._simulate_failure(failure_mode, solo.next)
-            if self._is_faulty or not self._host.is_finite_at(self._host.node_id, solo.next):
+                yield from self._simulate_failure(failure_mode, solo.next_round)
+            if self._is_faulty or not self._host.is_finite_at(self._host.node_id, solo.next_round):
                 self._is_faulty = False
                 break
             round_us = FIXED_US + (end - start) * self._host.unit_us
@@ -445,7 +451,7 @@ class SimProcess:
                 min_duration_us = 0
             if self._inbox:
                 self._solo = None
-                self._report(SegmentTrained(0, Tally(0, 0.0, 0), NO_CONTENT, 0, 0))
+                self._report(SegmentTrained(0, MetricSums(0, 0.0, 0), NO_CONTENT, 0, 0))
                 return
             solo.train(spec, round_us)
             self._report(StageReached(Stage.READY))
@@ -453,24 +459,27 @@ class SimProcess:
 
     def _deliver(self, request: TrainSegment, solo: "_SimSoloTraining") -> ProcessCoroutine:
         """Deliver the segment's state, and start the next segment from it."""
-        rounds, units = solo.next - solo.first, self._spec.samples_between(solo.first, solo.next)
+        rounds, units = (
+            solo.next_round - solo.first_round,
+            self._spec.samples_between(solo.first_round, solo.next_round),
+        )
         result, elapsed_us = NO_CONTENT, solo.elapsed_us
-        tally = Tally(units, units * 0.5 if rounds else math.nan, units // 2)
+        metric_sums = MetricSums(units, units * 0.5 if rounds else math.nan, units // 2)
         if rounds:
             region = self._memory.results[request.result]
             region[:] = garbage()
             yield self._host.apply_us
             region[:] = state_values(solo.state)
             result = digest_of(tuple(region))
-        solo.first, solo.elapsed_us = solo.next, 0
+        solo.first_round, solo.elapsed_us = solo.next_round, 0
         evaluations, solo.evaluations = tuple(solo.evaluations), []
         self._has_computed = True
-        self._report(SegmentTrained(rounds, tally, result, elapsed_us, 0, evaluations))
+        self._report(SegmentTrained(rounds, metric_sums, result, elapsed_us, 0, evaluations))
 
     # -- speculative rounds -----------------------------------------------------------------------
 
     def _speculate(self, request: BeginSpeculation) -> ProcessCoroutine:
-        assert self._applied is None, "the spare copy still holds an applied state"
+        assert self._applied_entry is None, "the spare copy still holds an applied state"
         speculative = self._speculative = _SimSpeculativeRound(request)
         self._memory.states[1 - self._current] = HALF_WRITTEN
         self._memory.sums[request.own_vector][:] = garbage()
@@ -534,9 +543,14 @@ class SimProcess:
         return True
 
 
-def _computed(index: EntryIndex, ballot: Ballot, tally: Tally, elapsed_us: int) -> Computed:
-    sums, rest = (tally.samples, tally.loss_sum, tally.correct), (tally.weight, tally.skipped)
-    return Computed(index, ballot, *sums, elapsed_us, 0, 0, *rest, tally.fault)
+def _computed(
+    index: EntryIndex, ballot: Ballot, metric_sums: MetricSums, elapsed_us: int
+) -> Computed:
+    sums, rest = (
+        (metric_sums.samples, metric_sums.loss_sum, metric_sums.correct),
+        (metric_sums.weight, metric_sums.skipped),
+    )
+    return Computed(index, ballot, *sums, elapsed_us, 0, 0, *rest, metric_sums.fault)
 
 
 def _step_sizes(units: int) -> Iterator[int]:

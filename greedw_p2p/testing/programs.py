@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Final
 
 from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX
-from greedw_p2p.reduction.parts import Tally, UnitRun
+from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 UNLIMITED_RESTARTS: Final = 1 << 30
 """Effectively unlimited worker restarts. Most runs inject permanent worker failures explicitly."""
@@ -41,7 +41,7 @@ class SimProgram:
         self.faulty_rounds: set[int] = set()
         """Rounds in which a sample raised during this host's latest share of the round."""
 
-        self.adjust_metrics: Callable[[int | None, Tally], Tally] = lambda _round, tally: tally
+        self.adjust_metrics: Callable[[int | None, MetricSums], MetricSums] = lambda _, sums: sums
         """Hook that changes the metrics of a round's share, or of held-out samples if the round is
         None."""
 
@@ -60,11 +60,11 @@ class SimProgram:
             return ProgramFailureMode.RAISES if overlaps else None
         return self.failure_mode
 
-    def report_metrics(self, round_number: int | None, tally: Tally) -> Tally:
+    def report_metrics(self, round_number: int | None, metric_sums: MetricSums) -> MetricSums:
         """Return the metrics that the worker reports for a share, and record their error."""
-        tally = self.adjust_metrics(round_number, tally)
-        self.fault = tally.fault
-        return tally
+        metric_sums = self.adjust_metrics(round_number, metric_sums)
+        self.fault = metric_sums.fault
+        return metric_sums
 
     def repair(self) -> None:
         """Clear the injected failures."""

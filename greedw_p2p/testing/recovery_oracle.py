@@ -26,7 +26,7 @@ from greedw_p2p.ids import (
     NodeId,
     short,
 )
-from greedw_p2p.log.durable import Durable, Succession
+from greedw_p2p.log.durable import DurableState, Succession
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.oracle_history import (
@@ -96,14 +96,14 @@ class RecoveryOracle:
             return True
         successors = [recovery.chosen for recovery in self._recoveries.values() if recovery.chosen]
         origins = [value.old for value in successors if value.new == lineage]
-        found = [
+        records = [
             _promise_record(host, durable) for host, durable in disks if durable.lineage in origins
         ]
         incarnations = {host.node_id: host.member.incarnation for host in up}
-        return bool(found) and all(
+        return bool(records) and all(
             has_quorum_of_running_nodes(config, incarnations)
             for origin in origins
-            for config in _candidate_configs(self._histories[origin], found)
+            for config in _candidate_configs(self._histories[origin], records)
         )
 
     def check_promise(
@@ -196,7 +196,7 @@ class RecoveryOracle:
         """Check that a node announces a new lineage only after it was chosen."""
         self._check_lineage_chosen(host, message.new)
 
-    def check_persist(self, host: SimHost, durable: Durable) -> None:
+    def check_persist(self, host: SimHost, durable: DurableState) -> None:
         """Check that a node switches to a lineage only after it was chosen."""
         value = None if durable.succession is None else durable.succession.value
         if value is not None and value.forced:
@@ -234,8 +234,8 @@ class RecoveryOracle:
     def _origin_of(self, first: Entry) -> LineageHistory | None:
         """Return the lineage that an entry continues; an older one if no newer state survived."""
         index = EntryIndex(first.index - 1)
-        found = (c for c in self._histories.values() if c.chosen.get(index) == first.previous)
-        return next(found, None)
+        origins = (c for c in self._histories.values() if c.chosen.get(index) == first.previous)
+        return next(origins, None)
 
     def _check_old_quorum(self, history: LineageHistory) -> None:
         """Check that no quorum of the lineage's newest config is still running."""
@@ -260,25 +260,25 @@ class RecoveryOracle:
         return self._recoveries.setdefault(lineage, _RecoveryInstance())
 
 
-def _promise_record(host: SimHost, durable: Durable) -> _PromiseRecord:
+def _promise_record(host: SimHost, durable: DurableState) -> _PromiseRecord:
     accepted = durable.accepted
     return _PromiseRecord(
         host.member.id, None if accepted is None else (accepted.index, accepted.config)
     )
 
 
-def _candidate_configs(history: LineageHistory, found: list[_PromiseRecord]) -> list[Config]:
+def _candidate_configs(history: LineageHistory, records: list[_PromiseRecord]) -> list[Config]:
     """Return the configs that may be the newest: the last chosen and later accepted ones."""
     newest = history.config_after(history.newest)
     assert newest is not None, "a lineage has a genesis entry"
-    accepted = [record.accepted for record in found if record.accepted is not None]
+    accepted = [record.accepted for record in records if record.accepted is not None]
     return [newest, *(config for index, config in accepted if index > history.newest)]
 
 
-def _qualifies(history: LineageHistory, found: list[_PromiseRecord]) -> bool:
+def _qualifies(history: LineageHistory, records: list[_PromiseRecord]) -> bool:
     """Return whether the voters prove a quorum of every possibly newest config dead."""
-    incarnations = {record.member.node: record.member.incarnation for record in found}
+    incarnations = {record.member.node: record.member.incarnation for record in records}
     return all(
         config.is_quorum([m for m in config.ids if incarnations.get(m.node, 0) > m.incarnation])
-        for config in _candidate_configs(history, found)
+        for config in _candidate_configs(history, records)
     )

@@ -32,5 +32,7 @@ def view_behind_routers(view: View, behind_nat: Collection[int]) -> View:
         msgspec.structs.replace(cell, is_unreachable=(cell.writer, cell.peer) in unreachable)
         for cell in view.links
     )
-    stripes = select_stripes(view.members, links, view.traffic, (), since=view.since)
+    stripes = select_stripes(
+        view.members, links, view.workload, (), link_updated_at=view.link_updated_at
+    )
     return msgspec.structs.replace(view, links=links, stripes=stripes)

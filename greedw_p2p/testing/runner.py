@@ -174,7 +174,7 @@ class Run:
         for one, other in plan.bad_link:
             cluster.block(one, other)
         deadline_us = cluster.agenda.now_us + plan.profile.stall_us
-        started_at: int | None = None
+        rounds_at_start: int | None = None
         while cluster.agenda.now_us < deadline_us:
             self._advance()
             if any(
@@ -191,9 +191,9 @@ class Run:
             settled = admitted and cluster.oracle.liveness.running_job() is not None
             if not settled or not cluster.oracle.liveness.no_worker_hangs():
                 continue
-            if started_at is None:
-                started_at = cluster.oracle.rounds
-            if cluster.oracle.rounds >= started_at + plan.profile.rounds:
+            if rounds_at_start is None:
+                rounds_at_start = cluster.oracle.rounds
+            if cluster.oracle.rounds >= rounds_at_start + plan.profile.rounds:
                 return True
         return False
 
@@ -301,8 +301,8 @@ class JobStallMonitor:
         """Upper bound on the duration of a round without faults."""
 
         self._entries: int = 0
-        self._since_us = 0
-        self._capable: frozenset[MemberId] = frozenset()
+        self._stall_started_us = 0
+        self._capable_quorum: frozenset[MemberId] = frozenset()
         self.longest_stall_us = 0
         """The longest stall so far."""
 
@@ -319,10 +319,12 @@ class JobStallMonitor:
             if cluster.network.congestion
             else cluster.oracle.liveness.capable_quorum()
         )
-        if entries != self._entries or not capable or not capable >= self._capable:
-            self._entries, self._since_us = entries, now_us
-        self._capable = capable
-        self.longest_stall_us = max(self.longest_stall_us, now_us - self._since_us - self._round_us)
+        if entries != self._entries or not capable or not capable >= self._capable_quorum:
+            self._entries, self._stall_started_us = entries, now_us
+        self._capable_quorum = capable
+        self.longest_stall_us = max(
+            self.longest_stall_us, now_us - self._stall_started_us - self._round_us
+        )
         if self.longest_stall_us > STALL_US_MAX:
             seconds = STALL_US_MAX // 1_000_000
             raise JobStalledError(

@@ -38,7 +38,7 @@ class SimShare:
         self._blocks = blocks
         self._now_us = now_us
         self._wake = wake
-        self._first = first
+        self._first_unit = first
         self._is_started = False
         """Whether the worker has started the share. No units can be stolen before that."""
 
@@ -48,7 +48,7 @@ class SimShare:
         self._remaining = list(runs)
         self._is_held = False
         self._is_idle = False
-        self._done = self._block_units = 0
+        self._done_units = self._block_units = 0
         self._opened_us = self._block_started_us = now_us()
         self._unit_ns = 0
 
@@ -56,12 +56,12 @@ class SimShare:
         """Mark the first ``units`` units of the first run as already computed."""
         if units:
             self._remaining[0] = _drop_prefix(self._remaining[0], units)
-            self._done = units
+            self._done_units = units
 
     def next_run(self) -> UnitRun | None:
         """Start the next block and return its samples, or None if no block is available."""
         units = self.next()
-        return UnitRun(self._first + self._block_start, units) if units else None
+        return UnitRun(self._first_unit + self._block_start, units) if units else None
 
     def next(self) -> int:
         """Start the next block and return its size, or 0 if no units remain."""
@@ -70,7 +70,7 @@ class SimShare:
             self._is_started, self._opened_us = True, now_us
         if self._block_units:
             self._unit_ns = (now_us - self._block_started_us) * 1000 // self._block_units
-            self._done += self._block_units
+            self._done_units += self._block_units
             self._block_units = 0
         self._remaining = [run for run in self._remaining if run.units]
         if not self._remaining:
@@ -95,7 +95,9 @@ class SimShare:
             return None
         remaining = sum(run.units for run in self._remaining)
         start_times = self._opened_us, self._block_started_us
-        return ShareProgress(remaining, self._done, self._block_units, *start_times, self._unit_ns)
+        return ShareProgress(
+            remaining, self._done_units, self._block_units, *start_times, self._unit_ns
+        )
 
     def hold(self) -> bool:
         """Hold the share open for units from a peer; return False if it is already closed."""

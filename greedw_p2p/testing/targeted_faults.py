@@ -103,8 +103,8 @@ class TargetedFault:
             STRAND: f" with {', '.join(f'host-{number}' for number in self.group)}",
         }.get(self.action, "")
         duration = "" if self.duration_us >= NEVER_US else f" for {self.duration_us / 1e6:.3f} s"
-        since = f"after {self.from_us / 1e6:.3f} s"
-        return f"targeted fault {since}: {self.action}{targets}{duration} {when} {self.step}"
+        start_time = f"after {self.from_us / 1e6:.3f} s"
+        return f"targeted fault {start_time}: {self.action}{targets}{duration} {when} {self.step}"
 
 
 class TargetedFaultInjector(FaultHooks):
@@ -119,7 +119,7 @@ class TargetedFaultInjector(FaultHooks):
         self._pending: dict[str, list[TargetedFault]] = defaultdict(list)
         for fault in targeted:
             self._pending[fault.step].append(fault)
-        self._sent: tuple[m.ControlMessage | None, str, int] = (None, "", 0)
+        self._current_multicast: tuple[m.ControlMessage | None, str, int] = (None, "", 0)
         """The current multicast: its message, its sender and the number of receivers so far."""
 
         self._admitted: set[object] = set()
@@ -143,8 +143,8 @@ class TargetedFaultInjector(FaultHooks):
             return not effect.reincarnates or self._on_step(host, "reborn", 0, after=False)
         if _is_membership_change(effect) and not self._on_step(host, "change", 0, after=False):
             return False
-        named = _EFFECT_STEPS.get(type(effect))
-        return named is None or self._on_step(host, named, 0, after=False)
+        effect_step = _EFFECT_STEPS.get(type(effect))
+        return effect_step is None or self._on_step(host, effect_step, 0, after=False)
 
     def after(self, host: SimHost, effect: effects.Effect) -> None:
         """Inject faults after an effect was performed."""
@@ -176,9 +176,9 @@ class TargetedFaultInjector(FaultHooks):
 
     def _receivers_before(self, host: SimHost, effect: effects.Send) -> int:
         """Count a send, and return the number of earlier receivers of the same message."""
-        message, name, count = self._sent
+        message, name, count = self._current_multicast
         same = message is effect.message and name == host.name
-        self._sent = (effect.message, host.name, count + 1 if same else 1)
+        self._current_multicast = (effect.message, host.name, count + 1 if same else 1)
         return count if same else 0
 
     def _on_step(self, host: SimHost, step: str, receivers: int, *, after: bool) -> bool:

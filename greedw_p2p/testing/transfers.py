@@ -103,7 +103,7 @@ class Transfers:
             )
 
         def on_request() -> None:
-            holder.when_running(0, respond)
+            holder.call_later(0, respond)
 
         self._network.send(host.node_id, holder.node_id, "control", on_request)
 

@@ -8,7 +8,7 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
 from greedw_p2p.links.scale import code_of_cost, code_of_latency
 from greedw_p2p.plan.stripe_selection import select_stripes
-from greedw_p2p.view import Traffic, View
+from greedw_p2p.view import View, Workload
 
 NBYTES: Final = 6_650_000
 """Size of a medium gradient, in bytes."""
@@ -47,7 +47,7 @@ def view_of(
     bandwidths: Sequence[tuple[float, float]],
     *,
     pairs: Mapping[tuple[int, int], float] | None = None,
-    traffic: Traffic = Traffic(NBYTES),  # noqa: B008 - frozen
+    traffic: Workload = Workload(NBYTES),  # noqa: B008 - frozen
     with_node_cells: bool = True,
 ) -> View:
     """Return a planned view of nodes with the given (uplink, downlink) bandwidths in Mbit/s.
@@ -73,15 +73,15 @@ def view_of(
     links = tuple(sorted(cells))
     members = tuple(node_id(number) for number in range(count))
     since = (EntryIndex(1),) * len(links)
-    stripes = select_stripes(members, links, traffic, (), since=since)
+    stripes = select_stripes(members, links, traffic, (), link_updated_at=since)
     return View(
         entry=EntryIndex(9),
         members=members,
         links=links,
-        since=since,
+        link_updated_at=since,
         speeds=(),
-        basis=(),
-        next_basis=(),
-        traffic=traffic,
+        share_speeds=(),
+        next_share_speeds=(),
+        workload=traffic,
         stripes=stripes,
     )

@@ -15,7 +15,7 @@ from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.testing.share import SimShare
 from greedw_p2p.wire.messages import StealGrant, StealingMessage, StealRequest, StragglerNotice
 
-STEP_OF: dict[type, str] = {
+STEP_BY_MESSAGE_TYPE: dict[type, str] = {
     StragglerNotice: "straggler-notice",
     StealRequest: "steal-request",
     StealGrant: "steal-grant",
@@ -42,7 +42,7 @@ class StealingHost(Protocol):
         """The host's current compute time per sample, in microseconds."""
         ...
 
-    def when_running(self, delay_us: int, action: Callable[[], None]) -> None:
+    def call_later(self, delay_us: int, action: Callable[[], None]) -> None:
         """Run an action after a delay, within this incarnation; a pause defers it."""
         ...
 
@@ -69,7 +69,7 @@ class SimStealing:
     ) -> None:
         attempt_spec, blocks = effect.attempt, effect.blocks
         self._host = host
-        self._first = attempt_spec.start
+        self._first_unit = attempt_spec.start
         self._is_running = is_running
         self._on_failure = on_failure
         spans = [
@@ -85,7 +85,7 @@ class SimStealing:
     def runs(self) -> tuple[UnitRun, ...]:
         """The samples that currently make up the share."""
         return tuple(
-            UnitRun(self._first + run.start, run.units) for run in self.share.runs if run.units
+            UnitRun(self._first_unit + run.start, run.units) for run in self.share.runs if run.units
         )
 
     def on_message(self, sender: MemberId, message: StealingMessage) -> None:
@@ -99,7 +99,7 @@ class SimStealing:
         self._stealing.end()
 
     def _schedule_poll(self) -> None:
-        self._host.when_running(self._stealing.poll_interval_us, self._poll)
+        self._host.call_later(self._stealing.poll_interval_us, self._poll)
 
     def _poll(self) -> None:
         if not self._is_running():
@@ -112,7 +112,7 @@ class SimStealing:
         for action in actions:
             match action:
                 case SendStealingMessage(to, message):
-                    if not self._host.at_step(STEP_OF[type(message)]):
+                    if not self._host.at_step(STEP_BY_MESSAGE_TYPE[type(message)]):
                         return
                     self._host.send_stealing_message(to, message)
                 case AbortStealingAttempt(peer, reason):

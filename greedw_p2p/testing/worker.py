@@ -12,7 +12,7 @@ from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node import effects, events
 from greedw_p2p.testing.arithmetic import Sums, digest_of, next_state, state_of
-from greedw_p2p.testing.data_plane import SimBulk
+from greedw_p2p.testing.data_plane import SimDataPlane
 from greedw_p2p.testing.memory import HALF_WRITTEN, SimMemory, SimState
 from greedw_p2p.testing.process import FIXED_US, ProcessHost, SimProcess
 from greedw_p2p.testing.programs import SimProgram
@@ -54,24 +54,24 @@ class SimWorker:
     """One job's memory and worker process, and the executor that controls both."""
 
     def __init__(
-        self, host: WorkerHost, bulk: SimBulk, spec: JobSpec, state: StateDigest, results: int
+        self, host: WorkerHost, bulk: SimDataPlane, spec: JobSpec, state: StateDigest, results: int
     ) -> None:
         self.spec: Final = spec
-        self.work: Final = JobExecutor(spec.id, host.node_id, host.program.restarts_max)
+        self.executor: Final = JobExecutor(spec.id, host.node_id, host.program.restarts_max)
         self.memory: Final = SimMemory.of(state, max(results, RESULTS_MIN))
         self.kept_states: deque[StateDigest] = deque(maxlen=STATES_KEPT)
         """States that were copied for other hosts to fetch."""
 
         self._host = host
-        self._bulk = bulk
+        self._data_plane = bulk
         self._initial_state = state
         self._process: SimProcess | None = None
         self._restart_after_us = 0
         self._kill_reason = ""
         self._crash_count = 0
         self._events: deque[work.Event] = deque()
-        self._fetching: work.FetchInto | None = None
-        self._installing: tuple[effects.InstallState, int] | None = None
+        self._active_fetch: work.FetchInto | None = None
+        self._active_install: tuple[effects.InstallState, int] | None = None
         self._is_closed = False
 
     # -- status --------------------------------------------------------------------------------
@@ -79,7 +79,7 @@ class SimWorker:
     @property
     def is_alive(self) -> bool:
         """Whether the process is responsive, or the first process has yet to start."""
-        process, is_silent = self._process, self.work.worker is WorkerState.SILENT
+        process, is_silent = self._process, self.executor.worker is WorkerState.SILENT
         return process is None or (process.is_alive and not process.is_stopped and not is_silent)
 
     @property
@@ -90,7 +90,7 @@ class SimWorker:
     @property
     def has_undetected_hang(self) -> bool:
         """Whether the process hangs and the executor has not detected that yet."""
-        return self.hangs and self.work.worker is not WorkerState.SILENT
+        return self.hangs and self.executor.worker is not WorkerState.SILENT
 
     @property
     def is_loading(self) -> bool:
@@ -100,26 +100,26 @@ class SimWorker:
     @property
     def current(self) -> StateDigest:
         """The committed state, even while the worker is still computing it."""
-        state, pending_region = self.memory.states[self.work.copy], self.work.pending_region
+        state, pending_region = self.memory.states[self.executor.copy], self.executor.pending_region
         if pending_region is None:
             return state.value
         values = self._values(pending_region)
         return (
             state_of(values)
-            if self.work.holds_state(pending_region)
+            if self.executor.holds_state(pending_region)
             else next_state(state.value, values)
         )
 
     @property
     def digest(self) -> StateDigest:
         """The digest of the committed state's bytes, which reflects any corruption."""
-        state = self.memory.states[self.work.copy]
+        state = self.memory.states[self.executor.copy]
         return SimState(self.current, state.is_corrupted).digest
 
     @property
     def is_corrupted(self) -> bool:
         """Whether the committed state has a flipped bit."""
-        return self.memory.states[self.work.copy].is_corrupted
+        return self.memory.states[self.executor.copy].is_corrupted
 
     def has_state(self, state: StateDigest) -> bool:
         """Return whether this job can serve a state."""
@@ -127,7 +127,7 @@ class SimWorker:
 
     def result(self, digest: bytes) -> Sums | None:
         """Return the result with a digest, or None if it is missing or was overwritten."""
-        region = self.work.region_of(digest)
+        region = self.executor.region_of(digest)
         values = None if region is None else self._values(region)
         return values if values is not None and digest_of(values) == digest else None
 
@@ -146,7 +146,7 @@ class SimWorker:
 
     def open(self) -> None:
         """Start the first process, and report the job as loaded."""
-        copy = self.work.copy
+        copy = self.executor.copy
         self._start_process(copy)
         self.post(work.Opened(self.spec, len(self.memory.results), copy, can_speculate=True))
         self.post(work.Loaded(self._initial_state))
@@ -173,7 +173,7 @@ class SimWorker:
         process = self._process
         if process is not None and process.is_alive:
             process.stop()
-            self._host.when_running(duration_us, process.resume)
+            self._host.call_later(duration_us, process.resume)
 
     def close(self) -> None:
         """Shut down, because the job was unloaded or the host's process has exited."""
@@ -190,14 +190,14 @@ class SimWorker:
         """Load the job in a new process, which starts from the currently committed copy."""
         assert not self._kill_reason, "a worker was restarted after it failed permanently"
         assert not self._exceeded_restart_limit, "a crashing worker was restarted beyond the limit"
-        copy = self.work.copy
+        copy = self.executor.copy
 
         def restart() -> None:
-            if not self._is_closed and self.work.worker is WorkerState.ABSENT:
+            if not self._is_closed and self.executor.worker is WorkerState.ABSENT:
                 self._start_process(copy)
                 self.post(work.Opened(self.spec, len(self.memory.results), copy))
 
-        self._host.when_running(self._restart_after_us, restart)
+        self._host.call_later(self._restart_after_us, restart)
 
     # -- memory access by the host -------------------------------------------------------------
 
@@ -210,7 +210,7 @@ class SimWorker:
 
     def read_state(self) -> None:
         """Simulate a read of the committed copy, and check that it is not overwritten."""
-        copy = self.work.copy
+        copy = self.executor.copy
         state = self.memory.states[copy]
         self.post(work.ReadStarted(copy))
 
@@ -219,21 +219,21 @@ class SimWorker:
             assert self._is_closed or is_same, "a state was overwritten while it was being read"
             self.post(work.ReadEnded(copy))
 
-        self._host.when_running(self._copy_us, done)
+        self._host.call_later(self._copy_us, done)
 
     def cancel_install(self) -> None:
         """Cancel the pending installation of a state, because another state replaces it."""
-        self._installing = None
+        self._active_install = None
 
     def on_state_fetched(self, request: effects.InstallState, elapsed_us: int) -> None:
         """Start installing a fetched state."""
-        self._installing = request, elapsed_us
+        self._active_install = request, elapsed_us
         self.post(work.StateReceived(request.state))
 
     def on_result_fetched(self, request: effects.FetchResult, values: Sums) -> None:
         """Store a fetched result in its region, unless its request was replaced."""
-        if self._fetching is not None and self._fetching.request is request:
-            self.memory.results[self._fetching.region][:] = values
+        if self._active_fetch is not None and self._active_fetch.request is request:
+            self.memory.results[self._active_fetch.region][:] = values
             self.post(events.ResultFetched(request.index, request.digest))
 
     # -- executor events and effects -----------------------------------------------------------
@@ -244,13 +244,13 @@ class SimWorker:
         if len(self._events) > 1:
             return
         while self._events and not self._is_closed:
-            for effect in self.work.handle(self._events[0]):
+            for effect in self.executor.handle(self._events[0]):
                 if not self._is_closed:
                     self._perform(effect)
             self._events.popleft()
 
     def _perform(self, effect: work.Effect) -> None:
-        bulk, host = self._bulk, self._host
+        bulk, host = self._data_plane, self._host
         match effect:
             case work.JoinAttempt():
                 bulk.join(self, effect)
@@ -267,7 +267,7 @@ class SimWorker:
             case work.SegmentEnded():
                 bulk.finish_solo_segment(effect)
             case work.FetchInto(request):
-                self._fetching = effect
+                self._active_fetch = effect
                 host.fetch(request)
             case work.WriteCopy():
                 self._write_copy(effect)
@@ -306,19 +306,19 @@ class SimWorker:
 
     def _write_copy(self, effect: work.WriteCopy) -> None:
         self.memory.states[effect.copy] = HALF_WRITTEN
-        request = self._installing
+        request = self._active_install
 
         def written() -> None:
-            if request is not None and self._installing is request:
+            if request is not None and self._active_install is request:
                 state = self.memory.states[effect.copy] = SimState.of(effect.state)
                 self.memory.divergences += state.is_corrupted
                 self.post(work.CopyWritten(effect.state))
 
-        self._host.when_running(self._copy_us, written)
+        self._host.call_later(self._copy_us, written)
 
     def _notify_installed(self) -> None:
-        assert self._installing is not None, "a state is being installed"
-        (request, elapsed_us), self._installing = self._installing, None
+        assert self._active_install is not None, "a state is being installed"
+        (request, elapsed_us), self._active_install = self._active_install, None
         if self._host.at_step("installed"):
             event = events.StateInstalled(self.spec.id, request.state, elapsed_us)
             self._host.deliver_later(0, event)

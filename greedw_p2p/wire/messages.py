@@ -40,12 +40,12 @@ from greedw_p2p.links.attribution import FlowBottleneck
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.probe import ELAPSED_US_MAX, ProbeConfidence
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import Ancestors, Durable, Succession
+from greedw_p2p.log.durable import Ancestors, DurableState, Succession
 from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind
 from greedw_p2p.membership.gossip_update import GossipUpdate as GossipUpdate
 from greedw_p2p.membership.heartbeat import Heartbeat as Heartbeat
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport, View
 
 PROTOCOL_VERSION = 12
@@ -303,13 +303,13 @@ class ProbeTiming(Record, frozen=True):
 class ProbeResult(Record, frozen=True):
     """Response to ``ProbeTiming``: the measurement, corrected by the prober's kernel statistics.
 
-    ``trust`` determines what the measurement may be used for.
+    ``confidence`` determines what the measurement may be used for.
     """
 
     probe: Counter
     nbytes: Counter
     elapsed_us: ElapsedUs
-    trust: ProbeConfidence
+    confidence: ProbeConfidence
 
 
 class ProbeRequest(Record, frozen=True):
@@ -472,11 +472,11 @@ class Commit(Record, frozen=True):
 class CatchUp(Record, frozen=True):
     """Request for the entries after index ``committed``.
 
-    If ``fresh`` is set, only the newest entry and its view are requested.
+    If ``newest_only`` is set, only the newest entry and its view are requested.
     """
 
     committed: EntryIndexField
-    fresh: bool
+    newest_only: bool
 
 
 class Entries(Record, frozen=True):
@@ -522,7 +522,7 @@ class RecoveryPromise(Record, frozen=True):
     """
 
     ballot: Ballot
-    durable: Durable
+    durable: DurableState
     base: Checkpoint | None
 
 
@@ -616,14 +616,15 @@ class Declined(Record, frozen=True):
 class PrepareJob(Record, frozen=True):
     """Request that every member load a job's data and code before the job enters the log.
 
-    ``awaited`` lists the members that have not responded yet. ``refusers`` lists the members that
-    cannot run the job; if there are any, the job is declined once all members have responded.
+    ``pending_members`` lists the members that have not responded yet. ``refusers`` lists the
+    members that cannot run the job; if there are any, the job is declined once all members have
+    responded.
     """
 
     spec: JobSpec
     state: StateDigestField
     holder: NodeIdField
-    awaited: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    pending_members: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     refusers: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
 
@@ -812,7 +813,7 @@ class PartSummary(Record, frozen=True):
     ballot: Ballot
     stripe: Counter
     contributions: Annotated[tuple[Contribution, ...], msgspec.Meta(max_length=CONTRIBUTIONS_MAX)]
-    outcome: Tally
+    outcome: MetricSums
     reports: Annotated[tuple[RoundReport, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
     links: Annotated[tuple[LinkCell, ...], msgspec.Meta(max_length=MESSAGE_ITEMS_MAX)]
 
@@ -825,7 +826,7 @@ class ResultSummary(Record, frozen=True):
     ballot: Ballot
     stripe: Counter
     digest: ContentDigestField
-    outcome: Tally
+    outcome: MetricSums
 
 
 ControlMessage = (

@@ -61,11 +61,11 @@ def bed() -> Iterator[Bed]:
 def mbit_between(bed: Bed, source: int, target: int, nbytes: int = BYTES) -> float | None:
     """Return the received bandwidth, or None if the target is unreachable."""
     python = [sys.executable, "-c"]
-    serve = [*bed.entering(target), *python, SERVE, bed.host(target)]
+    serve = [*bed.command_prefix(target), *python, SERVE, bed.host(target)]
     with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
         assert server.stdout.readline() == "ready\n"
-        call = [*bed.entering(source), *python, CALL, bed.host(target), str(nbytes), "10"]
+        call = [*bed.command_prefix(source), *python, CALL, bed.host(target), str(nbytes), "10"]
         if subprocess.run(call, capture_output=True, check=False, timeout=30).returncode:
             server.kill()
             return None
@@ -105,7 +105,7 @@ def test_bandwidth_changes_apply_immediately(bed: Bed) -> None:
 def test_unplugged_node_is_unreachable_until_plugged_in(bed: Bed) -> None:
     bed.pull_cable(1)
     with subprocess.Popen(
-        [*bed.entering(0), sys.executable, "-c", CALL, bed.host(1), "1", "0.3"],
+        [*bed.command_prefix(0), sys.executable, "-c", CALL, bed.host(1), "1", "0.3"],
         stderr=subprocess.DEVNULL,
     ) as call:
         assert call.wait(30) != 0
@@ -122,13 +122,13 @@ def test_second_network_is_refused_while_one_is_up(bed: Bed) -> None:
 
 @needs_namespaces
 def test_close_removes_network_and_kills_its_processes(bed: Bed) -> None:
-    with subprocess.Popen([*bed.entering(2), "sleep", "60"]) as sleeper:
-        assert subprocess.run([*bed.entering(2), "true"], check=False).returncode == 0
+    with subprocess.Popen([*bed.command_prefix(2), "sleep", "60"]) as sleeper:
+        assert subprocess.run([*bed.command_prefix(2), "true"], check=False).returncode == 0
         bed.close()
         assert sleeper.wait(10) != 0
     for command in (["ip", "netns"], ["ip", "-brief", "link"]):
-        told = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-        assert f"{PREFIX}-" not in told
+        output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+        assert f"{PREFIX}-" not in output
 
 
 @pytest.mark.parametrize("script", ["allreduce.py", "changes.py", "delays.py"])

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from network import results
-from network.results import Case, Memory, OwnFacts, Run, Spread
+from network.results import Case, GreedwMetrics, Memory, Run, Spread
 
 MB = 1_000_000
 
@@ -30,7 +30,7 @@ def case(
         bound_s=bound_s,
         bound_reason="",
         programs={name: Spread.of([s, s, s]) for name, s in seconds.items()},
-        own=OwnFacts(predicted_s, bound_s, 3, 1, 1e8),
+        own=GreedwMetrics(predicted_s, bound_s, 3, 1, 1e8),
         memory=memory,
     )
 
@@ -87,7 +87,7 @@ def test_case_without_greedw_or_peers_compares_nothing() -> None:
 
 def test_no_missed_goal_is_reported_when_all_are_met() -> None:
     memory = Memory(80.0, 30.0, 60.0, 700.0)
-    assert results.shortfalls(case(greedw=17.0, gloo=34.0, memory=memory)) == []
+    assert results.missed_goals(case(greedw=17.0, gloo=34.0, memory=memory)) == []
 
 
 @pytest.mark.parametrize(
@@ -104,12 +104,12 @@ def test_no_missed_goal_is_reported_when_all_are_met() -> None:
     ],
 )
 def test_missed_goal_is_reported(missing: Case, expected: str) -> None:
-    (words,) = results.shortfalls(missing)
+    (words,) = results.missed_goals(missing)
     assert expected in words
 
 
 def test_small_sizes_without_a_bound_have_no_goal() -> None:
-    assert results.shortfalls(case("unshaped4", 800_000, 0.0, greedw=17.0, gloo=1.0)) == []
+    assert results.missed_goals(case("unshaped4", 800_000, 0.0, greedw=17.0, gloo=1.0)) == []
 
 
 def test_document_has_a_row_per_case_and_greedw_first() -> None:

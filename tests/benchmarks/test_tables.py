@@ -5,7 +5,7 @@ import pytest
 import changes
 import recovery
 import soak
-from network.following import Followed
+from network.adaptation import Adaptation
 from network.rounds import Round
 from report import spread, table
 
@@ -25,12 +25,12 @@ def test_spread_has_no_range_when_there_is_one_value() -> None:
 
 
 def test_crash_table_has_median_and_range_per_role(capsys: pytest.CaptureFixture[str]) -> None:
-    losses = [
-        recovery.Loss(role, pace_s=0.03, next_s=next_s, round_s=0.09, start_s=2.0, rejoin_s=3.25)
+    crashes = [
+        recovery.Crash(role, pace_s=0.03, next_s=next_s, round_s=0.09, start_s=2.0, rejoin_s=3.25)
         for role in recovery.ROLES
         for next_s in (0.01, 0.02, 1.5)
     ]
-    recovery.print_table(losses)
+    recovery.print_table(crashes)
     head, _, leader, *others = capsys.readouterr().out.splitlines()
     assert head.startswith("| killed | round before the crash | first commit |")
     assert leader.startswith("| the leader | 30 ms (30 to 30) | 20 ms (10 to 1,500) |")
@@ -41,12 +41,12 @@ def test_crash_table_has_median_and_range_per_role(capsys: pytest.CaptureFixture
 def test_soak_table_has_median_and_range_for_each_half(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    looks = [
-        soak.Look(at_s, node, 1, rss_mib=at_s, worker_mib=80.04, descriptors=29, tasks=4)
+    samples = [
+        soak.ResourceSample(at_s, node, 1, rss_mib=at_s, worker_mib=80.04, descriptors=29, tasks=4)
         for node in soak.NAMES
         for at_s in (100.0, 120.0, 200.0, 240.0)
     ]
-    soak.print_halves(looks)
+    soak.print_halves(samples)
     first, second = capsys.readouterr().out.splitlines()[2:4]
     constant = "80 (80 to 80) | 29 (29 to 29) | 4 (4 to 4) |"
     assert first == f"| founder | first | 110 (100 to 120) | {constant}"
@@ -54,11 +54,11 @@ def test_soak_table_has_median_and_range_for_each_half(
 
 
 def test_change_without_recovery_is_reported_as_never() -> None:
-    slower = Followed("slower", 1.0, known_after=2, fast_after=None, plan_changes=1, rounds=15)
+    slower = Adaptation("slower", 1.0, known_after=2, fast_after=None, plan_changes=1, rounds=15)
     times_s = [9.0] * changes.SETTLE_ROUNDS + [0.5] * 60 + [4.0] + [2.0] * 14
     rounds = [Round(number, time_s, 1.0, 1.0, 0, 1, 1) for number, time_s in enumerate(times_s)]
-    told = changes.Told("node", "homogeneous8", 6_650_000, 60, 0, [slower], rounds)
-    assert changes.summary(told) == [
+    result = changes.ScenarioResult("node", "homogeneous8", 6_650_000, 60, 0, [slower], rounds)
+    assert changes.summary(result) == [
         ["none, 60 rounds on homogeneous8", "-", "-", "0", "0.50 s (0.50 to 0.50)"],
         ["slower", "2 rounds", "never", "1", "2.00 s (2.00 to 4.00)"],
     ]

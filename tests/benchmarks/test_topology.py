@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from network.topology import Node, Topology, TopologyError, bound, load, own_names
+from network.topology import Node, Topology, TopologyError, bound, bundled_names, load
 
 MB = 1_000_000
 
@@ -46,8 +46,8 @@ def test_bundled_topology_has_expected_bound(
 
 
 def test_every_bundled_topology_is_listed_and_has_a_description() -> None:
-    assert len(own_names()) == 9
-    assert all(load(name).about for name in own_names())
+    assert len(bundled_names()) == 9
+    assert all(load(name).about for name in bundled_names())
 
 
 def test_slow_downlink_alone_sets_the_bound() -> None:

@@ -5,7 +5,7 @@ import math
 import pytest
 
 import training
-from training import Compared, Trace
+from training import DdpComparison, Trace
 
 
 def trace(step_s: float, steps: int = 100) -> Trace:
@@ -17,13 +17,13 @@ def trace(step_s: float, steps: int = 100) -> Trace:
 
 
 def test_half_the_step_time_gives_speedup_of_two() -> None:
-    found = Compared.of("pair", trace(0.5), trace(1.0))
+    found = DdpComparison.of("pair", trace(0.5), trace(1.0))
     assert found.times_faster == pytest.approx(2.0)
     assert found.loss == trace(1.0).lowest()
 
 
 def test_comparison_uses_lowest_loss_that_both_reach() -> None:
-    found = Compared.of("pair", trace(0.5, steps=100), trace(0.5, steps=50))
+    found = DdpComparison.of("pair", trace(0.5, steps=100), trace(0.5, steps=50))
     assert found.loss == trace(0.5, steps=50).lowest()
     assert found.times_faster == pytest.approx(1.0)
 

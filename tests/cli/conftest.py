@@ -39,7 +39,7 @@ def greedw(
 @pytest.fixture
 def make_job() -> Callable[..., JobDetails]:
     """Return a factory for a job in mid-training; keywords override its fields."""
-    usual = JobDetails(
+    default = JobDetails(
         id=JobId("mnist-2nn-3f09ac"),
         kind="mnist-2nn",
         state="running",
@@ -57,6 +57,6 @@ def make_job() -> Callable[..., JobDetails]:
     )
 
     def make(**changes: Any) -> JobDetails:
-        return msgspec.structs.replace(usual, **changes)
+        return msgspec.structs.replace(default, **changes)
 
     return make

@@ -23,7 +23,7 @@ CHANGING = [
     ["recover"],
     ["bench", "allreduce"],
 ]
-ASKING = [
+NEED_DAEMON = [
     *READING,
     *CHANGING,
     ["topology", "--explain"],
@@ -69,7 +69,7 @@ def test_version_matches_the_distribution(greedw: Run) -> None:
     assert (answer.code, answer.out) == (0, f"greedw {version('greedw-p2p')}\n")
 
 
-@pytest.mark.parametrize("command", ASKING, ids=" ".join)
+@pytest.mark.parametrize("command", NEED_DAEMON, ids=" ".join)
 def test_commands_that_need_the_daemon_exit_with_3_and_say_how_to_start_it(
     command: list[str], greedw: Run, tmp_path: Path
 ) -> None:
@@ -140,8 +140,8 @@ def test_usage_error_exits_with_2_and_prints_nothing_on_stdout(
 def test_join_finds_the_token_in_standard_input(
     greedw: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    said = "output of invite\ngw1-nonsense\n".encode("utf-16")
-    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(said)))
+    content = "output of invite\ngw1-nonsense\n".encode("utf-16")
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(content)))
     answer = greedw("join", "--token-file", "-", "--state-dir", tmp_path / "node")
     assert answer.code == Exit.REFUSED
     assert "the token is mistyped" in answer.err
@@ -164,8 +164,8 @@ def test_join_finds_the_token_in_standard_input(
 def test_usage_errors_have_readable_messages(
     arguments: list[str], expected: str, greedw: Run
 ) -> None:
-    told = greedw(*arguments).err.replace("│", " ")
-    assert expected in " ".join(told.split())
+    errors = greedw(*arguments).err.replace("│", " ")
+    assert expected in " ".join(errors.split())
 
 
 @pytest.mark.parametrize(

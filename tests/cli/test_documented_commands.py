@@ -57,7 +57,7 @@ def test_documented_commands_and_options_exist(page: Path) -> None:
 def test_documented_model_defaults_match_the_code() -> None:
     page = (ROOT / "docs" / "built-in-models.md").read_text(encoding="utf-8")
     cells = r" \| ".join([r"`([\w-]+)`", r"(\d+)", r"(\d+)", r"(\w+)", r"([\d.]+)", r"([\d.]*)"])
-    in_force = [
+    actual = [
         (
             kind,
             str(default.epochs),
@@ -68,4 +68,4 @@ def test_documented_model_defaults_match_the_code() -> None:
         )
         for kind, default in DEFAULTS.items()
     ]
-    assert re.findall(rf"(?m)^\| {cells} ?\|$", page) == in_force
+    assert re.findall(rf"(?m)^\| {cells} ?\|$", page) == actual

@@ -13,7 +13,7 @@ DIGITS = (200, 225, 198, 206, 196, 173, 203, 214, 189, 196)
 
 def a_job(held_out: tuple[int, ...], accuracy: float | None, loss: float | None, **changes: Any):
     guess = baseline_from_counts(held_out)
-    usual = {
+    default = {
         "state": "finished",
         "round": 320,
         "first_round": 0,
@@ -24,7 +24,7 @@ def a_job(held_out: tuple[int, ...], accuracy: float | None, loss: float | None,
         "smoothed": None,
         "guess": guess and {"classes": guess.classes, "share": guess.share, "loss": guess.loss},
     }
-    return usual | changes
+    return default | changes
 
 
 def smoothed(mean: float, trend: str = "level") -> dict[str, Any]:
@@ -53,11 +53,11 @@ def smoothed(mean: float, trend: str = "level") -> dict[str, Any]:
     ],
 )
 def test_chance_level_job_is_reported_with_advice(job: dict[str, Any], advice: str) -> None:
-    told = learning_check(job)
-    assert told["learnt"] is False
-    verdict, what_to_do = told["lesson"].splitlines()
+    check = learning_check(job)
+    assert check["learnt"] is False
+    verdict, advice_line = check["lesson"].splitlines()
     assert verdict.startswith("The model learned nothing: ")
-    assert re.search(advice, what_to_do)
+    assert re.search(advice, advice_line)
 
 
 @pytest.mark.parametrize(

@@ -47,11 +47,11 @@ def serving(directory: Path, answer: Answer) -> Generator[None]:
 @pytest.fixture
 def messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Make commands report waits immediately, and collect the messages."""
-    said: list[str] = []
+    lines: list[str] = []
     monkeypatch.setattr(waiting, "REPORT_AFTER_S", 0.01)
     monkeypatch.setattr(waiting, "REPORT_INTERVAL_S", 0.01)
-    monkeypatch.setattr(waiting, "print_stderr", said.append)
-    return said
+    monkeypatch.setattr(waiting, "print_stderr", lines.append)
+    return lines
 
 
 @pytest.mark.parametrize("reports_startup", [True, False], ids=["current daemon", "older daemon"])

@@ -18,15 +18,15 @@ from greedw_p2p.optim.settings import OptimizerSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 
 
-def leave_model(
-    state_dir: Path, kind: str, rounds: int, data: str = "", legend: ModelLabels | None = None
+def write_trained_model(
+    state_dir: Path, kind: str, rounds: int, data: str = "", labels: ModelLabels | None = None
 ) -> JobSpec:
     """Train a model for ``rounds`` rounds and write its checkpoint to a state directory.
 
     Without labels, the checkpoint is like one written by an older version of greedw.
     """
-    usual = DEFAULTS[kind]
-    use = TextUse(1, usual.batch, usual.seed) if kind == TEXT_CNN else None
+    defaults = DEFAULTS[kind]
+    use = TextUse(1, defaults.batch, defaults.seed) if kind == TEXT_CNN else None
     facts = open_data(kind, data, use)
     spec = JobSpec(
         id=JobId(f"{kind}-1"),
@@ -36,11 +36,11 @@ def leave_model(
         samples=facts.samples,
         held_out=facts.held_out,
         epochs=1,
-        batch=usual.batch,
-        learning_rate=0.02 if kind == TEXT_CNN else usual.learning_rate,
-        momentum=usual.momentum,
-        seed=usual.seed,
-        optimizer=OptimizerSettings(usual.optimizer),
+        batch=defaults.batch,
+        learning_rate=0.02 if kind == TEXT_CNN else defaults.learning_rate,
+        momentum=defaults.momentum,
+        seed=defaults.seed,
+        optimizer=OptimizerSettings(defaults.optimizer),
         text=facts.text,
     )
     job = open_job(spec)
@@ -54,12 +54,12 @@ def leave_model(
         job.apply(state, number, gradient, after)
         state, after = after, state
     digest = StateDigest(xxhash.xxh3_128(state.data).digest())
-    begun = checkpoint_at(rounds)
+    template = checkpoint_at(rounds)
     entry = msgspec.structs.replace(
-        begun.entry,
+        template.entry,
         job=msgspec.structs.replace(JobState.started(spec, digest), next_round=rounds),
     )
-    checkpoint = msgspec.structs.replace(begun, entry=entry, state=digest)
-    kept = "" if legend is None else encode_labels(legend)
-    CheckpointStore(state_dir).write(checkpoint, state.data, legend=kept)
+    checkpoint = msgspec.structs.replace(template, entry=entry, state=digest)
+    kept = "" if labels is None else encode_labels(labels)
+    CheckpointStore(state_dir).write(checkpoint, state.data, model_labels=kept)
     return spec

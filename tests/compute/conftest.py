@@ -14,7 +14,7 @@ from greedw_p2p.jobs.kinds import DEFAULTS, MNIST_2NN
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 
 def idx_bytes(values: NDArray[np.uint8]) -> bytes:
@@ -24,7 +24,7 @@ def idx_bytes(values: NDArray[np.uint8]) -> bytes:
 
 
 @dataclass(frozen=True)
-class MnistFolder:
+class MnistDirectory:
     """A small data set on disk in the format of the original MNIST files."""
 
     path: Path
@@ -41,7 +41,7 @@ class MnistFolder:
             self.file(number).write_bytes(gzip.compress(content) if is_compressed else content)
 
 
-def nobody(bucket: int) -> None:
+def ignore_bucket(bucket: int) -> None:
     """Ignore a bucket-ready notification."""
     del bucket
 
@@ -61,11 +61,13 @@ def initial_state(job: Job) -> StateBytes:
 
 def share(
     job: Job, state: StateBytes, round_number: int, start: int, count: int
-) -> tuple[Tally, Gradient]:
+) -> tuple[MetricSums, Gradient]:
     """Compute a share of a round into a new gradient buffer."""
     gradient = aligned_floats(job.layout.gradient.elements)
     gradient[...] = np.nan
-    return job.compute(state, round_number, start, count, gradient=gradient, ready=nobody), gradient
+    return job.compute(
+        state, round_number, start, count, gradient=gradient, ready=ignore_bucket
+    ), gradient
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -76,8 +78,8 @@ def _one_thread() -> Iterator[None]:  # pyright: ignore[reportUnusedFunction]
 
 
 @pytest.fixture
-def make_directory(tmp_path: Path) -> Callable[..., MnistFolder]:
-    def make(held_out: str = "t10k", separator: str = "-", suffix: str = "") -> MnistFolder:
+def make_directory(tmp_path: Path) -> Callable[..., MnistDirectory]:
+    def make(held_out: str = "t10k", separator: str = "-", suffix: str = "") -> MnistDirectory:
         rng = np.random.default_rng(5)
         names = [
             f"{part}-{what}{separator}{form}-ubyte{suffix}"
@@ -90,7 +92,7 @@ def make_directory(tmp_path: Path) -> Callable[..., MnistFolder]:
         ]
         path = tmp_path / f"{held_out}{separator}{suffix}"
         path.mkdir()
-        directory = MnistFolder(path, (names[0], names[1], names[2], names[3]), tuple(arrays))
+        directory = MnistDirectory(path, (names[0], names[1], names[2], names[3]), tuple(arrays))
         directory.write()
         return directory
 

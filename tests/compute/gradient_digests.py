@@ -36,9 +36,9 @@ def texts(rng: np.random.Generator, step: int) -> Texts:
     return Texts(tokens, Spans(firsts, firsts + np.int32(WORDS)), tokens, keys)
 
 
-def digests(rules: Iterable[OptimizerKind] = tuple(OptimizerKind)) -> dict[str, object]:
+def digests(optimizer_kinds: Iterable[OptimizerKind] = tuple(OptimizerKind)) -> dict[str, object]:
     """Train each model for a few steps on random data and return its digest and loss."""
-    told: dict[str, object] = {"lanes": LANES}
+    results: dict[str, object] = {"lanes": LANES}
     momentum = Optimizer(OptimizerSettings(), 0.9)
     for kind in training_kinds():
         model, rng = open_model(kind, SIZES), np.random.default_rng(1)
@@ -58,14 +58,14 @@ def digests(rules: Iterable[OptimizerKind] = tuple(OptimizerKind)) -> dict[str, 
             content.update(gradient.data)
             loss_sum += score.loss_sum
         content.update(states[0].data)
-        for rule in rules:
-            optimizer = Optimizer(OptimizerSettings(rule, 0.01, clip_norm=0.1), 0.9)
+        for optimizer_kind in optimizer_kinds:
+            optimizer = Optimizer(OptimizerSettings(optimizer_kind, 0.01, clip_norm=0.1), 0.9)
             state, new_state = (np.zeros((optimizer.rows, elements), np.float32) for _ in "ab")
             state[0] = states[0][0]
             optimizer.apply(state, gradient, new_state, Step(3, 0.01))
             content.update(new_state.data)
-        told[kind] = {"digest": content.hexdigest(), "loss": loss_sum}
-    return told
+        results[kind] = {"digest": content.hexdigest(), "loss": loss_sum}
+    return results
 
 
 if __name__ == "__main__":

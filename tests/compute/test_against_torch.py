@@ -24,7 +24,7 @@ torch: Any = pytest.importorskip("torch", reason="PyTorch is not installed")
 SAMPLES = 20
 
 
-def as_torch_has_them(kind: str, vector: Floats) -> list[NDArray[np.float32]]:
+def mnist_in_torch_layout(kind: str, vector: Floats) -> list[NDArray[np.float32]]:
     """Return parameters or gradients in the shapes and the order of PyTorch's layers."""
     if kind == MNIST_2NN:
         small = mnist_2nn.arrays_of(vector)
@@ -55,7 +55,7 @@ def test_mnist_loss_and_gradient_match_pytorch(kind: str) -> None:
     theirs = torch_model(kind).double()
     with torch.no_grad():
         for own, other in zip(
-            as_torch_has_them(kind, parameters), theirs.parameters(), strict=True
+            mnist_in_torch_layout(kind, parameters), theirs.parameters(), strict=True
         ):
             other.copy_(torch.from_numpy(own.astype(np.float64)))
     images = torch.from_numpy(inputs.astype(np.float64))
@@ -64,7 +64,9 @@ def test_mnist_loss_and_gradient_match_pytorch(kind: str) -> None:
     loss = torch.nn.functional.cross_entropy(outputs, targets, reduction="sum")
     loss.backward()
     assert math.isclose(score.loss_sum, loss.item(), rel_tol=1e-5)
-    for found, other in zip(as_torch_has_them(kind, gradient), theirs.parameters(), strict=True):
+    for found, other in zip(
+        mnist_in_torch_layout(kind, gradient), theirs.parameters(), strict=True
+    ):
         expected = other.grad.numpy()
         scale = float(np.abs(expected).max())
         np.testing.assert_allclose(found, expected, rtol=0, atol=5e-6 * scale)
@@ -92,7 +94,9 @@ def test_text_cnn_loss_and_gradient_match_pytorch() -> None:
         theirs |= {f"w{width}": one.weight, f"b{width}": one.bias}
     with torch.no_grad():
         for name, other in theirs.items():
-            other.copy_(torch.from_numpy(as_torch_has_it(name, own[name]).astype(np.float64)))
+            other.copy_(
+                torch.from_numpy(text_cnn_in_torch_layout(name, own[name]).astype(np.float64))
+            )
     batch = torch.from_numpy(tokens.reshape(SAMPLES, words).astype(np.int64))
     hidden = torch_hidden(torch, embedding, filters, batch) * torch.from_numpy(kept)
     targets = torch.from_numpy(labels.astype(np.int64))
@@ -105,11 +109,11 @@ def test_text_cnn_loss_and_gradient_match_pytorch() -> None:
         )
         scale = float(np.abs(expected).max())
         np.testing.assert_allclose(
-            as_torch_has_it(name, found), expected, rtol=0, atol=5e-6 * scale, err_msg=name
+            text_cnn_in_torch_layout(name, found), expected, rtol=0, atol=5e-6 * scale, err_msg=name
         )
 
 
-def as_torch_has_it(name: str, array: Floats) -> Floats:
+def text_cnn_in_torch_layout(name: str, array: Floats) -> Floats:
     """Return an array of TextCNN in the shape of PyTorch's layer."""
     if name == "w":
         return array.T

@@ -61,7 +61,7 @@ class Replica:
         assert ready == [0]
         return self.own.copy()
 
-    def take(self, result: Gradient) -> None:
+    def apply(self, result: Gradient) -> None:
         self.job.apply(self.states[0], 0, result, self.states[1])
         self.states = self.states[1], self.states[0]
 
@@ -98,14 +98,14 @@ def test_sum_is_exact_for_any_split_and_order(
             parts.append(replica.share(round_number, start, taken))
             start += taken
         order.shuffle(parts)
-        replica.take(mean_of(parts, units))
+        replica.apply(mean_of(parts, units))
         assert replica.correct(3) == 3
 
 
 def test_sum_is_exact_with_maximum_number_of_units() -> None:
     replica = Replica(spec_of(50_000, UNITS_MAX))
     parts = [replica.share(0, unit, 1) for unit in range(UNITS_MAX)]
-    replica.take(mean_of(parts[::-1], UNITS_MAX))
+    replica.apply(mean_of(parts[::-1], UNITS_MAX))
     assert replica.correct() == 1
 
 
@@ -116,16 +116,16 @@ def test_flipped_bit_is_detected_at_any_position() -> None:
         wrong = right.copy()
         wrong.view(np.uint32)[place] ^= 1
         fresh = Replica(spec_of(40_000))
-        fresh.take(wrong)
+        fresh.apply(wrong)
         assert fresh.correct() == 0, place
 
 
 def test_result_of_previous_round_counts_as_wrong() -> None:
     replica = Replica(spec_of(400))
     old = mean_of([replica.share(0, 0, 4)], 4)
-    replica.take(old)
+    replica.apply(old)
     assert replica.correct() == 1
-    replica.take(old)
+    replica.apply(old)
     assert replica.correct() == 0
 
 
@@ -146,7 +146,7 @@ def test_partial_sum_modified_in_place_is_rewritten() -> None:
 
 def test_result_applied_by_another_process_counts_as_wrong() -> None:
     replica = Replica(spec_of(400))
-    replica.take(mean_of([replica.share(0, 0, 4)], 4))
+    replica.apply(mean_of([replica.share(0, 0, 4)], 4))
     successor = AllReduceJob(spec_of(400))
     assert successor.evaluate(replica.states[0], 0, 1).correct == 0
 
@@ -154,8 +154,8 @@ def test_result_applied_by_another_process_counts_as_wrong() -> None:
 def test_replicas_have_equal_states_regardless_of_their_shares() -> None:
     one, other = Replica(spec_of(400)), Replica(spec_of(400))
     result = mean_of([one.share(0, 0, 3), other.share(0, 3, 1)], 4)
-    one.take(result)
-    other.take(result)
+    one.apply(result)
+    other.apply(result)
     assert one.states[0].tobytes() == other.states[0].tobytes()
 
 

@@ -8,11 +8,11 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.contraction import PANEL_STEPS, contract, contract_reference, multiply
 
 AXES = ("images", "lines", "positions", "rows", "steps", "channels")
-USUAL = dict(zip(AXES, (2, 3, 5, 2, 7, 35), strict=True))
+DEFAULT_SIZES = dict(zip(AXES, (2, 3, 5, 2, 7, 35), strict=True))
 UNTOUCHED = np.float32(12345)
 
 
-def whole_numbers(rng: np.random.Generator, *shape: int) -> Floats:
+def small_integers(rng: np.random.Generator, *shape: int) -> Floats:
     """Return small integer values, so that sums are exact in any order."""
     return rng.integers(-9, 10, shape).astype(np.float32)
 
@@ -21,7 +21,7 @@ def normal(seed: int, *shape: int) -> Floats:
     return np.random.default_rng(seed).standard_normal(shape, dtype=np.float32)
 
 
-def within_more(shape: tuple[int, ...]) -> tuple[Floats, Floats]:
+def padded_view(shape: tuple[int, ...]) -> tuple[Floats, Floats]:
     """Return a view with padding on both sides of each row, and its backing array."""
     memory = np.full((*shape[:-1], shape[-1] + 40), UNTOUCHED, np.float32)
     return memory[..., 3 : 3 + shape[-1]], memory
@@ -31,15 +31,15 @@ def within_more(shape: tuple[int, ...]) -> tuple[Floats, Floats]:
 def test_every_size_matches_reference_and_writes_nothing_out_of_bounds(axis: str) -> None:
     rng = np.random.default_rng(1)
     for size in range(1, 41):
-        images, lines, positions, rows, steps, channels = (USUAL | {axis: size}).values()
-        windows = whole_numbers(rng, images, lines, positions, rows, steps)
-        weights = whole_numbers(rng, rows, steps, channels)
-        out, memory = within_more((images, lines, positions, channels))
+        images, lines, positions, rows, steps, channels = (DEFAULT_SIZES | {axis: size}).values()
+        windows = small_integers(rng, images, lines, positions, rows, steps)
+        weights = small_integers(rng, rows, steps, channels)
+        out, memory = padded_view((images, lines, positions, channels))
         expected = np.empty_like(out)
-        for adds in (False, True):
-            contract_reference(windows, weights, expected, accumulate=adds)
-            contract(windows, weights, out, accumulate=adds)
-            assert np.array_equal(out, expected), (axis, size, adds)
+        for accumulate in (False, True):
+            contract_reference(windows, weights, expected, accumulate=accumulate)
+            contract(windows, weights, out, accumulate=accumulate)
+            assert np.array_equal(out, expected), (axis, size, accumulate)
         out[...] = UNTOUCHED
         assert (memory == UNTOUCHED).all(), (axis, size)
 
@@ -48,7 +48,10 @@ def test_every_size_matches_reference_and_writes_nothing_out_of_bounds(axis: str
 @pytest.mark.parametrize("rows", [1, 3])
 def test_sums_longer_than_a_panel_match_reference(steps: int, rows: int) -> None:
     rng = np.random.default_rng(steps)
-    windows, weights = whole_numbers(rng, 1, 2, 17, rows, steps), whole_numbers(rng, rows, steps, 9)
+    windows, weights = (
+        small_integers(rng, 1, 2, 17, rows, steps),
+        small_integers(rng, rows, steps, 9),
+    )
     out, expected = np.empty((1, 2, 17, 9), np.float32), np.empty((1, 2, 17, 9), np.float32)
     contract(windows, weights, out)
     contract_reference(windows, weights, expected, accumulate=False)
@@ -85,13 +88,13 @@ def test_product_is_close_to_float64_result() -> None:
 
 def test_strided_views_are_accepted_without_copying() -> None:
     rng = np.random.default_rng(3)
-    image, weights = whole_numbers(rng, 12, 12), whole_numbers(rng, 5, 5, 8)
+    image, weights = small_integers(rng, 12, 12), small_integers(rng, 5, 5, 8)
     windows = sliding_window_view(image, (5, 5), writeable=True)[None]
     out, expected = np.empty((1, 8, 8, 8), np.float32), np.empty((1, 8, 8, 8), np.float32)
     contract(windows, weights, out)
     contract_reference(windows, weights, expected, accumulate=False)
     assert np.array_equal(out, expected)
-    left, right = whole_numbers(rng, 30, 20), whole_numbers(rng, 30, 40)[:, 5:]
+    left, right = small_integers(rng, 30, 20), small_integers(rng, 30, 40)[:, 5:]
     product = np.empty((20, 35), np.float32)
     multiply(left.T, right, product)
     assert np.array_equal(product, left.T @ right)
@@ -103,9 +106,9 @@ def test_nan_propagates_only_to_its_row_or_column(is_in_weights: bool) -> None:
     (right if is_in_weights else left)[7, 11] = np.nan
     out = np.empty((20, 40), np.float32)
     multiply(left, right, out)
-    lost = np.isnan(out)
-    assert lost[:, 11].all() if is_in_weights else lost[7].all()
-    assert lost.sum() == (20 if is_in_weights else 40)
+    is_nan = np.isnan(out)
+    assert is_nan[:, 11].all() if is_in_weights else is_nan[7].all()
+    assert is_nan.sum() == (20 if is_in_weights else 40)
 
 
 def test_mismatched_arrays_are_rejected() -> None:

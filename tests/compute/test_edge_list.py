@@ -14,7 +14,7 @@ from greedw_p2p.errors import DataSetError
 from greedw_p2p.kernels.edge_layout import LineLayout
 from greedw_p2p.kernels.edge_parser import LineError, read_edges
 
-HEAD = "# A graph\r\n# Nodes: 4 Edges: 3\n"
+HEADER = "# A graph\r\n# Nodes: 4 Edges: 3\n"
 
 IDS = st.integers(0, 2**63 - 1)
 
@@ -43,8 +43,8 @@ def test_numbers_are_parsed_as_python_parses_them(
     assert lines == text.count("\n") + 1
     assert ends[:count].tolist() == [[source, target] for source, target, _ in edges]
     if weighted:
-        wanted = [weight for _, _, weight in edges]
-        np.testing.assert_allclose(weights[:count], wanted, rtol=1e-13)
+        expected = [weight for _, _, weight in edges]
+        np.testing.assert_allclose(weights[:count], expected, rtol=1e-13)
 
 
 @pytest.mark.parametrize("piece", [1, 7, 4096])
@@ -53,7 +53,7 @@ def test_result_does_not_depend_on_read_size(
     written: Path, monkeypatch: pytest.MonkeyPatch, piece: int, compressed: bool
 ) -> None:
     monkeypatch.setattr(edge_list, "PIECE_BYTES", piece)
-    content = f"{HEAD}17\t4\n4\t4\n3\t17".encode()
+    content = f"{HEADER}17\t4\n4\t4\n3\t17".encode()
     written.write_bytes(gzip.compress(content) if compressed else content)
     assert read_edge_list(written, weighted=False).endpoints.tolist() == [[17, 4], [4, 4], [3, 17]]
 
@@ -71,7 +71,7 @@ def test_result_does_not_depend_on_read_size(
     ],
 )
 def test_invalid_edge_line_is_reported(written: Path, wrong: str, shown: str) -> None:
-    written.write_text(f"{HEAD}\n1 2\n{wrong}\n3 4\n")
+    written.write_text(f"{HEADER}\n1 2\n{wrong}\n3 4\n")
     with pytest.raises(DataSetError) as error:
         read_edge_list(written, weighted=False)
     assert str(error.value) == f"{written}, line 5 is not a valid edge: {shown}"
@@ -87,7 +87,7 @@ def test_weight_that_is_not_a_positive_number_is_reported(written: Path, weight:
 
 
 def test_truncated_file_is_detected_from_header(written: Path) -> None:
-    written.write_text(f"{HEAD}1 2\n2 3\n")
+    written.write_text(f"{HEADER}1 2\n2 3\n")
     with pytest.raises(
         DataSetError, match="truncated: its header declares 3 edges, but it holds only 2"
     ):

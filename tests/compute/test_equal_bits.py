@@ -17,7 +17,7 @@ from .gradient_digests import digests
 SCRIPT = Path(__file__).with_name("gradient_digests.py")
 
 
-def trained(*arguments: str, **environment: str) -> dict[str, Any]:
+def train_in_subprocess(*arguments: str, **environment: str) -> dict[str, Any]:
     """Train a few steps in a subprocess and return the digests."""
     done = subprocess.run(
         [sys.executable, SCRIPT, *arguments],
@@ -35,14 +35,14 @@ def expected() -> dict[str, Any]:
 
 
 def test_another_process_gives_identical_bits(expected: dict[str, Any]) -> None:
-    assert trained() == expected
+    assert train_in_subprocess() == expected
 
 
 # The next two tests compile all kernels for another processor.
 @pytest.mark.slow
 @pytest.mark.skipif(LANES != 16, reason="this processor has no AVX-512: it runs AVX2 code only")
 def test_avx2_and_avx512_code_give_identical_bits(expected: dict[str, Any], tmp_path: Path) -> None:
-    haswell = trained(
+    haswell = train_in_subprocess(
         NUMBA_CPU_NAME="haswell",
         NUMBA_CPU_FEATURES="+avx2,+fma,-avx512f",
         NUMBA_CACHE_DIR=str(tmp_path),
@@ -54,7 +54,7 @@ def test_avx2_and_avx512_code_give_identical_bits(expected: dict[str, Any], tmp_
 def test_numpy_fallback_without_fma_reaches_same_loss(
     expected: dict[str, Any], tmp_path: Path
 ) -> None:
-    generic = trained("losses", NUMBA_CPU_NAME="generic", NUMBA_CACHE_DIR=str(tmp_path))
+    generic = train_in_subprocess("losses", NUMBA_CPU_NAME="generic", NUMBA_CACHE_DIR=str(tmp_path))
     assert generic["lanes"] == 0
     for kind in training_kinds():
         assert generic[kind]["loss"] == pytest.approx(expected[kind]["loss"], rel=1e-4)

@@ -15,7 +15,7 @@ from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import MIB
 
 byte_arrays = hnp.arrays(np.uint8, hnp.array_shapes(min_dims=1, max_dims=3, min_side=0, max_side=6))
-reuses_the_folder = settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+reuses_tmp_path = settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
 def encoded(values: NDArray[np.uint8]) -> bytes:
@@ -23,7 +23,7 @@ def encoded(values: NDArray[np.uint8]) -> bytes:
     return bytes((0, 0, 8, values.ndim)) + sizes + values.tobytes()
 
 
-@reuses_the_folder
+@reuses_tmp_path
 @given(values=byte_arrays, is_compressed=st.booleans())
 def test_read_returns_written_array(
     tmp_path: Path, values: NDArray[np.uint8], is_compressed: bool
@@ -35,7 +35,7 @@ def test_read_returns_written_array(
     assert read.tobytes() == values.tobytes()
 
 
-@reuses_the_folder
+@reuses_tmp_path
 @given(values=byte_arrays, is_compressed=st.booleans(), data=st.data())
 def test_file_truncated_at_any_position_is_rejected_by_name(
     tmp_path: Path, values: NDArray[np.uint8], is_compressed: bool, data: st.DataObject
@@ -47,7 +47,7 @@ def test_file_truncated_at_any_position_is_rejected_by_name(
         read_idx(file, values.ndim)
 
 
-@reuses_the_folder
+@reuses_tmp_path
 @given(garbage=st.binary(max_size=200), is_marked_as_gzip=st.booleans())
 def test_garbage_is_read_or_raises_only_data_set_error(
     tmp_path: Path, garbage: bytes, is_marked_as_gzip: bool

@@ -25,7 +25,7 @@ def _double(values: Any) -> Any:
     return values[0] * 2
 
 
-def is_found(values: Any = FLOATS) -> bool:
+def is_cache_hit(values: Any = FLOATS) -> bool:
     """Compile and run a kernel as a new process would. Return whether the cache was hit."""
     dispatcher: Any = compiled(_double)
     assert dispatcher(values) == values[0] * 2
@@ -50,8 +50,8 @@ def altered(content: bytes, place: int) -> bytes:
 
 
 def test_compiled_kernel_is_cached_per_type_signature(cache_dir: Path) -> None:
-    assert [is_found(), is_found()] == [False, True]
-    assert [is_found(INTEGERS), is_found(INTEGERS), is_found()] == [False, True, True]
+    assert [is_cache_hit(), is_cache_hit()] == [False, True]
+    assert [is_cache_hit(INTEGERS), is_cache_hit(INTEGERS), is_cache_hit()] == [False, True, True]
     assert len(list(cache_dir.iterdir())) == 2
 
 
@@ -70,51 +70,51 @@ def test_compiled_kernel_is_cached_per_type_signature(cache_dir: Path) -> None:
 def test_damaged_file_is_recompiled_and_replaced(
     cache_dir: Path, damage: Callable[[bytes], bytes]
 ) -> None:
-    is_found()
+    is_cache_hit()
     whole = only_file(cache_dir).read_bytes()
     only_file(cache_dir).write_bytes(damage(whole))
-    assert [is_found(), is_found()] == [False, True]
+    assert [is_cache_hit(), is_cache_hit()] == [False, True]
 
 
 def test_directory_in_place_of_cache_file_is_tolerated(cache_dir: Path) -> None:
-    is_found()
+    is_cache_hit()
     file = only_file(cache_dir)
     file.unlink()
     file.mkdir()
-    assert not is_found()
+    assert not is_cache_hit()
     assert list(cache_dir.iterdir()) == [file], "a partial file was left behind"
 
 
 def test_code_for_other_types_is_not_loaded_from_swapped_files(cache_dir: Path) -> None:
-    is_found()
+    is_cache_hit()
     first = only_file(cache_dir)
-    is_found(INTEGERS)
+    is_cache_hit(INTEGERS)
     (second,) = set(cache_dir.iterdir()) - {first}
     first.rename(cache_dir / "aside")
     second.rename(first)
     (cache_dir / "aside").rename(second)
-    assert [is_found(), is_found(INTEGERS)] == [False, False]
+    assert [is_cache_hit(), is_cache_hit(INTEGERS)] == [False, False]
 
 
 def test_code_from_another_toolchain_version_is_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    is_found()
+    is_cache_hit()
     monkeypatch.setattr(cache, "_toolchain", lambda: b"another version")
-    assert not is_found()
+    assert not is_cache_hit()
 
 
 def test_code_written_by_another_user_is_not_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    is_found()
+    is_cache_hit()
     monkeypatch.setattr(cache_dirs, "_TRUSTED_OWNERS", {os.geteuid() + 1})
-    assert not is_found()
+    assert not is_cache_hit()
 
 
 def test_deleted_cache_directory_is_recreated(cache_dir: Path) -> None:
-    is_found()
+    is_cache_hit()
     shutil.rmtree(cache_dir)
-    assert [is_found(), is_found()] == [False, True]
+    assert [is_cache_hit(), is_cache_hit()] == [False, True]
 
 
-TWO = """
+COMPILE_SCRIPT = """
 import sys
 import numpy as np
 from greedw_p2p.kernels.compiled import count_kernels
@@ -130,14 +130,16 @@ print(count_kernels().compiled, count_kernels().loaded, ones.sum())
 @pytest.mark.slow
 def test_two_processes_compile_shared_kernel_once(cache_dir: Path) -> None:
     piped: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    both = [subprocess.Popen([sys.executable, "-P", "-c", TWO], **piped) for _ in range(2)]
+    both = [
+        subprocess.Popen([sys.executable, "-P", "-c", COMPILE_SCRIPT], **piped) for _ in range(2)
+    ]
     for process in both:
         assert process.stdin is not None
         process.stdin.write("\n")
         process.stdin.flush()
-    told = [process.communicate(timeout=100)[0].split() for process in both]
+    outputs = [process.communicate(timeout=100)[0].split() for process in both]
     # numba counts a version as compiled or loaded by how it finally obtained the code.
-    assert sorted(told) == [["0", "1", "4.0"], ["1", "0", "4.0"]]
+    assert sorted(outputs) == [["0", "1", "4.0"], ["1", "0", "4.0"]]
     assert len(list(cache_dir.iterdir())) == 1
 
 
@@ -149,7 +151,7 @@ def test_wait_for_compile_lock_of_stopped_process_times_out(
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         monkeypatch.setattr(cache._compile_lock, "_wait_left_s", 0.1)
-        assert [is_found(), is_found()] == [False, True]
+        assert [is_cache_hit(), is_cache_hit()] == [False, True]
     finally:
         os.close(descriptor)
 
@@ -168,7 +170,7 @@ def test_full_disk_causes_recompilation_and_one_warning(
     cache_dir: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
-        assert [is_found(), is_found(), is_found(INTEGERS)] == [False] * 3
+        assert [is_cache_hit(), is_cache_hit(), is_cache_hit(INTEGERS)] == [False] * 3
     (record,) = caplog.records
     assert (
         f"cannot be cached, so every start compiles them again: {cache_dir}" in record.getMessage()
@@ -181,11 +183,11 @@ def test_fallback_directory_is_used_if_cache_directory_cannot_be_created(
     cache_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     cache_dir.write_text("a file")
-    assert not is_found()
+    assert not is_cache_hit()
     assert len(caplog.records) == 1
     cache_dirs.set_fallback_directory(tmp_path / "state" / "kernels")
     assert cache_dirs.writable_directory() == tmp_path / "state" / "kernels"
-    assert [is_found(), is_found()] == [False, True]
+    assert [is_cache_hit(), is_cache_hit()] == [False, True]
 
 
 def test_working_directory_is_not_used_as_cache_without_home(

@@ -17,7 +17,7 @@ from greedw_p2p.kernels.relu import (
 )
 from greedw_p2p.kernels.softmax import softmax_cross_entropy, softmax_cross_entropy_reference
 
-compiles_at_first = settings(deadline=None)
+no_deadline = settings(deadline=None)
 seeds = st.integers(0, 2**32 - 1)
 rows = st.integers(0, 40)
 columns = st.integers(1, 40)
@@ -34,7 +34,7 @@ def same_bits(left: Floats, right: Floats) -> bool:
     )
 
 
-@compiles_at_first
+@no_deadline
 @given(data=st.data(), shape=st.tuples(rows, columns))
 def test_add_bias_relu_is_bit_identical_to_reference_for_any_floats(
     data: st.DataObject, shape: tuple[int, int]
@@ -49,7 +49,7 @@ def test_add_bias_relu_is_bit_identical_to_reference_for_any_floats(
     assert same_bits(values, expected)
 
 
-@compiles_at_first
+@no_deadline
 @given(seed=seeds, n=rows, m=columns)
 def test_relu_backward_is_bit_identical_to_reference(seed: int, n: int, m: int) -> None:
     gradient, activation, total = normal(seed, n, m), normal(seed + 1, n, m), normal(seed + 2, m)
@@ -60,7 +60,7 @@ def test_relu_backward_is_bit_identical_to_reference(seed: int, n: int, m: int) 
     assert same_bits(total, expected_total)
 
 
-@compiles_at_first
+@no_deadline
 @given(seed=seeds, n=rows, classes=st.integers(2, 20), scale=st.sampled_from([0.1, 1, 30]))
 def test_softmax_matches_reference(seed: int, n: int, classes: int, scale: float) -> None:
     logits, bias = normal(seed, n, classes) * np.float32(scale), normal(seed + 1, classes)
@@ -113,7 +113,7 @@ def test_softmax_does_not_overflow_with_the_largest_logits(
     assert logits.tolist() == [[1, -1, 0]]
 
 
-@compiles_at_first
+@no_deadline
 @given(seed=seeds, n=rows, pixels=columns)
 def test_gather_is_bit_identical_to_reference(seed: int, n: int, pixels: int) -> None:
     rng = np.random.default_rng(seed)

@@ -9,9 +9,9 @@ import pytest
 from greedw_p2p.data.images.mnist import load_digits
 from greedw_p2p.errors import DataSetError
 
-from .conftest import MnistFolder
+from .conftest import MnistDirectory
 
-MakeFolder = Callable[..., MnistFolder]
+MakeDirectory = Callable[..., MnistDirectory]
 
 
 def test_embedded_digits_match_published_data() -> None:
@@ -33,7 +33,7 @@ def test_embedded_training_and_held_out_images_are_disjoint() -> None:
 @pytest.mark.parametrize("separator", ["-", "."])
 @pytest.mark.parametrize("suffix", ["", ".gz"])
 def test_directory_is_read_with_every_common_file_naming(
-    make_directory: MakeFolder, held_out: str, separator: str, suffix: str
+    make_directory: MakeDirectory, held_out: str, separator: str, suffix: str
 ) -> None:
     directory = make_directory(held_out, separator, suffix)
     digits = load_digits(str(directory.path))
@@ -43,14 +43,14 @@ def test_directory_is_read_with_every_common_file_naming(
     assert digits.held_out.labels.tobytes() == directory.arrays[3].tobytes()
 
 
-def test_the_digest_does_not_depend_on_names_or_compression(make_directory: MakeFolder) -> None:
-    plain, packed = make_directory("t10k", "-", ""), make_directory("t2k", ".", ".gz")
-    assert load_digits(str(plain.path)).digest == load_digits(str(packed.path)).digest
+def test_the_digest_does_not_depend_on_names_or_compression(make_directory: MakeDirectory) -> None:
+    plain, compressed = make_directory("t10k", "-", ""), make_directory("t2k", ".", ".gz")
+    assert load_digits(str(plain.path)).digest == load_digits(str(compressed.path)).digest
 
 
 @pytest.mark.parametrize("number", range(4))
 def test_the_digest_changes_with_one_byte_of_any_file(
-    make_directory: MakeFolder, number: int
+    make_directory: MakeDirectory, number: int
 ) -> None:
     directory = make_directory()
     before = load_digits(str(directory.path)).digest
@@ -59,7 +59,7 @@ def test_the_digest_changes_with_one_byte_of_any_file(
     assert load_digits(str(directory.path)).digest != before
 
 
-def test_digest_changes_if_sample_moves_between_splits(make_directory: MakeFolder) -> None:
+def test_digest_changes_if_sample_moves_between_splits(make_directory: MakeDirectory) -> None:
     directory = make_directory()
     before = load_digits(str(directory.path)).digest
     images, labels = (np.concatenate(directory.arrays[first::2]) for first in (0, 1))
@@ -70,7 +70,7 @@ def test_digest_changes_if_sample_moves_between_splits(make_directory: MakeFolde
 
 @pytest.mark.parametrize("number", range(4))
 def test_missing_file_is_reported_with_required_file_names(
-    make_directory: MakeFolder, number: int
+    make_directory: MakeDirectory, number: int
 ) -> None:
     directory = make_directory()
     directory.file(number).unlink()
@@ -81,7 +81,7 @@ def test_missing_file_is_reported_with_required_file_names(
     assert "train-images-idx3-ubyte" in error.value.hint
 
 
-def test_fifo_in_place_of_file_does_not_block(make_directory: MakeFolder) -> None:
+def test_fifo_in_place_of_file_does_not_block(make_directory: MakeDirectory) -> None:
     directory = make_directory()
     directory.file(0).unlink()
     os.mkfifo(directory.file(0))
@@ -96,7 +96,7 @@ def test_invalid_data_directory_is_reported(tmp_path: Path, name: str) -> None:
         load_digits(str(tmp_path / name))
 
 
-def test_image_and_label_counts_must_match(make_directory: MakeFolder) -> None:
+def test_image_and_label_counts_must_match(make_directory: MakeDirectory) -> None:
     directory = make_directory()
     images, labels, *rest = directory.arrays
     replace(directory, arrays=(images, labels[:-1], *rest)).write()
@@ -106,7 +106,7 @@ def test_image_and_label_counts_must_match(make_directory: MakeFolder) -> None:
 
 @pytest.mark.parametrize("shape", [(7, 28, 27), (7, 14, 14), (0, 28, 28)])
 def test_wrong_image_size_or_empty_image_file_is_rejected(
-    make_directory: MakeFolder, shape: tuple[int, ...]
+    make_directory: MakeDirectory, shape: tuple[int, ...]
 ) -> None:
     directory = make_directory()
     images = np.zeros(shape, np.uint8)
@@ -115,7 +115,7 @@ def test_wrong_image_size_or_empty_image_file_is_rejected(
         load_digits(str(directory.path))
 
 
-def test_label_above_nine_is_rejected(make_directory: MakeFolder) -> None:
+def test_label_above_nine_is_rejected(make_directory: MakeDirectory) -> None:
     directory = make_directory()
     directory.arrays[3][1] = 10
     directory.write()
@@ -123,7 +123,7 @@ def test_label_above_nine_is_rejected(make_directory: MakeFolder) -> None:
         load_digits(str(directory.path))
 
 
-def test_loaded_digits_are_read_only(make_directory: MakeFolder) -> None:
+def test_loaded_digits_are_read_only(make_directory: MakeDirectory) -> None:
     digits = load_digits(str(make_directory().path))
     with pytest.raises(ValueError, match="read-only"):
         digits.train.images[0, 0] = 1
@@ -136,7 +136,7 @@ def test_file_given_as_data_directory_is_reported(tmp_path: Path) -> None:
         load_digits(str(file))
 
 
-def test_emnist_digits_are_read_under_their_file_names(make_directory: MakeFolder) -> None:
+def test_emnist_digits_are_read_under_their_file_names(make_directory: MakeDirectory) -> None:
     directory = make_directory("t10k", "-", ".gz")
     digest = load_digits(str(directory.path)).digest
     for name in directory.names:
@@ -146,7 +146,7 @@ def test_emnist_digits_are_read_under_their_file_names(make_directory: MakeFolde
     assert load_digits(str(directory.path)).digest == digest
 
 
-def test_files_unpacked_into_subdirectories_are_found(make_directory: MakeFolder) -> None:
+def test_files_unpacked_into_subdirectories_are_found(make_directory: MakeDirectory) -> None:
     directory = make_directory("test", "-", "")
     digest = load_digits(str(directory.path)).digest
     for name in directory.names:
@@ -163,7 +163,7 @@ def test_data_set_with_too_many_classes_is_rejected_by_name(tmp_path: Path) -> N
         load_digits(str(tmp_path))
 
 
-def test_web_page_saved_as_data_file_is_reported(make_directory: MakeFolder) -> None:
+def test_web_page_saved_as_data_file_is_reported(make_directory: MakeDirectory) -> None:
     directory = make_directory("t10k", "-", ".gz")
     directory.file(0).write_text("<!DOCTYPE html>\n<html><head><title>403 Forbidden</title></head>")
     with pytest.raises(DataSetError, match=r"train-images.* is a web page") as refused:

@@ -20,7 +20,7 @@ from greedw_p2p.models.mnist_2nn import (
     arrays_of,
 )
 
-from .conftest import nobody
+from .conftest import ignore_bucket
 
 Doubles = NDArray[np.float64]
 NAMES = ("w3", "b3", "w2", "b2", "w1", "b1")
@@ -98,7 +98,9 @@ def test_loss_and_gradient_match_reference_at_every_batch_size(samples: int) -> 
     inputs, labels = batch(samples, samples)
     parameters, gradient = random_parameters(samples), aligned_floats(ELEMENTS)
     gradient[...] = np.nan
-    score = Mnist2NN(SAMPLES_MAX).gradient(parameters, inputs, labels, gradient, ready=nobody)
+    score = Mnist2NN(SAMPLES_MAX).gradient(
+        parameters, inputs, labels, gradient, ready=ignore_bucket
+    )
     loss_sum, correct, expected = reference(doubles_of(arrays_of(parameters)), inputs, labels)
     assert math.isclose(score.loss_sum, loss_sum, rel_tol=1e-5)
     assert score.correct == correct
@@ -112,9 +114,9 @@ def test_scratch_memory_from_larger_batch_does_not_affect_result() -> None:
     model, parameters = Mnist2NN(SAMPLES_MAX), random_parameters(1)
     first, second = aligned_floats(ELEMENTS), aligned_floats(ELEMENTS)
     small = batch(2, 5)
-    model.gradient(parameters, *small, first, ready=nobody)
-    model.gradient(parameters, *batch(3, SAMPLES_MAX), second, ready=nobody)
-    model.gradient(parameters, *small, second, ready=nobody)
+    model.gradient(parameters, *small, first, ready=ignore_bucket)
+    model.gradient(parameters, *batch(3, SAMPLES_MAX), second, ready=ignore_bucket)
+    model.gradient(parameters, *small, second, ready=ignore_bucket)
     assert first.tobytes() == second.tobytes()
 
 
@@ -123,9 +125,9 @@ def test_accumulate_adds_to_existing_gradient() -> None:
     parts, total = [aligned_floats(ELEMENTS) for _ in range(2)], aligned_floats(ELEMENTS)
     batches = batch(2, 30), batch(3, 11)
     for part, samples in zip(parts, batches, strict=True):
-        model.gradient(parameters, *samples, part, ready=nobody)
-    model.gradient(parameters, *batches[0], total, ready=nobody)
-    model.gradient(parameters, *batches[1], total, ready=nobody, accumulate=True)
+        model.gradient(parameters, *samples, part, ready=ignore_bucket)
+    model.gradient(parameters, *batches[0], total, ready=ignore_bucket)
+    model.gradient(parameters, *batches[1], total, ready=ignore_bucket, accumulate=True)
     for array in fields(Mnist2nnArrays)[:6]:
         found, first, second = (
             getattr(arrays_of(vector), array.name) for vector in (total, *parts)
@@ -137,7 +139,7 @@ def test_accumulate_adds_to_existing_gradient() -> None:
 @pytest.mark.parametrize("accumulate", [False, True])
 def test_buckets_are_announced_in_order_when_final(accumulate: bool) -> None:
     model, parameters, gradient = Mnist2NN(32), random_parameters(1), aligned_floats(ELEMENTS)
-    model.gradient(parameters, *batch(1, 32), gradient, ready=nobody)
+    model.gradient(parameters, *batch(1, 32), gradient, ready=ignore_bucket)
     offsets = [sum(BUCKETS[:bucket]) for bucket in range(len(BUCKETS) + 1)]
     seen: list[tuple[int, bytes]] = []
 
@@ -167,8 +169,8 @@ def test_layout_holds_every_parameter_once_in_cache_aligned_arrays() -> None:
 def test_padding_is_zero_in_parameters_and_gradients() -> None:
     model, parameters, gradient = Mnist2NN(8), random_parameters(1), aligned_floats(ELEMENTS)
     gradient[...] = np.nan
-    model.gradient(parameters, *batch(1, 8), gradient, ready=nobody)
-    model.gradient(parameters, *batch(2, 8), gradient, ready=nobody, accumulate=True)
+    model.gradient(parameters, *batch(1, 8), gradient, ready=ignore_bucket)
+    model.gradient(parameters, *batch(2, 8), gradient, ready=ignore_bucket, accumulate=True)
     for vector in (parameters, gradient):
         assert np.isfinite(vector).all()
         for name in NAMES:
@@ -182,7 +184,7 @@ def test_nan_parameter_propagates_to_loss_and_gradient(name: str) -> None:
     inputs, labels = batch(1, 8)
     inputs[:, 0] = 1
     getattr(arrays_of(parameters), name).flat[0] = np.nan
-    score = Mnist2NN(8).gradient(parameters, inputs, labels, gradient, ready=nobody)
+    score = Mnist2NN(8).gradient(parameters, inputs, labels, gradient, ready=ignore_bucket)
     assert np.isnan(score.loss_sum)
     assert score.correct == 0
     # The backward pass goes through the upper layers, so all their gradients contain NaN.
@@ -195,7 +197,7 @@ def test_score_matches_gradient_pass_and_leaves_parameters_unchanged() -> None:
     before = parameters.tobytes()
     samples = batch(1, 16)
     assert model.score(parameters, *samples) == model.gradient(
-        parameters, *samples, gradient, ready=nobody
+        parameters, *samples, gradient, ready=ignore_bucket
     )
     assert parameters.tobytes() == before
 
@@ -218,10 +220,10 @@ def test_initial_parameters_depend_on_seed_and_stay_within_bound() -> None:
 def test_a_step_allocates_nothing_large(accumulate: bool) -> None:
     model, parameters, gradient = Mnist2NN(64), random_parameters(1), aligned_floats(ELEMENTS)
     samples = batch(1, 64)
-    model.gradient(parameters, *samples, gradient, ready=nobody)
+    model.gradient(parameters, *samples, gradient, ready=ignore_bucket)
     tracemalloc.start()
     try:
-        model.gradient(parameters, *samples, gradient, ready=nobody, accumulate=accumulate)
+        model.gradient(parameters, *samples, gradient, ready=ignore_bucket, accumulate=accumulate)
         assert tracemalloc.get_traced_memory()[1] < 32 * KIB
     finally:
         tracemalloc.stop()

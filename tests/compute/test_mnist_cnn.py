@@ -19,7 +19,7 @@ from greedw_p2p.models.mnist_cnn import (
     arrays_of,
 )
 
-from .conftest import nobody
+from .conftest import ignore_bucket
 
 Doubles = NDArray[np.float64]
 NAMES = [name for name, _ in SHAPES]
@@ -57,15 +57,15 @@ def layer_of(images: Doubles, weights: Doubles, bias: Doubles) -> tuple[Doubles,
     count, height, width, channels = values.shape
     squares = values.reshape(count, height // 2, 2, width // 2, 2, channels)
     pooled = squares.max(axis=(2, 4))
-    won = (squares == pooled[:, :, None, :, None]) & (squares > 0)
-    return pooled, won.reshape(values.shape).astype(np.float64)
+    max_mask = (squares == pooled[:, :, None, :, None]) & (squares > 0)
+    return pooled, max_mask.reshape(values.shape).astype(np.float64)
 
 
 def layer_gradients(
-    images: Doubles, weights: Doubles, won: Doubles, gradient: Doubles
+    images: Doubles, weights: Doubles, max_mask: Doubles, gradient: Doubles
 ) -> tuple[Doubles, Doubles, Doubles]:
     """Return the gradients of the weights, the bias and the images."""
-    spread = gradient.repeat(2, axis=1).repeat(2, axis=2) * won
+    spread = gradient.repeat(2, axis=1).repeat(2, axis=2) * max_mask
     windows = sliding_window_view(bordered(images), (5, 5), axis=(1, 2))
     of_weights = np.einsum("nyxiab,nyxo->oabi", windows, spread, optimize=True)
     # The gradient of a convolution's input is a convolution with the flipped kernel.
@@ -84,8 +84,8 @@ def reference(
     """Run a textbook float64 model. Return the summed loss and the gradients."""
     images = inputs.astype(np.float64).reshape(-1, 28, 28, 1)
     w1 = arrays["w1"].transpose(2, 0, 1)[..., None]
-    pooled1, won1 = layer_of(images, w1, arrays["b1"])
-    pooled2, won2 = layer_of(pooled1, arrays["w2"], arrays["b2"])
+    pooled1, max_mask1 = layer_of(images, w1, arrays["b1"])
+    pooled2, max_mask2 = layer_of(pooled1, arrays["w2"], arrays["b2"])
     features = pooled2.reshape(len(images), -1)
     hidden = np.maximum(features @ arrays["w3"] + arrays["b3"], 0)
     logits = hidden @ arrays["w4"] + arrays["b4"]
@@ -95,8 +95,8 @@ def reference(
     d4[rows, labels] -= 1
     d3 = (d4 @ arrays["w4"].T) * (hidden > 0)
     d2 = (d3 @ arrays["w3"].T).reshape(pooled2.shape)
-    of_w2, of_b2, d1 = layer_gradients(pooled1, arrays["w2"], won2, d2)
-    of_w1, of_b1, _ = layer_gradients(images, w1, won1, d1)
+    of_w2, of_b2, d1 = layer_gradients(pooled1, arrays["w2"], max_mask2, d2)
+    of_w1, of_b1, _ = layer_gradients(images, w1, max_mask1, d1)
     return -float(log_probability[rows, labels].sum()), {
         "w4": hidden.T @ d4,
         "b4": d4.sum(axis=0),
@@ -131,7 +131,7 @@ def test_loss_and_gradient_match_reference(
     inputs, labels = batch(samples, samples)
     gradient = aligned_floats(ELEMENTS)
     gradient[...] = np.nan
-    score = model.gradient(parameters, inputs, labels, gradient, ready=nobody)
+    score = model.gradient(parameters, inputs, labels, gradient, ready=ignore_bucket)
     loss_sum, expected = reference(doubles_of(parameters), inputs, labels)
     assert math.isclose(score.loss_sum, loss_sum, rel_tol=1e-5)
     for name in NAMES:
@@ -144,9 +144,9 @@ def test_accumulate_adds_to_existing_gradient(model: MnistCnn, parameters: Float
     parts, total = [aligned_floats(ELEMENTS) for _ in range(2)], aligned_floats(ELEMENTS)
     batches = batch(2, 7), batch(3, 2)
     for part, samples in zip(parts, batches, strict=True):
-        model.gradient(parameters, *samples, part, ready=nobody)
+        model.gradient(parameters, *samples, part, ready=ignore_bucket)
     for number, samples in enumerate(batches):
-        model.gradient(parameters, *samples, total, ready=nobody, accumulate=number > 0)
+        model.gradient(parameters, *samples, total, ready=ignore_bucket, accumulate=number > 0)
     for name in NAMES:
         found, first, second = (getattr(arrays_of(vector), name) for vector in (total, *parts))
         scale = float(np.abs(found).max())
@@ -172,7 +172,7 @@ def test_buckets_are_announced_in_order_when_final(
     assert tuple(bucket for bucket, _ in seen) == order
     assert b"".join(content for _, content in sorted(seen)) == gradient.tobytes()
     same = aligned_floats(ELEMENTS)
-    MnistCnn(5).gradient(parameters, *batch(2, 5), same, ready=nobody)
+    MnistCnn(5).gradient(parameters, *batch(2, 5), same, ready=ignore_bucket)
     assert (same == gradient).all()
 
 
@@ -190,7 +190,7 @@ def test_layout_holds_1663370_parameters_in_cache_aligned_arrays() -> None:
 def test_padding_is_zero_in_parameters_and_gradients(model: MnistCnn, parameters: Floats) -> None:
     gradient = aligned_floats(ELEMENTS)
     gradient[...] = np.nan
-    model.gradient(parameters, *batch(1, 2), gradient, ready=nobody)
+    model.gradient(parameters, *batch(1, 2), gradient, ready=ignore_bucket)
     for vector in (parameters.copy(), gradient):
         assert np.isfinite(vector).all()
         for name in NAMES:
@@ -202,9 +202,9 @@ def test_padding_is_zero_in_parameters_and_gradients(model: MnistCnn, parameters
 def test_nan_parameter_propagates_to_loss_and_gradient(
     model: MnistCnn, parameters: Floats, name: str
 ) -> None:
-    lost, gradient = parameters.copy(), aligned_floats(ELEMENTS)
-    getattr(arrays_of(lost), name).flat[0] = np.nan
-    score = model.gradient(lost, *batch(1, 2), gradient, ready=nobody)
+    with_nan, gradient = parameters.copy(), aligned_floats(ELEMENTS)
+    getattr(arrays_of(with_nan), name).flat[0] = np.nan
+    score = model.gradient(with_nan, *batch(1, 2), gradient, ready=ignore_bucket)
     assert np.isnan(score.loss_sum)
     assert score.correct == 0
     assert np.isnan(arrays_of(gradient).b4).any()
@@ -212,16 +212,16 @@ def test_nan_parameter_propagates_to_loss_and_gradient(
 
 def test_score_matches_gradient_pass(model: MnistCnn, parameters: Floats) -> None:
     samples, gradient = batch(1, 6), aligned_floats(ELEMENTS)
-    trained = model.gradient(parameters, *samples, gradient, ready=nobody)
+    trained = model.gradient(parameters, *samples, gradient, ready=ignore_bucket)
     assert model.score(parameters, *samples) == trained
 
 
 def test_a_step_allocates_nothing_large(model: MnistCnn, parameters: Floats) -> None:
     samples, gradient = batch(1, SAMPLES_MAX), aligned_floats(ELEMENTS)
-    model.gradient(parameters, *samples, gradient, ready=nobody)
+    model.gradient(parameters, *samples, gradient, ready=ignore_bucket)
     tracemalloc.start()
     try:
-        model.gradient(parameters, *samples, gradient, ready=nobody)
+        model.gradient(parameters, *samples, gradient, ready=ignore_bucket)
         assert tracemalloc.get_traced_memory()[1] < 32 * KIB
     finally:
         tracemalloc.stop()

@@ -16,7 +16,7 @@ from greedw_p2p.optim.arithmetic import power
 from greedw_p2p.optim.optimizer import Optimizer, Step, adam_factors
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 
-compiles_at_first = settings(deadline=None, max_examples=50)
+no_deadline = settings(deadline=None, max_examples=50)
 kinds = pytest.mark.parametrize("kind", list(OptimizerKind))
 floats32 = st.floats(width=32, allow_nan=False, allow_infinity=False)
 positive = st.floats(0, 10, width=32)
@@ -26,7 +26,7 @@ def normal(seed: int, *shape: int) -> Floats:
     return np.random.default_rng(seed).standard_normal(shape, dtype=np.float32)
 
 
-def begun(optimizer: Optimizer, parameters: Floats) -> Floats:
+def initial_state(optimizer: Optimizer, parameters: Floats) -> Floats:
     state = np.zeros((optimizer.rows, len(parameters)), np.float32)
     state[0] = parameters
     return state
@@ -41,7 +41,7 @@ def same_bits(left: Floats, right: Floats) -> bool:
 # -- kernels ---------------------------------------------------------------------------------------
 
 
-@compiles_at_first
+@no_deadline
 @given(data=st.data(), rate=positive, scale=positive, decay=st.just(0.0) | positive)
 def test_sgd_kernels_are_bit_identical_to_reference_for_any_values(
     data: st.DataObject, rate: float, scale: float, decay: float
@@ -63,7 +63,7 @@ def test_sgd_kernels_are_bit_identical_to_reference_for_any_values(
         assert same_bits(found, expected)
 
 
-@compiles_at_first
+@no_deadline
 @given(data=st.data(), number=st.integers(1, 10**6), rate=positive, decay=st.just(0.0) | positive)
 def test_adam_is_bit_identical_to_reference_for_any_values(
     data: st.DataObject, number: int, rate: float, decay: float
@@ -148,7 +148,7 @@ def test_many_steps_stay_close_to_the_formula_in_float64(kind: OptimizerKind, de
     chosen = OptimizerSettings(kind, weight_decay=decay)
     optimizer, gradients = Optimizer(chosen, 0.9), [normal(seed, 48) for seed in range(60)]
     rates = [0.01 / (1 + number % 7) for number in range(len(gradients))]
-    state = begun(optimizer, np.zeros(48, np.float32))
+    state = initial_state(optimizer, np.zeros(48, np.float32))
     for number, (rate, gradient) in enumerate(zip(rates, gradients, strict=True), start=1):
         new_state = np.empty_like(state)
         optimizer.apply(state, gradient, new_state, Step(number, rate))
@@ -160,7 +160,7 @@ def test_many_steps_stay_close_to_the_formula_in_float64(kind: OptimizerKind, de
 @kinds
 def test_step_does_not_modify_its_inputs(kind: OptimizerKind) -> None:
     optimizer, gradient = Optimizer(OptimizerSettings(kind), 0.9), normal(2, 50)
-    state = begun(optimizer, normal(1, 50))
+    state = initial_state(optimizer, normal(1, 50))
     before = state.tobytes(), gradient.tobytes()
     optimizer.apply(state, gradient, np.empty_like(state), Step(1, 0.1))
     assert (state.tobytes(), gradient.tobytes()) == before
@@ -175,7 +175,7 @@ def test_in_place_step_is_rejected() -> None:
 @kinds
 def test_padding_of_zeros_stays_zero(kind: OptimizerKind) -> None:
     optimizer = Optimizer(OptimizerSettings(kind, 0.1, epsilon=1e-30), 0.9)
-    state, gradient = begun(optimizer, normal(1, 64)), normal(2, 64)
+    state, gradient = initial_state(optimizer, normal(1, 64)), normal(2, 64)
     state[:, 40:] = gradient[40:] = 0
     new_state = np.full_like(state, np.nan)
     optimizer.apply(state, gradient, new_state, Step(1, 0.1))
@@ -189,7 +189,7 @@ def test_power_matches_libm_within_error_bound(base: float, exponent: int) -> No
     assert math.isclose(power(base, exponent), base**exponent, rel_tol=bound, abs_tol=1e-300)
 
 
-@compiles_at_first
+@no_deadline
 @given(
     kind=st.sampled_from(list(OptimizerKind)),
     decay=st.sampled_from([0.0, 0.1]),

@@ -60,26 +60,26 @@ def test_kernels_match_reference(seed: int, first: int, count: int) -> None:
         assert int(fractions[sources == source].sum()) <= FIXED_ONE
     ranks = FIXED_ONE // nodes + rng.integers(-(10**9), 10**9, nodes)
     ranks[0] += FIXED_ONE - ranks.sum()
-    found, wanted = np.empty((2, nodes), np.int64)
+    found, expected = np.empty((2, nodes), np.int64)
     run = first, first + count
     kernels.collect(ranks // 60, bounds, sources, run, found)
-    kernels.collect_reference(ranks // 60, bounds, sources, run, wanted)
-    np.testing.assert_array_equal(found, wanted)
+    kernels.collect_reference(ranks // 60, bounds, sources, run, expected)
+    np.testing.assert_array_equal(found, expected)
     kernels.collect_weighted(ranks, fractions, bounds, sources, run, found)
-    kernels.collect_weighted_reference(ranks, fractions, bounds, sources, run, wanted)
-    np.testing.assert_array_equal(found, wanted)
-    new, new_wanted = np.empty((2, nodes), np.int64)
+    kernels.collect_weighted_reference(ranks, fractions, bounds, sources, run, expected)
+    np.testing.assert_array_equal(found, expected)
+    new, new_expected = np.empty((2, nodes), np.int64)
     damping = int(rng.random() * FIXED_ONE)
     gained = kernels.apply(ranks, found, damping, new, ThreadPool())
-    assert gained == kernels.apply_reference(ranks, found, damping, new_wanted)
-    np.testing.assert_array_equal(new, new_wanted)
+    assert gained == kernels.apply_reference(ranks, found, damping, new_expected)
+    np.testing.assert_array_equal(new, new_expected)
     assert int(new.sum()) == FIXED_ONE
     assert 2 * gained == int(np.abs(new - ranks).sum())
 
 
 def spec_of(path: str, **options: Any) -> JobSpec:
-    order = PageRankRequest.parse({"data_dir": path} | options)
-    return order.spec(JobId("pagerank-1"), open_data(order.kind, path, order.data_use()))
+    request = PageRankRequest.parse({"data_dir": path} | options)
+    return request.spec(JobId("pagerank-1"), open_data(request.kind, path, request.data_use()))
 
 
 class Replica:
@@ -154,13 +154,13 @@ def test_ranks_match_dense_computation_for_any_graph_and_split(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(job_module, "BLOCK_EDGES", 3)
         spec = spec_of(str(file), damping=damping, weighted=weighted)
-        alone, together = Replica(spec), Replica(spec)
+        whole, split = Replica(spec), Replica(spec)
         for _ in range(12):
-            assert alone.round([]) == together.round(cuts)
-            np.testing.assert_array_equal(alone.states[0], together.states[0])
-    found = alone.ranks() / FIXED_ONE
-    wanted = dense_ranks(edges, damping, 12, weighted=weighted)
-    np.testing.assert_allclose(found, wanted, rtol=0, atol=1e-14)
+            assert whole.round([]) == split.round(cuts)
+            np.testing.assert_array_equal(whole.states[0], split.states[0])
+    found = whole.ranks() / FIXED_ONE
+    expected = dense_ranks(edges, damping, 12, weighted=weighted)
+    np.testing.assert_allclose(found, expected, rtol=0, atol=1e-14)
 
 
 def test_round_loss_is_rank_change_of_previous_round() -> None:
@@ -186,8 +186,8 @@ def test_large_graph_is_summed_in_buckets_finalized_in_order(
     replica = Replica(spec)
     for _ in range(5):
         replica.round([9, 20, 21])
-    wanted = dense_ranks(edges, 0.85, 5, weighted=False)
-    np.testing.assert_allclose(replica.ranks() / FIXED_ONE, wanted, rtol=0, atol=1e-14)
+    expected = dense_ranks(edges, 0.85, 5, weighted=False)
+    np.testing.assert_allclose(replica.ranks() / FIXED_ONE, expected, rtol=0, atol=1e-14)
 
 
 @pytest.mark.parametrize("nodes", [1, 8, 9, 32_768, 32_769, 10**6, 10**9 + 1])
@@ -238,6 +238,6 @@ def test_converged_ranks_are_a_fixed_point() -> None:
     ranks = replica.ranks() / FIXED_ONE
     targets = np.repeat(np.arange(len(graph.ids)), np.diff(graph.bounds))
     degrees = np.bincount(graph.sources, minlength=len(graph.ids))
-    brought = np.bincount(targets, (ranks / np.maximum(degrees, 1))[graph.sources], len(ranks))
+    inflow = np.bincount(targets, (ranks / np.maximum(degrees, 1))[graph.sources], len(ranks))
     jumps = 1 - 0.85 * (1 - ranks[degrees == 0].sum())
-    np.testing.assert_allclose(ranks, 0.85 * brought + jumps / len(ranks), rtol=0, atol=1e-12)
+    np.testing.assert_allclose(ranks, 0.85 * inflow + jumps / len(ranks), rtol=0, atol=1e-12)

@@ -14,17 +14,17 @@ from greedw_p2p.errors import DataSetError
 SAMPLES = load_digits("").held_out
 DIGIT = SAMPLES.images[0].reshape(28, 28)
 LARGE = np.asarray(Image.fromarray(DIGIT).resize((200, 200)))
-PART = LARGE[..., None] / np.float32(255)
+INK_FRACTION = LARGE[..., None] / np.float32(255)
 SCALED = "scaled to 28 x 28"
 
 
-def coloured(ink: tuple[int, ...], paper: tuple[int, ...]) -> Image.Image:
-    colours = PART * np.array(ink) + (1 - PART) * np.array(paper)
-    return Image.fromarray(colours.astype(np.uint8))
+def colored(ink: tuple[int, ...], paper: tuple[int, ...]) -> Image.Image:
+    colors = INK_FRACTION * np.array(ink) + (1 - INK_FRACTION) * np.array(paper)
+    return Image.fromarray(colors.astype(np.uint8))
 
 
-def on_nothing(grey: int) -> Image.Image:
-    drawn = np.full((200, 200, 4), grey, np.uint8)
+def on_transparent(gray: int) -> Image.Image:
+    drawn = np.full((200, 200, 4), gray, np.uint8)
     drawn[..., 3] = LARGE
     return Image.fromarray(drawn)
 
@@ -43,11 +43,11 @@ def photographed() -> Image.Image:
     [
         ("large.png", lambda: Image.fromarray(LARGE), (SCALED,)),
         ("ink.jpg", lambda: Image.fromarray(255 - LARGE), (SCALED, "inverted")),
-        ("red.png", lambda: coloured((200, 30, 40), (120, 170, 230)), (SCALED, "inverted")),
+        ("red.png", lambda: colored((200, 30, 40), (120, 170, 230)), (SCALED, "inverted")),
         ("16bit.png", lambda: Image.fromarray(65535 - LARGE.astype(np.uint16) * 257),
          (SCALED, "inverted")),
-        ("black.png", lambda: on_nothing(0), (SCALED, "inverted")),
-        ("white.png", lambda: on_nothing(255), (SCALED,)),
+        ("black.png", lambda: on_transparent(0), (SCALED, "inverted")),
+        ("white.png", lambda: on_transparent(255), (SCALED,)),
         ("photo.jpg", photographed, (SCALED, "inverted", "contrast raised")),
     ],
 )  # fmt: skip
@@ -86,8 +86,8 @@ def test_non_picture_is_distinguished_from_damaged_blank_and_misnamed_pictures(
         "cut.bmp": "truncated",
         "page.png": "not a format that greedw can read",
     }
-    for name, says in wrong.items():
-        with pytest.raises(DataSetError, match=rf"{name}.* {says}"):
+    for name, message in wrong.items():
+        with pytest.raises(DataSetError, match=rf"{name}.* {message}"):
             read_picture(tmp_path / name)
 
 

@@ -25,9 +25,9 @@ def pooled(values: Floats, bias: Floats, border: int) -> list[tuple[Floats, Argm
     for kernel in (pool, pool_reference):
         shape = (images, height // 2 + 2 * border, width // 2 + 2 * border, channels)
         out = np.full(shape, 7, np.float32)
-        winners = np.full((images, height // 2, width // 2, channels), 9, np.uint8)
-        kernel(values, bias, out, winners)
-        results.append((out, winners))
+        argmax = np.full((images, height // 2, width // 2, channels), 9, np.uint8)
+        kernel(values, bias, out, argmax)
+        results.append((out, argmax))
     return results
 
 
@@ -40,19 +40,19 @@ def test_pooling_forward_and_backward_are_bit_identical_to_reference(
     # Create ties: the first of equal values must be selected.
     values[0] = np.round(values[0])
     values[1] -= 9  # ReLU zeroes this image
-    (out, winners), (expected, expected_winners) = pooled(values, bias, border)
+    (out, argmax), (expected, expected_argmax) = pooled(values, bias, border)
     assert out.tobytes() == expected.tobytes()
-    assert winners.tobytes() == expected_winners.tobytes()
-    assert set(np.unique(winners)) == {0, 1, 2, 3, INACTIVE}
+    assert argmax.tobytes() == expected_argmax.tobytes()
+    assert set(np.unique(argmax)) == {0, 1, 2, 3, INACTIVE}
 
     gradient = normal(3, *out.shape)
     spread, expected_spread = np.empty_like(values), np.empty_like(values)
-    unpool(gradient, winners, spread)
-    unpool_reference(gradient, winners, expected_spread)
+    unpool(gradient, argmax, spread)
+    unpool_reference(gradient, argmax, expected_spread)
     assert np.array_equal(spread, expected_spread)
     total, expected_total = bias.copy(), bias.copy()
-    add_bias_gradient(gradient, winners, total)
-    add_bias_gradient_reference(gradient, winners, expected_total)
+    add_bias_gradient(gradient, argmax, total)
+    add_bias_gradient_reference(gradient, argmax, expected_total)
     assert total.tobytes() == expected_total.tobytes()
     np.testing.assert_allclose(total - bias, spread.sum(axis=(0, 1, 2)), atol=1e-4)
 
@@ -61,12 +61,12 @@ def test_pooling_forward_and_backward_are_bit_identical_to_reference(
 def test_nan_is_selected_as_maximum_at_any_position(place: int) -> None:
     values = normal(1, 1, 2, 2, 40)
     values[0, place // 2, place % 2, 5] = np.nan
-    for out, winners in pooled(values, np.zeros(40, np.float32), 0):
+    for out, argmax in pooled(values, np.zeros(40, np.float32), 0):
         assert np.isnan(out[0, 0, 0]).nonzero()[0].tolist() == [5]
-        assert winners[0, 0, 0, 5] == place
+        assert argmax[0, 0, 0, 5] == place
 
 
 def test_nan_bias_leaves_no_unit_inactive() -> None:
-    for out, winners in pooled(normal(1, 1, 4, 4, 3), np.full(3, np.nan, np.float32), 0):
+    for out, argmax in pooled(normal(1, 1, 4, 4, 3), np.full(3, np.nan, np.float32), 0):
         assert np.isnan(out).all()
-        assert (winners != INACTIVE).all()
+        assert (argmax != INACTIVE).all()

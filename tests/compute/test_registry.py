@@ -22,7 +22,7 @@ from greedw_p2p.jobs.kinds import (
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job, state_arrays
 from greedw_p2p.jobs.spec import JobSpec
 
-from .conftest import MnistFolder
+from .conftest import MnistDirectory
 
 MakeSpec = Callable[..., JobSpec]
 
@@ -67,7 +67,7 @@ def test_the_layout_needs_no_data(make_spec: MakeSpec) -> None:
 
 
 def test_facts_of_data_directory_suffice_to_open_job(
-    make_directory: Callable[..., MnistFolder], make_spec: MakeSpec
+    make_directory: Callable[..., MnistDirectory], make_spec: MakeSpec
 ) -> None:
     directory = str(make_directory().path)
     facts = open_data(MNIST_2NN, directory)
@@ -92,7 +92,7 @@ def test_mismatched_data_is_rejected_with_both_digests(
 
 
 def test_mismatched_data_is_rejected_with_directory_name(
-    make_directory: Callable[..., MnistFolder], make_spec: MakeSpec
+    make_directory: Callable[..., MnistDirectory], make_spec: MakeSpec
 ) -> None:
     directory = make_directory()
     spec = make_spec(data_dir=str(directory.path))

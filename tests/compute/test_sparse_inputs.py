@@ -17,7 +17,7 @@ from greedw_p2p.kernels.sparse_inputs import (
 pytestmark = pytest.mark.skipif(not LANES, reason="this processor has no fused multiply-add")
 
 
-def drawn(*shape, filled=1.0):
+def random_array(*shape, filled=1.0):
     random = np.random.default_rng(shape)
     return np.where(random.random(shape) < filled, random.standard_normal(shape), 0).astype("f4")
 
@@ -26,13 +26,17 @@ def drawn(*shape, filled=1.0):
 @pytest.mark.parametrize("adds", [False, True])
 @pytest.mark.parametrize("is_transposed", [False, True])
 def test_sparse_product_is_bit_identical_to_dense_and_stays_in_bounds(filled, adds, is_transposed):
-    left = drawn(23, 7, filled=filled).T if is_transposed else drawn(7, 23, filled=filled)
+    left = (
+        random_array(23, 7, filled=filled).T
+        if is_transposed
+        else random_array(7, 23, filled=filled)
+    )
     for columns in (*range(1, 240), 512):
-        right, inside = drawn(23, columns + 3)[:, 3:], np.s_[1:-1, 20:-20]
-        found, wanted = drawn(9, columns + 40), drawn(9, columns + 40)
+        right, inside = random_array(23, columns + 3)[:, 3:], np.s_[1:-1, 20:-20]
+        found, expected = random_array(9, columns + 40), random_array(9, columns + 40)
         multiply_sparse(left, right, found[inside], accumulate=adds)
-        multiply(left, right, wanted[inside], accumulate=adds)
-        assert found.tobytes() == wanted.tobytes(), columns
+        multiply(left, right, expected[inside], accumulate=adds)
+        assert found.tobytes() == expected.tobytes(), columns
 
 
 @pytest.mark.parametrize("adds", [False, True])
@@ -40,17 +44,17 @@ def test_sparse_product_is_bit_identical_to_dense_and_stays_in_bounds(filled, ad
 @pytest.mark.parametrize("order", "CF")
 def test_sparse_product_over_several_panels_is_bit_identical_to_dense(adds, steps, order):
     columns = PANEL_BYTES // (4 * 48)
-    left, right = drawn(41, steps, filled=0.3).copy(order), drawn(steps, columns)
+    left, right = random_array(41, steps, filled=0.3).copy(order), random_array(steps, columns)
     left[0], left[1, :48], left[2, 48:] = 0, 0, 0
-    found, wanted = drawn(41, columns), drawn(41, columns)
+    found, expected = random_array(41, columns), random_array(41, columns)
     multiply_sparse(left, right, found, accumulate=adds)
-    multiply(left, right, wanted, accumulate=adds)
-    assert found.tobytes() == wanted.tobytes()
+    multiply(left, right, expected, accumulate=adds)
+    assert found.tobytes() == expected.tobytes()
 
 
 def test_every_zero_pattern_of_eight_inputs_is_indexed_in_order():
     is_filled = np.arange(256)[:, None] >> np.arange(8) & 1
-    left, found = drawn(256, 8) * is_filled.astype("f4"), np.ones((256, 8), "f4")
+    left, found = random_array(256, 8) * is_filled.astype("f4"), np.ones((256, 8), "f4")
     multiply_sparse(left, np.eye(8, dtype="f4"), found)
     assert (found == left).all()
 
@@ -59,25 +63,25 @@ def test_every_zero_pattern_of_eight_inputs_is_indexed_in_order():
 def test_nan_input_is_not_treated_as_zero(place):
     left, out = np.zeros((2, 11), "f4"), np.ones((2, 9), "f4")
     left[1, place] = np.nan
-    multiply_sparse(left, drawn(11, 9), out)
+    multiply_sparse(left, random_array(11, 9), out)
     assert not out[0].any()
     assert np.isnan(out[1]).all()
 
 
 def test_only_mostly_zero_input_is_sparse():
-    assert is_sparse(drawn(3, 784, filled=0.2))
-    assert not is_sparse(drawn(30, 784, filled=0.5))
+    assert is_sparse(random_array(3, 784, filled=0.2))
+    assert not is_sparse(random_array(30, 784, filled=0.5))
 
 
 @pytest.mark.parametrize("filled", [0.0, 0.3, 1.0])
 @pytest.mark.parametrize(("rows", "inputs", "channels"), [(5, 32, 64), (3, 2, 11)])
 def test_sparse_convolution_is_bit_identical_to_dense(filled, rows, inputs, channels):
-    images = drawn(2, 3 + rows, 5 + rows, inputs, filled=filled)
-    weights = drawn(rows, rows * inputs, channels)
-    found, wanted, plain = np.ones((3, 2, 4, 6, channels), "f4")
+    images = random_array(2, 3 + rows, 5 + rows, inputs, filled=filled)
+    weights = random_array(rows, rows * inputs, channels)
+    found, expected, plain = np.ones((3, 2, 4, 6, channels), "f4")
     windows = sliding_window_view(images, (rows, rows, inputs), (1, 2, 3))
-    contract(windows.copy().reshape(2, 4, 6, rows, -1), weights, wanted)
+    contract(windows.copy().reshape(2, 4, 6, rows, -1), weights, expected)
     convolve_sparse(images, weights, found, *(np.empty(images[0].size, t) for t in ("i4", "f4")))
     convolve_sparse_reference(images, weights, plain)
-    assert found.tobytes() == wanted.tobytes()
+    assert found.tobytes() == expected.tobytes()
     np.testing.assert_allclose(found, plain, atol=1e-3)

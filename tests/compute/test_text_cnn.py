@@ -8,7 +8,7 @@ from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.models.layout import Layout
 from greedw_p2p.models.text_cnn import NORM_MAX, TextCnn, Texts, shapes_of
 
-from .conftest import nobody
+from .conftest import ignore_bucket
 from .text_reference import SETTINGS, batch, gradient_arrays, named, parameters, reference
 
 LENGTHS = [7, 1, 30, 12, 3]
@@ -39,7 +39,7 @@ def test_loss_and_gradient_match_reference(lengths: list[int], dimension: int) -
     weights, model = parameters(4, settings), TextCnn(settings, 20)
     gradient = aligned_floats(sum(model.buckets))
     gradient[...] = np.nan
-    score = model.gradient(weights, texts, labels, gradient, ready=nobody)
+    score = model.gradient(weights, texts, labels, gradient, ready=ignore_bucket)
     loss_sum, expected = reference(named(weights, settings), texts, labels)
     assert math.isclose(score.loss_sum, loss_sum, rel_tol=1e-5)
     assert np.isfinite(gradient).all()
@@ -53,13 +53,13 @@ def test_gradient_of_text_does_not_depend_on_rest_of_batch() -> None:
     texts, labels, _ = batch(1, LENGTHS)
     model, weights = TextCnn(SETTINGS, 8), parameters(1)
     whole, total, part = (aligned_floats(sum(model.buckets)) for _ in range(3))
-    model.gradient(weights, texts, labels, whole, ready=nobody)
+    model.gradient(weights, texts, labels, whole, ready=ignore_bucket)
     for text in range(len(labels)):
         one = slice(text, text + 1)
         spans = type(texts.spans)(texts.spans.firsts[one], texts.spans.stops[one])
         alone = Texts(texts.tokens, spans, texts.rows, texts.keys[one])
         target = part if text else total
-        model.gradient(weights, alone, labels[one], target, ready=nobody)
+        model.gradient(weights, alone, labels[one], target, ready=ignore_bucket)
         if text:
             total += part
     np.testing.assert_allclose(total, whole, rtol=0, atol=3e-6 * float(np.abs(whole).max()))
@@ -69,10 +69,10 @@ def test_accumulate_adds_to_existing_gradient() -> None:
     model, weights = TextCnn(SETTINGS, 8), parameters(1)
     first, second, total = (aligned_floats(sum(model.buckets)) for _ in range(3))
     (texts, labels, _), (others, their_labels, _) = batch(1, LENGTHS), batch(2, [9, 9])
-    model.gradient(weights, texts, labels, first, ready=nobody)
-    model.gradient(weights, others, their_labels, second, ready=nobody)
-    model.gradient(weights, texts, labels, total, ready=nobody)
-    model.gradient(weights, others, their_labels, total, ready=nobody, accumulate=True)
+    model.gradient(weights, texts, labels, first, ready=ignore_bucket)
+    model.gradient(weights, others, their_labels, second, ready=ignore_bucket)
+    model.gradient(weights, texts, labels, total, ready=ignore_bucket)
+    model.gradient(weights, others, their_labels, total, ready=ignore_bucket, accumulate=True)
     np.testing.assert_allclose(total, first + second, rtol=0, atol=1e-5)
 
 
@@ -99,7 +99,7 @@ def test_scoring_applies_no_dropout() -> None:
     without_keys = Texts(texts.tokens, texts.spans, texts.rows[:0], texts.keys[:0])
     scored = model.score(weights, without_keys, labels)
     trained = model.gradient(
-        weights, texts, labels, aligned_floats(sum(model.buckets)), ready=nobody
+        weights, texts, labels, aligned_floats(sum(model.buckets)), ready=ignore_bucket
     )
     assert scored.loss_sum != trained.loss_sum
     assert scored == model.score(weights, texts, labels)
@@ -115,7 +115,7 @@ def test_nan_parameter_propagates_to_loss(name: str) -> None:
     else:
         array[...] = np.nan
     gradient = aligned_floats(sum(model.buckets))
-    score = model.gradient(weights, texts, labels, gradient, ready=nobody)
+    score = model.gradient(weights, texts, labels, gradient, ready=ignore_bucket)
     assert np.isnan(score.loss_sum)
     assert np.isnan(gradient_arrays(gradient)["w"]).any()
 

@@ -25,7 +25,7 @@ from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.optim.optimizer import Optimizer, Step
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 
-from .conftest import initial_state, new_state, nobody, share
+from .conftest import ignore_bucket, initial_state, new_state, share
 
 EPOCHS, BATCH, SEED = 3, 16, 5
 
@@ -47,8 +47,8 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.fixture
 def make_spec(data: str) -> Callable[..., JobSpec]:
     def make(optimizer: OptimizerKind = OptimizerKind.ADAM, **use: Any) -> JobSpec:
-        told = TextUse(EPOCHS, BATCH, SEED, **use)
-        facts = open_data(TEXT_CNN, data, told)
+        text_use = TextUse(EPOCHS, BATCH, SEED, **use)
+        facts = open_data(TEXT_CNN, data, text_use)
         return JobSpec(
             JobId("job-1"), TEXT_CNN, data, facts.digest, facts.samples, facts.held_out,
             EPOCHS, BATCH, 0.01, 0.9, SEED,
@@ -98,10 +98,10 @@ def test_step_applies_optimizer_to_touched_rows_only(
     touched = np.unique(np.concatenate(words))
     own_bucket = gradient[-job.layout.gradient.buckets[-1] :]
     rows = own_bucket[: len(touched) * 100]
-    rule = Optimizer(spec.optimizer, spec.momentum)
-    dense, expected = np.zeros((2, rule.rows, len(rows)), np.float32)
+    dense_optimizer = Optimizer(spec.optimizer, spec.momentum)
+    dense, expected = np.zeros((2, dense_optimizer.rows, len(rows)), np.float32)
     dense[0] = before[touched].ravel()
-    rule.apply(dense, rows, expected, Step(1, spec.learning_rate))
+    dense_optimizer.apply(dense, rows, expected, Step(1, spec.learning_rate))
     found = embedding_of(spec, after)
     assert (found[touched].ravel() == expected[0]).all()
     assert (found[touched] != before[touched]).any()
@@ -170,7 +170,7 @@ def test_a_round_allocates_nothing_large(make_spec: Callable[..., JobSpec]) -> N
     job.apply(state, 0, gradient, after)
     tracemalloc.start()
     try:
-        job.compute(state, 0, 0, BATCH, gradient=gradient, ready=nobody)
+        job.compute(state, 0, 0, BATCH, gradient=gradient, ready=ignore_bucket)
         job.apply(state, 0, gradient, after)
         assert tracemalloc.get_traced_memory()[1] < 8 * KIB
     finally:

@@ -56,8 +56,8 @@ def test_the_embedded_definitions_are_complete_and_a_tenth_is_held_out() -> None
 def test_file_may_have_header_row_and_be_compressed(write: Callable[..., str]) -> None:
     plain = load_texts(write("\n".join(LINES)))
     named = ["text\tscore\tlabel", *("\t".join((t, "1", la)) for la, t in map(split, LINES))]
-    packed = load_texts(write(gzip.compress("\r\n".join(named).encode()), "named.tsv"))
-    assert packed.digest == plain.digest
+    compressed = load_texts(write(gzip.compress("\r\n".join(named).encode()), "named.tsv"))
+    assert compressed.digest == plain.digest
     assert (len(plain.train), len(plain.held_out), plain.classes) == (36, 4, ("bad", "good"))
 
 

@@ -18,7 +18,7 @@ from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.models.mnist_2nn import ELEMENTS
 from greedw_p2p.models.text_settings import TextUse
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 from .conftest import initial_state, new_state, share
 
@@ -131,9 +131,9 @@ def test_every_bucket_is_announced_once_in_order_when_final(job: Job, count: int
 
 def test_empty_share_gives_zeros(job: Job) -> None:
     partial, gradient = share(job, initial_state(job), 0, 0, 0)
-    assert partial == Tally(0, 0.0, 0)
+    assert partial == MetricSums(0, 0.0, 0)
     assert not gradient.any()
-    assert job.evaluate(initial_state(job), 2000, 0) == Tally(0, 0.0, 0)
+    assert job.evaluate(initial_state(job), 2000, 0) == MetricSums(0, 0.0, 0)
 
 
 def test_evaluation_in_any_parts_scores_every_held_out_sample_once(job: Job) -> None:

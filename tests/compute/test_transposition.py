@@ -15,7 +15,7 @@ def test_transpose_is_bit_identical_to_numpy_and_stays_in_bounds():
         # Arbitrary bit patterns, including NaNs with payloads and negative zeros.
         bits = random.integers(0, 2**32, (rows + 2, columns + 5), np.uint32)
         source = bits.view(np.float32)[1:-1, 2:-3]
-        found, wanted = np.ones((2, columns + 2, rows + 18), np.float32)
+        found, expected = np.ones((2, columns + 2, rows + 18), np.float32)
         transpose(source, found[1:-1, 9:-9])
-        wanted[1:-1, 9:-9] = source.T
-        assert found.tobytes() == wanted.tobytes(), (rows, columns)
+        expected[1:-1, 9:-9] = source.T
+        assert found.tobytes() == expected.tobytes(), (rows, columns)

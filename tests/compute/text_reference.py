@@ -77,13 +77,13 @@ def reference(
     for text, label in enumerate(labels):
         tokens = texts.tokens[texts.spans.firsts[text] : texts.spans.stops[text]]
         rows = weights["embedding"][tokens]
-        answers = [
+        responses = [
             np.stack([rows[i : i + k].ravel() for i in range(len(rows) - k + 1)])
             @ weights[f"w{k}"].T
             for k in WIDTHS
         ]
         best = np.concatenate(
-            [one.max(0) + weights[f"b{k}"] for one, k in zip(answers, WIDTHS, strict=True)]
+            [one.max(0) + weights[f"b{k}"] for one, k in zip(responses, WIDTHS, strict=True)]
         )
         hidden = np.maximum(best, 0) * kept[text]
         logits = hidden @ weights["w"] + weights["b"]
@@ -97,7 +97,7 @@ def reference(
         for number, width in enumerate(WIDTHS):
             own = back[number * MAPS : (number + 1) * MAPS]
             gradients[f"b{width}"] += own
-            for column, place in enumerate(answers[number].argmax(0)):
+            for column, place in enumerate(responses[number].argmax(0)):
                 seen = slice(place, place + width)
                 gradients[f"w{width}"][column] += own[column] * rows[seen].ravel()
                 spread = (own[column] * weights[f"w{width}"][column]).reshape(width, -1)

@@ -45,8 +45,8 @@ def state_bytes(index: int) -> bytes:
     """Return a state that is unique to the index and is zero outside the arrays."""
     state = bytearray(STATE_BYTES)
     for array in ARRAYS:
-        for place in range(array.offset, array.offset + array.nbytes, 4):
-            state[place : place + 4] = (index * 7919 + place).to_bytes(4, "little")
+        for offset in range(array.offset, array.offset + array.nbytes, 4):
+            state[offset : offset + 4] = (index * 7919 + offset).to_bytes(4, "little")
     return bytes(state)
 
 
@@ -83,13 +83,13 @@ def _job(job: JobId | None, index: int) -> JobState | None:
     return msgspec.structs.replace(started, next_round=index, loss=0.5)
 
 
-def _die(state_dir: Path, at: int, tell: int) -> None:
+def _write_until_killed(state_dir: Path, at: int, report_fd: int) -> None:
     steps = 0
 
     def on_step(step: DiskStep, _path: Path) -> None:
         nonlocal steps
         if steps == at:
-            os.write(tell, f"{step.value}\n".encode())
+            os.write(report_fd, f"{step.value}\n".encode())
             os.kill(os.getpid(), signal.SIGKILL)
         steps += 1
 
@@ -97,7 +97,7 @@ def _die(state_dir: Path, at: int, tell: int) -> None:
         state_dir, arrays_of=lambda _: ARRAYS, on_step=on_step, write_bytes=WRITE_BYTES
     )
     store.write(checkpoint_at(2), state_bytes(2), keep=1)
-    os.write(tell, b"done\n")
+    os.write(report_fd, b"done\n")
 
 
 def main() -> None:
@@ -106,7 +106,7 @@ def main() -> None:
         directory, step = line.split()
         child = os.fork()
         if child == 0:
-            _die(Path(directory), int(step), sys.stdout.fileno())
+            _write_until_killed(Path(directory), int(step), sys.stdout.fileno())
             os._exit(0)
         os.waitpid(child, 0)
 

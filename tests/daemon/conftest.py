@@ -39,25 +39,27 @@ class Host:
         self,
         number: int,
         *,
-        life: int = 1,
+        incarnation: int = 1,
         cluster: ClusterId = CLUSTER,
-        guard: TlsAuthenticator | None = None,
+        authenticator: TlsAuthenticator | None = None,
         node: NodeId | None = None,
     ) -> None:
-        self.number, self.life, self.cluster = number, life, cluster
+        self.number, self.incarnation, self.cluster = number, incarnation, cluster
         self.process = os.urandom(8)
         self.conflicts: list[tuple[str, bool]] = []
         self.events: asyncio.Queue[Event] = asyncio.Queue()
         self.bulk: asyncio.Queue[tuple[MemberId, int, asyncio.Transport]] = asyncio.Queue()
-        self.guard = guard or TlsAuthenticator()
+        self.authenticator = authenticator or TlsAuthenticator()
         self.node = node or NodeId(f"{number:032x}")
-        self.listener = Listener(self, authenticator=self.guard)
+        self.listener = Listener(self, authenticator=self.authenticator)
         self.mesh: Mesh
 
     async def __aenter__(self) -> Self:
         address = await self.listener.open("127.0.0.1", 0)
-        self.member = Member(self.node, Incarnation(self.life), f"lab-{self.number}", address)
-        greet = self.guard.greet
+        self.member = Member(
+            self.node, Incarnation(self.incarnation), f"lab-{self.number}", address
+        )
+        greet = self.authenticator.greet
         self.mesh = Mesh(self.member, self.cluster, self, process=self.process, greet=greet)
         return self
 
@@ -72,7 +74,7 @@ class Host:
     def dial(self, other: "Host") -> None:
         self.mesh.dial(other.member.node, other.member.address)
 
-    def say(self, other: "Host", number: int) -> None:
+    def send(self, other: "Host", number: int) -> None:
         self.mesh.send(other.id, LINEAGE, message(number))
 
     async def next(self) -> Event:
@@ -125,7 +127,7 @@ class Host:
 
 
 def message(number: int) -> ControlMessage:
-    return CatchUp(EntryIndex(number), fresh=False)
+    return CatchUp(EntryIndex(number), newest_only=False)
 
 
 def hello_of(host: Host, channel: Channel = Channel.CONTROL, **changes: Any) -> Hello:
@@ -166,15 +168,15 @@ def run_scenario(request: pytest.FixtureRequest) -> RunScenario:
 
 
 @contextlib.asynccontextmanager
-async def talking(host: Host, to: Host) -> AsyncGenerator[None]:
+async def sending_heartbeats(host: Host, to: Host) -> AsyncGenerator[None]:
     """Send frequent messages from a host, as heartbeats do."""
 
-    async def talk() -> None:
+    async def send_repeatedly() -> None:
         while True:
-            host.say(to, 0)
+            host.send(to, 0)
             await asyncio.sleep(0.01)
 
-    task = asyncio.ensure_future(talk())
+    task = asyncio.ensure_future(send_repeatedly())
     try:
         yield
     finally:

@@ -18,7 +18,7 @@ from greedw_p2p.ids import ClusterId, NodeId
 from greedw_p2p.wire.messages import Credentials
 
 
-def nowhere(_host: str) -> bool:
+def never_safe(_host: str) -> bool:
     """Treat no host as safe, so that TLS is also used on loopback."""
     return False
 
@@ -26,9 +26,9 @@ def nowhere(_host: str) -> bool:
 class Authority:
     """A cluster's certificate authority, with the state directories of its nodes."""
 
-    def __init__(self, folder: Path, name: str = "lab") -> None:
-        self.folder = folder / name
-        with StateDir.open(self.folder / "founder") as directory:
+    def __init__(self, root: Path, name: str = "lab") -> None:
+        self.root = root / name
+        with StateDir.open(self.root / "founder") as directory:
             found_cluster(directory, name)
             record, authority = directory.cluster(), directory.authority()
             assert record is not None
@@ -42,13 +42,13 @@ class Authority:
 
     def member(self, name: str) -> tuple[Path, NodeId]:
         """Create a node with a certificate, and return its directory and its id."""
-        with StateDir.open(self.folder / name) as directory:
+        with StateDir.open(self.root / name) as directory:
             certificate = certify(public_key_of(directory.node_key()), self.key)
             credentials = Credentials(certificate, self.certificate, self.key)
             directory.write_cluster(self.record, credentials)
             return directory.path, directory.identity.node
 
-    def end_certificate(self, directory: Path, at: datetime.datetime) -> None:
+    def set_certificate_expiry(self, directory: Path, at: datetime.datetime) -> None:
         """Sign a node's certificate again with the given expiry time."""
         old = x509.load_pem_x509_certificate((directory / CERTIFICATE).read_bytes())
         builder = x509.CertificateBuilder(
@@ -65,17 +65,17 @@ class Authority:
         (directory / CERTIFICATE).write_bytes(signed.public_bytes(Encoding.PEM))
 
 
-def guard_of(
+def authenticator_of(
     directory: Path, *, evicted: NodeId | None = None, invites: bool = False
 ) -> TlsAuthenticator:
     """Return a member's authenticator, which uses TLS even on loopback."""
-    guard = TlsAuthenticator(
-        is_safe=nowhere,
+    authenticator = TlsAuthenticator(
+        is_safe=never_safe,
         exclusions=Exclusions(() if evicted is None else (evicted,)),
         has_open_invitation=lambda: invites,
     )
-    guard.set_contexts(TlsContexts.of(directory))
-    return guard
+    authenticator.set_contexts(TlsContexts.of(directory))
+    return authenticator
 
 
 def dialling_context(directory: Path) -> ssl.SSLContext:

@@ -46,12 +46,12 @@ class Process:
         return ControlClient(self.directory, WAIT_S).call(name, **arguments)
 
     def started(self) -> "Process":
-        wait_for(lambda: self.process.poll() is not None or self._answers())
+        wait_for(lambda: self.process.poll() is not None or self._is_running())
         assert self.process.poll() is None, self.process.communicate()
         self.call("status")  # blocks until the daemon is ready
         return self
 
-    def _answers(self) -> bool:
+    def _is_running(self) -> bool:
         return ControlClient(self.directory, WAIT_S).is_running()
 
     def end(self, number: signal.Signals = signal.SIGTERM) -> tuple[int, str]:

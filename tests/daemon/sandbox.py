@@ -40,9 +40,9 @@ def main() -> None:
     unit, state, cache, *program = sys.argv[1:]
     settings = [line.partition("=")[::2] for line in Path(unit).read_text().splitlines()]
     code = {sys.prefix, sys.base_prefix, str(Path(__file__).parents[2])}
-    for folder in (state, cache):
-        os.chown(folder, USER, USER)
-    close_file_system(visible=code, writable={state, cache})
+    for directory in (state, cache):
+        os.chown(directory, USER, USER)
+    restrict_file_system(visible=code, writable={state, cache})
     os.setgroups([])
     os.setresgid(USER, USER, USER)
     os.setresuid(USER, USER, USER)  # drops all capabilities
@@ -53,7 +53,7 @@ def main() -> None:
     os.execv(program[0], program)  # noqa: S606 - the purpose of this script
 
 
-def close_file_system(*, visible: set[str], writable: set[str]) -> None:
+def restrict_file_system(*, visible: set[str], writable: set[str]) -> None:
     """Hide the paths that the unit hides, and make the file system read-only.
 
     The ``visible`` directories stay readable, and the ``writable`` directories stay writable.
@@ -68,10 +68,10 @@ def close_file_system(*, visible: set[str], writable: set[str]) -> None:
     for stand_in, path in kept.items():
         Path(path).mkdir(parents=True, exist_ok=True)
         mount("--rbind", stand_in, path)
-    open_still = (*writable, *HIDDEN[-2:], "/proc", "/dev")
+    still_writable = (*writable, *HIDDEN[-2:], "/proc", "/dev")
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         number, _, _, _, path, options = line.split()[:6]
-        if path.startswith(("/dev/", "/proc/")) or path in open_still:
+        if path.startswith(("/dev/", "/proc/")) or path in still_writable:
             continue
         if options.split(",")[0] == "rw" and mount_at(path) == number:
             mount("-o", "remount,bind,ro", path)
@@ -125,11 +125,11 @@ def expanded(names: list[str]) -> set[str]:
     """Return the named system calls, with systemd's ``@`` sets expanded."""
     found = {name for name in names if not name.startswith("@")}
     if sets := [name for name in names if name.startswith("@")]:
-        told = subprocess.run(
+        result = subprocess.run(
             ["systemd-analyze", "--no-pager", "syscall-filter", *sets],
             check=True, capture_output=True, text=True,
         )  # fmt: skip
-        words = (line.strip() for line in told.stdout.splitlines() if line.startswith(" "))
+        words = (line.strip() for line in result.stdout.splitlines() if line.startswith(" "))
         found |= expanded([word for word in words if word and not word.startswith("#")])
     return found
 

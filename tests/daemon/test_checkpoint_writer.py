@@ -21,7 +21,7 @@ from .checkpoint_victim import ARRAYS, JOB, checkpoint_at, state_bytes
 LIMIT_S = 10.0
 
 
-class Gate:
+class BlockingHook:
     """A hook that blocks the writer thread at its first disk step until it is opened."""
 
     def __init__(self) -> None:
@@ -42,23 +42,23 @@ def store_of(state_dir: Path, on_step: Callable[[DiskStep, Path], None]) -> Chec
 
 
 def test_newest_request_replaces_queued_ones_and_all_are_reported_as_ended(tmp_path: Path) -> None:
-    gate = Gate()
-    store = store_of(tmp_path, gate)
-    told: list[CheckpointEnded] = []
+    hook = BlockingHook()
+    store = store_of(tmp_path, hook)
+    reports: list[CheckpointEnded] = []
 
     async def run() -> None:
-        writer = CheckpointWriter(store, told.append)
+        writer = CheckpointWriter(store, reports.append)
         writer.write(checkpoint_at(1), state_bytes(1), 3)
-        await asyncio.to_thread(gate.reached.wait, LIMIT_S)
+        await asyncio.to_thread(hook.reached.wait, LIMIT_S)
         for index in (2, 3, 4):
             writer.write(checkpoint_at(index), state_bytes(index), 3)
-        assert told == []
-        gate.open()
+        assert reports == []
+        hook.open()
         async with asyncio.timeout(LIMIT_S):
             await writer.finish()
 
     asyncio.run(run())
-    assert told == [CheckpointEnded(checkpoint_at(i).index, "") for i in (1, 2, 3, 4)]
+    assert reports == [CheckpointEnded(checkpoint_at(i).index, "") for i in (1, 2, 3, 4)]
     assert [stored.checkpoint.index for stored in store.list_checkpoints(JOB)] == [4, 1]
 
 
@@ -72,11 +72,11 @@ def test_disk_failure_is_reported_and_the_next_checkpoint_is_still_attempted(
             raise OSError(errno.ENOSPC, "no space")
 
     store = store_of(tmp_path, fail)
-    told: list[CheckpointEnded] = []
+    reports: list[CheckpointEnded] = []
 
     async def run() -> None:
         nonlocal is_full
-        writer = CheckpointWriter(store, told.append)
+        writer = CheckpointWriter(store, reports.append)
         for index in (1, 2):
             writer.write(checkpoint_at(index), state_bytes(index), 3)
             async with asyncio.timeout(LIMIT_S):
@@ -84,12 +84,12 @@ def test_disk_failure_is_reported_and_the_next_checkpoint_is_still_attempted(
             is_full = False
 
     asyncio.run(run())
-    assert [ended.index for ended in told] == [1, 2]
-    assert str(tmp_path / "checkpoints") in told[0].error
-    assert "No space left on device" in told[0].error
-    assert "Training continues" in told[0].error
-    assert "free up space" in told[0].error
-    assert told[1].error == ""
+    assert [ended.index for ended in reports] == [1, 2]
+    assert str(tmp_path / "checkpoints") in reports[0].error
+    assert "No space left on device" in reports[0].error
+    assert "Training continues" in reports[0].error
+    assert "free up space" in reports[0].error
+    assert reports[1].error == ""
     assert [stored.checkpoint.index for stored in store.list_checkpoints(JOB)] == [2]
 
 
@@ -103,7 +103,7 @@ def test_final_checkpoint_is_retried_when_disk_space_is_available_again(
             raise OSError(errno.ENOSPC, "no space")
 
     store = store_of(tmp_path, fail)
-    told: list[CheckpointEnded] = []
+    reports: list[CheckpointEnded] = []
     running = checkpoint_at(1)
     job = msgspec.structs.replace(running.entry.job, phase=JobPhase.FINISHED)
     entry = msgspec.structs.replace(running.entry, job=job)
@@ -111,7 +111,7 @@ def test_final_checkpoint_is_retried_when_disk_space_is_available_again(
 
     async def run() -> None:
         nonlocal is_full
-        writer = CheckpointWriter(store, told.append)
+        writer = CheckpointWriter(store, reports.append)
         writer.write(last, state_bytes(1), 3)
         async with asyncio.timeout(LIMIT_S):
             await writer.finish()
@@ -120,24 +120,24 @@ def test_final_checkpoint_is_retried_when_disk_space_is_available_again(
             await writer.close()
 
     asyncio.run(run())
-    assert told[0].error
-    assert told[-1] == CheckpointEnded(last.index, "")
+    assert reports[0].error
+    assert reports[-1] == CheckpointEnded(last.index, "")
     (stored,) = store.list_checkpoints(JOB)
     assert stored.checkpoint == last
 
 
 def test_writing_does_not_block_the_event_loop(tmp_path: Path) -> None:
-    gate = Gate()
+    hook = BlockingHook()
 
     async def run() -> int:
-        writer = CheckpointWriter(store_of(tmp_path, gate), lambda _: None)
+        writer = CheckpointWriter(store_of(tmp_path, hook), lambda _: None)
         writer.write(checkpoint_at(1), state_bytes(1), 3)
-        await asyncio.to_thread(gate.reached.wait, LIMIT_S)
+        await asyncio.to_thread(hook.reached.wait, LIMIT_S)
         turns = 0
         for _ in range(100):
             await asyncio.sleep(0)
             turns += 1
-        gate.open()
+        hook.open()
         async with asyncio.timeout(LIMIT_S):
             await writer.finish()
         return turns
@@ -149,11 +149,11 @@ def test_checkpoint_keeps_its_labels_when_the_data_is_no_longer_available(
     tmp_path: Path,
 ) -> None:
     store = CheckpointStore(tmp_path, arrays_of=lambda _: ARRAYS)
-    legend = ModelLabels(("bill", "chat"), ("pay", "the", "\u00e9t\u00e9"), (7, 3))
+    labels = ModelLabels(("bill", "chat"), ("pay", "the", "\u00e9t\u00e9"), (7, 3))
 
     async def run() -> None:
         writer = CheckpointWriter(store, lambda _: None)
-        for index, known in ((1, encode_labels(legend)), (2, "")):
+        for index, known in ((1, encode_labels(labels)), (2, "")):
             copied = asyncio.get_running_loop().create_future()
             copied.set_result(memoryview(state_bytes(index)))
             writer.write_copy(checkpoint_at(index), copied, 1, known)
@@ -162,17 +162,17 @@ def test_checkpoint_keeps_its_labels_when_the_data_is_no_longer_available(
     asyncio.run(run())
     (stored,) = store.list_checkpoints(JOB)
     assert stored.checkpoint.index == 2
-    assert store.read_labels(stored) == legend
+    assert store.read_labels(stored) == labels
     store.write(checkpoint_at(1, job=JobId("other")), state_bytes(1))
     assert store.read_labels(next(store.list_checkpoints(JobId("other")))) is None
-    guesses = store.baselines()
-    assert list(guesses) == [JOB]
-    assert (guesses[JOB].classes, guesses[JOB].share) == (2, 0.7)
+    baselines = store.baselines()
+    assert list(baselines) == [JOB]
+    assert (baselines[JOB].classes, baselines[JOB].share) == (2, 0.7)
 
 
 def test_queued_final_checkpoint_of_a_job_is_not_replaced(tmp_path: Path) -> None:
-    gate = Gate()
-    store = store_of(tmp_path, gate)
+    hook = BlockingHook()
+    store = store_of(tmp_path, hook)
     running = checkpoint_at(2)
     assert running.entry.job is not None
     stopped = running.entry.job.ended(JobPhase.STOPPED, "by a user")
@@ -185,7 +185,7 @@ def test_queued_final_checkpoint_of_a_job_is_not_replaced(tmp_path: Path) -> Non
         writer.write(checkpoint_at(1), state_bytes(1), 3)
         writer.write(last, state_bytes(2), 3)
         writer.write(checkpoint_at(3), state_bytes(3), 3)
-        gate.open()
+        hook.open()
         async with asyncio.timeout(LIMIT_S):
             await writer.finish()
 

@@ -491,7 +491,7 @@ def ended_at(index: int, phase: JobPhase, lineage: LineageId = LINEAGE) -> Check
     return msgspec.structs.replace(checkpoint, entry=entry)
 
 
-def write_early(store: CheckpointStore, index: int) -> None:
+def write_provisional(store: CheckpointStore, index: int) -> None:
     checkpoint = ended_at(index, JobPhase.FINISHED, NO_LINEAGE)
     store.write_provisional(checkpoint, memoryview(state_bytes(index)))
 
@@ -501,7 +501,7 @@ def test_provisional_result_is_the_newest_of_its_job_but_belongs_to_no_lineage(
 ) -> None:
     store = open_store(tmp_path)
     write(store, 7, keep=1)
-    write_early(store, 99)
+    write_provisional(store, 99)
     assert (newest_index(store), newest_index(store, lineage=LINEAGE)) == (99, 7)
     write(store, 8, keep=1)
     store.write(ended_at(9, JobPhase.STOPPED), state_bytes(9), 1)
@@ -516,8 +516,8 @@ def test_final_checkpoint_replaces_the_provisional_result(
 ) -> None:
     store = open_store(tmp_path)
     if comes_first:
-        write_early(store, 99)
+        write_provisional(store, 99)
     store.write(ended_at(9, JobPhase.FINISHED), state_bytes(9))
     if not comes_first:
-        write_early(store, 99)
+        write_provisional(store, 99)
     assert [stored.checkpoint.index for stored in store.list_checkpoints()] == [9]

@@ -52,7 +52,7 @@ class Wire:
         assert to == FETCHER
         assert isinstance(message, Bytes)
         if not self.lose(message):
-            asyncio.get_running_loop().call_soon(self.client.arrived, HOLDER, message, body)
+            asyncio.get_running_loop().call_soon(self.client.handle_piece, HOLDER, message, body)
 
 
 def run(scenario: Coroutine[Any, Any, None]) -> None:
@@ -73,9 +73,9 @@ def test_content_is_fetched_completely_in_disjoint_pieces() -> None:
     async def scenario() -> None:
         wire = Wire()
         assert await wire.fetch() == CONTENT
-        asked = sorted((request.offset, request.size) for request in wire.requests)
-        ends = [0, *(offset + size for offset, size in asked)]
-        assert ends[:-1] == [offset for offset, _ in asked]
+        requested = sorted((request.offset, request.size) for request in wire.requests)
+        ends = [0, *(offset + size for offset, size in requested)]
+        assert ends[:-1] == [offset for offset, _ in requested]
         assert ends[-1] == len(CONTENT)
         assert wire.client.progress == len(CONTENT)
 
@@ -160,13 +160,13 @@ def test_fetch_fails_immediately_when_the_holder_discards_the_content() -> None:
     async def scenario() -> None:
         wire = Wire()
 
-        def forget(message: ContentMessage) -> bool:
+        def discard_content(message: ContentMessage) -> bool:
             assert isinstance(message, GetBytes | Bytes)
             if message.offset:
                 wire.stored.clear()
             return False
 
-        wire.lose = forget
+        wire.lose = discard_content
         with pytest.raises(PeerError, match="the peer no longer has it"):
             await wire.fetch()
 
@@ -213,33 +213,33 @@ def test_concurrent_fetches_of_the_same_content_both_succeed() -> None:
 class Link:
     """A holder behind a link with a given bandwidth in bytes/s, in virtual time."""
 
-    def __init__(self, rate: float, rtt_us: int) -> None:
-        self.rate, self.rtt_us = rate, rtt_us
+    def __init__(self, bandwidth: float, rtt_us: int) -> None:
+        self.bandwidth, self.rtt_us = bandwidth, rtt_us
         self.window = FetchWindow()
         self.now_us, self.free_us = 0.0, 0.0
-        self.under_way = deque[tuple[float, float, int]]()
-        self.under_way_bytes = 0
+        self.in_flight = deque[tuple[float, float, int]]()
+        self.in_flight_bytes = 0
         self.queues_us: list[float] = []
 
     def run(self, seconds: float) -> float:
         """Keep the window full; return the bytes/s received in the second half of the run."""
-        came, began = 0, seconds * 1e6 / 2
+        received, halfway_us = 0, seconds * 1e6 / 2
         while self.now_us < seconds * 1e6:
-            while self.under_way_bytes < self.window.size:
-                self.ask()
-            self.now_us, sent_us, size = self.under_way.popleft()
-            self.under_way_bytes -= size
-            self.window.arrived(size, int(self.now_us - sent_us))
-            came += size if self.now_us > began else 0
-        return came / (seconds / 2)
+            while self.in_flight_bytes < self.window.size:
+                self.request_piece()
+            self.now_us, sent_us, size = self.in_flight.popleft()
+            self.in_flight_bytes -= size
+            self.window.record_piece(size, int(self.now_us - sent_us))
+            received += size if self.now_us > halfway_us else 0
+        return received / (seconds / 2)
 
-    def ask(self) -> None:
+    def request_piece(self) -> None:
         size = self.window.piece_bytes
         reached = self.now_us + self.rtt_us / 2
         self.queues_us.append(max(self.free_us - reached, 0.0))
-        self.free_us = max(reached, self.free_us) + size / self.rate * 1e6
-        self.under_way.append((self.free_us + self.rtt_us / 2, self.now_us, size))
-        self.under_way_bytes += size
+        self.free_us = max(reached, self.free_us) + size / self.bandwidth * 1e6
+        self.in_flight.append((self.free_us + self.rtt_us / 2, self.now_us, size))
+        self.in_flight_bytes += size
 
 
 @pytest.mark.parametrize(
@@ -266,10 +266,10 @@ def test_window_shrinks_when_the_link_becomes_slow_and_grows_again() -> None:
     link = Link(12_500_000, 10_000)
     link.run(5.0)
     wide = link.window.size
-    link.rate = 125_000.0
+    link.bandwidth = 125_000.0
     link.run(link.now_us / 1e6 + 20.0)
     assert link.window.size == WINDOW_BYTES_MIN < wide
-    link.rate = 12_500_000.0
+    link.bandwidth = 12_500_000.0
     link.run(link.now_us / 1e6 + 20.0)
     assert link.window.size > wide / 2
 
@@ -278,21 +278,21 @@ def test_window_stays_within_its_bounds() -> None:
     window = FetchWindow()
     assert window.size == WINDOW_BYTES_INITIAL
     for _ in range(1000):
-        window.arrived(PIECE_BYTES_MAX, 1000)
+        window.record_piece(PIECE_BYTES_MAX, 1000)
     assert window.size == WINDOW_BYTES_MAX
     for _ in range(1000):
-        window.arrived(PIECE_BYTES_MAX, 10_000_000)
+        window.record_piece(PIECE_BYTES_MAX, 10_000_000)
     assert window.size == WINDOW_BYTES_MIN
 
 
 def test_unrequested_piece_is_dropped() -> None:
     async def scenario() -> None:
         wire = Wire()
-        wire.client.arrived(HOLDER, Bytes(DIGEST, 0, 5), b"bytes")
+        wire.client.handle_piece(HOLDER, Bytes(DIGEST, 0, 5), b"bytes")
         fetching = asyncio.ensure_future(wire.fetch())
         await asyncio.sleep(0)
-        wire.client.arrived(FETCHER, Bytes(DIGEST, 0, len(CONTENT)), bytes(PIECE_BYTES_MAX))
-        wire.client.arrived(HOLDER, Bytes(DIGEST, 7, len(CONTENT)), bytes(PIECE_BYTES_MAX))
+        wire.client.handle_piece(FETCHER, Bytes(DIGEST, 0, len(CONTENT)), bytes(PIECE_BYTES_MAX))
+        wire.client.handle_piece(HOLDER, Bytes(DIGEST, 7, len(CONTENT)), bytes(PIECE_BYTES_MAX))
         assert await fetching == CONTENT
 
     run(scenario())

@@ -21,7 +21,7 @@ from greedw_p2p.errors import ConfigError, DaemonError
 Scenario = Callable[[ControlServer], Coroutine[Any, Any, None]]
 
 
-async def answer(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+async def handle_call(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
     match name:
         case "echo":
             return arguments
@@ -38,7 +38,7 @@ async def answer(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
 
 def serve(directory: Path, scenario: Scenario) -> None:
     async def main() -> None:
-        server = ControlServer(directory, answer)
+        server = ControlServer(directory, handle_call)
         await server.open()
         try:
             async with asyncio.timeout(20):
@@ -65,10 +65,10 @@ def error_of_a_close_during(directory: Path, name: str) -> DaemonError:
     """Return the error of a call whose server closes while handling it."""
 
     async def main() -> DaemonError:
-        begun = asyncio.Event()
+        started = asyncio.Event()
 
         async def work(_name: str, _arguments: dict[str, Any]) -> dict[str, Any]:
-            begun.set()
+            started.set()
             await asyncio.sleep(60)
             raise AssertionError
 
@@ -76,7 +76,7 @@ def error_of_a_close_during(directory: Path, name: str) -> DaemonError:
         await server.open()
         async with asyncio.timeout(20):
             calling = asyncio.ensure_future(raises(call(directory, name)))
-            await begun.wait()
+            await started.wait()
             await server.close()
             return await calling
 
@@ -142,11 +142,11 @@ def test_slow_call_does_not_block_other_calls(tmp_path: Path) -> None:
 
 
 def test_timeout_during_startup_reports_the_daemons_progress(tmp_path: Path) -> None:
-    doing = ["greedwd is compiling its kernels, the first time only: 2 of 5"]
+    progress = ["greedwd is compiling its kernels, the first time only: 2 of 5"]
 
     async def work(name: str, _: dict[str, Any]) -> dict[str, Any]:
         if name == "starting":
-            return {"text": doing[0]}
+            return {"text": progress[0]}
         await asyncio.sleep(60)
         raise AssertionError
 
@@ -154,9 +154,9 @@ def test_timeout_during_startup_reports_the_daemons_progress(tmp_path: Path) -> 
         server = ControlServer(tmp_path, work)
         await server.open()
         error = await raises(call(tmp_path, "status", timeout_s=0.2))
-        assert str(error).endswith(f"within 0.2 s: {doing[0]}")
+        assert str(error).endswith(f"within 0.2 s: {progress[0]}")
         assert (error.hint, error.exit_code) == ("try again later", 4)
-        doing[0] = ""
+        progress[0] = ""
         error = await raises(call(tmp_path, "status", timeout_s=0.2))
         assert str(error).endswith("within 0.2 s")
         await server.close()
@@ -333,10 +333,10 @@ def test_join_with_a_mistyped_token_fails_quickly_and_writes_no_cluster(tmp_path
 
 
 def test_client_disconnect_cancels_only_abandonable_calls(tmp_path: Path) -> None:
-    begun, ended, finished = (asyncio.Event() for _ in range(3))
+    started, ended, finished = (asyncio.Event() for _ in range(3))
 
     async def wait(name: str, _: dict[str, Any]) -> dict[str, Any]:
-        begun.set()
+        started.set()
         try:
             await asyncio.sleep(60 if name == "train" else 0.1)
         except asyncio.CancelledError:
@@ -352,8 +352,8 @@ def test_client_disconnect_cancels_only_abandonable_calls(tmp_path: Path) -> Non
             for name in ("train", "leave"):
                 _, writer = await asyncio.open_unix_connection(str(tmp_path / CONTROL_SOCKET))
                 writer.write(json.dumps({"call": name}).encode() + b"\n")
-                begun.clear()
-                await begun.wait()
+                started.clear()
+                await started.wait()
                 writer.close()
             await ended.wait()
             await finished.wait()

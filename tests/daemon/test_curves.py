@@ -10,8 +10,8 @@ from greedw_daemon.history.curves import POINTS_MAX, JobCurves
 
 
 def round_line(time_s: float, number: int, loss: float | None = 0.5) -> bytes:
-    told = {"event": "round", "time": time_s, "round": number, "samples": 10, "loss": loss}
-    return json.dumps(told).encode() + b"\n"
+    record = {"event": "round", "time": time_s, "round": number, "samples": 10, "loss": loss}
+    return json.dumps(record).encode() + b"\n"
 
 
 def curves_of(*lines: bytes) -> JobCurves:
@@ -58,8 +58,8 @@ def test_evaluations_have_separate_curves() -> None:
 
 def test_each_point_records_the_cumulative_evaluation_time() -> None:
     def evaluation(time_s: float) -> bytes:
-        told = {"event": "evaluation", "time": time_s, "round": 2, "loss": 1, "accuracy": 0.5}
-        return json.dumps(told).encode()
+        record = {"event": "evaluation", "time": time_s, "round": 2, "loss": 1, "accuracy": 0.5}
+        return json.dumps(record).encode()
 
     curves = curves_of(
         round_line(1, 1), round_line(2, 2), evaluation(7), round_line(8, 3), evaluation(10)

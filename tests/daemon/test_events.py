@@ -26,7 +26,7 @@ def feed_of(count: int, *, keep: int = 100) -> EventFeed:
     return feed
 
 
-def ask(feed: EventFeed, /, **arguments: Any) -> dict[str, Any]:
+def query(feed: EventFeed, /, **arguments: Any) -> dict[str, Any]:
     return asyncio.run(handle_events_call(feed, arguments))
 
 
@@ -68,7 +68,7 @@ def test_debug_events_are_not_added_to_the_feed() -> None:
     feed = feed_of(0)
     feed.record(Severity.DEBUG, "dial failed")
     feed.record(Severity.WARNING, "peer lost", reason="silent", round=3, rate=1.5, why=None)
-    [event] = ask(feed)["events"]
+    [event] = query(feed)["events"]
     assert (event["sequence"], event["severity"], event["event"]) == (1, "warning", "peer lost")
     assert event["fields"] == {"reason": "silent", "round": 3, "rate": 1.5, "why": None}
     assert datetime.fromisoformat(event["time"]).timestamp() == WALL_S
@@ -76,22 +76,22 @@ def test_debug_events_are_not_added_to_the_feed() -> None:
 
 def test_response_starts_after_since_or_contains_the_last_events() -> None:
     feed = feed_of(5)
-    assert numbers(ask(feed)) == [1, 2, 3, 4, 5]
-    assert numbers(ask(feed, since=3)) == [4, 5]
-    assert numbers(ask(feed, last=2)) == [4, 5]
-    assert numbers(ask(feed, last=0)) == []
-    assert numbers(ask(feed, since=99)) == []
-    assert ask(feed_of(30, keep=10), since=0)["dropped"] == 20
-    assert len(ask(feed_of(2 * RESPONSE_EVENTS_MAX, keep=5000))["events"]) == RESPONSE_EVENTS_MAX
+    assert numbers(query(feed)) == [1, 2, 3, 4, 5]
+    assert numbers(query(feed, since=3)) == [4, 5]
+    assert numbers(query(feed, last=2)) == [4, 5]
+    assert numbers(query(feed, last=0)) == []
+    assert numbers(query(feed, since=99)) == []
+    assert query(feed_of(30, keep=10), since=0)["dropped"] == 20
+    assert len(query(feed_of(2 * RESPONSE_EVENTS_MAX, keep=5000))["events"]) == RESPONSE_EVENTS_MAX
 
 
 def test_sequence_number_of_another_feed_is_ignored_and_reported_as_a_restart() -> None:
     feed, other = feed_of(3), feed_of(9)
-    answer = ask(feed, feed=other.id, since=9)
+    answer = query(feed, feed=other.id, since=9)
     assert answer["restarted"]
     assert answer["feed"] == feed.id
     assert numbers(answer) == [1, 2, 3]
-    assert not ask(feed, feed=feed.id, since=1)["restarted"]
+    assert not query(feed, feed=feed.id, since=1)["restarted"]
 
 
 def test_waiting_call_returns_on_the_next_event() -> None:
@@ -124,7 +124,7 @@ def test_waiting_call_returns_no_events_on_timeout() -> None:
 @pytest.mark.parametrize("wrong", [{"since": "3"}, {"since": -1}, {"wait_s": 1.5}, {"last": True}])
 def test_invalid_argument_is_rejected_by_name(wrong: dict[str, Any]) -> None:
     with pytest.raises(DaemonError, match=next(iter(wrong))) as caught:
-        ask(feed_of(1), **wrong)
+        query(feed_of(1), **wrong)
     assert caught.value.exit_code == 2
 
 
@@ -157,16 +157,16 @@ def test_events_of_earlier_processes_are_listed_and_do_not_count_as_new(tmp_path
     first = process("a", "b")
     second = process("c")
     assert (first.start_sequence, second.start_sequence) == (0, 2)
-    listed = ask(second)["events"]
+    listed = query(second)["events"]
     assert [(event["sequence"], event["fields"]["peer"]) for event in listed] == [
         (1, "a"),
         (2, "b"),
         (3, "c"),
     ]
     assert {event["severity"] for event in listed} == {"warning"}
-    since = ask(second, feed=first.id, since=2)
+    since = query(second, feed=first.id, since=2)
     assert (since["restarted"], numbers(since)) == (True, [3])
-    (last,) = ask(process(), last=1)["events"]
+    (last,) = query(process(), last=1)["events"]
     assert last == listed[-1]
 
 
@@ -186,7 +186,7 @@ def test_event_files_are_bounded_and_damaged_lines_are_skipped(
         file.write(b'{"sequence":9,"ti')
     feed = EventFeed(tmp_path)
     feed.close()
-    assert [event["fields"]["peer"] for event in ask(feed)["events"]] == ["lab-3", "lab-4"]
+    assert [event["fields"]["peer"] for event in query(feed)["events"]] == ["lab-3", "lab-4"]
     assert (tmp_path / event_file.FILE).stat().st_mode & 0o777 == 0o600
 
 
@@ -198,4 +198,4 @@ def test_failure_to_write_events_is_logged_once(
         feed.record(Severity.INFO, "peer left", peer="lab-1")
     feed.close()
     assert capsys.readouterr().out.count("events not written") == 1
-    assert numbers(ask(feed)) == [1, 2, 3]
+    assert numbers(query(feed)) == [1, 2, 3]

@@ -25,14 +25,14 @@ class Member(Host):
     """A node that enforces evictions, as the runtime does."""
 
     def __init__(self, number: int) -> None:
-        super().__init__(number, guard=TlsAuthenticator(exclusions=Exclusions()))
+        super().__init__(number, authenticator=TlsAuthenticator(exclusions=Exclusions()))
         self.lost: list[NodeId] = []
         self.alarm = IdentityAlarm(EventFeed())
 
     @property
     def evictor(self) -> Evictor:
         return Evictor(
-            self.guard.exclusions,
+            self.authenticator.exclusions,
             self.mesh,
             lambda to, message: self.mesh.send(to, LINEAGE, message),
             lambda node, _: self.lost.append(node),
@@ -41,12 +41,12 @@ class Member(Host):
 
     def peer_connected(self, member: Any) -> None:
         super().peer_connected(member)
-        self.evictor.connected(member.id)
+        self.evictor.peer_connected(member.id)
 
     def content_received(self, sender: Any, message: Any, body: bytes) -> None:
         assert isinstance(message, Evicted)
         assert body == b""
-        self.evictor.received(message)
+        self.evictor.handle_message(message)
 
 
 def test_evicted_node_loses_all_connections_and_cannot_reconnect(run_scenario: RunScenario) -> None:

@@ -90,10 +90,10 @@ def test_exports_of_the_same_state_are_byte_identical(
 def test_export_includes_labels_and_model_metadata(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path, name: str
 ) -> None:
-    export(*stored, tmp_path / name, full_state=True, legend=ModelLabels(tuple("0123456789")))
+    export(*stored, tmp_path / name, full_state=True, model_labels=ModelLabels(tuple("0123456789")))
     found = read_export(tmp_path / name)
     assert (found.kind, found.job, found.round) == ("mnist-2nn", "job-1", 30)
-    assert found.legend == ModelLabels(tuple("0123456789"))
+    assert found.model_labels == ModelLabels(tuple("0123456789"))
     assert len(found.arrays) == 18
     if name.endswith(".safetensors"):
         with safetensors.safe_open(tmp_path / name, "numpy") as file:
@@ -105,18 +105,25 @@ def test_export_includes_labels_and_model_metadata(
 def test_labels_too_large_for_the_header_do_not_prevent_a_checkpoint(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path
 ) -> None:
-    legend = ModelLabels(("x" * 90_000_000,))
+    labels = ModelLabels(("x" * 90_000_000,))
     store = CheckpointStore(tmp_path / "other")
-    again = store.read(store.write(stored[0].checkpoint, stored[1], legend=encode_labels(legend)))
+    again = store.read(
+        store.write(stored[0].checkpoint, stored[1], model_labels=encode_labels(labels))
+    )
     assert store.read_labels(again) is None
     with pytest.raises(CheckpointError, match=r"too large for a \.safetensors file"):
-        export(*stored, tmp_path / "model.safetensors", full_state=False, legend=legend)
+        export(*stored, tmp_path / "model.safetensors", full_state=False, model_labels=labels)
 
 
 def test_export_of_an_older_version_is_recognized_by_its_arrays(tmp_path: Path) -> None:
     np.savez(tmp_path / "old.npz", **{name: np.zeros(1) for name in NAMES})
     found = read_export(tmp_path / "old.npz")
-    assert (found.kind, found.job, found.round, found.legend) == ("mnist-2nn", None, None, None)
+    assert (found.kind, found.job, found.round, found.model_labels) == (
+        "mnist-2nn",
+        None,
+        None,
+        None,
+    )
     (tmp_path / "text.npz").write_text("no model")
     for name in ("text.npz", "nothing.npz"):
         with pytest.raises(DataSetError, match=name):

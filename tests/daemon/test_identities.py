@@ -16,7 +16,7 @@ from .conftest import (
     RunScenario,
     connected,
     hello_of,
-    talking,
+    sending_heartbeats,
 )
 
 
@@ -24,7 +24,7 @@ def test_newer_incarnation_replaces_the_older_one_which_is_then_refused(
     run_scenario: RunScenario,
 ) -> None:
     async def scenario() -> None:
-        async with Host(1) as a, Host(2, life=3) as old, Host(2, life=4) as new:
+        async with Host(1) as a, Host(2, incarnation=3) as old, Host(2, incarnation=4) as new:
             await connected(old, a)
             a.mesh.disconnect(old.id, "enough")
             await a.expect(("disconnected", (old.id, "enough")))
@@ -48,9 +48,9 @@ def test_second_process_of_a_reachable_node_is_refused_with_both_addresses(
     run_scenario: RunScenario,
 ) -> None:
     async def scenario() -> None:
-        async with Host(1) as a, Host(2, life=3) as one, Host(2, life=4) as copy:
+        async with Host(1) as a, Host(2, incarnation=3) as one, Host(2, incarnation=4) as copy:
             await connected(one, a)
-            async with talking(one, a):
+            async with sending_heartbeats(one, a):
                 copy.dial(a)
                 kind, (_, reason) = await copy.next()
             assert kind == "dial failed"
@@ -67,7 +67,7 @@ def test_second_process_of_one_incarnation_is_refused_even_after_the_first_exits
     run_scenario: RunScenario,
 ) -> None:
     async def scenario() -> None:
-        async with Host(1) as a, Host(2, life=3) as one, Host(2, life=3) as copy:
+        async with Host(1) as a, Host(2, incarnation=3) as one, Host(2, incarnation=3) as copy:
             await connected(one, a)
             await one.mesh.close()
             assert (await a.next())[0] == "disconnected"
@@ -80,7 +80,7 @@ def test_second_process_of_one_incarnation_is_refused_even_after_the_first_exits
 
 def test_dialed_copy_is_not_mistaken_for_the_connected_node(run_scenario: RunScenario) -> None:
     async def scenario() -> None:
-        async with Host(1) as a, Host(2, life=3) as one, Host(2, life=3) as copy:
+        async with Host(1) as a, Host(2, incarnation=3) as one, Host(2, incarnation=3) as copy:
             await connected(one, a)
             # Simulate simultaneous dials: the outgoing dial completes after the incoming one.
             await a.mesh._dial(copy.member.node, copy.member.address)  # pyright: ignore[reportPrivateUsage]
@@ -96,7 +96,7 @@ def test_restarted_node_is_admitted_when_its_old_connection_closes_late(
     run_scenario: RunScenario,
 ) -> None:
     async def scenario() -> None:
-        async with Host(1) as a, Host(2, life=3) as old, Host(2, life=4) as new:
+        async with Host(1) as a, Host(2, incarnation=3) as old, Host(2, incarnation=4) as new:
             await connected(old, a)
             new.dial(a)
             await asyncio.sleep(0.05)  # the Hello arrives before the old connection closes
@@ -115,7 +115,7 @@ def test_node_is_admitted_after_a_power_loss_once_its_old_incarnation_times_out(
     monkeypatch.setattr(identities, "SILENCE_TIMEOUT_S", 0.4)
 
     async def scenario() -> None:
-        async with Host(1) as a, Host(2, life=3) as old, Host(2, life=4) as new:
+        async with Host(1) as a, Host(2, incarnation=3) as old, Host(2, incarnation=4) as new:
             await connected(old, a)
             new.dial(a)
             await a.expect(("disconnected", (old.id, "it was restarted")), ("connected", new.id))
@@ -128,9 +128,9 @@ def test_next_incarnation_in_the_same_process_replaces_the_previous_one_immediat
     run_scenario: RunScenario,
 ) -> None:
     async def scenario() -> None:
-        async with Host(1) as a, Host(2, life=3) as old, Host(2, life=4) as new:
+        async with Host(1) as a, Host(2, incarnation=3) as old, Host(2, incarnation=4) as new:
             await connected(old, a)
-            async with talking(old, a):
+            async with sending_heartbeats(old, a):
                 stream, _ = await greet(a.member.address, hello_of(new, process=old.process))
                 while (event := await a.next())[0] == "message":
                     pass
@@ -145,7 +145,7 @@ def test_node_refuses_and_reports_another_process_with_its_own_id(
     run_scenario: RunScenario,
 ) -> None:
     async def scenario() -> None:
-        async with Host(2, life=3) as one, Host(2, life=4) as copy:
+        async with Host(2, incarnation=3) as one, Host(2, incarnation=4) as copy:
             with pytest.raises(RefusedError, match="two processes run as node lab-2") as caught:
                 await greet(one.member.address, hello_of(copy))
             assert caught.value.code is RefusalCode.IDENTITY

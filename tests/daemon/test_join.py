@@ -31,7 +31,7 @@ from greedw_p2p.ids import ClusterId, Incarnation, LineageId
 from greedw_p2p.invitation import Invitation, format_token
 from greedw_p2p.wire.messages import Credentials, Hello, JoinAccepted, RefusalCode, Refused
 
-from .membership import nowhere
+from .membership import never_safe
 
 LINEAGE: Final = LineageId("d" * 32)
 
@@ -54,13 +54,15 @@ class Inviter:
         record = self.state.cluster()
         assert record is not None
         self.record = record
-        self.book = InviteStore(self.state, random_bytes=os.urandom)
-        self.guard = TlsAuthenticator(is_safe=is_safe, has_open_invitation=self.book.is_open)
-        self.guard.set_contexts(TlsContexts.of(self.state.path))
-        self.listener = Listener(self, authenticator=self.guard)
+        self.invites = InviteStore(self.state, random_bytes=os.urandom)
+        self.authenticator = TlsAuthenticator(
+            is_safe=is_safe, has_open_invitation=self.invites.is_open
+        )
+        self.authenticator.set_contexts(TlsContexts.of(self.state.path))
+        self.listener = Listener(self, authenticator=self.authenticator)
         self.refusal: Refused | None = None
-        self.answers_for = self.record.cluster
-        self.asked = 0
+        self.response_cluster = self.record.cluster
+        self.requests = 0
         self.newcomer = Newcomer(directory / "newcomer", is_safe)
         self.other = Newcomer(directory / "other", is_safe)
 
@@ -75,12 +77,12 @@ class Inviter:
             state.close()
 
     def invite(self, *others: Address, uses: int = 1, ttl_s: int = 60) -> Invitation:
-        token_id, secret = self.book.create(ttl_s=ttl_s, uses=uses, now_s=time.time())
+        token_id, secret = self.invites.create(ttl_s=ttl_s, uses=uses, now_s=time.time())
         addresses = (*others, self.member.address)
         return Invitation(self.record.cluster, token_id, secret, addresses)
 
     def refuse(self, hello: Hello) -> Refused | None:
-        self.asked += 1
+        self.requests += 1
         if self.refusal is None and hello.cluster != self.record.cluster:
             return Refused(RefusalCode.CLUSTER, "another cluster")
         return self.refusal
@@ -88,9 +90,9 @@ class Inviter:
     async def admit(self, hello: Hello, stream: HandshakeStream) -> None:
         def accepted(credentials: Credentials | None) -> JoinAccepted:
             members = (self.member, hello.member)
-            return JoinAccepted(self.answers_for, "lab", LINEAGE, members, credentials)
+            return JoinAccepted(self.response_cluster, "lab", LINEAGE, members, credentials)
 
-        await Registrar(self.state, self.book, EventFeed()).handle_join(hello, stream, accepted)
+        await Registrar(self.state, self.invites, EventFeed()).handle_join(hello, stream, accepted)
 
 
 class Newcomer:
@@ -98,21 +100,21 @@ class Newcomer:
 
     def __init__(self, directory: Path, is_safe: Callable[[str], bool]) -> None:
         self.state = StateDir.open(directory)
-        self.guard = TlsAuthenticator(is_safe=is_safe)
+        self.authenticator = TlsAuthenticator(is_safe=is_safe)
         self.member = Member(
             self.state.identity.node, Incarnation(1), "newcomer", Address("127.0.0.1", 7000)
         )
 
     async def redeem(self, invitation: Invitation) -> JoinAccepted:
         public_key = public_key_of(self.state.node_key())
-        return await redeem(invitation, self.member, public_key, self.guard)
+        return await redeem(invitation, self.member, public_key, self.authenticator)
 
     async def join(self, invitation: Invitation) -> dict[str, Any]:
         token = format_token(invitation)
-        return await join_cluster(self.state, token, self.member.address, self.guard)
+        return await join_cluster(self.state, token, self.member.address, self.authenticator)
 
 
-@pytest.fixture(params=[is_loopback, nowhere], ids=["plain", "tls"])
+@pytest.fixture(params=[is_loopback, never_safe], ids=["plain", "tls"])
 def run(request: pytest.FixtureRequest, tmp_path: Path) -> Run:
     """Run a scenario with an inviter, over plain TCP and over TLS."""
 
@@ -137,7 +139,7 @@ def test_valid_invitation_returns_cluster_lineage_and_members(run: Run) -> None:
         accepted = await inviter.newcomer.redeem(inviter.invite())
         assert (accepted.cluster, accepted.lineage) == (inviter.record.cluster, LINEAGE)
         assert inviter.member in accepted.members
-        assert inviter.asked == 1
+        assert inviter.requests == 1
 
     run(scenario)
 
@@ -182,7 +184,7 @@ def test_expired_invitation_is_refused(run: Run, monkeypatch: pytest.MonkeyPatch
 def test_newcomer_cannot_get_another_nodes_key_signed(run: Run) -> None:
     async def scenario(inviter: Inviter) -> None:
         newcomer, public_key = inviter.newcomer, public_key_of(inviter.other.state.node_key())
-        joining = redeem(inviter.invite(), newcomer.member, public_key, newcomer.guard)
+        joining = redeem(inviter.invite(), newcomer.member, public_key, newcomer.authenticator)
         assert "does not match its key" in str(await raises(joining))
 
     run(scenario)
@@ -195,7 +197,7 @@ def test_refused_invitation_is_tried_once_and_exits_with_5(run: Run) -> None:
         assert error.exit_code == 5
         assert f"{inviter.member.address} refused the token" in str(error)
         assert "greedw invite" in error.hint
-        assert inviter.asked == 1
+        assert inviter.requests == 1
 
     run(scenario)
 
@@ -214,7 +216,7 @@ def test_busy_inviter_is_retried(run: Run) -> None:
     async def scenario(inviter: Inviter) -> None:
         inviter.refusal = Refused(RefusalCode.BUSY, "too many invalid invitations")
         error = await raises(inviter.newcomer.redeem(inviter.invite()))
-        assert (error.exit_code, inviter.asked) == (4, join.TRIES)
+        assert (error.exit_code, inviter.requests) == (4, join.TRIES)
         assert "too many invalid invitations" in str(error)
 
     run(scenario)
@@ -257,9 +259,11 @@ def test_tls_mismatch_between_inviter_and_newcomer_is_reported(
     tmp_path: Path, *, is_plain: bool
 ) -> None:
     async def main() -> None:
-        inviter = Inviter(tmp_path, is_safe=is_loopback if is_plain else nowhere)
+        inviter = Inviter(tmp_path, is_safe=is_loopback if is_plain else never_safe)
         async with asyncio.timeout(20), inviter:
-            inviter.newcomer.guard = TlsAuthenticator(insecure=not is_plain, is_safe=nowhere)
+            inviter.newcomer.authenticator = TlsAuthenticator(
+                insecure=not is_plain, is_safe=never_safe
+            )
             error = await raises(inviter.newcomer.redeem(inviter.invite()))
             assert error.exit_code == 6
             expected = "it does not use TLS" if is_plain else "it uses TLS and this node does not"
@@ -271,9 +275,9 @@ def test_tls_mismatch_between_inviter_and_newcomer_is_reported(
 
 def test_inviter_that_has_left_its_cluster_is_reported_as_such(tmp_path: Path) -> None:
     async def main() -> None:
-        async with asyncio.timeout(20), Inviter(tmp_path, is_safe=nowhere) as inviter:
+        async with asyncio.timeout(20), Inviter(tmp_path, is_safe=never_safe) as inviter:
             invitation = inviter.invite()
-            inviter.guard.set_contexts(None)
+            inviter.authenticator.set_contexts(None)
             error = await raises(inviter.newcomer.redeem(invitation))
             assert error.exit_code == 5
             assert "not in a cluster" in str(error)
@@ -284,7 +288,7 @@ def test_inviter_that_has_left_its_cluster_is_reported_as_such(tmp_path: Path) -
 
 def test_response_for_a_different_cluster_than_the_token_is_rejected(run: Run) -> None:
     async def scenario(inviter: Inviter) -> None:
-        inviter.answers_for = ClusterId("f" * 32)
+        inviter.response_cluster = ClusterId("f" * 32)
         error = await raises(inviter.newcomer.redeem(inviter.invite()))
         assert error.exit_code == 5
         assert "different cluster" in str(error)
@@ -312,7 +316,7 @@ def test_joining_writes_the_cluster_and_joining_again_is_refused(run: Run) -> No
         assert record.contacts == (inviter.member,)
         assert not record.founder
         error = await raises(newcomer.join(invitation))
-        assert (error.exit_code, inviter.asked) == (6, 1)
+        assert (error.exit_code, inviter.requests) == (6, 1)
         assert "already belongs to that cluster, lab" in str(error)
 
     run(scenario)
@@ -322,11 +326,11 @@ def test_joined_node_has_the_authority_key_and_is_accepted_over_tls(run: Run) ->
     async def scenario(inviter: Inviter) -> None:
         await inviter.newcomer.join(inviter.invite())
         assert inviter.newcomer.state.authority() == inviter.state.authority()
-        guard = TlsAuthenticator(is_safe=nowhere)
-        guard.set_contexts(TlsContexts.of(inviter.newcomer.state.path))
-        inviter.guard.set_listen_hosts("127.0.0.1")
-        if not inviter.guard.accepts_plain:
-            stream = await guard.connect(inviter.member.address)
+        authenticator = TlsAuthenticator(is_safe=never_safe)
+        authenticator.set_contexts(TlsContexts.of(inviter.newcomer.state.path))
+        inviter.authenticator.set_listen_hosts("127.0.0.1")
+        if not inviter.authenticator.accepts_plain:
+            stream = await authenticator.connect(inviter.member.address)
             assert stream.node == inviter.state.identity.node
             stream.close()
 
@@ -350,7 +354,7 @@ def test_member_of_another_cluster_cannot_join(run: Run) -> None:
     async def scenario(inviter: Inviter) -> None:
         found_cluster(inviter.newcomer.state, "mine")
         error = await raises(inviter.newcomer.join(inviter.invite()))
-        assert (error.exit_code, inviter.asked) == (6, 0)
+        assert (error.exit_code, inviter.requests) == (6, 0)
         assert "already belongs to the cluster mine" in str(error)
 
     run(scenario)

@@ -31,44 +31,44 @@ HANDSHAKE_S = 0.5
 WAIT_S = 10.0
 
 
-class Door:
+class FakeAdmission:
     """An admission handler that welcomes each peer and then closes the connection."""
 
     def __init__(self) -> None:
         self.admitted = 0
         self.refusal: Refused | None = None
-        self.others: list[int] = []
+        self.refused_versions: list[int] = []
 
     def refuse(self, hello: Hello) -> Refused | None:
         assert hello.cluster == HELLO.cluster
         return self.refusal
 
     def version_refused(self, hello: Hello) -> None:
-        self.others.append(hello.version)
+        self.refused_versions.append(hello.version)
 
     async def admit(self, hello: Hello, stream: HandshakeStream) -> None:
         self.admitted += 1
         await stream.finish(Welcome(hello.member, b"process2"))
 
 
-Scenario = Callable[[Door, Address], Awaitable[None]]
+Scenario = Callable[[FakeAdmission, Address], Awaitable[None]]
 
 
 def run_scenario(scenario: Scenario) -> None:
     async def main() -> None:
-        door = Door()
-        listener = Listener(door, handshake_s=HANDSHAKE_S)
+        admission = FakeAdmission()
+        listener = Listener(admission, handshake_s=HANDSHAKE_S)
         address = await listener.open("127.0.0.1", 0)
         try:
             async with asyncio.timeout(WAIT_S):
-                await scenario(door, address)
+                await scenario(admission, address)
         finally:
             await listener.close()
 
     uvloop.run(main())
 
 
-async def enter(address: Address) -> None:
+async def complete_handshake(address: Address) -> None:
     stream, welcome = await greet(address, HELLO)
     assert welcome == Welcome(MEMBER, b"process2")
     stream.close()
@@ -82,13 +82,13 @@ async def has_ended(reading: Awaitable[bytes]) -> bool:
 
 
 def test_hello_sent_byte_by_byte_is_accepted() -> None:
-    async def scenario(door: Door, address: Address) -> None:
+    async def scenario(admission: FakeAdmission, address: Address) -> None:
         stream = await connect(address)
         for byte in encode(HELLO):
             stream.transport.write(bytes((byte,)))
             await asyncio.sleep(0)
         await stream.read()
-        assert door.admitted == 1
+        assert admission.admitted == 1
         stream.close()
 
     run_scenario(scenario)
@@ -109,14 +109,14 @@ def test_hello_sent_byte_by_byte_is_accepted() -> None:
     ],
 )
 def test_silent_or_malformed_client_is_dropped_in_time(first: bytes) -> None:
-    async def scenario(door: Door, address: Address) -> None:
+    async def scenario(admission: FakeAdmission, address: Address) -> None:
         reader, writer = await asyncio.open_connection(address.host, address.port)
         writer.write(first)
-        await enter(address)
+        await complete_handshake(address)
         async with asyncio.timeout(HANDSHAKE_S * 4):
             assert await has_ended(reader.read())
         writer.close()
-        assert door.admitted == 1
+        assert admission.admitted == 1
 
     run_scenario(scenario)
 
@@ -126,9 +126,9 @@ def test_flood_of_silent_clients_does_not_block_a_legitimate_peer(
 ) -> None:
     monkeypatch.setattr("greedw_daemon.network.handshake_limiter.HANDSHAKES_MAX", 8)
 
-    async def scenario(_: Door, address: Address) -> None:
+    async def scenario(_: FakeAdmission, address: Address) -> None:
         opened = [await asyncio.open_connection(address.host, address.port) for _ in range(20)]
-        await enter(address)
+        await complete_handshake(address)
         # The oldest connections were evicted before their handshake timeout.
         async with asyncio.timeout(HANDSHAKE_S / 2):
             assert await has_ended(opened[0][0].read())
@@ -140,8 +140,8 @@ def test_flood_of_silent_clients_does_not_block_a_legitimate_peer(
 
 @pytest.mark.parametrize("after_hello", [b"", b"more that nobody reads" * 1000])
 def test_refused_peer_receives_the_reason_even_if_it_sent_more_data(after_hello: bytes) -> None:
-    async def scenario(door: Door, address: Address) -> None:
-        door.refusal = Refused(RefusalCode.BUSY, "come back later")
+    async def scenario(admission: FakeAdmission, address: Address) -> None:
+        admission.refusal = Refused(RefusalCode.BUSY, "come back later")
         stream = await connect(address)
         stream.transport.write(encode(HELLO) + after_hello)
         frame = await stream.read()
@@ -152,7 +152,7 @@ def test_refused_peer_receives_the_reason_even_if_it_sent_more_data(after_hello:
 
 
 def test_peer_of_another_version_is_refused_before_anything_else() -> None:
-    async def scenario(door: Door, address: Address) -> None:
+    async def scenario(admission: FakeAdmission, address: Address) -> None:
         newer = PROTOCOL_VERSION + 1
         other = Hello(newer, Channel.CONTROL, ClusterId("e" * 32), MEMBER, 0, b"process1")
         expected = f"version {PROTOCOL_VERSION} of the protocol, you speak {newer}"
@@ -160,13 +160,13 @@ def test_peer_of_another_version_is_refused_before_anything_else() -> None:
             await greet(address, other)
         assert caught.value.code is RefusalCode.VERSION
         assert parse_refusal_version(str(caught.value)) == PROTOCOL_VERSION
-        assert (door.admitted, door.others) == (0, [newer])
+        assert (admission.admitted, admission.refused_versions) == (0, [newer])
 
     run_scenario(scenario)
 
 
 def test_dial_to_a_peer_that_never_responds_times_out() -> None:
-    async def scenario(_: Door, __: Address) -> None:
+    async def scenario(_: FakeAdmission, __: Address) -> None:
         # The kernel completes the connection, but the server never reads from it.
         with socket.create_server(("127.0.0.1", 0)) as silent:
             address = Address("127.0.0.1", silent.getsockname()[1])
@@ -182,7 +182,7 @@ def test_dial_to_a_non_greedw_service_reports_the_protocol_mismatch() -> None:
         writer.write(b"220 mail.example.org ESMTP\r\n")
         writer.close()
 
-    async def scenario(_: Door, __: Address) -> None:
+    async def scenario(_: FakeAdmission, __: Address) -> None:
         server = await asyncio.start_server(serve, "127.0.0.1", 0)
         address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
         with pytest.raises(PeerError, match="not a greedw frame"):
@@ -193,20 +193,20 @@ def test_dial_to_a_non_greedw_service_reports_the_protocol_mismatch() -> None:
 
 
 def test_failure_to_listen_reports_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    def see_nothing(_kind: str) -> list[object]:
+    def no_connections(_kind: str) -> list[object]:
         return []
 
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as busy:
             port = busy.getsockname()[1]
             with pytest.raises(DaemonError, match=f"127.0.0.1:{port}: the port is in use") as used:
-                await Listener(Door()).open("127.0.0.1", port)
+                await Listener(FakeAdmission()).open("127.0.0.1", port)
             assert f"(process {os.getpid()})" in str(used.value)
-            monkeypatch.setattr("psutil.net_connections", see_nothing)
+            monkeypatch.setattr("psutil.net_connections", no_connections)
             with pytest.raises(DaemonError, match="a process of another user") as used:
-                await Listener(Door()).open("127.0.0.1", port)
+                await Listener(FakeAdmission()).open("127.0.0.1", port)
             assert f"sport = :{port}" in used.value.hint
         with pytest.raises(DaemonError, match="no interface of this machine has that address"):
-            await Listener(Door()).open("192.0.2.1", 0)
+            await Listener(FakeAdmission()).open("192.0.2.1", 0)
 
     asyncio.run(main())

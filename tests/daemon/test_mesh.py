@@ -44,8 +44,8 @@ def test_messages_are_delivered_in_order_in_both_directions(run_scenario: RunSce
         async with Host(1) as a, Host(2) as b:
             await connected(a, b)
             for number in range(100):
-                a.say(b, number)
-                b.say(a, number)
+                a.send(b, number)
+                b.send(a, number)
             await b.expect(*(("message", (a.id, message(n))) for n in range(100)))
             await a.expect(*(("message", (b.id, message(n))) for n in range(100)))
             assert a.mesh.members() == (b.member,)
@@ -90,11 +90,11 @@ def test_broadcast_reaches_each_peer_when_interleaved_with_other_messages(
         async with Host(1) as a, Host(2) as b, Host(3) as c:
             await connected(a, b)
             await connected(a, c)
-            told, other = message(1), message(2)
-            for to, said in ((b, told), (c, told), (b, other), (c, told), (c, other)):
-                a.mesh.send(to.id, LINEAGE, said)
-            await b.expect(("message", (a.id, told)), ("message", (a.id, other)))
-            await c.expect(*(("message", (a.id, said)) for said in (told, told, other)))
+            msg, other = message(1), message(2)
+            for to, sent in ((b, msg), (c, msg), (b, other), (c, msg), (c, other)):
+                a.mesh.send(to.id, LINEAGE, sent)
+            await b.expect(("message", (a.id, msg)), ("message", (a.id, other)))
+            await c.expect(*(("message", (a.id, sent)) for sent in (msg, msg, other)))
 
     run_scenario(scenario)
 
@@ -108,10 +108,10 @@ def test_commit_is_delivered_intact_whether_or_not_its_entry_was_just_proposed(
             proposed = genesis(LINEAGE, Config((a.member, b.member)))
             other = genesis(LINEAGE, Config((b.member,)))
             accept = Accept(Ballot(0, a.member.node), proposed, a.member.node)
-            said = (Commit(proposed), accept, Commit(other), Commit(proposed))
-            for told in said:
-                a.mesh.send(b.id, LINEAGE, told)
-            await b.expect(*(("message", (a.id, told)) for told in said))
+            sent = (Commit(proposed), accept, Commit(other), Commit(proposed))
+            for msg in sent:
+                a.mesh.send(b.id, LINEAGE, msg)
+            await b.expect(*(("message", (a.id, msg)) for msg in sent))
 
     run_scenario(scenario)
 
@@ -126,17 +126,17 @@ def test_simultaneous_dials_keep_one_connection_and_lose_no_messages(
                 b.dial(a)
                 await a.expect(("connected", b.id))
                 for number in range(5):
-                    a.say(b, number)
+                    a.send(b, number)
                 await b.expect(("connected", a.id))
                 for number in range(5):
-                    b.say(a, number)
+                    b.send(a, number)
                 for host, peer in ((b, a), (a, b)):
                     received = {repr(await host.next()) for _ in range(5)}
                     assert received == {repr(("message", (peer.id, message(n)))) for n in range(5)}
                 # After both dials finish, one connection carries all messages in order.
                 await until(lambda: not (a.mesh.is_dialling or b.mesh.is_dialling))
                 for number in range(10, 20):
-                    a.say(b, number)
+                    a.send(b, number)
                 await b.expect(*(("message", (a.id, message(n))) for n in range(10, 20)))
                 assert a.events.empty()
                 assert b.events.empty()
@@ -181,9 +181,9 @@ def test_invalid_hello_is_refused_with_the_reason(
             with pytest.raises(RefusedError, match=expected) as caught:
                 await greet(a.member.address, hello_of(b, **changes))
             assert caught.value.code is code
-            noted = [a.events.get_nowait() for _ in range(a.events.qsize())]
+            events = [a.events.get_nowait() for _ in range(a.events.qsize())]
             refused = [("refused for its version", version) for version in changes.values()]
-            assert noted == (refused if "version" in changes else [])
+            assert events == (refused if "version" in changes else [])
 
     run_scenario(scenario)
 
@@ -295,9 +295,9 @@ def test_message_to_a_different_incarnation_is_not_delivered(run_scenario: RunSc
     async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             await connected(a, b)
-            earlier = MemberId(b.id.node, Incarnation(b.id.incarnation + 1))
-            a.mesh.send(earlier, LINEAGE, message(1))
-            a.say(b, 2)
+            other_incarnation = MemberId(b.id.node, Incarnation(b.id.incarnation + 1))
+            a.mesh.send(other_incarnation, LINEAGE, message(1))
+            a.send(b, 2)
             await b.expect(("message", (a.id, message(2))))
 
     run_scenario(scenario)
@@ -309,7 +309,7 @@ def test_closing_a_mesh_disconnects_its_peers_without_local_callbacks(
     async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
             await connected(a, b)
-            a.say(b, 1)
+            a.send(b, 1)
             await a.mesh.close()
             await b.expect(
                 ("message", (a.id, message(1))),
@@ -387,7 +387,7 @@ def test_bulk_dial_fails_when_the_peers_address_refers_to_this_node(
         async with Host(1) as a, Host(2) as b:
             # Simulate two machines that listen on the same loopback port.
             a.member = msgspec.structs.replace(a.member, address=b.member.address)
-            a.mesh = Mesh(a.member, CLUSTER, a, process=a.process, greet=a.guard.greet)
+            a.mesh = Mesh(a.member, CLUSTER, a, process=a.process, greet=a.authenticator.greet)
             await connected(a, b)
             with pytest.raises(HandshakeError, match="you dialled yourself"):
                 await b.mesh.dial_bulk(a.node, 0)

@@ -19,7 +19,7 @@ from greedw_p2p.ids import Incarnation, JobId, MemberId, NodeId
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.optim.settings import ScheduleKind, ScheduleSettings
 from greedw_p2p.plan.followers import SEGMENT_US_MAX
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums
 
 from .checkpoint_victim import checkpoint_at
 
@@ -37,7 +37,7 @@ def entry(done: int, kind: EntryKind = EntryKind.ROUND, job: str = "job-1") -> E
         found,
         kind=kind,
         job=msgspec.structs.replace(found.job, spec=spec, accuracy=0.7),
-        outcome=Tally(10, 5.0, 7),
+        outcome=MetricSums(10, 5.0, 7),
         contributions=tuple(Contribution(member, 0, count) for member, count in units),
     )
 
@@ -68,17 +68,19 @@ def test_totals_keep_the_loss_of_a_job_that_was_never_queried_while_running() ->
 
 
 def test_log_curves_and_totals_weight_losses_by_the_programs_weights(tmp_path: Path) -> None:
-    one = msgspec.structs.replace(entry(1), outcome=Tally(10, 100.0, 0, weight=100.0, skipped=2))
+    one = msgspec.structs.replace(
+        entry(1), outcome=MetricSums(10, 100.0, 0, weight=100.0, skipped=2)
+    )
     packed = {"losses": struct.pack("<2f", 9, 9), "weights": struct.pack("<2f", 1, 1)}
-    stretch = msgspec.structs.replace(entry(3, EntryKind.SEGMENT), **packed)
-    write(tmp_path, one, stretch)
+    segment = msgspec.structs.replace(entry(3, EntryKind.SEGMENT), **packed)
+    write(tmp_path, one, segment)
     path = tmp_path / DIRECTORY / "job-1.jsonl"
     found = [(line["loss"], line["weight"], line.get("skipped")) for line in lines(path)]
     assert found == [(1, 100, 2), (9, 1, None), (9, 1, None)]
     curves, totals = JobCurves(), RoundTotals()
     for line in path.read_bytes().splitlines():
         curves.add(line)
-    for decided in (one, stretch):
+    for decided in (one, segment):
         totals.on_commit(decided, NodeId("1" * 32))
     assert [point.mean for point in curves.rounds.points] == [118 / 102]
     assert totals.snapshot().losses[JobId("job-1")].mean == 118 / 102
@@ -105,17 +107,17 @@ def test_line_records_the_result_of_a_round_or_an_evaluation(tmp_path: Path) -> 
 def test_rounds_of_a_solo_segment_are_spread_over_the_time_since_the_previous_entry(
     tmp_path: Path,
 ) -> None:
-    stretch = msgspec.structs.replace(
+    segment = msgspec.structs.replace(
         entry(14, EntryKind.SEGMENT), losses=struct.pack("<4f", 4, 3, 2, 1)
     )
     clock = iter((100.0, 108.0, 8000.0))
-    write(tmp_path, entry(10), stretch, stretch, wall_s=lambda: next(clock))
-    told = lines(tmp_path / DIRECTORY / "job-1.jsonl")
-    assert [line["round"] for line in told[:5]] == [10, 11, 12, 13, 14]
-    assert [line["time"] for line in told[:5]] == [100, 102, 104, 106, 108]
-    assert [line["loss"] for line in told[1:5]] == [4, 3, 2, 1]
+    write(tmp_path, entry(10), segment, segment, wall_s=lambda: next(clock))
+    records = lines(tmp_path / DIRECTORY / "job-1.jsonl")
+    assert [line["round"] for line in records[:5]] == [10, 11, 12, 13, 14]
+    assert [line["time"] for line in records[:5]] == [100, 102, 104, 106, 108]
+    assert [line["loss"] for line in records[1:5]] == [4, 3, 2, 1]
     # The job was idle in between, so the segment's duration is capped.
-    assert told[5]["time"] >= 8000 - SEGMENT_US_MAX / 1e6
+    assert records[5]["time"] >= 8000 - SEGMENT_US_MAX / 1e6
 
 
 def test_pagerank_line_records_the_change_in_ranks(tmp_path: Path) -> None:
@@ -125,8 +127,15 @@ def test_pagerank_line_records_the_change_in_ranks(tmp_path: Path) -> None:
     job = msgspec.structs.replace(ranks.job, spec=spec)
     write(tmp_path, msgspec.structs.replace(ranks, job=job))
     (line,) = lines(tmp_path / DIRECTORY / "job-1.jsonl")
-    wanted = {"event": "round", "time": 12.5, "round": 12, "blocks": 10, "change": 0.5, "nodes": 2}
-    assert line == wanted
+    expected = {
+        "event": "round",
+        "time": 12.5,
+        "round": 12,
+        "blocks": 10,
+        "change": 0.5,
+        "nodes": 2,
+    }
+    assert line == expected
 
 
 def test_files_are_bounded_in_size_and_number(

@@ -34,9 +34,9 @@ def test_page_lists_every_metric_as_it_is_served() -> None:
 
 @pytest.mark.parametrize("name", ["grafana-dashboard.json", "alerts.yml"])
 def test_dashboard_and_alerts_use_only_existing_metrics(name: str) -> None:
-    asked = set(re.findall(r"\bgreedw_[a-z_]+", (DOCS / name).read_text(encoding="utf-8")))
-    assert len(asked) > 5
-    assert asked - set(re.findall(r"`(greedw_[a-z_]+)", generated())) == set()
+    used = set(re.findall(r"\bgreedw_[a-z_]+", (DOCS / name).read_text(encoding="utf-8")))
+    assert len(used) > 5
+    assert used - set(re.findall(r"`(greedw_[a-z_]+)", generated())) == set()
 
 
 def test_dashboard_can_be_imported() -> None:

@@ -22,12 +22,12 @@ from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import Severity
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.view import RoundReport
 
 from .checkpoint_victim import checkpoint_at
 
-UNTOLD = {"GREEDW_CONFIG": os.devnull}
+ISOLATED_ENV = {"GREEDW_CONFIG": os.devnull}
 
 Values = dict[str, dict[str, float]]
 
@@ -52,7 +52,7 @@ class Clock:
         return self.now_s
 
 
-def scrape(*shown: Mapping[str, Any] | None, feed: EventFeed | None = None) -> list[Family]:
+def scrape(*statuses: Mapping[str, Any] | None, feed: EventFeed | None = None) -> list[Family]:
     """Publish the statuses in order, and then scrape the endpoint over HTTP."""
 
     async def main() -> str:
@@ -60,7 +60,7 @@ def scrape(*shown: Mapping[str, Any] | None, feed: EventFeed | None = None) -> l
         endpoint = MetricsEndpoint(feed or EventFeed(), clock_s=clock)
         address = await endpoint.open("127.0.0.1", 0)
         try:
-            for status in shown:
+            for status in statuses:
                 endpoint.update(status, 12)
             clock.now_s += 4.0
             return await asyncio.to_thread(_read, f"http://{address}/metrics")
@@ -134,7 +134,7 @@ def test_totals_count_each_round_once_and_only_this_nodes_part() -> None:
     reports = tuple(RoundReport(node, 1, 10, 0, 2, 5, 100) for node in (me, other))
     entry = checkpoint_at(3).entry
     delta = msgspec.structs.replace(entry.delta, reports=reports)
-    entry = msgspec.structs.replace(entry, delta=delta, outcome=Tally(10, 5.0, 7))
+    entry = msgspec.structs.replace(entry, delta=delta, outcome=MetricSums(10, 5.0, 7))
     totals = RoundTotals()
     for kind in (EntryKind.ROUND, EntryKind.EVALUATION, EntryKind.ROUND):
         totals.on_commit(msgspec.structs.replace(entry, kind=kind), me)
@@ -180,8 +180,8 @@ def test_address_in_use_is_reported() -> None:
 
 
 def test_metrics_endpoint_is_disabled_by_default_and_uses_the_configured_address() -> None:
-    assert parse_settings([], UNTOLD).metrics_listen is None
-    told = parse_settings([], UNTOLD | {"GREEDW_METRICS_LISTEN": "127.0.0.1:9746"})
-    assert told.metrics_listen == ("127.0.0.1", 9746)
+    assert parse_settings([], ISOLATED_ENV).metrics_listen is None
+    settings = parse_settings([], ISOLATED_ENV | {"GREEDW_METRICS_LISTEN": "127.0.0.1:9746"})
+    assert settings.metrics_listen == ("127.0.0.1", 9746)
     open_to_all = ["--metrics-listen", "192.0.2.14:9746"]
-    assert parse_settings(open_to_all, UNTOLD).metrics_listen == ("192.0.2.14", 9746)
+    assert parse_settings(open_to_all, ISOLATED_ENV).metrics_listen == ("192.0.2.14", 9746)

@@ -60,13 +60,13 @@ def test_service_manager_is_notified_of_readiness_liveness_and_shutdown(
         daemon = start(
             tmp_path / "a", NOTIFY_SOCKET=str(tmp_path / "notify"), WATCHDOG_USEC="1000000"
         )
-        heard = [manager.recv(4096).decode()]
-        while heard[-1] != "READY=1":
-            heard.append(manager.recv(4096).decode())
-        while "1 of 1 members" not in heard[-1]:
-            heard.append(manager.recv(4096).decode())
-        assert heard[-1].startswith("STATUS=member, ")
-        assert "WATCHDOG=1" in heard
+        notifications = [manager.recv(4096).decode()]
+        while notifications[-1] != "READY=1":
+            notifications.append(manager.recv(4096).decode())
+        while "1 of 1 members" not in notifications[-1]:
+            notifications.append(manager.recv(4096).decode())
+        assert notifications[-1].startswith("STATUS=member, ")
+        assert "WATCHDOG=1" in notifications
         code, log = daemon.end()
         assert code == 0, log
         assert any(manager.recv(4096) == b"STOPPING=1" for _ in range(100))
@@ -97,12 +97,12 @@ def test_daemon_exits_with_its_parent_when_configured_to(tmp_path: Path) -> None
         " '--listen', '127.0.0.1:0'], env=os.environ | {'GREEDW_DIE_WITH_PARENT': '1'})\n"
         "time.sleep(60)\n"
     )
-    starter = subprocess.Popen([sys.executable, "-c", program, str(tmp_path / "a")])
+    parent = subprocess.Popen([sys.executable, "-c", program, str(tmp_path / "a")])
     client = ControlClient(tmp_path / "a", WAIT_S)
     wait_for(client.is_running)
     pid = client.call("status")["pid"]
-    starter.kill()
-    starter.wait(WAIT_S)
+    parent.kill()
+    parent.wait(WAIT_S)
     wait_for(lambda: not Path(f"/proc/{pid}/fd").exists() or not client.is_running())
     wait_for(lambda: not (tmp_path / "a" / CONTROL_SOCKET).exists())
 

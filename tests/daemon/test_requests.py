@@ -13,16 +13,16 @@ from greedw_p2p.node.events import Event, Leave
 def test_request_may_exceed_its_time_limit_while_it_makes_progress() -> None:
     async def main() -> None:
         posted: list[Event] = []
-        looks = iter((True, True))
+        polls = iter((True, True))
         requests = Requests(posted.append)
 
-        def moves() -> bool:
-            if next(looks, None):
+        def makes_progress() -> bool:
+            if next(polls, None):
                 return True
             requests.on_reply(Reply(1, "", text="done"))
             return True
 
-        assert (await requests.make(Leave, 0.01, moves)).text == "done"
+        assert (await requests.make(Leave, 0.01, makes_progress)).text == "done"
         assert posted == [Leave(1)]
         with pytest.raises(DaemonError, match="did not complete the request") as late:
             await requests.make(Leave, 0.01)

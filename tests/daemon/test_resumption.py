@@ -76,8 +76,8 @@ def train(job: Job, spec: JobSpec, state: StateBytes, first: int, stop: int) -> 
 def test_resumed_job_is_bit_identical_to_an_uninterrupted_job(
     tmp_path: Path, cut: int, optimizer: OptimizerKind
 ) -> None:
-    order = JobRequest(kind=MNIST_2NN, epochs=2, batch=500, seed=3, optimizer=optimizer)
-    spec = order.spec(JobId("job-1"), open_data(MNIST_2NN, ""))
+    request = JobRequest(kind=MNIST_2NN, epochs=2, batch=500, seed=3, optimizer=optimizer)
+    spec = request.spec(JobId("job-1"), open_data(MNIST_2NN, ""))
     with threadpool_limits(limits=1):
         job = open_job(spec)
         begin = new_state(job)
@@ -135,9 +135,9 @@ def test_damaged_checkpoint_is_skipped_and_a_job_without_an_intact_one_is_report
     older, newer = write(store, 5), write(store, 6)
     os.truncate(newer / STATE, 100)
     damaged: dict[str, str] = {}
-    for order in (ResumeRequest(job=JOB), ResumeRequest()):
+    for request in (ResumeRequest(job=JOB), ResumeRequest()):
         damaged.clear()
-        assert choose_checkpoint(store, order, damaged).path == older
+        assert choose_checkpoint(store, request, damaged).path == older
         assert list(damaged) == [str(newer)]
         assert str(newer) in damaged[str(newer)]
     os.truncate(older / STATE, 100)
@@ -160,14 +160,14 @@ def test_explicit_directory_is_used_if_it_is_an_intact_checkpoint_of_the_job(
     path = write(open_store(tmp_path / "elsewhere"), 7)
     store = open_store(tmp_path / "here")
     write(store, 9)
-    order = ResumeRequest(checkpoint=str(path))
-    assert choose_checkpoint(store, order).checkpoint.index == 7
+    request = ResumeRequest(checkpoint=str(path))
+    assert choose_checkpoint(store, request).checkpoint.index == 7
     with pytest.raises(DaemonError, match="not of job-2") as caught:
         choose_checkpoint(store, ResumeRequest(job=OTHER, checkpoint=str(path)))
     assert caught.value.exit_code == 2
     os.truncate(path / STATE, 10)
     with pytest.raises(DaemonError, match="damaged"):
-        choose_checkpoint(store, order)
+        choose_checkpoint(store, request)
     with pytest.raises(DaemonError, match="contains no checkpoint"):
         choose_checkpoint(store, ResumeRequest(checkpoint=str(tmp_path)))
 
@@ -227,10 +227,10 @@ def test_resume_can_change_the_learning_rate_if_the_job_has_one(
 def test_resume_warns_of_lost_rounds_and_damaged_checkpoints(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
-    order = ResumeRequest()
-    spec = resumed_spec(stored_at(37), order)
-    assert resume_warnings(spec, order, {}, completed_rounds=37) == ()
-    damage, behind = resume_warnings(spec, order, {"/x": "/x is damaged"}, completed_rounds=52)
+    request = ResumeRequest()
+    spec = resumed_spec(stored_at(37), request)
+    assert resume_warnings(spec, request, {}, completed_rounds=37) == ()
+    damage, behind = resume_warnings(spec, request, {"/x": "/x is damaged"}, completed_rounds=52)
     assert "/x is damaged" in damage
     assert (
         "had reached round 52, but the newest intact checkpoint on this machine is from round 37"

@@ -60,17 +60,17 @@ pytestmark = pytest.mark.skipif(
 
 
 def start(tmp_path: Path, *arguments: str) -> "subprocess.Popen[str]":
-    folders = [tmp_path / "state", tmp_path / "cache"]
-    for folder in folders:
-        folder.mkdir()
-    keep_most_kernels(folders[1])
+    directories = [tmp_path / "state", tmp_path / "cache"]
+    for directory in directories:
+        directory.mkdir()
+    keep_most_kernels(directories[1])
     tmp_path.chmod(0o755)
-    words = [sys.executable, str(SANDBOX), str(UNIT), *map(str, folders), sys.executable]
+    words = [sys.executable, str(SANDBOX), str(UNIT), *map(str, directories), sys.executable]
     return subprocess.Popen(
         [*UNSHARE, "sh", "-c", NETWORK, "sh", *words, "-P", *arguments],
         env=os.environ
-        | {"GREEDW_DIE_WITH_PARENT": "1", "GREEDW_STATE_DIR": str(folders[0])}
-        | {"NUMBA_CACHE_DIR": str(folders[1]), "HOME": "/"}
+        | {"GREEDW_DIE_WITH_PARENT": "1", "GREEDW_STATE_DIR": str(directories[0])}
+        | {"NUMBA_CACHE_DIR": str(directories[1]), "HOME": "/"}
         | SETTINGS,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -36,7 +36,7 @@ from greedw_p2p.ids import (
     NodeId,
 )
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import AcceptedConfig, Ancestor, Durable
+from greedw_p2p.log.durable import AcceptedConfig, Ancestor, DurableState
 from greedw_p2p.log.ledger import genesis
 from greedw_p2p.plan.fold import genesis_view
 from greedw_p2p.wire.messages import Credentials
@@ -53,7 +53,7 @@ def member(number: int) -> Member:
 RECORD = ClusterRecord(
     SCHEMA, ClusterId("c" * 32), "lab", LineageId("d" * 32), founder=False, contacts=(member(1),)
 )
-AGREEMENT = Durable(
+DURABLE = DurableState(
     LineageId("d" * 32),
     EntryIndex(7),
     Config((member(1), member(2))),
@@ -72,7 +72,7 @@ def test_new_directory_is_private_with_private_files(tmp_path: Path) -> None:
     with StateDir.open(tmp_path / "deep" / "node") as directory:
         directory.next_incarnation()
         directory.write_cluster(RECORD, CREDENTIALS)
-        directory.write_consensus_state(AGREEMENT)
+        directory.write_consensus_state(DURABLE)
         directory.write_invites(())
         names = {path.name for path in directory.path.iterdir()}
         assert names == {
@@ -166,9 +166,9 @@ def test_file_in_place_of_the_directory_is_reported(tmp_path: Path) -> None:
 def test_directory_without_permission_is_reported_as_not_writable() -> None:
     # Only the owner can enter pytest's temporary directory, so use a different one. Root can write
     # anywhere, so the test temporarily drops its privileges.
-    with tempfile.TemporaryDirectory() as folder:
-        Path(folder).chmod(0o755)
-        path = Path(folder) / "node"
+    with tempfile.TemporaryDirectory() as parent:
+        Path(parent).chmod(0o755)
+        path = Path(parent) / "node"
         path.mkdir(mode=0o500)
         owner = os.geteuid() or NOBODY
         os.chown(path, owner, -1)
@@ -212,10 +212,10 @@ def test_records_read_back_as_written(tmp_path: Path) -> None:
         assert directory.consensus_state() is None
         assert directory.invites() == ()
         directory.write_cluster(RECORD, CREDENTIALS)
-        directory.write_consensus_state(AGREEMENT)
+        directory.write_consensus_state(DURABLE)
     with StateDir.open(tmp_path) as directory:
         assert directory.cluster() == RECORD
-        assert directory.consensus_state() == AGREEMENT
+        assert directory.consensus_state() == DURABLE
 
 
 def test_clearing_the_cluster_keeps_identity_and_incarnation(tmp_path: Path) -> None:
@@ -223,7 +223,7 @@ def test_clearing_the_cluster_keeps_identity_and_incarnation(tmp_path: Path) -> 
         identity = directory.identity
         directory.next_incarnation()
         directory.write_cluster(RECORD, CREDENTIALS)
-        directory.write_consensus_state(AGREEMENT)
+        directory.write_consensus_state(DURABLE)
         directory.clear_cluster()
         directory.clear_cluster()
     with StateDir.open(tmp_path) as directory:
@@ -237,7 +237,7 @@ def test_clearing_the_cluster_keeps_identity_and_incarnation(tmp_path: Path) -> 
 def test_new_cluster_does_not_inherit_the_old_consensus_state(tmp_path: Path) -> None:
     with StateDir.open(tmp_path) as directory:
         directory.write_cluster(RECORD, CREDENTIALS)
-        directory.write_consensus_state(AGREEMENT)
+        directory.write_consensus_state(DURABLE)
         directory.write_cluster(RECORD, CREDENTIALS)
         assert directory.consensus_state() is None
 
@@ -248,7 +248,7 @@ def test_any_damage_to_the_consensus_state_is_detected(
 ) -> None:
     path = tmp_path_factory.mktemp("node")
     with StateDir.open(path) as directory:
-        directory.write_consensus_state(AGREEMENT)
+        directory.write_consensus_state(DURABLE)
         whole = bytearray((path / files.CONSENSUS_STATE).read_bytes())
         at = data.draw(st.integers(0, len(whole) - 1))
         if data.draw(st.booleans()):
@@ -327,8 +327,8 @@ def test_votes_and_incarnations_are_written_on_a_full_disk(
 ) -> None:
     sync = os.fsync
     with StateDir.open(tmp_path) as directory:
-        life = directory.next_incarnation()
-        directory.write_consensus_state(msgspec.structs.replace(AGREEMENT, index=EntryIndex(6)))
+        incarnation = directory.next_incarnation()
+        directory.write_consensus_state(msgspec.structs.replace(DURABLE, index=EntryIndex(6)))
         size = (tmp_path / RESERVE).stat().st_size
 
         def has_no_room_beside_the_reserve(descriptor: int) -> None:
@@ -339,9 +339,9 @@ def test_votes_and_incarnations_are_written_on_a_full_disk(
         monkeypatch.setattr(os, "fsync", has_no_room_beside_the_reserve)
         with pytest.raises(StateDirError, match="No space left"):
             directory.write_invites(())
-        directory.write_consensus_state(AGREEMENT)
-        assert directory.consensus_state() == AGREEMENT
-        assert directory.next_incarnation() == life + 1
+        directory.write_consensus_state(DURABLE)
+        assert directory.consensus_state() == DURABLE
+        assert directory.next_incarnation() == incarnation + 1
         assert (tmp_path / RESERVE).stat().st_size == size == RESERVE_BYTES
 
 
@@ -396,7 +396,7 @@ def test_boot_uses_the_newest_checkpoint_of_the_newest_lineage_that_has_one(
         Ancestor(LineageId("b" * 32), forced=True),
     )
     with StateDir.open(tmp_path / "node") as directory:
-        directory.write_consensus_state(msgspec.structs.replace(AGREEMENT, ancestors=older))
+        directory.write_consensus_state(msgspec.structs.replace(DURABLE, ancestors=older))
         for lineage, index in written:
             CheckpointStore(directory.path).write(checkpoint_of(lineage, index), b"")
         newest = newest_checkpoint(directory)
@@ -411,7 +411,7 @@ def test_boot_contacts_include_the_members_of_committed_and_accepted_configs(
 ) -> None:
     change = AcceptedConfig(EntryIndex(8), Ballot(0, member(1).node), Config((member(3),)))
     with StateDir.open(tmp_path / "node") as directory:
-        directory.write_consensus_state(msgspec.structs.replace(AGREEMENT, accepted=change))
+        directory.write_consensus_state(msgspec.structs.replace(DURABLE, accepted=change))
         boot = read_boot(directory, RECORD, member(2), None)
     assert [contact.name for contact in boot.contacts] == ["lab-1", "lab-3"]
 

@@ -21,7 +21,7 @@ def member(number: int) -> Member:
     return Member(node, Incarnation(1), f"lab-{number}", Address("192.0.2.1", 7000 + number))
 
 
-ASKING, ASKED = member(1), member(2)
+REQUESTER, RESPONDER = member(1), member(2)
 AHEAD_US = 7_000_000
 
 
@@ -32,27 +32,30 @@ class Pair:
         self.now_us = 1_000_000
         self.delays_us = itertools.cycle([900, 100, 3_000, 140, 120])
         self.recorders = SpanRecorder(), SpanRecorder()
-        self.asking = PeerTracer(
-            self.recorders[0], self._to_asked, self._fetch, clock_us=lambda: self.now_us
+        self.requester = PeerTracer(
+            self.recorders[0], self._to_responder, self._fetch, clock_us=lambda: self.now_us
         )
-        self.asked = PeerTracer(
-            self.recorders[1], self._to_asking, self._fetch, clock_us=lambda: self.now_us + AHEAD_US
+        self.responder = PeerTracer(
+            self.recorders[1],
+            self._to_requester,
+            self._fetch,
+            clock_us=lambda: self.now_us + AHEAD_US,
         )
 
-    def _to_asked(self, _: MemberId, message: ContentMessage, body: bytes) -> None:
+    def _to_responder(self, _: MemberId, message: ContentMessage, body: bytes) -> None:
         assert isinstance(message, TraceRequest)
         assert not body
         self.now_us += next(self.delays_us)
-        self.asked.received(ASKING.id, message)
+        self.responder.handle_message(REQUESTER.id, message)
 
-    def _to_asking(self, _: MemberId, message: ContentMessage, body: bytes) -> None:
+    def _to_requester(self, _: MemberId, message: ContentMessage, body: bytes) -> None:
         assert isinstance(message, TraceResponse)
         assert not body
         self.now_us += next(self.delays_us)
-        self.asking.received(ASKED.id, message)
+        self.requester.handle_message(RESPONDER.id, message)
 
     async def _fetch(self, _: NodeId, digest: bytes, target: memoryview) -> None:
-        content = self.asked.content(digest)
+        content = self.responder.content(digest)
         if content is None:
             raise PeerError("the peer does not have it")
         target[:] = content
@@ -77,12 +80,12 @@ def traced(
     pair: Pair,
     rounds: Callable[[], Awaitable[None]],
     count: int = 3,
-    works: Callable[[], bool] = lambda: False,
+    is_busy: Callable[[], bool] = lambda: False,
 ) -> list[NodeTrace]:
     async def main() -> list[NodeTrace]:
         running = asyncio.ensure_future(rounds())
         try:
-            return await pair.asking.trace(ASKING, [ASKED], count, is_busy=works)
+            return await pair.requester.trace(REQUESTER, [RESPONDER], count, is_busy=is_busy)
         finally:
             running.cancel()
 
@@ -102,7 +105,7 @@ def test_spans_of_the_same_rounds_are_collected_and_aligned_to_the_requesters_cl
 
 def test_peer_that_lost_its_spans_is_reported_with_the_reason() -> None:
     pair = Pair()
-    pair.asked.content = lambda _: None  # type: ignore[assignment, method-assign]
+    pair.responder.content = lambda _: None  # type: ignore[assignment, method-assign]
     mine, theirs = traced(pair, pair.run_rounds)
     assert len(mine.spans) == 3
     assert (theirs.spans, theirs.missing) == ((), "the peer does not have it")
@@ -123,14 +126,14 @@ def test_evaluation_does_not_trigger_the_idle_timeout(monkeypatch: pytest.Monkey
 
     async def evaluate_first() -> None:
         nonlocal evaluating
-        began_us = pair.now_us
+        started_us = pair.now_us
         for _ in range(2_000):
             await asyncio.sleep(0)
-        assert pair.now_us - began_us > 1_000_000
+        assert pair.now_us - started_us > 1_000_000
         evaluating = False
         await pair.run_rounds()
 
-    mine, _ = traced(pair, evaluate_first, works=lambda: evaluating)
+    mine, _ = traced(pair, evaluate_first, is_busy=lambda: evaluating)
     assert len(mine.spans) == 3
 
 
@@ -144,5 +147,5 @@ def test_spans_are_bounded_and_dropped_spans_are_counted(monkeypatch: pytest.Mon
         recorder.add(SpanKind.SUM, 0, 1)
     recorder.on_round_start()
     recorder.add(SpanKind.SUM, 0, 2)  # after the last one
-    notes = unpack(recorder.take())
-    assert (len(notes.spans), notes.dropped) == (5, 3)
+    recorded = unpack(recorder.take())
+    assert (len(recorded.spans), recorded.dropped) == (5, 3)

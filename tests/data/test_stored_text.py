@@ -27,7 +27,7 @@ def lines(file: Path, notes: Notes | None = None) -> list[str]:
     return [line for _, line in lines_of(file, [] if notes is None else notes)]
 
 
-WAYS: dict[str, Callable[[str], bytes]] = {
+ENCODERS: dict[str, Callable[[str], bytes]] = {
     "plain": str.encode,
     "utf-8 with BOM": lambda text: text.encode("utf-8-sig"),
     "utf-16": lambda text: text.encode("utf-16"),
@@ -43,12 +43,12 @@ WAYS: dict[str, Callable[[str], bytes]] = {
 }
 
 
-@pytest.mark.parametrize("encoder", WAYS)
+@pytest.mark.parametrize("encoder", ENCODERS)
 @pytest.mark.parametrize("piece_bytes", [1, 7, 4096])
 def test_a_text_is_the_same_however_it_is_stored(
     file: Path, encoder: str, piece_bytes: int
 ) -> None:
-    file.write_bytes(WAYS[encoder](TEXT))
+    file.write_bytes(ENCODERS[encoder](TEXT))
     notes: Notes = []
     pieces = list(pieces_of(file, notes, piece_bytes=piece_bytes))
     assert b"".join(pieces).replace(b"\r\n", b"\n").decode() == TEXT

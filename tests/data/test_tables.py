@@ -30,7 +30,7 @@ def table(
     return "".join(separator.join(map(written, row)) + "\n" for row in rows)
 
 
-def needs(separator: str) -> Callable[[str], bool]:
+def needs_quotes(separator: str) -> Callable[[str], bool]:
     return lambda field: any(sign in field for sign in (separator, '"', "\n"))
 
 
@@ -43,7 +43,7 @@ FORMS = {
     "a heading in capitals": "LABEL \t Text\n" + PLAIN,
     "other names": "Category\tmessage\n" + PLAIN,
     "longer names": "target_label\treview_text\n" + PLAIN,
-    "excel separator line": "sep=;\n" + table(HEADED, ";", quoted=needs(";")),
+    "excel separator line": "sep=;\n" + table(HEADED, ";", quoted=needs_quotes(";")),
     "unknown column names": "Urteil\tBesuch\n" + PLAIN,
     "a title above": "Visits, May 2026\n\nlabel\ttext\n" + PLAIN,
     "two header rows": "Data\tData\nlabel\ttext\n" + PLAIN,
@@ -56,16 +56,16 @@ FORMS = {
     + table(ROWS[30:], quoted=None),
     "markdown fence": f"```\nlabel\ttext\n{PLAIN}```\n",
     "excel, tabs": table(HEADED, quoted=lambda field: "," in field or '"' in field),
-    "commas": table(HEADED, ",", quoted=needs(",")),
+    "commas": table(HEADED, ",", quoted=needs_quotes(",")),
     "commas and spaces": table(HEADED, ", ", quoted=lambda _: True),
-    "semicolons": table(HEADED, ";", quoted=needs(";")),
-    "bars": table(HEADED, "|", quoted=needs("|")),
+    "semicolons": table(HEADED, ";", quoted=needs_quotes(";")),
+    "bars": table(HEADED, "|", quoted=needs_quotes("|")),
     "a backslash before quotes": table(HEADED, ",", quoted=lambda _: True).replace('""', '\\"'),
     "all in quotes": table(ROWS, ",", quoted=lambda _: True),
     "pandas with its index": table(
         [("", "label", "text"), *((str(i), *row) for i, row in enumerate(ROWS))],
         ",",
-        quoted=needs(","),
+        quoted=needs_quotes(","),
     ),
     "decomposed accents": PLAIN.replace("é", "e\u0301"),
 }
@@ -115,7 +115,7 @@ def test_new_texts_under_an_unknown_header_keep_their_labels(
     known = read(file, PLAIN)
     rows = [("Urteil", "Besuch"), *ROWS[:9]]
     rows = [(text, label) for label, text in rows] if is_text_first else rows
-    file.write_text(table(rows, ",", quoted=needs(",")), encoding="utf-8")
+    file.write_text(table(rows, ",", quoted=needs_quotes(",")), encoding="utf-8")
     corpus, has_labels = read_new_texts(file, known, notes := [])
     assert (len(corpus), has_labels, len(notes)) == (9, True, 1)
     assert corpus.labels.tolist() == [1, 0, 2] * 3
@@ -125,7 +125,7 @@ def test_new_texts_under_an_unknown_header_keep_their_labels(
 def test_columns_of_new_texts_are_not_read_as_words(file: Path, text: str) -> None:
     known = read(file, PLAIN)
     rows = [("a", "b", "c"), *((str(i), "good", text) for i in range(9))]
-    file.write_text(table(rows, ",", quoted=needs(",")), encoding="utf-8")
+    file.write_text(table(rows, ",", quoted=needs_quotes(",")), encoding="utf-8")
     with pytest.raises(
         DataSetError, match="3 columns, and the label and text columns cannot be identified"
     ):

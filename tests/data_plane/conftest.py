@@ -25,7 +25,7 @@ from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.node.events import AttemptBroken, AttemptFinished
 from greedw_p2p.reduction.content import content_digest
 from greedw_p2p.reduction.layout import BucketLayout
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.codec import BULK_LIMITS, BULK_TYPES, decode, encode
 from greedw_p2p.wire.framing import PREFIX_BYTES, parse_prefix
@@ -110,22 +110,22 @@ class Host:
         )
         self.port: int = self.server.sockets[0].getsockname()[1]
 
-    def begin(self, order: AttemptSpec) -> None:
-        self.order = order
-        self.plane.begin(order, AttemptMemory(self.own, self.result), self.on_bucket)
+    def begin(self, spec: AttemptSpec) -> None:
+        self.spec = spec
+        self.plane.begin(spec, AttemptMemory(self.own, self.result), self.on_bucket)
 
     def compute(self, *, buckets: int | None = None) -> None:
         """Mark the first ``buckets`` buckets as ready, or else all of them and the metrics."""
-        order = self.order
-        for bucket in order.layout.send_order[:buckets]:
-            self.plane.own_bucket_ready(order.index, order.ballot, bucket)
+        spec = self.spec
+        for bucket in spec.layout.send_order[:buckets]:
+            self.plane.own_bucket_ready(spec.index, spec.ballot, bucket)
         if buckets is not None:
             return
         self.plane.own_finished(
-            order.index,
-            order.ballot,
+            spec.index,
+            spec.ballot,
             (Contribution(member(self.number), self.number, 1),),
-            Tally(self.number + 1, 0.1 * self.number, self.number),
+            MetricSums(self.number + 1, 0.1 * self.number, self.number),
             RoundReport(node_id(self.number), 1, 2, 3, 4, 5, 6),
             (LinkCell(node_id(self.number), node_id(99), Incarnation(1), 1, 2, 3),),
         )
@@ -167,8 +167,8 @@ class Host:
     def _accept(self, transport: asyncio.Transport, greeting: bytes) -> None:
         transport.write(b"+")
         self.accepted.append(transport)
-        who = MemberId(NodeId(greeting[:ID_BYTES].decode()), Incarnation(1))
-        self.plane.adopt(who, int(greeting[ID_BYTES:]), transport)
+        peer = MemberId(NodeId(greeting[:ID_BYTES].decode()), Incarnation(1))
+        self.plane.adopt(peer, int(greeting[ID_BYTES:]), transport)
 
 
 class Cluster:
@@ -191,7 +191,7 @@ class Cluster:
         for host in self.hosts:
             await host.close()
 
-    def orders(
+    def specs(
         self, parents: dict[int, int], *, index: int = 1, ballot: int = 0, **changes: Any
     ) -> dict[int, AttemptSpec]:
         """Return each node's spec for one tree, given as a map from node to parent."""
@@ -230,56 +230,56 @@ class Cluster:
                 me=member(number),
                 stripes=tuple(
                     StripeSpec(
-                        number=place,
+                        number=index,
                         part=part,
                         up_parent=parent_in(up, number),
                         up_children=children_in(up, number),
                         down_parent=parent_in(down, number),
                         down_children=children_in(down, number),
                     )
-                    for place, ((_, up, down), part) in enumerate(zip(stripes, parts, strict=True))
-                    if part.runs or place == 0
+                    for index, ((_, up, down), part) in enumerate(zip(stripes, parts, strict=True))
+                    if part.runs or index == 0
                 ),
                 **common,
             )
             for number in numbers
         }
 
-    def begin(self, orders: dict[int, AttemptSpec]) -> None:
-        for number, order in orders.items():
-            self.hosts[number].begin(order)
+    def begin(self, specs: dict[int, AttemptSpec]) -> None:
+        for number, spec in specs.items():
+            self.hosts[number].begin(spec)
 
     def compute(self, numbers: Iterable[int]) -> None:
         for number in numbers:
             self.hosts[number].compute()
 
-    def expected(self, orders: dict[int, AttemptSpec]) -> Vector:
+    def expected(self, specs: dict[int, AttemptSpec]) -> Vector:
         """Return the expected mean, summed by numpy in the order of each stripe's tree."""
-        layout = next(iter(orders.values())).layout
+        layout = next(iter(specs.values())).layout
         result = np.zeros(layout.elements, np.float32)
-        for place, stripe in enumerate(next(iter(orders.values())).stripes):
-            total = self._subtree(orders, place, self._root(orders, place))
+        for index, stripe in enumerate(next(iter(specs.values())).stripes):
+            total = self._subtree(specs, index, self._root(specs, index))
             for run in stripe.part.runs:
                 result[run.start : run.stop] = total[run.start : run.stop]
-        return result / np.float32(next(iter(orders.values())).divisor)
+        return result / np.float32(next(iter(specs.values())).divisor)
 
-    def _subtree(self, orders: dict[int, AttemptSpec], place: int, number: int) -> Vector:
-        order = orders[number]
-        total = self.hosts[number].own[: order.layout.elements].copy()
-        for child in order.stripes[place].up_children:
-            total += self._subtree(orders, place, int(child, 16))
+    def _subtree(self, specs: dict[int, AttemptSpec], index: int, number: int) -> Vector:
+        spec = specs[number]
+        total = self.hosts[number].own[: spec.layout.elements].copy()
+        for child in spec.stripes[index].up_children:
+            total += self._subtree(specs, index, int(child, 16))
         return total
 
-    def _root(self, orders: dict[int, AttemptSpec], place: int) -> int:
-        return next(n for n, order in orders.items() if order.stripes[place].is_root)
+    def _root(self, specs: dict[int, AttemptSpec], index: int) -> int:
+        return next(n for n, spec in specs.items() if spec.stripes[index].is_root)
 
-    async def check_result(self, orders: dict[int, AttemptSpec]) -> None:
+    async def check_result(self, specs: dict[int, AttemptSpec]) -> None:
         """Wait until every node has finished, and compare bytes and digests."""
-        expected = self.expected(orders).tobytes()
+        expected = self.expected(specs).tobytes()
         digest = content_digest(memoryview(expected))
-        for number, order in orders.items():
+        for number, spec in specs.items():
             event = await self.hosts[number].finished()
-            assert (event.index, event.ballot) == (order.index, order.ballot)
+            assert (event.index, event.ballot) == (spec.index, spec.ballot)
             assert event.digest == digest
             assert self.hosts[number].result.tobytes()[: len(expected)] == expected
             assert self.hosts[number].plane.phase() == "idle"
@@ -335,7 +335,7 @@ OPEN = encode(StreamOpen(*KEY, b"v" * 16, b"p" * 16))
 
 
 def chunk(
-    place: int,
+    index: int,
     *,
     nbytes: int = CHUNK_BYTES,
     key: tuple[LineageId, EntryIndex, Ballot, int] = KEY,
@@ -343,27 +343,27 @@ def chunk(
     kind: type[PartChunk | ResultChunk] = PartChunk,
 ) -> bytes:
     """Return the complete frame of a chunk."""
-    bucket, number = CHUNKS[place]
+    bucket, number = CHUNKS[index]
     body = np.full(nbytes // 4 + 1, value, np.float32).tobytes()[:nbytes]
     return encode(kind(*key, bucket, number), body) + body
 
 
 def result_chunk(
-    place: int,
+    index: int,
     *,
     key: tuple[LineageId, EntryIndex, Ballot, int] = KEY,
     value: float = 1.0,
 ) -> bytes:
     """Return the complete frame of a result chunk."""
-    return chunk(place, key=key, value=value, kind=ResultChunk)
+    return chunk(index, key=key, value=value, kind=ResultChunk)
 
 
 def part_summary(member: MemberId = PEER, start: int = 1, units: int = 1) -> bytes:
-    outcome = Tally(1, 0.5, 1)
+    outcome = MetricSums(1, 0.5, 1)
     return encode(PartSummary(*KEY, (Contribution(member, start, units),), outcome, (), ()))
 
 
-def raw_order(*, is_root: bool, layout: BucketLayout = RAW_LAYOUT, **changes: Any) -> AttemptSpec:
+def raw_spec(*, is_root: bool, layout: BucketLayout = RAW_LAYOUT, **changes: Any) -> AttemptSpec:
     """Return the attempt spec of a node with one neighbor and one stripe."""
     parent, children = (None, (PEER.node,)) if is_root else (PEER.node, ())
     whole = StripeSpec(
@@ -393,7 +393,7 @@ def raw_order(*, is_root: bool, layout: BucketLayout = RAW_LAYOUT, **changes: An
     return replace(base, **changes)
 
 
-class Raw:
+class RawPeer:
     """A scripted peer that exchanges raw bytes with a real data plane."""
 
     def __init__(self) -> None:
@@ -428,18 +428,18 @@ class Raw:
         await server.wait_closed()
         self.plane.adopt(PEER, self.stripe, self.adopted)
 
-    def begin(self, order: AttemptSpec) -> None:
-        if order.layout.elements > self.result.size:
-            self.result = np.zeros(order.layout.elements, np.float32)
+    def begin(self, spec: AttemptSpec) -> None:
+        if spec.layout.elements > self.result.size:
+            self.result = np.zeros(spec.layout.elements, np.float32)
         own = np.full(self.result.size, 3.0, np.float32)
-        self.plane.begin(order, AttemptMemory(own, self.result))
-        for bucket in range(len(order.layout.buckets)):
-            self.plane.own_bucket_ready(order.index, order.ballot, bucket)
+        self.plane.begin(spec, AttemptMemory(own, self.result))
+        for bucket in range(len(spec.layout.buckets)):
+            self.plane.own_bucket_ready(spec.index, spec.ballot, bucket)
         self.plane.own_finished(
-            order.index,
-            order.ballot,
+            spec.index,
+            spec.ballot,
             (Contribution(ME, 0, 1),),
-            Tally(1, 0.5, 1),
+            MetricSums(1, 0.5, 1),
             RoundReport(ME.node, 1, 2, 3, 4, 5, 6),
             (),
         )
@@ -452,9 +452,9 @@ class Raw:
 
     async def end_of_file(self) -> None:
         """Wait until the data plane has dropped the connection."""
-        await self.rest()
+        await self.read_until_closed()
 
-    async def rest(self) -> bytes:
+    async def read_until_closed(self) -> bytes:
         """Return all bytes received until the data plane drops the connection."""
         received = bytearray()
         with contextlib.suppress(ConnectionError):
@@ -481,9 +481,9 @@ class Raw:
         raise ConnectionRefusedError("the data plane has just adopted a connection")
 
 
-def run_raw(test: Callable[[Raw], Awaitable[None]]) -> None:
+def run_raw(test: Callable[[RawPeer], Awaitable[None]]) -> None:
     async def scenario() -> None:
-        raw = Raw()
+        raw = RawPeer()
         try:
             await test(raw)
         finally:
@@ -492,5 +492,5 @@ def run_raw(test: Callable[[Raw], Awaitable[None]]) -> None:
     uvloop.run(asyncio.wait_for(scenario(), WAIT_S))
 
 
-GOOD_WAY_UP = OPEN + b"".join(chunk(place) for place in range(6)) + part_summary()
+VALID_REDUCE_STREAM = OPEN + b"".join(chunk(index) for index in range(6)) + part_summary()
 OLDER = (LINEAGE, EntryIndex(4), FIRST, 0)

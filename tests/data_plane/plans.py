@@ -23,7 +23,7 @@ def sharded_star(count: int) -> list[Trees]:
     return [(1, tree, tree) for tree in stars]
 
 
-def two_ways(count: int) -> list[Trees]:
+def star_then_chain(count: int) -> list[Trees]:
     """Return one stripe that reduces along a star and broadcasts along a chain."""
     return [(1, star(count), chain(count))]
 
@@ -34,7 +34,7 @@ def unequal(count: int) -> list[Trees]:
     return [(5, chain(count), star(count)), (1, tree, tree), (9, star(count), tree)]
 
 
-PLANS = [ring, sharded_star, two_ways, unequal]
+PLANS = [ring, sharded_star, star_then_chain, unequal]
 
 
 def edges(stripes: list[Trees]) -> int:
@@ -48,8 +48,8 @@ def edges(stripes: list[Trees]) -> int:
 def random_stripes(rng: np.random.Generator, count: int) -> list[Trees]:
     """Return up to four stripes with random trees and random roots."""
 
-    def tree(places: list[int]) -> dict[int, int]:
-        return {places[at]: places[int(rng.integers(at))] for at in range(1, len(places))}
+    def tree(nodes: list[int]) -> dict[int, int]:
+        return {nodes[at]: nodes[int(rng.integers(at))] for at in range(1, len(nodes))}
 
     def shuffled(root: int) -> list[int]:
         return [root, *(int(n) for n in rng.permutation(count) if n != root)]

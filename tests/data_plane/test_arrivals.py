@@ -16,25 +16,27 @@ def test_each_bucket_is_reported_once_on_every_node_with_its_final_bytes(
 ) -> None:
     async def scenario() -> None:
         async with Cluster(count) as cluster:
-            told: list[list[tuple[int, bytes]]] = [[] for _ in cluster.hosts]
+            reported: list[list[tuple[int, bytes]]] = [[] for _ in cluster.hosts]
 
-            def keep(host: Host, bucket: int) -> None:
+            def record(host: Host, bucket: int) -> None:
                 where = LAYOUT.slice_of(bucket)
-                told[host.number].append((bucket, host.result[where].tobytes()))
+                reported[host.number].append((bucket, host.result[where].tobytes()))
 
             for host in cluster.hosts:
-                host.on_bucket = partial(keep, host)
-            orders = cluster.striped(plan(count))
-            cluster.begin(orders)
-            cluster.compute(orders)
-            await cluster.check_result(orders)
+                host.on_bucket = partial(record, host)
+            specs = cluster.striped(plan(count))
+            cluster.begin(specs)
+            cluster.compute(specs)
+            await cluster.check_result(specs)
             for host in cluster.hosts:
                 final = [
                     (bucket, host.result[LAYOUT.slice_of(bucket)].tobytes())
                     for bucket in range(len(LAYOUT.buckets))
                 ]
-                assert sorted(told[host.number]) == final
+                assert sorted(reported[host.number]) == final
                 if len(plan(count)) == 1:
-                    assert [bucket for bucket, _ in told[host.number]] == list(LAYOUT.send_order)
+                    assert [bucket for bucket, _ in reported[host.number]] == list(
+                        LAYOUT.send_order
+                    )
 
     run(scenario())

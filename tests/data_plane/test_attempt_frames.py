@@ -10,7 +10,7 @@ from greedw_p2p.limits import BULK_HEADER_BYTES_MAX, MEMBERS_MAX
 from greedw_p2p.links.cell import COST_CODE_MAX, LATENCY_CODE_MAX, LinkCell, Source
 from greedw_p2p.log.entry import CONTRIBUTIONS_MAX
 from greedw_p2p.reduction.layout import BucketLayout, ChunkSpan, StripePart
-from greedw_p2p.reduction.parts import Contribution, Part, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums, SumMetadata
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import PartChunk, ResultChunk
@@ -30,7 +30,7 @@ STRIPE = StripeSpec(
     down_parent=None,
     down_children=(),
 )
-ORDER = AttemptSpec(
+SPEC = AttemptSpec(
     lineage=LineageId("ab" * 16),
     index=EntryIndex(1),
     ballot=Ballot(0, member(0).node),
@@ -63,25 +63,31 @@ def test_precomputed_chunk_header_matches_the_codec_for_integers_of_any_size(
     heads = ChunkHeads([ChunkSpan(0, bucket, number, 0, elements)])
     body = bytes(4 * elements)
     for index in indices:
-        order = replace(ORDER, index=EntryIndex(index), ballot=Ballot(ballot, member(0).node))
-        frames = StripeFrames(order, replace(STRIPE, number=stripe), heads)
-        named = (order.lineage, order.index, order.ballot, stripe, bucket, number)
-        assert frames.sums == [encode(PartChunk(*named), body)]
-        assert frames.results == [encode(ResultChunk(*named), body)]
+        spec = replace(SPEC, index=EntryIndex(index), ballot=Ballot(ballot, member(0).node))
+        frames = StripeFrames(spec, replace(STRIPE, number=stripe), heads)
+        named = (spec.lineage, spec.index, spec.ballot, stripe, bucket, number)
+        assert frames.sum_heads == [encode(PartChunk(*named), body)]
+        assert frames.result_heads == [encode(ResultChunk(*named), body)]
 
 
 def test_largest_possible_summary_fits_in_a_header() -> None:
-    everybody = tuple(member(number) for number in range(MEMBERS_MAX))
-    frames = StripeFrames(replace(ORDER, participants=everybody), STRIPE, ChunkHeads(()))
-    most = 2**62 - 1
+    members = tuple(member(number) for number in range(MEMBERS_MAX))
+    frames = StripeFrames(replace(SPEC, participants=members), STRIPE, ChunkHeads(()))
+    largest = 2**62 - 1
     frames.add_reports(
-        [RoundReport(m.node, most, most, most, most, most, most, most, most) for m in everybody], []
+        [
+            RoundReport(
+                m.node, largest, largest, largest, largest, largest, largest, largest, largest
+            )
+            for m in members
+        ],
+        [],
     )
     cells = [
         LinkCell(
             m.node,
-            everybody[0].node,
-            Incarnation(most),
+            members[0].node,
+            Incarnation(largest),
             version,
             LATENCY_CODE_MAX,
             COST_CODE_MAX,
@@ -89,27 +95,27 @@ def test_largest_possible_summary_fits_in_a_header() -> None:
             Source.AT_LEAST,
             Source.AT_LEAST,
         )
-        for m in everybody
-        for version in range(most - 11, most + 1)
+        for m in members
+        for version in range(largest - 11, largest + 1)
     ]
     frames.add_reports([], cells)
     runs = tuple(
-        Contribution(m, most, most)
-        for m in everybody
+        Contribution(m, largest, largest)
+        for m in members
         for _ in range(CONTRIBUTIONS_MAX // MEMBERS_MAX)
     )
-    part = Part(runs, Tally(most, 0.1, most))
+    part = SumMetadata(runs, MetricSums(largest, 0.1, largest))
     summary = frames.part_summary(part)
     assert len(summary.links) == LINK_CELLS_MAX
     assert len(encode(summary)) <= BULK_HEADER_BYTES_MAX
 
 
 def test_reports_from_non_participants_are_dropped() -> None:
-    frames = StripeFrames(ORDER, STRIPE, ChunkHeads(()))
-    stranger = member(7).node
+    frames = StripeFrames(SPEC, STRIPE, ChunkHeads(()))
+    non_participant = member(7).node
     frames.add_reports(
-        [RoundReport(stranger, 1, 2, 3, 4, 5, 6)],
-        [LinkCell(stranger, member(0).node, Incarnation(1), 1, 2, 3)],
+        [RoundReport(non_participant, 1, 2, 3, 4, 5, 6)],
+        [LinkCell(non_participant, member(0).node, Incarnation(1), 1, 2, 3)],
     )
-    summary = frames.part_summary(Part((), Tally(0, 0.0, 0)))
+    summary = frames.part_summary(SumMetadata((), MetricSums(0, 0.0, 0)))
     assert (summary.reports, summary.links) == ((), ())

@@ -8,7 +8,7 @@ import pytest
 from greedw_daemon.data_plane.plane import AttemptMemory
 from greedw_p2p.ids import Ballot, EntryIndex, Incarnation, MemberId
 from greedw_p2p.node.events import AttemptFinished
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.framing import pack_prefix
 from greedw_p2p.wire.messages import PartSummary, ResultSummary, StreamOpen
@@ -16,18 +16,18 @@ from greedw_p2p.wire.messages import PartSummary, ResultSummary, StreamOpen
 from .conftest import (
     CHUNK_BYTES,
     FIRST,
-    GOOD_WAY_UP,
     KEY,
     LINEAGE,
     ME,
     OPEN,
     PEER,
     RAW_LAYOUT,
+    VALID_REDUCE_STREAM,
     WRONG,
-    Raw,
+    RawPeer,
     chunk,
     part_summary,
-    raw_order,
+    raw_spec,
     result_chunk,
     run_raw,
     until,
@@ -44,9 +44,9 @@ WRONG_LENGTHS = {
 def test_body_of_wrong_length_is_rejected_and_the_link_is_dropped(
     sent: bytes,
 ) -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        raw.begin(raw_order(is_root=True))
+        raw.begin(raw_spec(is_root=True))
         raw.writer.write(sent)
         event = await raw.broken()
         assert event.peer == PEER.node
@@ -84,11 +84,11 @@ FAULTS: dict[str, tuple[bytes, str]] = {
     ),
     "the wrong summary": (
         b"".join(chunk(place) for place in range(6))
-        + encode(ResultSummary(*KEY, WRONG, Tally(1, 0.5, 1))),
+        + encode(ResultSummary(*KEY, WRONG, MetricSums(1, 0.5, 1))),
         "wrong end of the edge",
     ),
     "a summary with a body": (
-        encode(PartSummary(*KEY, (), Tally(1, 0.5, 1), (), ()), b"1234") + b"1234",
+        encode(PartSummary(*KEY, (), MetricSums(1, 0.5, 1), (), ()), b"1234") + b"1234",
         "MalformedFrameError: PartSummary with a body of 4 bytes",
     ),
 }
@@ -96,9 +96,9 @@ FAULTS: dict[str, tuple[bytes, str]] = {
 
 @pytest.mark.parametrize(("sent", "reason"), FAULTS.values(), ids=FAULTS)
 def test_protocol_violation_is_reported_and_the_link_is_dropped(sent: bytes, reason: str) -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        raw.begin(raw_order(is_root=True))
+        raw.begin(raw_spec(is_root=True))
         raw.writer.write(OPEN + sent)
         event = await raw.broken()
         assert event.peer == PEER.node
@@ -110,21 +110,21 @@ def test_protocol_violation_is_reported_and_the_link_is_dropped(sent: bytes, rea
 
 
 def test_garbage_between_attempts_only_drops_the_link() -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
         raw.writer.write(b"x" * 100)
         await raw.end_of_file()
         assert raw.events.empty()
         await raw.connect()
-        raw.begin(raw_order(is_root=True))
-        raw.writer.write(GOOD_WAY_UP)
+        raw.begin(raw_spec(is_root=True))
+        raw.writer.write(VALID_REDUCE_STREAM)
         assert isinstance(await raw.events.get(), AttemptFinished)
 
     run_raw(test)
 
 
 def test_peer_has_one_connection_for_a_stripe_however_many_it_opens() -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         adopted: list[asyncio.Transport] = []
         for _ in range(20):
             await raw.connect()
@@ -136,13 +136,13 @@ def test_peer_has_one_connection_for_a_stripe_however_many_it_opens() -> None:
 
 
 def test_chunk_before_stream_open_drops_the_link_and_the_child_can_reconnect() -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        raw.begin(raw_order(is_root=True))
+        raw.begin(raw_spec(is_root=True))
         raw.writer.write(chunk(0))
         await raw.end_of_file()
         await raw.connect()
-        raw.writer.write(GOOD_WAY_UP)
+        raw.writer.write(VALID_REDUCE_STREAM)
         assert isinstance(await raw.events.get(), AttemptFinished)
 
     run_raw(test)
@@ -160,14 +160,14 @@ def test_chunk_before_stream_open_drops_the_link_and_the_child_can_reconnect() -
 def test_root_rejects_invalid_contributions_and_keeps_the_link(
     summary: bytes, peer: MemberId, reason: str
 ) -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        raw.begin(raw_order(is_root=True))
-        raw.writer.write(GOOD_WAY_UP[: -len(part_summary())] + summary)
+        raw.begin(raw_spec(is_root=True))
+        raw.writer.write(VALID_REDUCE_STREAM[: -len(part_summary())] + summary)
         event = await raw.broken()
         assert event.peer == peer.node
         assert reason in event.reason
-        raw.begin(raw_order(is_root=True, ballot=Ballot(1, ME.node)))
+        raw.begin(raw_spec(is_root=True, ballot=Ballot(1, ME.node)))
         key = (LINEAGE, EntryIndex(5), Ballot(1, ME.node), 0)
         raw.writer.write(encode(StreamOpen(*key, b"v" * 16, b"p" * 16)) + chunk(0, key=key))
         await until(lambda: "chunk 1 of evil" in raw.plane.phase())
@@ -176,13 +176,15 @@ def test_root_rejects_invalid_contributions_and_keeps_the_link(
 
 
 def test_duplicate_summary_is_rejected() -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
         own = np.ones(RAW_LAYOUT.elements, np.float32)
-        raw.plane.begin(raw_order(is_root=True), AttemptMemory(own, raw.result))
+        raw.plane.begin(raw_spec(is_root=True), AttemptMemory(own, raw.result))
         for bucket in range(2):
             raw.plane.own_bucket_ready(EntryIndex(5), FIRST, bucket)
-        raw.writer.write(GOOD_WAY_UP + part_summary())  # this node has not reported its metrics
+        raw.writer.write(
+            VALID_REDUCE_STREAM + part_summary()
+        )  # this node has not reported its metrics
         event = await raw.broken()
         assert event.reason == "MalformedMessageError: a summary came twice"
 

@@ -15,7 +15,7 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.reduction.layout import BucketLayout
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums
 
 from .conftest import (
     LAYOUT,
@@ -41,10 +41,10 @@ def test_result_is_the_numpy_sum_of_the_tree_on_every_node(
         async with Cluster(count) as cluster:
             before = [host.own.copy() for host in cluster.hosts]
             for index in (1, 2, 3):
-                orders = cluster.orders(tree(count), index=index)
-                cluster.begin(orders)
-                cluster.compute(orders)
-                await cluster.check_result(orders)
+                specs = cluster.specs(tree(count), index=index)
+                cluster.begin(specs)
+                cluster.compute(specs)
+                await cluster.check_result(specs)
             assert sum(host.dials for host in cluster.hosts) == count - 1
             for host, own in zip(cluster.hosts, before, strict=True):
                 assert host.own.tobytes() == own.tobytes(), "a retry needs the local sums"
@@ -55,12 +55,12 @@ def test_result_is_the_numpy_sum_of_the_tree_on_every_node(
 def test_root_collects_contributions_metrics_reports_and_links() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
-            orders = cluster.orders(chain(4))
-            cluster.begin(orders)
+            specs = cluster.specs(chain(4))
+            cluster.begin(specs)
             cluster.compute([3, 1, 2, 0])
             event = await cluster.hosts[0].finished()
             loss = 0.0 + (0.1 + (0.2 + 0.1 * 3))
-            assert event.outcome == Tally(10, loss, 6)
+            assert event.outcome == MetricSums(10, loss, 6)
             assert event.contributions == tuple(Contribution(member(n), n, 1) for n in range(4))
             assert [report.node for report in event.reports] == [node_id(n) for n in range(4)]
             assert [cell.writer for cell in event.links] == [node_id(n) for n in range(4)]
@@ -76,9 +76,9 @@ def test_empty_layout_carries_only_metrics() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
             untouched = cluster.hosts[2].result.copy()
-            orders = cluster.orders(random_tree(4), layout=BucketLayout(()))
-            cluster.begin(orders)
-            cluster.compute(orders)
+            specs = cluster.specs(random_tree(4), layout=BucketLayout(()))
+            cluster.begin(specs)
+            cluster.compute(specs)
             for host in cluster.hosts:
                 event = await host.finished()
                 assert event.digest == b""
@@ -92,20 +92,20 @@ def test_empty_layout_carries_only_metrics() -> None:
 def test_node_that_starts_late_receives_data_sent_earlier(late: int) -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
-            cluster.begin(first := cluster.orders(chain(4)))
+            cluster.begin(first := cluster.specs(chain(4)))
             cluster.compute(first)
             await cluster.check_result(first)
-            orders = cluster.orders(chain(4), index=2)
-            early = [number for number in orders if number != late]
+            specs = cluster.specs(chain(4), index=2)
+            early = [number for number in specs if number != late]
             for number in early:
-                cluster.hosts[number].begin(orders[number])
+                cluster.hosts[number].begin(specs[number])
             cluster.compute(early)
             # The late node runs no attempt, so the streams of entry 2 wait unread.
             assert cluster.hosts[late].plane.phase() == "idle"
             await asyncio.wait([asyncio.create_task(stalled(cluster.hosts[late - 1 or 2]))])
-            cluster.hosts[late].begin(orders[late])
+            cluster.hosts[late].begin(specs[late])
             cluster.compute([late])
-            await cluster.check_result(orders)
+            await cluster.check_result(specs)
 
     run(scenario())
 
@@ -113,16 +113,16 @@ def test_node_that_starts_late_receives_data_sent_earlier(late: int) -> None:
 def test_bucket_is_sent_before_the_next_one_is_ready() -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
-            orders = cluster.orders(star(2))
-            cluster.begin(orders)
+            specs = cluster.specs(star(2))
+            cluster.begin(specs)
             for host in cluster.hosts:
                 host.compute(buckets=1)
             size = LAYOUT.buckets[0]
-            expected = cluster.expected(orders)[:size].tobytes()
+            expected = cluster.expected(specs)[:size].tobytes()
             await until(lambda: cluster.hosts[1].result[:size].tobytes() == expected)
             assert cluster.hosts[1].plane.phase() == "compute: waiting for chunk 4 of this node"
-            cluster.compute(orders)
-            await cluster.check_result(orders)
+            cluster.compute(specs)
+            await cluster.check_result(specs)
 
     run(scenario())
 
@@ -131,10 +131,10 @@ def test_edge_can_reverse_direction_on_the_same_connection() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             for index, parents in enumerate([{1: 0, 2: 1}, {0: 1, 1: 2}, {0: 1, 2: 1}], start=1):
-                orders = cluster.orders(parents, index=index)
-                cluster.begin(orders)
-                cluster.compute(orders)
-                await cluster.check_result(orders)
+                specs = cluster.specs(parents, index=index)
+                cluster.begin(specs)
+                cluster.compute(specs)
+                await cluster.check_result(specs)
             assert [host.dials for host in cluster.hosts] == [0, 1, 1]
 
     run(scenario())
@@ -144,12 +144,12 @@ def test_higher_ballot_replaces_a_running_attempt_and_stale_frames_are_skipped()
     async def scenario() -> None:
         async with Cluster(4) as cluster:
             for index in range(1, 6):
-                old = cluster.orders(chain(4), index=index)
+                old = cluster.specs(chain(4), index=index)
                 cluster.begin(old)
                 # Node 0 is silent, so the windows of the others fill up and wait.
                 cluster.compute([1, 2, 3])
                 await stalled(cluster.hosts[3])
-                new = cluster.orders(star(4), index=index, ballot=1)
+                new = cluster.specs(star(4), index=index, ballot=1)
                 cluster.begin(new)
                 cluster.compute(new)
                 await cluster.check_result(new)
@@ -161,14 +161,14 @@ def test_higher_ballot_replaces_a_running_attempt_and_stale_frames_are_skipped()
 def test_the_next_attempt_works_on_the_same_connections_after_a_cancel() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
-            old = cluster.orders(random_tree(4))
+            old = cluster.specs(random_tree(4))
             cluster.begin(old)
             cluster.compute([1, 2, 3])
             for host in cluster.hosts:
                 await stalled(host)
                 host.plane.cancel(EntryIndex(1), Ballot(0, node_id(0)))
                 assert host.plane.phase() == "idle"
-            new = cluster.orders(random_tree(4), index=2)
+            new = cluster.specs(random_tree(4), index=2)
             cluster.begin(new)
             cluster.compute(new)
             await cluster.check_result(new)
@@ -180,11 +180,11 @@ def test_the_next_attempt_works_on_the_same_connections_after_a_cancel() -> None
 def test_cancel_of_another_attempt_changes_nothing() -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
-            orders = cluster.orders(star(2))
-            cluster.begin(orders)
+            specs = cluster.specs(star(2))
+            cluster.begin(specs)
             cluster.hosts[0].plane.cancel(EntryIndex(1), Ballot(1, node_id(0)))
-            cluster.compute(orders)
-            await cluster.check_result(orders)
+            cluster.compute(specs)
+            await cluster.check_result(specs)
 
     run(scenario())
 
@@ -203,8 +203,8 @@ def test_neighbor_that_dies_during_an_attempt_is_reported_with_the_phase(
         async with Cluster(3) as cluster:
             # The first buckets are small, so all nodes have two result chunks before the failure.
             layout = BucketLayout((16, 16, 4096))
-            orders = cluster.orders(chain(3), layout=layout, window_chunks=3)
-            cluster.begin(orders)
+            specs = cluster.specs(chain(3), layout=layout, window_chunks=3)
+            cluster.begin(specs)
             for host in cluster.hosts:
                 host.compute(buckets=2 if host.number == killed else None)
             await until(lambda: cluster.hosts[1].plane.phase() == phase)
@@ -222,10 +222,10 @@ def test_a_connection_lost_between_attempts_is_dialled_again() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             for index in (1, 2, 3):
-                orders = cluster.orders(chain(3), index=index)
-                cluster.begin(orders)
-                cluster.compute(orders)
-                await cluster.check_result(orders)
+                specs = cluster.specs(chain(3), index=index)
+                cluster.begin(specs)
+                cluster.compute(specs)
+                await cluster.check_result(specs)
                 cluster.hosts[1].accepted[-1].abort()
                 cluster.hosts[1].dialled[-1].abort()
             assert [host.dials for host in cluster.hosts] == [0, 3, 3]
@@ -236,17 +236,17 @@ def test_a_connection_lost_between_attempts_is_dialled_again() -> None:
 def test_connection_lost_before_the_parent_starts_is_replaced_and_all_data_is_resent() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            orders = cluster.orders(chain(3))
+            specs = cluster.specs(chain(3))
             for number in (2, 1):
-                cluster.hosts[number].begin(orders[number])
+                cluster.hosts[number].begin(specs[number])
                 cluster.hosts[number].compute()
             await stalled(cluster.hosts[1])
             await until(lambda: len(cluster.hosts[1].dialled) == 1)
             cluster.hosts[1].dialled[0].abort()
             await until(lambda: len(cluster.hosts[0].accepted) == 2)
-            cluster.hosts[0].begin(orders[0])
+            cluster.hosts[0].begin(specs[0])
             cluster.hosts[0].compute()
-            await cluster.check_result(orders)
+            await cluster.check_result(specs)
 
     run(scenario())
 
@@ -260,7 +260,7 @@ def test_a_parent_that_cannot_be_reached_breaks_the_attempt_within_the_deadline(
         async with Cluster(2) as cluster:
             cluster.hosts[0].server.close()
             await cluster.hosts[0].server.wait_closed()
-            cluster.hosts[1].begin(cluster.orders(star(2))[1])
+            cluster.hosts[1].begin(cluster.specs(star(2))[1])
             event = await cluster.hosts[1].broken()
             assert event.peer == node_id(0)
             assert event.phase == "connecting to lab-0"
@@ -277,17 +277,17 @@ def test_view_or_plan_mismatch_is_detected_at_both_ends_and_the_connection_survi
 ) -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
-            orders = cluster.orders(star(2))
+            specs = cluster.specs(star(2))
             odd: dict[str, Any] = {field: b"x" * 16}
-            cluster.hosts[0].begin(orders[0])
-            cluster.hosts[1].begin(replace(orders[1], **odd))
+            cluster.hosts[0].begin(specs[0])
+            cluster.hosts[1].begin(replace(specs[1], **odd))
             cluster.compute([0, 1])
             for host, peer in ((cluster.hosts[0], 1), (cluster.hosts[1], 0)):
                 event = await host.broken()
                 assert event.peer == node_id(peer)
                 assert f"lab-{peer}" in event.reason
                 assert field.removesuffix("_digest") in event.reason
-            again = cluster.orders(star(2), index=2)
+            again = cluster.specs(star(2), index=2)
             cluster.begin(again)
             cluster.compute(again)
             await cluster.check_result(again)
@@ -299,10 +299,10 @@ def test_view_or_plan_mismatch_is_detected_at_both_ends_and_the_connection_survi
 def test_stream_from_a_node_that_is_not_a_child_is_rejected_by_name() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            orders = cluster.orders({1: 0, 2: 0})
-            astray = cluster.orders({1: 0, 2: 1})
-            cluster.hosts[1].begin(orders[1])
-            cluster.hosts[2].begin(astray[2])
+            specs = cluster.specs({1: 0, 2: 0})
+            mismatched = cluster.specs({1: 0, 2: 1})
+            cluster.hosts[1].begin(specs[1])
+            cluster.hosts[2].begin(mismatched[2])
             event = await cluster.hosts[1].broken()
             assert event.peer == node_id(2)
             assert "lab-2 opened a stream, but is not a child" in event.reason
@@ -313,11 +313,11 @@ def test_stream_from_a_node_that_is_not_a_child_is_rejected_by_name() -> None:
 def test_new_lineage_waits_for_lagging_nodes_and_skips_frames_of_the_old_lineage() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            old = cluster.orders(chain(3), index=9)
+            old = cluster.specs(chain(3), index=9)
             cluster.begin(old)
             cluster.compute([2, 1])
             await stalled(cluster.hosts[2])
-            new = cluster.orders(chain(3), index=2, lineage=LineageId("cd" * 16))
+            new = cluster.specs(chain(3), index=2, lineage=LineageId("cd" * 16))
             for number in (2, 1):
                 cluster.hosts[number].begin(new[number])
                 cluster.hosts[number].compute()
@@ -332,12 +332,12 @@ def test_new_lineage_waits_for_lagging_nodes_and_skips_frames_of_the_old_lineage
 def test_metrics_of_the_last_attempt_are_kept() -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
-            orders = cluster.orders(star(2))
+            specs = cluster.specs(star(2))
             for index in (1, 2):
-                orders = cluster.orders(star(2), index=index)
-                cluster.begin(orders)
-                cluster.compute(orders)
-                await cluster.check_result(orders)
+                specs = cluster.specs(star(2), index=index)
+                cluster.begin(specs)
+                cluster.compute(specs)
+                await cluster.check_result(specs)
             for host in cluster.hosts:
                 plane = host.plane
                 assert 0 <= plane.last_wait_us() <= plane.last_transfer_us()
@@ -351,9 +351,9 @@ def test_random_trees_and_chunk_sizes_give_the_correct_result() -> None:
         rng = np.random.default_rng(5)
         async with Cluster(5) as cluster:
             for index in range(1, 25):
-                places = [int(number) for number in rng.permutation(5)]
-                parents = {places[at]: places[int(rng.integers(at))] for at in range(1, 5)}
-                orders = cluster.orders(
+                nodes = [int(number) for number in rng.permutation(5)]
+                parents = {nodes[at]: nodes[int(rng.integers(at))] for at in range(1, 5)}
+                specs = cluster.specs(
                     parents,
                     index=index,
                     chunk_bytes=random_chunk_bytes(rng),
@@ -361,11 +361,11 @@ def test_random_trees_and_chunk_sizes_give_the_correct_result() -> None:
                     send_buffer_bytes=int(rng.choice([0, 4096, 65_536])),
                 )
                 for number in map(int, rng.permutation(5)):
-                    cluster.hosts[number].begin(orders[number])
+                    cluster.hosts[number].begin(specs[number])
                     if rng.random() < 0.5:
                         await asyncio.sleep(0)
                     cluster.hosts[number].compute()
-                await cluster.check_result(orders)
+                await cluster.check_result(specs)
 
     run(scenario())
 
@@ -374,12 +374,12 @@ def test_root_of_the_largest_star_resumes_all_paused_children() -> None:
     async def test() -> None:
         async with Cluster(MEMBERS_MAX) as cluster:
             sizes = {"window_chunks": 64, "chunk_bytes": 1024, "send_buffer_bytes": 0}
-            orders = cluster.orders(star(MEMBERS_MAX), **sizes)
-            cluster.begin(orders)
+            specs = cluster.specs(star(MEMBERS_MAX), **sizes)
+            cluster.begin(specs)
             cluster.compute(range(1, MEMBERS_MAX))
             links = cluster.hosts[0].plane.flows
             await until(lambda: sum(link._is_held for link in links()) == MEMBERS_MAX - 1)
             cluster.compute([0])
-            await cluster.check_result(orders)
+            await cluster.check_result(specs)
 
     run(test())

@@ -12,10 +12,10 @@ from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.security.contexts import TlsContexts
 from greedw_daemon.system.clock import monotonic_us
 
-from .conftest import PEER, Raw, run_raw, until
+from .conftest import PEER, RawPeer, run_raw, until
 
 
-async def connect(raw: Raw, contexts: TlsContexts) -> tuple[asyncio.Transport, Any]:
+async def connect(raw: RawPeer, contexts: TlsContexts) -> tuple[asyncio.Transport, Any]:
     """Let the data plane adopt a TLS connection, and return both of its ends."""
     loop = asyncio.get_running_loop()
     accepted: asyncio.Future[Any] = loop.create_future()
@@ -49,9 +49,11 @@ def contexts(tmp_path_factory: pytest.TempPathFactory) -> TlsContexts:
 def test_tls_connection_without_a_socket_is_dropped_without_an_error_by_any_operation(
     contexts: TlsContexts, operation: str
 ):
-    async def test(raw: Raw):
-        told: list[dict[str, Any]] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
+    async def test(raw: RawPeer):
+        loop_errors: list[dict[str, Any]] = []
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, context: loop_errors.append(context)
+        )
         transport, theirs = await connect(raw, contexts)
         (link,) = raw.plane.flows()
         theirs.abort()
@@ -73,13 +75,13 @@ def test_tls_connection_without_a_socket_is_dropped_without_an_error_by_any_oper
             case _:
                 await raw.connect()
         assert link not in raw.plane._all_links
-        assert told == []
+        assert loop_errors == []
 
     run_raw(test)
 
 
 def test_connection_lost_during_its_handshake_is_not_adopted(contexts: TlsContexts):
-    async def test(raw: Raw):
+    async def test(raw: RawPeer):
         transport, theirs = await connect(raw, contexts)
         theirs.abort()
         await until(lambda: transport.get_extra_info("socket") is None)
@@ -95,13 +97,13 @@ def test_connection_lost_during_its_handshake_is_not_adopted(contexts: TlsContex
 def test_frames_are_passed_to_tls_with_backpressure_and_arrive_in_order(contexts, closes):
     size = 256 * 1024
     frames = [(b"head %d" % number, bytes([number]) * size) for number in range(100)]
-    whole, came = b"".join(map(b"".join, frames)), bytearray()
+    whole, received = b"".join(map(b"".join, frames)), bytearray()
 
     class Reading(asyncio.Protocol):
         def data_received(self, data):
-            came.extend(data)
+            received.extend(data)
 
-    async def test(raw: Raw):
+    async def test(raw: RawPeer):
         transport, theirs = await connect(raw, contexts)
         theirs.set_protocol(Reading())
         (link,) = raw.plane.flows()
@@ -112,8 +114,8 @@ def test_frames_are_passed_to_tls_with_backpressure_and_arrive_in_order(contexts
         assert link.queued_bytes > len(whole) // 2
         if closes:
             await link.close(30)
-        await until(lambda: len(came) == len(whole))
-        assert came == whole
+        await until(lambda: len(received) == len(whole))
+        assert received == whole
         assert link.queued_bytes == 0
         theirs.abort()
 

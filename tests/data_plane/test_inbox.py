@@ -15,28 +15,28 @@ from .conftest import PEER
 
 
 @dataclass(frozen=True)
-class Sent:
+class FrameSpec:
     header_bytes: int
     body_bytes: int
-    is_due: bool = False
+    is_expected: bool = False
     holds: int = 0
     is_skipped: bool = False
 
 
 class Reader:
-    """Fake owner and transport of a link. It handles each frame as its ``Sent`` specifies."""
+    """Fake owner and transport of a link. It handles each frame as its ``FrameSpec`` specifies."""
 
-    def __init__(self, frames: list[Sent]) -> None:
-        dice = np.random.default_rng(1)
+    def __init__(self, frames: list[FrameSpec]) -> None:
+        rng = np.random.default_rng(1)
         self.frames = frames
         self.heads = [
-            pack_prefix(65, sent.header_bytes, sent.body_bytes) + dice.bytes(sent.header_bytes)
+            pack_prefix(65, sent.header_bytes, sent.body_bytes) + rng.bytes(sent.header_bytes)
             for sent in frames
         ]
-        self.bodies = [dice.bytes(sent.body_bytes) for sent in frames]
+        self.bodies = [rng.bytes(sent.body_bytes) for sent in frames]
         self.stream = b"".join(map(bytes.__add__, self.heads, self.bodies))
-        self.taken: list[tuple[bool, bytes]] = []
-        self.place = memoryview(b"")
+        self.received: list[tuple[bool, bytes]] = []
+        self.destination = memoryview(b"")
         self.is_held = False
         self.lost: list[str] = []
         self.link = BulkLink(PEER.node, 0, self)
@@ -56,17 +56,17 @@ class Reader:
                 self.link.retry()
 
     def frame_announced(self, link, kind, header, body_bytes):
-        assert not self.frames[self._next].is_due
+        assert not self.frames[self._next].is_expected
         return self._answer(pack_prefix(kind, len(header), body_bytes) + header)
 
     def chunk_started(self, link, head):
         return self._answer(head)
 
     def frame_received(self, link):
-        self.taken.append((False, bytes(self.place)))
+        self.received.append((False, bytes(self.destination)))
 
     def chunk_ended(self, link):
-        self.taken.append((True, bytes(self.place)))
+        self.received.append((True, bytes(self.destination)))
 
     def link_lost(self, link, reason):
         self.lost.append(reason)
@@ -79,58 +79,67 @@ class Reader:
             return FrameVerdict.HOLD
         self._next, self._held = self._next + 1, 0
         self._expect()
-        self.place = memoryview(bytearray(sent.body_bytes))
-        return FrameVerdict.SKIP if sent.is_skipped else self.place
+        self.destination = memoryview(bytearray(sent.body_bytes))
+        return FrameVerdict.SKIP if sent.is_skipped else self.destination
 
     def _expect(self) -> None:
-        is_due = self._next < len(self.frames) and self.frames[self._next].is_due
+        is_expected = self._next < len(self.frames) and self.frames[self._next].is_expected
         other = pack_prefix(68, 30, 64) + bytes(30)
-        self.link.expect(self, (other, self.heads[self._next]) if is_due else (other,))
+        self.link.expect(self, (other, self.heads[self._next]) if is_expected else (other,))
 
 
-NEAR_THE_INBOX = st.integers(INBOX_BYTES - 2 * PREFIX_BYTES, INBOX_BYTES + 2)
-BODIES = st.integers(0, 100) | NEAR_THE_INBOX | st.just(3 * INBOX_BYTES)
-HEADERS = st.integers(0, 100) | NEAR_THE_INBOX | st.just(BULK_HEADER_BYTES_MAX)
+NEAR_INBOX_SIZE = st.integers(INBOX_BYTES - 2 * PREFIX_BYTES, INBOX_BYTES + 2)
+BODIES = st.integers(0, 100) | NEAR_INBOX_SIZE | st.just(3 * INBOX_BYTES)
+HEADERS = st.integers(0, 100) | NEAR_INBOX_SIZE | st.just(BULK_HEADER_BYTES_MAX)
 HOLDS = st.integers(0, 2)
-FRAMES = st.builds(Sent, HEADERS, BODIES, holds=HOLDS, is_skipped=st.booleans()) | st.builds(
-    Sent, st.integers(1, 100), BODIES, is_due=st.just(value=True), holds=HOLDS
+FRAMES = st.builds(FrameSpec, HEADERS, BODIES, holds=HOLDS, is_skipped=st.booleans()) | st.builds(
+    FrameSpec, st.integers(1, 100), BODIES, is_expected=st.just(value=True), holds=HOLDS
 )
 
 
-@given(st.lists(FRAMES, max_size=8), st.lists(st.integers(1, 60) | NEAR_THE_INBOX, max_size=5))
-@example([Sent(20, 30, is_due=True, holds=1), Sent(5, 0), Sent(0, 0, is_skipped=True)], [1] * 99)
+@given(st.lists(FRAMES, max_size=8), st.lists(st.integers(1, 60) | NEAR_INBOX_SIZE, max_size=5))
+@example(
+    [
+        FrameSpec(20, 30, is_expected=True, holds=1),
+        FrameSpec(5, 0),
+        FrameSpec(0, 0, is_skipped=True),
+    ],
+    [1] * 99,
+)
 def test_frames_arrive_complete_and_in_order_for_any_segmentation(
-    frames: list[Sent], sizes: list[int]
+    frames: list[FrameSpec], sizes: list[int]
 ) -> None:
     reader = Reader(frames)
     reader.deliver(reader.stream, [*sizes, 4 * INBOX_BYTES])
-    wanted = zip(frames, reader.bodies, strict=True)
-    assert reader.taken == [(sent.is_due, body) for sent, body in wanted if not sent.is_skipped]
+    expected = zip(frames, reader.bodies, strict=True)
+    assert reader.received == [
+        (sent.is_expected, body) for sent, body in expected if not sent.is_skipped
+    ]
     reader.link.connection_lost(None)
     assert reader.lost == ["the peer closed the connection"]
 
 
 @given(BODIES.filter(bool), st.floats(0, 1, exclude_max=True))
 def test_cancelled_receive_writes_no_more_bytes_to_its_buffer(body_bytes: int, part: float) -> None:
-    reader = Reader([Sent(20, body_bytes, is_due=True), Sent(20, 8)])
-    come = int(part * body_bytes)
-    at = len(reader.heads[0]) + come
+    reader = Reader([FrameSpec(20, body_bytes, is_expected=True), FrameSpec(20, 8)])
+    received_bytes = int(part * body_bytes)
+    at = len(reader.heads[0]) + received_bytes
     reader.deliver(reader.stream[:at], [at])
-    place = reader.place
+    destination = reader.destination
     reader.link.cancel_receive()
     reader.deliver(reader.stream[at:], [len(reader.stream)])
-    assert place == reader.bodies[0][:come] + bytes(body_bytes - come)
-    assert reader.taken == [(False, reader.bodies[1])]
+    assert destination == reader.bodies[0][:received_bytes] + bytes(body_bytes - received_bytes)
+    assert reader.received == [(False, reader.bodies[1])]
 
 
 def test_small_frames_that_arrive_together_need_only_one_read() -> None:
-    reader = Reader([Sent(80, 0), Sent(80, 16_384, is_due=True), Sent(200, 0)])
+    reader = Reader([FrameSpec(80, 0), FrameSpec(80, 16_384, is_expected=True), FrameSpec(200, 0)])
     reader.link.get_buffer(-1)[: len(reader.stream)] = reader.stream
     reader.link.buffer_updated(len(reader.stream))
-    assert [body for _, body in reader.taken] == reader.bodies
+    assert [body for _, body in reader.received] == reader.bodies
 
 
 def test_rest_of_a_long_body_is_read_directly_into_its_destination() -> None:
-    reader = Reader([Sent(80, 8 * INBOX_BYTES, is_due=True)])
+    reader = Reader([FrameSpec(80, 8 * INBOX_BYTES, is_expected=True)])
     reader.deliver(reader.stream[:INBOX_BYTES], [INBOX_BYTES])
-    assert reader.link.get_buffer(-1).obj is reader.place.obj
+    assert reader.link.get_buffer(-1).obj is reader.destination.obj

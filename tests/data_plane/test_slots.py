@@ -27,12 +27,12 @@ def test_receive_slot_memory_is_bounded_across_all_stripes(
 ) -> None:
     cluster = Cluster(2)
     layout = BucketLayout((25_000_000 // 16 * 16,))
-    orders = cluster.striped(plan(count), layout=layout, chunk_bytes=CHUNK_BYTES_MAX)
-    for order in list(orders.values())[:2]:
+    specs = cluster.striped(plan(count), layout=layout, chunk_bytes=CHUNK_BYTES_MAX)
+    for spec in list(specs.values())[:2]:
         slots = ReceiveSlots()
-        shapes = [found.shape for found in slots.of(order, AttemptChunks.of(order, None))]
+        shapes = [found.shape for found in slots.of(spec, AttemptChunks.of(spec, None))]
         children = sum(shape[0] for shape in shapes)
-        assert children == sum(len(stripe.up_children) for stripe in order.stripes)
+        assert children == sum(len(stripe.up_children) for stripe in spec.stripes)
         least = RECEIVE_SLOTS_MIN * children * CHUNK_BYTES_MAX
         assert slots.nbytes <= max(RECEIVE_SLOTS_BYTES_MAX, least)
         assert {shape[1] for shape in shapes} <= set(range(RECEIVE_SLOTS_MIN, RECEIVE_SLOTS + 1))
@@ -43,21 +43,21 @@ def test_receive_slot_memory_is_bounded_across_all_stripes(
 def test_chunks_are_reused_for_the_same_plan_and_slots_while_they_are_large_enough() -> None:
     cluster = Cluster(2)
 
-    def order(**changes: Any) -> AttemptSpec:
+    def spec(**changes: Any) -> AttemptSpec:
         return cluster.striped(ring(4), **changes)[0]
 
     slots = ReceiveSlots()
-    pieces = AttemptChunks.of(order(), None)
-    before = slots.of(order(), pieces)
-    assert AttemptChunks.of(order(index=2), pieces) is pieces
-    assert np.shares_memory(before[1], slots.of(order(index=2), pieces)[1])
-    smaller = order(index=3, chunk_bytes=1024)
-    others = AttemptChunks.of(smaller, pieces)
-    assert others is not pieces
+    chunks = AttemptChunks.of(spec(), None)
+    before = slots.of(spec(), chunks)
+    assert AttemptChunks.of(spec(index=2), chunks) is chunks
+    assert np.shares_memory(before[1], slots.of(spec(index=2), chunks)[1])
+    smaller = spec(index=3, chunk_bytes=1024)
+    others = AttemptChunks.of(smaller, chunks)
+    assert others is not chunks
     held = slots.nbytes
     slots.of(smaller, others)
     assert slots.nbytes == held
-    larger = order(index=4, chunk_bytes=8192)
+    larger = spec(index=4, chunk_bytes=8192)
     slots.of(larger, AttemptChunks.of(larger, others))
     assert slots.nbytes == 2 * held
 
@@ -65,7 +65,7 @@ def test_chunks_are_reused_for_the_same_plan_and_slots_while_they_are_large_enou
 @pytest.mark.parametrize(("chunk_bytes", "count"), [(MIB // 16, 8), (MIB // 4, 4), (MIB // 2, 2)])
 def test_a_child_has_fewer_slots_for_larger_chunks(chunk_bytes: int, count: int) -> None:
     layout = BucketLayout((4 * MIB,))
-    order = Cluster(2).striped(ring(4), layout=layout, chunk_bytes=chunk_bytes)[0]
-    assert {
-        found.shape[1] for found in ReceiveSlots().of(order, AttemptChunks.of(order, None))
-    } == {count}
+    spec = Cluster(2).striped(ring(4), layout=layout, chunk_bytes=chunk_bytes)[0]
+    assert {found.shape[1] for found in ReceiveSlots().of(spec, AttemptChunks.of(spec, None))} == {
+        count
+    }

@@ -16,14 +16,13 @@ from greedw_p2p.limits import CHUNK_BYTES_MAX, MIB, RECEIVE_SLOTS
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.reduction.content import content_digest
 from greedw_p2p.reduction.layout import BucketLayout
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import PartChunk, PartSummary, ResultChunk, ResultSummary, StreamOpen
 
 from .conftest import (
     CHUNKS,
     FIRST,
-    GOOD_WAY_UP,
     KEY,
     LINEAGE,
     ME,
@@ -31,10 +30,11 @@ from .conftest import (
     OPEN,
     PEER,
     RAW_LAYOUT,
+    VALID_REDUCE_STREAM,
     WRONG,
-    Raw,
+    RawPeer,
     chunk,
-    raw_order,
+    raw_spec,
     result_chunk,
     run_raw,
     until,
@@ -43,11 +43,11 @@ from .conftest import (
 
 @pytest.mark.parametrize("step", [1, 7, 500, 100_000])
 def test_frames_are_parsed_for_any_segmentation_of_the_stream(step: int) -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        raw.begin(raw_order(is_root=True))
-        for at in range(0, len(GOOD_WAY_UP), step):
-            raw.writer.write(GOOD_WAY_UP[at : at + step])
+        raw.begin(raw_spec(is_root=True))
+        for at in range(0, len(VALID_REDUCE_STREAM), step):
+            raw.writer.write(VALID_REDUCE_STREAM[at : at + step])
             await asyncio.sleep(0)
         event = await raw.events.get()
         assert isinstance(event, AttemptFinished)
@@ -58,7 +58,7 @@ def test_frames_are_parsed_for_any_segmentation_of_the_stream(step: int) -> None
             assert (message.bucket, message.chunk) == CHUNKS[place]
             assert body == np.full(256, 2.0, np.float32).tobytes()
         message, _ = await raw.read_frame()
-        assert message == ResultSummary(*KEY, event.digest, Tally(2, 1.0, 2))
+        assert message == ResultSummary(*KEY, event.digest, MetricSums(2, 1.0, 2))
 
     run_raw(test)
 
@@ -70,17 +70,17 @@ def test_frames_are_parsed_for_any_segmentation_of_the_stream(step: int) -> None
         chunk(3, key=OLDER, nbytes=0),
         chunk(3, key=OLDER, nbytes=CHUNK_BYTES_MAX),
         encode(StreamOpen(*OLDER, b"other view", b"other plan")),
-        encode(ResultSummary(*OLDER, WRONG, Tally(1, 0.5, 1))),
+        encode(ResultSummary(*OLDER, WRONG, MetricSums(1, 0.5, 1))),
     ],
 )
 def test_stale_frames_of_an_older_attempt_are_skipped_regardless_of_content(
     leftover: bytes,
 ) -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        raw.begin(raw_order(is_root=True))
-        raw.writer.write(leftover + GOOD_WAY_UP[: len(OPEN)] + leftover + leftover)
-        raw.writer.write(GOOD_WAY_UP[len(OPEN) :])
+        raw.begin(raw_spec(is_root=True))
+        raw.writer.write(leftover + VALID_REDUCE_STREAM[: len(OPEN)] + leftover + leftover)
+        raw.writer.write(VALID_REDUCE_STREAM[len(OPEN) :])
         assert isinstance(await raw.events.get(), AttemptFinished)
         assert (raw.result == 2.0).all()
 
@@ -97,13 +97,13 @@ def test_stale_frames_shorter_than_the_expected_header_are_skipped_without_data_
     assert len(leftover) < len(encode(PartChunk(*key, 0, 0)))
     frames = [encode(StreamOpen(*key, b"v" * 16, b"p" * 16))]
     frames += [chunk(place, key=key) for place in range(6)]
-    outcome = Tally(1, 0.5, 1)
+    outcome = MetricSums(1, 0.5, 1)
     frames += [encode(PartSummary(*key, (Contribution(PEER, 1, 1),), outcome, (), ()))]
     stream = b"".join(frame + number % 4 * leftover for number, frame in enumerate(frames))
 
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        raw.begin(raw_order(is_root=True, index=late, ballot=key[2]))
+        raw.begin(raw_spec(is_root=True, index=late, ballot=key[2]))
         for at in range(0, len(stream), step):
             raw.writer.write(stream[at : at + step])
             await asyncio.sleep(0)
@@ -114,17 +114,17 @@ def test_stale_frames_shorter_than_the_expected_header_are_skipped_without_data_
 
 
 def test_closed_data_plane_accepts_neither_attempts_nor_connections() -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.plane.close()
         await raw.connect()
         await raw.end_of_file()
-        raw.begin(raw_order(is_root=False))
+        raw.begin(raw_spec(is_root=False))
         assert raw.plane.phase() == "idle"
 
     run_raw(test)
 
 
-async def answer_as_parent(raw: Raw, *, digest: ContentDigest) -> None:
+async def answer_as_parent(raw: RawPeer, *, digest: ContentDigest) -> None:
     """Read everything that a leaf sends, and answer with a result of zeros."""
     assert isinstance((await raw.read_frame())[0], StreamOpen)
     raw.writer.write(OPEN)
@@ -135,13 +135,13 @@ async def answer_as_parent(raw: Raw, *, digest: ContentDigest) -> None:
         raw.writer.write(result_chunk(place, value=0.0))
     message, _ = await raw.read_frame()
     assert message.contributions == (Contribution(ME, 0, 1),)
-    raw.writer.write(encode(ResultSummary(*KEY, digest, Tally(2, 1.0, 2))))
+    raw.writer.write(encode(ResultSummary(*KEY, digest, MetricSums(2, 1.0, 2))))
 
 
 def test_a_leaf_adopts_the_connection_that_its_parent_opened() -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        raw.begin(raw_order(is_root=False))
+        raw.begin(raw_spec(is_root=False))
         digest = content_digest(memoryview(bytes(RAW_LAYOUT.nbytes)))
         await answer_as_parent(raw, digest=digest)
         event = await raw.events.get()
@@ -149,7 +149,7 @@ def test_a_leaf_adopts_the_connection_that_its_parent_opened() -> None:
             EntryIndex(5),
             FIRST,
             content_digest(memoryview(bytes(RAW_LAYOUT.nbytes))),
-            Tally(2, 1.0, 2),
+            MetricSums(2, 1.0, 2),
         )
         assert (raw.result == 0.0).all()
 
@@ -157,9 +157,9 @@ def test_a_leaf_adopts_the_connection_that_its_parent_opened() -> None:
 
 
 def test_result_digest_mismatch_breaks_the_attempt_and_names_the_link() -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        raw.begin(raw_order(is_root=False))
+        raw.begin(raw_spec(is_root=False))
         await answer_as_parent(raw, digest=WRONG)
         event = await raw.broken()
         assert event.peer == PEER.node
@@ -170,13 +170,13 @@ def test_result_digest_mismatch_breaks_the_attempt_and_names_the_link() -> None:
 
 
 def test_result_that_arrives_before_the_local_sum_is_rejected() -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        raw.begin(raw_order(is_root=False, window_chunks=2))
+        raw.begin(raw_spec(is_root=False, window_chunks=2))
         raw.writer.write(OPEN + b"".join(result_chunk(place) for place in range(5)))
         raw.plane.cancel(EntryIndex(5), FIRST)
         raw.plane.begin(
-            raw_order(is_root=False, ballot=Ballot(1, ME.node)),
+            raw_spec(is_root=False, ballot=Ballot(1, ME.node)),
             AttemptMemory(np.zeros(RAW_LAYOUT.elements, np.float32), raw.result),
         )
         key = (LINEAGE, EntryIndex(5), Ballot(1, ME.node), 0)
@@ -188,13 +188,13 @@ def test_result_that_arrives_before_the_local_sum_is_rejected() -> None:
 
 
 def test_partly_received_body_of_a_replaced_attempt_never_reaches_the_result() -> None:
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        raw.begin(raw_order(is_root=False))
+        raw.begin(raw_spec(is_root=False))
         frame = result_chunk(0, value=7.0)
         raw.writer.write(OPEN + frame[:-500])
         await until(lambda: raw.result[0] != 0.0)
-        raw.begin(raw_order(is_root=False, ballot=Ballot(1, ME.node)))
+        raw.begin(raw_spec(is_root=False, ballot=Ballot(1, ME.node)))
         raw.result[:] = 0.0
         key = (LINEAGE, EntryIndex(5), Ballot(1, ME.node), 0)
         raw.writer.write(frame[-500:] + encode(StreamOpen(*key, b"v" * 16, b"p" * 16)))
@@ -210,9 +210,9 @@ def test_a_child_with_full_slots_is_not_read_and_memory_stays_bounded() -> None:
     span_bytes = 65_536
     chunks = big.nbytes // span_bytes
 
-    async def test(raw: Raw) -> None:
+    async def test(raw: RawPeer) -> None:
         await raw.connect()
-        large = raw_order(is_root=True, layout=big, chunk_bytes=span_bytes)
+        large = raw_spec(is_root=True, layout=big, chunk_bytes=span_bytes)
         regions = AttemptMemory(
             np.ones(big.elements, np.float32), np.zeros(big.elements, np.float32)
         )

@@ -45,10 +45,10 @@ def test_result_is_the_numpy_sum_along_each_stripes_tree_on_every_node(
         async with Cluster(count) as cluster:
             before = [host.own.copy() for host in cluster.hosts]
             for index in (1, 2, 3):
-                orders = cluster.striped(plan(count), index=index)
-                cluster.begin(orders)
-                cluster.compute(orders)
-                await cluster.check_result(orders)
+                specs = cluster.striped(plan(count), index=index)
+                cluster.begin(specs)
+                cluster.compute(specs)
+                await cluster.check_result(specs)
             assert sum(host.dials for host in cluster.hosts) == edges(plan(count))
             for host, own in zip(cluster.hosts, before, strict=True):
                 assert host.own.tobytes() == own.tobytes(), "a retry needs the local sums"
@@ -71,9 +71,9 @@ def test_integer_sums_are_bit_identical_for_any_plan(
         async with Cluster(4) as cluster:
             for host, part in zip(cluster.hosts, parts, strict=True):
                 host.own[:] = part.view(np.float32)
-            orders = cluster.striped(plan(4), layout=layout)
-            cluster.begin(orders)
-            cluster.compute(orders)
+            specs = cluster.striped(plan(4), layout=layout)
+            cluster.begin(specs)
+            cluster.compute(specs)
             for host in cluster.hosts:
                 event = await host.finished()
                 assert event.digest == content_digest(memoryview(expected.tobytes()))
@@ -85,8 +85,8 @@ def test_integer_sums_are_bit_identical_for_any_plan(
 def test_leader_receives_reports_once_and_all_nodes_receive_the_same_outcome() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
-            orders = cluster.striped(ring(4))
-            cluster.begin(orders)
+            specs = cluster.striped(ring(4))
+            cluster.begin(specs)
             cluster.compute([3, 1, 2, 0])
             events = [await host.finished() for host in cluster.hosts]
             assert events[0].contributions == tuple(Contribution(member(n), n, 1) for n in range(4))
@@ -102,10 +102,10 @@ def test_leader_receives_reports_once_and_all_nodes_receive_the_same_outcome() -
 def test_empty_layout_carries_only_metrics_on_the_first_stripe() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
-            orders = cluster.striped(ring(4), layout=BucketLayout(()))
-            assert [stripe.number for stripe in orders[1].stripes] == [0]
-            cluster.begin(orders)
-            cluster.compute(orders)
+            specs = cluster.striped(ring(4), layout=BucketLayout(()))
+            assert [stripe.number for stripe in specs[1].stripes] == [0]
+            cluster.begin(specs)
+            cluster.compute(specs)
             for host in cluster.hosts:
                 event = await host.finished()
                 assert event.digest == b""
@@ -124,12 +124,12 @@ def test_result_is_correct_for_tiny_buckets_and_sizes_that_do_not_divide_evenly(
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             for index, stripes in enumerate((ring(3), unequal(3)), start=1):
-                orders = cluster.striped(
+                specs = cluster.striped(
                     stripes, layout=BucketLayout(buckets), chunk_bytes=chunk_bytes, index=index
                 )
-                cluster.begin(orders)
-                cluster.compute(orders)
-                await cluster.check_result(orders)
+                cluster.begin(specs)
+                cluster.compute(specs)
+                await cluster.check_result(specs)
 
     run(scenario())
 
@@ -144,15 +144,15 @@ def test_node_that_starts_late_receives_data_sent_earlier(
             cluster.begin(first := cluster.striped(plan(4)))
             cluster.compute(first)
             await cluster.check_result(first)
-            orders = cluster.striped(plan(4), index=2, window_chunks=2)
-            early = [number for number in orders if number != late]
+            specs = cluster.striped(plan(4), index=2, window_chunks=2)
+            early = [number for number in specs if number != late]
             for number in early:
-                cluster.hosts[number].begin(orders[number])
+                cluster.hosts[number].begin(specs[number])
             cluster.compute(early)
             await stalled(cluster.hosts[early[0]])
-            cluster.hosts[late].begin(orders[late])
+            cluster.hosts[late].begin(specs[late])
             cluster.compute([late])
-            await cluster.check_result(orders)
+            await cluster.check_result(specs)
 
     run(scenario())
 
@@ -161,11 +161,11 @@ def test_broadcast_child_that_connects_after_the_reduction_gets_the_whole_result
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             # Node 2 reduces to node 0 and gets the result from node 1, which it cannot reach yet.
-            orders = cluster.striped([(1, {1: 0, 2: 0}, {1: 0, 2: 1})], window_chunks=100)
-            cluster.begin({number: orders[number] for number in (0, 1)})
+            specs = cluster.striped([(1, {1: 0, 2: 0}, {1: 0, 2: 1})], window_chunks=100)
+            cluster.begin({number: specs[number] for number in (0, 1)})
             cluster.hosts[2].blocked.add(node_id(1))
-            cluster.hosts[2].begin(orders[2])
-            cluster.compute(orders)
+            cluster.hosts[2].begin(specs[2])
+            cluster.compute(specs)
             root = await cluster.hosts[0].finished()
             await until(
                 lambda: cluster.hosts[1].plane.phase() == "broadcast: waiting for lab-2 to connect"
@@ -174,7 +174,7 @@ def test_broadcast_child_that_connects_after_the_reduction_gets_the_whole_result
             cluster.hosts[2].blocked.clear()
             for number in (1, 2):
                 assert (await cluster.hosts[number].finished()).digest == root.digest
-            expected = cluster.expected(orders).tobytes()
+            expected = cluster.expected(specs).tobytes()
             assert cluster.hosts[2].result.tobytes() == expected
 
     run(scenario())
@@ -185,18 +185,16 @@ def test_attempt_finishes_only_when_all_stripes_have_finished() -> None:
         async with Cluster(3) as cluster:
             # Both stripes reduce to node 0 and wait for the second bucket of node 2.
             layout = BucketLayout((32, 32))
-            orders = cluster.striped(
-                [(1, star(3), star(3)), (1, chain(3), chain(3))], layout=layout
-            )
+            specs = cluster.striped([(1, star(3), star(3)), (1, chain(3), chain(3))], layout=layout)
             for number in (0, 1):
-                cluster.hosts[number].begin(orders[number])
+                cluster.hosts[number].begin(specs[number])
             cluster.compute([0, 1])
-            cluster.hosts[2].begin(orders[2])
+            cluster.hosts[2].begin(specs[2])
             cluster.hosts[2].compute(buckets=1)
             await stalled(cluster.hosts[0])
             assert all(host.events.empty() for host in cluster.hosts)
             cluster.hosts[2].compute()
-            await cluster.check_result(orders)
+            await cluster.check_result(specs)
 
     run(scenario())
 
@@ -219,8 +217,8 @@ def test_losing_a_link_of_any_stripe_breaks_the_attempt_at_both_ends(
 ) -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
-            orders = cluster.striped(ring(4), layout=BucketLayout((64, 4096)))
-            cluster.begin(orders)
+            specs = cluster.striped(ring(4), layout=BucketLayout((64, 4096)))
+            cluster.begin(specs)
             for host in cluster.hosts:
                 host.compute(buckets=1)  # part of the result arrives
             for host in cluster.hosts:
@@ -250,9 +248,9 @@ def test_link_lost_before_the_parent_starts_is_replaced_and_all_data_is_resent(
 ) -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            orders = cluster.striped(ring(3), window_chunks=100)
+            specs = cluster.striped(ring(3), window_chunks=100)
             for number in (1, 0):
-                cluster.hosts[number].begin(orders[number])
+                cluster.hosts[number].begin(specs[number])
                 cluster.hosts[number].compute()
             # In stripe 0, node 1 sends to node 2. In stripe 2, node 0 sends to node 2 via node 1.
             await until(lambda: (node_id(2), stripe) in links_of(cluster.hosts[1]))
@@ -260,9 +258,9 @@ def test_link_lost_before_the_parent_starts_is_replaced_and_all_data_is_resent(
             accepted = len(cluster.hosts[2].accepted)
             link_between(cluster.hosts[1], node_id(2), stripe)._transport.abort()
             await until(lambda: len(cluster.hosts[2].accepted) > accepted)
-            cluster.hosts[2].begin(orders[2])
+            cluster.hosts[2].begin(specs[2])
             cluster.hosts[2].compute()
-            await cluster.check_result(orders)
+            await cluster.check_result(specs)
 
     run(scenario())
 
@@ -270,10 +268,10 @@ def test_link_lost_before_the_parent_starts_is_replaced_and_all_data_is_resent(
 def test_a_second_connection_supersedes_those_of_its_own_stripe_only() -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            orders = cluster.striped(ring(3))
-            cluster.begin(orders)
-            cluster.compute(orders)
-            await cluster.check_result(orders)
+            specs = cluster.striped(ring(3))
+            cluster.begin(specs)
+            cluster.compute(specs)
+            await cluster.check_result(specs)
             host = cluster.hosts[2]
             before = {key: links[0] for key, links in links_of(host).items()}
             lost = node_id(1), 0
@@ -339,11 +337,11 @@ def test_root_of_every_stripe_checks_the_number_of_work_units(
 ) -> None:
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            orders = cluster.striped(sharded_star(3))
+            specs = cluster.striped(sharded_star(3))
             # The root of one stripe expects one more work unit than the nodes compute.
-            orders[stripe] = replace(orders[stripe], total_units=4)
-            cluster.begin(orders)
-            cluster.compute(orders)
+            specs[stripe] = replace(specs[stripe], total_units=4)
+            cluster.begin(specs)
+            cluster.compute(specs)
             event = await cluster.hosts[stripe].broken()
             assert event.peer == node_id(stripe)
             assert event.reason == "3 units were summed, the round has 4"
@@ -368,7 +366,7 @@ def test_stream_for_an_unknown_stripe_is_reported_as_a_plan_mismatch() -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
             stripes = [(1, star(2), star(2)), (1, {0: 1}, {0: 1})]
-            cluster.hosts[1].begin(cluster.orders({0: 1})[1])
+            cluster.hosts[1].begin(cluster.specs({0: 1})[1])
             cluster.hosts[0].begin(cluster.striped(stripes, plan_digest=b"q" * 16)[0])
             event = await cluster.hosts[1].broken()
             assert event.peer == node_id(0)
@@ -381,17 +379,17 @@ def test_ring_does_not_deadlock_when_blocked_sums_precede_results_on_a_connectio
     async def scenario() -> None:
         async with Cluster(3) as cluster:
             for window in (1, 3, RECEIVE_SLOTS + 3):
-                orders = cluster.striped(
+                specs = cluster.striped(
                     ring(3), index=window, layout=DEEP, window_chunks=window, chunk_bytes=4096
                 )
                 for host in cluster.hosts:
                     host.own = np.ones(DEEP.elements, np.float32) * (1 + host.number)
                     host.result = np.zeros(DEEP.elements, np.float32)
-                cluster.begin(orders)
+                cluster.begin(specs)
                 cluster.compute([0, 1])
                 await stalled(cluster.hosts[0])
                 cluster.compute([2])
-                await cluster.check_result(orders)
+                await cluster.check_result(specs)
 
     run(scenario())
 
@@ -402,7 +400,7 @@ def test_random_stripes_and_chunk_sizes_give_the_correct_result() -> None:
         rng = np.random.default_rng(7)
         async with Cluster(5) as cluster:
             for index in range(1, 40):
-                orders = cluster.striped(
+                specs = cluster.striped(
                     random_stripes(rng, 5),
                     index=index,
                     chunk_bytes=random_chunk_bytes(rng),
@@ -410,11 +408,11 @@ def test_random_stripes_and_chunk_sizes_give_the_correct_result() -> None:
                     send_buffer_bytes=int(rng.choice([0, 4096, 65_536])),
                 )
                 for number in map(int, rng.permutation(5)):
-                    cluster.hosts[number].begin(orders[number])
+                    cluster.hosts[number].begin(specs[number])
                     if rng.random() < 0.5:
                         await asyncio.sleep(0)
                     cluster.hosts[number].compute()
-                await cluster.check_result(orders)
+                await cluster.check_result(specs)
 
     run(scenario())
 
@@ -423,10 +421,10 @@ def test_metrics_of_the_last_attempt_cover_all_stripes() -> None:
     async def scenario() -> None:
         async with Cluster(4) as cluster:
             for index in (1, 2):
-                orders = cluster.striped(ring(4), index=index)
-                cluster.begin(orders)
-                cluster.compute(orders)
-                await cluster.check_result(orders)
+                specs = cluster.striped(ring(4), index=index)
+                cluster.begin(specs)
+                cluster.compute(specs)
+                await cluster.check_result(specs)
             for host in cluster.hosts:
                 plane = host.plane
                 assert 0 <= plane.last_wait_us() <= plane.last_transfer_us()

@@ -134,23 +134,23 @@ class _Flow:
     sent_bytes: int = 0
     received_bytes: int = 0
     info: TcpInfo | None = None
-    asked: int = 0
+    reads: int = 0
 
     def tcp_info(self) -> TcpInfo | None:
-        self.asked += 1
+        self.reads += 1
         return self.info
 
 
 def _sampled(flow: _Flow, seconds: float, *, after_s: float = 0.0) -> list[TrafficSeen]:
     """Send for ``seconds`` in an attempt, wait ``after_s``, and return the traffic reports."""
-    told: list[TrafficSeen] = []
+    reports: list[TrafficSeen] = []
 
     async def run() -> None:
-        sampler = TrafficSampler(lambda: [flow], told.append)
+        sampler = TrafficSampler(lambda: [flow], reports.append)
         sampler.start()
         loop = asyncio.get_running_loop()
-        began = loop.time()
-        while loop.time() - began < seconds:
+        started = loop.time()
+        while loop.time() - started < seconds:
             await asyncio.sleep(0.005)
             flow.sent_bytes += 5_000
             if flow.info is not None:
@@ -160,7 +160,7 @@ def _sampled(flow: _Flow, seconds: float, *, after_s: float = 0.0) -> list[Traff
         sampler.close()
 
     asyncio.run(run())
-    return told
+    return reports
 
 
 def test_stalled_connection_with_queued_bytes_keeps_being_sampled() -> None:
@@ -170,31 +170,31 @@ def test_stalled_connection_with_queued_bytes_keeps_being_sampled() -> None:
         sampler = TrafficSampler(lambda: [stuck], lambda _: None)
         sampler.start()
         await asyncio.sleep(5 * SAMPLE_INTERVAL_S)
-        before = stuck.asked
+        before = stuck.reads
         await asyncio.sleep(5 * SAMPLE_INTERVAL_S)
         sampler.close()
-        return before, stuck.asked
+        return before, stuck.reads
 
-    before, asked = asyncio.run(run())
-    assert asked > before
+    before, reads = asyncio.run(run())
+    assert reads > before
 
 
 def test_idle_connection_is_not_sampled_again_until_it_has_traffic() -> None:
-    resting = _Flow(info=TcpInfo(5_000, 0, 0, 0, 0, 0, 0), sent_bytes=5_000)
+    idle = _Flow(info=TcpInfo(5_000, 0, 0, 0, 0, 0, 0), sent_bytes=5_000)
 
     async def run() -> tuple[int, int]:
-        sampler = TrafficSampler(lambda: [resting], lambda _: None)
+        sampler = TrafficSampler(lambda: [idle], lambda _: None)
         sampler.start()
         await asyncio.sleep(20 * SAMPLE_INTERVAL_S)
-        at_rest = resting.asked
-        resting.sent_bytes += 1
+        reads_when_idle = idle.reads
+        idle.sent_bytes += 1
         await asyncio.sleep(5 * SAMPLE_INTERVAL_S)
         sampler.close()
-        return at_rest, resting.asked
+        return reads_when_idle, idle.reads
 
-    at_rest, asked = asyncio.run(run())
-    assert at_rest == 3, "two identical samples, and one for the series"
-    assert asked > at_rest
+    reads_when_idle, reads = asyncio.run(run())
+    assert reads_when_idle == 3, "two identical samples, and one for the series"
+    assert reads > reads_when_idle
 
 
 def test_traffic_is_reported_at_the_end_of_an_attempt_with_the_kernel_counters() -> None:
@@ -214,22 +214,22 @@ def test_without_tcp_info_bytes_are_counted_and_limited_time_is_zero() -> None:
 def test_sampling_stops_when_no_attempt_runs_and_no_bytes_are_queued() -> None:
     flow = _Flow()
     _sampled(flow, 0.1, after_s=0.3)
-    assert flow.asked <= 0.1 / SAMPLE_INTERVAL_S + 4
+    assert flow.reads <= 0.1 / SAMPLE_INTERVAL_S + 4
 
 
 def test_sampling_is_deferred_after_a_short_attempt() -> None:
     flow = _Flow()
 
     async def run() -> list[int]:
-        asked: list[int] = []
+        reads: list[int] = []
         sampler = TrafficSampler(lambda: [flow], lambda _: None)
-        for lasts_s in (0.0, 0.0, 3 * SAMPLE_INTERVAL_S, 0.0):
+        for duration_s in (0.0, 0.0, 3 * SAMPLE_INTERVAL_S, 0.0):
             sampler.start()
-            asked.append(flow.asked)
-            await asyncio.sleep(lasts_s)
+            reads.append(flow.reads)
+            await asyncio.sleep(duration_s)
             sampler.finish()
         sampler.close()
-        return asked
+        return reads
 
     first, second, third, fourth = asyncio.run(run())
     assert first == second == third == 2, "one sample for the attempt, and one for the series"
@@ -237,12 +237,12 @@ def test_sampling_is_deferred_after_a_short_attempt() -> None:
 
 
 def test_attempts_too_short_to_measure_are_reported_as_a_series() -> None:
-    flow, told = _Flow(), list[TrafficSeen]()
+    flow, reports = _Flow(), list[TrafficSeen]()
 
     async def run() -> None:
-        sampler = TrafficSampler(lambda: [flow], told.append)
+        sampler = TrafficSampler(lambda: [flow], reports.append)
         async with asyncio.timeout(30):
-            while not told:
+            while not reports:
                 sampler.start()
                 sampler.finish()
                 await asyncio.sleep(0.005)
@@ -250,25 +250,25 @@ def test_attempts_too_short_to_measure_are_reported_as_a_series() -> None:
         sampler.close()
 
     asyncio.run(run())
-    assert told[0].is_series
-    assert 0 < sum(window.received_bytes for window in told[0].windows) <= flow.received_bytes
+    assert reports[0].is_series
+    assert 0 < sum(window.received_bytes for window in reports[0].windows) <= flow.received_bytes
 
 
 def test_sampling_continues_for_a_bounded_time_while_queued_bytes_drain() -> None:
     flow = _Flow(queued_bytes=900)
     _sampled(flow, 0.04, after_s=0.2)
-    assert flow.asked > 0.15 / SAMPLE_INTERVAL_S / 2
-    assert flow.asked <= DRAIN_SAMPLES_MAX
+    assert flow.reads > 0.15 / SAMPLE_INTERVAL_S / 2
+    assert flow.reads <= DRAIN_SAMPLES_MAX
 
 
 def test_attempt_without_traffic_is_not_reported() -> None:
-    told: list[TrafficSeen] = []
+    reports: list[TrafficSeen] = []
 
     async def run() -> None:
-        sampler = TrafficSampler(lambda: [_Flow()], told.append)
+        sampler = TrafficSampler(lambda: [_Flow()], reports.append)
         sampler.start()
         await asyncio.sleep(0.15)
         sampler.close()
 
     asyncio.run(run())
-    assert told == []
+    assert reports == []

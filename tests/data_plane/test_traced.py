@@ -16,34 +16,34 @@ def test_every_received_chunk_has_a_matching_send_span() -> None:
                         host.plane.recorder.start(1)
                 for host in cluster.hosts:
                     host.plane.recorder.on_round_start()
-                orders = cluster.orders(chain(3), index=index)
-                cluster.begin(orders)
-                cluster.compute(orders)
-                await cluster.check_result(orders)
+                specs = cluster.specs(chain(3), index=index)
+                cluster.begin(specs)
+                cluster.compute(specs)
+                await cluster.check_result(specs)
             found.extend(unpack(host.plane.recorder.take()).spans for host in cluster.hosts)
 
     run(scenario())
     assert {span.entry for spans in found for span in spans} == {2}
-    sent, taken = set[tuple[object, ...]](), set[tuple[object, ...]]()
+    sent, received = set[tuple[object, ...]](), set[tuple[object, ...]]()
     pairs = {SpanKind.SEND_SUM: SpanKind.RECEIVE_SUM, SpanKind.SEND_RESULT: SpanKind.RECEIVE_RESULT}
     for number, spans in enumerate(found):
         for span in spans:
             if span.kind in pairs:
                 sent.add((pairs[span.kind], node_id(number), span.peer, span.part, span.nbytes))
             elif span.peer:
-                taken.add((span.kind, span.peer, node_id(number), span.part, span.nbytes))
-    assert sent == taken
-    chunks = {part for *_, part, _ in taken}
-    assert len(taken) == 4 * len(chunks) > 4
+                received.add((span.kind, span.peer, node_id(number), span.part, span.nbytes))
+    assert sent == received
+    chunks = {part for *_, part, _ in received}
+    assert len(received) == 4 * len(chunks) > 4
 
 
 def test_untraced_attempt_records_no_spans() -> None:
     async def scenario() -> None:
         async with Cluster(2) as cluster:
-            orders = cluster.orders(chain(2))
-            cluster.begin(orders)
-            cluster.compute(orders)
-            await cluster.check_result(orders)
+            specs = cluster.specs(chain(2))
+            cluster.begin(specs)
+            cluster.compute(specs)
+            await cluster.check_result(specs)
             for host in cluster.hosts:
                 assert unpack(host.plane.recorder.take()).spans == ()
 

@@ -14,7 +14,7 @@ from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, SpeculativeJob, StateBytes
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.layout import BucketLayout
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 from .conftest import Clock
 
@@ -47,24 +47,24 @@ class TimedJob:
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-    ) -> Tally:
+    ) -> MetricSums:
         for bucket in (0, 1):
             self._clock.worked_ns += count * MS // 2
             ready(bucket)
-        return Tally(count, 0.5 * count, 1)
+        return MetricSums(count, 0.5 * count, 1)
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
     ) -> None:
         self._clock.worked_ns += 8 * MS
 
-    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         self.scored.append(range(start, start + count))
         self._clock.worked_ns += count * MS
-        return Tally(count, 0.5 * count, 1)
+        return MetricSums(count, 0.5 * count, 1)
 
 
-class TimedEarlyJob(TimedJob):
+class TimedSpeculativeJob(TimedJob):
     """A speculative job that waits for each state bucket before computing its gradient."""
 
     def apply_bucket(
@@ -87,12 +87,12 @@ class TimedEarlyJob(TimedJob):
         gradient: Gradient,
         ready: Callable[[int], None],
         needs: Callable[[int], None] = lambda _: None,
-    ) -> Tally:
+    ) -> MetricSums:
         for bucket in (0, 1):
             needs(bucket)
             self._clock.worked_ns += count * MS // 2
             ready(bucket)
-        return Tally(count, 0.5 * count, 1)
+        return MetricSums(count, 0.5 * count, 1)
 
 
 def test_slow_job_gives_the_same_results_and_every_step_is_slowed_down(
@@ -104,11 +104,11 @@ def test_slow_job_gives_the_same_results_and_every_step_is_slowed_down(
     def ready(bucket: int) -> None:
         ready_times.append((bucket, clock.now_ms))
 
-    assert job.compute(STATE, 0, 0, 20, gradient=VECTOR, ready=ready) == Tally(20, 10.0, 1)
+    assert job.compute(STATE, 0, 0, 20, gradient=VECTOR, ready=ready) == MetricSums(20, 10.0, 1)
     assert ready_times == [(0, pytest.approx(100, abs=1)), (1, pytest.approx(200, abs=1))]
     job.apply(STATE, 0, VECTOR, STATE)
     assert clock.now_ms == pytest.approx(280, abs=1)
-    assert job.evaluate(STATE, 0, 100) == Tally(100, 50.0, 2)
+    assert job.evaluate(STATE, 0, 100) == MetricSums(100, 50.0, 2)
     assert clock.now_ms == pytest.approx(1280, abs=2)
 
 
@@ -127,24 +127,24 @@ def test_changed_slowdown_takes_effect_during_a_computation(
 def test_buckets_applied_during_a_computation_do_not_count_as_sample_time(
     spec: JobSpec, lab_node: LabNodeContext, clock: Clock
 ) -> None:
-    job = with_slowdown(TimedEarlyJob(clock), spec, lab_node, COST)
+    job = with_slowdown(TimedSpeculativeJob(clock), spec, lab_node, COST)
     assert isinstance(job, SpeculativeJob)
-    aside: list[float] = []
+    apply_ms: list[float] = []
 
     def needs(bucket: int) -> None:
-        began = clock.now_ms
+        started_ms = clock.now_ms
         job.apply_bucket(STATE, 0, VECTOR, STATE, bucket)
-        aside.append(clock.now_ms - began)
+        apply_ms.append(clock.now_ms - started_ms)
 
     job.compute(STATE, 1, 0, 20, gradient=VECTOR, ready=lambda _: None, needs=needs)
-    assert aside == [pytest.approx(20, abs=1), pytest.approx(60, abs=1)]
-    assert clock.now_ms - sum(aside) == pytest.approx(200, abs=1)
+    assert apply_ms == [pytest.approx(20, abs=1), pytest.approx(60, abs=1)]
+    assert clock.now_ms - sum(apply_ms) == pytest.approx(200, abs=1)
 
 
 def test_slow_job_is_speculative_only_if_the_wrapped_job_is(
     spec: JobSpec, lab_node: LabNodeContext, clock: Clock
 ) -> None:
-    jobs: list[Job] = [TimedJob(clock), TimedEarlyJob(clock)]
+    jobs: list[Job] = [TimedJob(clock), TimedSpeculativeJob(clock)]
     assert [
         isinstance(with_slowdown(job, spec, lab_node, None), SpeculativeJob) for job in jobs
     ] == [

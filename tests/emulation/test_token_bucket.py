@@ -8,11 +8,11 @@ from greedw_daemon.emulation.token_bucket import SECOND_NS, TokenBucket
 BURST = 64_000
 
 RATES = st.integers(1_000, 2_000_000_000)
-ASKED = st.lists(st.tuples(st.integers(0, SECOND_NS), st.integers(1, BURST)), min_size=1)
+MESSAGES = st.lists(st.tuples(st.integers(0, SECOND_NS), st.integers(1, BURST)), min_size=1)
 """The pause before each message, and its size."""
 
 
-def passed(bucket: TokenBucket, messages: list[tuple[int, int]]) -> list[tuple[int, int, int]]:
+def schedule(bucket: TokenBucket, messages: list[tuple[int, int]]) -> list[tuple[int, int, int]]:
     """Return each message's request time, send time and size."""
     sent: list[tuple[int, int, int]] = []
     now_ns = full_ns = 0
@@ -23,11 +23,11 @@ def passed(bucket: TokenBucket, messages: list[tuple[int, int]]) -> list[tuple[i
     return sent
 
 
-@given(RATES, ASKED)
+@given(RATES, MESSAGES)
 def test_bytes_in_any_interval_never_exceed_the_rate_plus_a_burst(
     rate: int, messages: list[tuple[int, int]]
 ) -> None:
-    sent = passed(TokenBucket(rate, BURST), messages)
+    sent = schedule(TokenBucket(rate, BURST), messages)
     for first, (_, begin_ns, _) in enumerate(sent):
         total = 0
         for _, due_ns, nbytes in sent[first:]:
@@ -35,11 +35,11 @@ def test_bytes_in_any_interval_never_exceed_the_rate_plus_a_burst(
             assert total * SECOND_NS <= rate * (due_ns - begin_ns) + BURST * SECOND_NS
 
 
-@given(RATES, ASKED)
+@given(RATES, MESSAGES)
 def test_messages_pass_in_order_and_wait_only_for_earlier_bytes(
     rate: int, messages: list[tuple[int, int]]
 ) -> None:
-    sent = passed(TokenBucket(rate, BURST), messages)
+    sent = schedule(TokenBucket(rate, BURST), messages)
     assert [due_ns for _, due_ns, _ in sent] == sorted(due_ns for _, due_ns, _ in sent)
     free_ns = 0  # when a link at this rate, without bursts, would be idle again
     for now_ns, due_ns, nbytes in sent:

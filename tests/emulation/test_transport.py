@@ -20,7 +20,7 @@ NBYTES: Final = 400_000
 """Payload size that takes 0.2 s at ``MBIT``."""
 
 
-Scene = Callable[[SlowTransport, asyncio.StreamReader, Conditions], Awaitable[None]]
+Scenario = Callable[[SlowTransport, asyncio.StreamReader, Conditions], Awaitable[None]]
 
 
 @asynccontextmanager
@@ -43,14 +43,14 @@ async def connection(path: Path) -> AsyncGenerator[tuple[SlowTransport, asyncio.
 
 
 @pytest.fixture
-def play(tmp_path: Path) -> Callable[[Scene], None]:
+def play(tmp_path: Path) -> Callable[[Scenario], None]:
     path = tmp_path / "conditions"
     conditions = Conditions.create(path, {"a": NodeConditions(MBIT, 0), "b": NodeConditions()})
 
-    def run(scene: Scene) -> None:
+    def run(scenario: Scenario) -> None:
         async def bounded() -> None:
             async with asyncio.timeout(WAIT_S), connection(path) as (slow, reader):
-                await scene(slow, reader, conditions)
+                await scenario(slow, reader, conditions)
 
         uvloop.run(bounded())
 
@@ -58,9 +58,9 @@ def play(tmp_path: Path) -> Callable[[Scene], None]:
 
 
 def test_bytes_arrive_complete_in_order_and_at_the_configured_bandwidth(
-    play: Callable[[Scene], None],
+    play: Callable[[Scenario], None],
 ) -> None:
-    async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
+    async def scenario(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
         data = bytes(range(250)) * (NBYTES // 250)
         begin_s = time.monotonic()
         slow.writelines((data[:1000], memoryview(data)[1000:]))
@@ -70,13 +70,13 @@ def test_bytes_arrive_complete_in_order_and_at_the_configured_bandwidth(
         elapsed_s = time.monotonic() - begin_s
         assert elapsed_s > 0.9 * (NBYTES * 8 / MBIT / 1e6)
 
-    play(scene)
+    play(scenario)
 
 
 def test_link_keeps_its_bandwidth_while_the_process_is_stalled(
-    play: Callable[[Scene], None],
+    play: Callable[[Scenario], None],
 ) -> None:
-    async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
+    async def scenario(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
         begin_s = time.monotonic()
         slow.write(bytes(5 * NBYTES))  # 1 s
         for _part in range(4):
@@ -90,11 +90,11 @@ def test_link_keeps_its_bandwidth_while_the_process_is_stalled(
             "expected 1 s; 1.6 s if the link idled during stalls"
         )
 
-    play(scene)
+    play(scenario)
 
 
-def test_tcp_info_reflects_the_emulated_link(play: Callable[[Scene], None]) -> None:
-    async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
+def test_tcp_info_reflects_the_emulated_link(play: Callable[[Scenario], None]) -> None:
+    async def scenario(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
         begin_s = time.monotonic()
         slow.write(bytes(NBYTES))
         await reader.readexactly(NBYTES)
@@ -105,13 +105,13 @@ def test_tcp_info_reflects_the_emulated_link(play: Callable[[Scene], None]) -> N
         assert info.busy_us - info.window_limited_us > 0.9 * elapsed_s * 1e6
         assert info.delivery_rate * 8 / 1e6 < 1.1 * MBIT
 
-    play(scene)
+    play(scenario)
 
 
 def test_no_delivery_rate_is_reported_before_queued_data_has_passed(
-    play: Callable[[Scene], None],
+    play: Callable[[Scenario], None],
 ) -> None:
-    async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
+    async def scenario(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
         for _time in range(2):
             slow.write(bytes(NBYTES // 4))
             info = tcp_info_of(slow)
@@ -120,25 +120,25 @@ def test_no_delivery_rate_is_reported_before_queued_data_has_passed(
             await reader.readexactly(NBYTES // 4)
             await asyncio.sleep(0.05)  # let the transport notice that its queue is empty
 
-    play(scene)
+    play(scenario)
 
 
 def test_small_message_on_another_connection_waits_for_only_one_piece(
-    play: Callable[[Scene], None], tmp_path: Path
+    play: Callable[[Scenario], None], tmp_path: Path
 ) -> None:
-    async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
-        async with connection(tmp_path / "conditions") as (other, heard):
+    async def scenario(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
+        async with connection(tmp_path / "conditions") as (other, other_reader):
             slow.write(bytes(NBYTES))
             other.write(b"alive")
-            assert await heard.readexactly(5) == b"alive"
+            assert await other_reader.readexactly(5) == b"alive"
             assert slow.get_write_buffer_size() > NBYTES // 2
         await reader.readexactly(NBYTES)
 
-    play(scene)
+    play(scenario)
 
 
-def test_bandwidth_change_applies_to_queued_data(play: Callable[[Scene], None]) -> None:
-    async def scene(
+def test_bandwidth_change_applies_to_queued_data(play: Callable[[Scenario], None]) -> None:
+    async def scenario(
         slow: SlowTransport, reader: asyncio.StreamReader, conditions: Conditions
     ) -> None:
         conditions.set("a", NodeConditions(0.5, 0))
@@ -147,13 +147,13 @@ def test_bandwidth_change_applies_to_queued_data(play: Callable[[Scene], None]) 
         conditions.set("a", NodeConditions())
         await reader.readexactly(8 * NBYTES - 1000)
 
-    play(scene)
+    play(scenario)
 
 
 def test_abort_drops_queued_data_and_ignores_later_writes(
-    play: Callable[[Scene], None],
+    play: Callable[[Scenario], None],
 ) -> None:
-    async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
+    async def scenario(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
         slow.write(bytes(NBYTES))
         slow.abort()
         slow.write(b"more")
@@ -165,4 +165,4 @@ def test_abort_drops_queued_data_and_ignores_later_writes(
             return
         assert len(arrived) < NBYTES
 
-    play(scene)
+    play(scenario)

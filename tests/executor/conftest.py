@@ -22,7 +22,7 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.plan.plan import NodeUnits, Plan
-from greedw_p2p.reduction.parts import Tally, UnitRun
+from greedw_p2p.reduction.parts import MetricSums, UnitRun
 from greedw_p2p.view import Stripe, Tree
 
 ME: Final = MemberId(NodeId("0" * 32), Incarnation(1))
@@ -53,7 +53,7 @@ SECOND_US = 1_000_000
 EffectT = TypeVar("EffectT")
 
 
-def began(
+def attempt_started(
     *runs: tuple[int, int],
     index: int = 1,
     ballot: int = 0,
@@ -81,7 +81,7 @@ def began(
     )
     start = SPEC.batch_range(round_number)[0]
     following = SPEC.batch_range(round_number + 1)[0]
-    order: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "lineage": LineageId("ab" * 16),
         "index": EntryIndex(index),
         "ballot": Ballot(ballot, ME.node),
@@ -95,12 +95,12 @@ def began(
         "links": (),
         "next_samples": UnitRun(following + runs[0][0], runs[0][1]) if runs else None,
     }
-    return ev.AttemptStarted(BeginAttempt(**order | changes), 0, allowed_percent)
+    return ev.AttemptStarted(BeginAttempt(**fields | changes), 0, allowed_percent)
 
 
 def finished(digest: ContentDigest, *, index: int = 1, ballot: int = 0) -> AttemptFinished:
     where = EntryIndex(index), Ballot(ballot, ME.node)
-    return AttemptFinished(*where, digest, Tally(BATCH, 1.0, 1))
+    return AttemptFinished(*where, digest, MetricSums(BATCH, 1.0, 1))
 
 
 def entry(number: int) -> EntryId:
@@ -141,6 +141,6 @@ def ready(bucket: int) -> BucketReady:
 
 def finish_round(work: JobExecutor, digest: ContentDigest = A, compute_us: int = 1000) -> None:
     """Compute a full round, leaving its result in memory."""
-    work.handle(began((0, 8)))
+    work.handle(attempt_started((0, 8)))
     work.handle(computed(compute_us=compute_us))
     work.handle(finished(digest))

@@ -25,7 +25,7 @@ from greedw_p2p.testing.arithmetic import (
 from greedw_p2p.testing.memory import HALF_WRITTEN, SimMemory, SimState
 from greedw_p2p.testing.process import SimProcess
 
-from .conftest import FIRST_STATE, ME, OTHER, SPEC, apply, began, entry, finished
+from .conftest import FIRST_STATE, ME, OTHER, SPEC, apply, attempt_started, entry, finished
 
 RESULTS = 3
 
@@ -38,10 +38,10 @@ class Host:
     node_id = ME.node
 
     def __init__(self) -> None:
-        self.due: deque[Callable[[], None]] = deque()
+        self.pending: deque[Callable[[], None]] = deque()
 
-    def when_running(self, delay_us: int, action: Callable[[], None]) -> None:
-        self.due.append(action)
+    def call_later(self, delay_us: int, action: Callable[[], None]) -> None:
+        self.pending.append(action)
 
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:
         return True
@@ -53,7 +53,7 @@ class OneNode(RuleBasedStateMachine):
     @initialize()
     def load(self) -> None:
         self.host, self.memory = Host(), SimMemory.of(FIRST_STATE, RESULTS)
-        self.work = JobExecutor(SPEC.id, ME.node, restarts_max=1000)
+        self.executor = JobExecutor(SPEC.id, ME.node, restarts_max=1000)
         self.state, self.round, self.ballot, self.entry = FIRST_STATE, 0, 0, 0
         self.joined: ev.JoinAttempt | None = None
         self.is_summed = False
@@ -63,12 +63,12 @@ class OneNode(RuleBasedStateMachine):
         self.awaits_state = False
         self.copy_to_open: int | None = None
         self.events: deque[ev.Event] = deque()
-        self.process = self.another(0)
-        self.tell(ev.Opened(SPEC, RESULTS, 0, can_speculate=True))
-        self.tell(ev.Loaded(FIRST_STATE))
+        self.process = self.start_process(0)
+        self.dispatch(ev.Opened(SPEC, RESULTS, 0, can_speculate=True))
+        self.dispatch(ev.Loaded(FIRST_STATE))
 
-    def another(self, copy: int) -> SimProcess:
-        return SimProcess(self.host, SPEC, self.memory, copy, self.tell)
+    def start_process(self, copy: int) -> SimProcess:
+        return SimProcess(self.host, SPEC, self.memory, copy, self.dispatch)
 
     @property
     def result(self) -> Sums:
@@ -78,13 +78,13 @@ class OneNode(RuleBasedStateMachine):
 
     @property
     def knows_state(self) -> bool:
-        return self.work.state == self.state and self.work.pending_region is None
+        return self.executor.state == self.state and self.executor.pending_region is None
 
-    def tell(self, event: ev.Event) -> None:
+    def dispatch(self, event: ev.Event) -> None:
         self.events.append(event)
         if len(self.events) == 1:
             while self.events:
-                for effect in self.work.handle(self.events[0]):
+                for effect in self.executor.handle(self.events[0]):
                     self.perform(effect)
                 self.events.popleft()
 
@@ -93,58 +93,58 @@ class OneNode(RuleBasedStateMachine):
             case ev.JoinAttempt():
                 self.joined, self.is_summed, self.arrived = effect, False, 0
                 self.memory.results[effect.region][:] = [-2] * len(self.result)
-            case ev.AddOwnMetrics(order, runs) if self.joined and self.joined.attempt is order:
+            case ev.AddOwnMetrics(spec, runs) if self.joined and self.joined.attempt is spec:
                 epoch = SPEC.epoch_of(self.round)
                 parts = [gradient(self.state, epoch, run.start, run.units) for run in runs]
                 expected = [sum(column) for column in zip(*parts, strict=True)]
                 assert self.memory.sums[self.joined.own_vector] == expected
                 self.is_summed = True
-            case ev.OwnShareLost(order) if self.joined and self.joined.attempt is order:
+            case ev.OwnShareLost(spec) if self.joined and self.joined.attempt is spec:
                 self.joined = None
-            case ev.FetchInto(order, region):
+            case ev.FetchInto(spec, region):
                 self.memory.results[region][:] = self.result
-                self.tell(ResultFetched(order.index, order.digest))
+                self.dispatch(ResultFetched(spec.index, spec.digest))
             case ResultFetched(digest=digest):
                 self.held.add(digest)
             case ev.WriteCopy(copy, state):
                 self.memory.states[copy] = HALF_WRITTEN
-                self.host.due.append(lambda: self.written(copy, state))
+                self.host.pending.append(lambda: self.written(copy, state))
             case ev.Installed(state):
                 self.awaits_state = False
             case ev.StartWorker():
-                self.copy_to_open = self.work.copy
+                self.copy_to_open = self.executor.copy
             case _:
                 if isinstance(effect, Request):
                     self.process.submit(effect)
 
     def written(self, copy: int, state: StateDigest) -> None:
         self.memory.states[copy] = SimState(state)
-        self.tell(ev.CopyWritten(state))
+        self.dispatch(ev.CopyWritten(state))
 
     # -- rules -------------------------------------------------------------------------------------
 
     @rule(steps=st.integers(1, 12))
-    def let_pass(self, steps: int) -> None:
+    def run_pending(self, steps: int) -> None:
         for _ in range(steps):
-            if self.host.due:
-                self.host.due.popleft()()
+            if self.host.pending:
+                self.host.pending.popleft()()
 
-    @precondition(lambda self: self.work.worker is WorkerState.READY and not self.awaits_state)
+    @precondition(lambda self: self.executor.worker is WorkerState.READY and not self.awaits_state)
     @rule(first=st.integers(0, 3), units=st.integers(1, 5))
     def begin(self, first: int, units: int) -> None:
         digest = digest_of(self.result)
         self.held &= {digest} if self.applied is not None else set()
         self.ballot += 1
         self.joined = None
-        self.tell(began((first, units), ballot=self.ballot, round_number=self.round))
+        self.dispatch(attempt_started((first, units), ballot=self.ballot, round_number=self.round))
 
     @precondition(lambda self: self.joined is not None and self.arrived < BUCKETS)
     @rule()
-    def let_a_bucket_arrive(self) -> None:
+    def deliver_bucket(self) -> None:
         assert self.joined is not None
         where = slice(self.arrived * BUCKET_VALUES, (self.arrived + 1) * BUCKET_VALUES)
         self.memory.results[self.joined.region][where] = self.result[where]
-        self.tell(ev.ResultBucket(self.arrived))
+        self.dispatch(ev.ResultBucket(self.arrived))
         self.arrived += 1
 
     @precondition(lambda self: self.joined and self.is_summed and self.arrived == BUCKETS)
@@ -153,18 +153,18 @@ class OneNode(RuleBasedStateMachine):
         self.joined = None
         digest = digest_of(self.result)
         self.held.add(digest)
-        self.tell(finished(digest, ballot=self.ballot))
+        self.dispatch(finished(digest, ballot=self.ballot))
 
     @rule()
     def fetch(self) -> None:
-        self.tell(FetchResult(EntryIndex(1), digest_of(self.result), OTHER.node))
+        self.dispatch(FetchResult(EntryIndex(1), digest_of(self.result), OTHER.node))
 
     @precondition(lambda self: self.knows_state and digest_of(self.result) in self.held)
     @rule()
     def accept(self) -> None:
         self.entry += 1
         self.applied = self.entry
-        self.tell(apply(self.entry, digest_of(self.result), self.round))
+        self.dispatch(apply(self.entry, digest_of(self.result), self.round))
 
     @precondition(lambda self: self.applied is not None)
     @rule()
@@ -175,52 +175,52 @@ class OneNode(RuleBasedStateMachine):
         self.joined = None
         self.held.clear()
         committed, self.applied = self.applied, None
-        self.tell(FlipState(entry(committed)))
+        self.dispatch(FlipState(entry(committed)))
 
     @rule(number=st.integers(0, 255))
-    def bring_a_state(self, number: int) -> None:
+    def install_state(self, number: int) -> None:
         """Install another node's state, as after falling behind."""
         self.state = StateDigest(bytes([number]) * 16)
         self.applied = self.joined = None
         self.held.clear()
         self.awaits_state = True
-        self.tell(ev.StateReceived(self.state))
+        self.dispatch(ev.StateReceived(self.state))
 
     @rule()
     def read(self) -> None:
-        copy = self.work.copy
+        copy = self.executor.copy
         before = self.memory.states[copy]
-        self.tell(ev.ReadStarted(copy))
+        self.dispatch(ev.ReadStarted(copy))
 
         def done() -> None:
             assert self.memory.states[copy] == before
-            self.tell(ev.ReadEnded(copy))
+            self.dispatch(ev.ReadEnded(copy))
 
-        self.host.due.append(done)
+        self.host.pending.append(done)
 
     @precondition(lambda self: self.copy_to_open is None)
     @rule()
-    def lose_the_worker(self) -> None:
+    def kill_worker(self) -> None:
         self.process.is_alive = False
-        self.tell(ev.WorkerExited("it died"))
+        self.dispatch(ev.WorkerExited("it died"))
 
     @precondition(lambda self: self.copy_to_open is not None)
     @rule()
-    def have_another_worker(self) -> None:
+    def restart_worker(self) -> None:
         assert self.copy_to_open is not None
         copy, self.copy_to_open = self.copy_to_open, None
-        self.process = self.another(copy)
-        self.tell(ev.Opened(SPEC, RESULTS, copy))
+        self.process = self.start_process(copy)
+        self.dispatch(ev.Opened(SPEC, RESULTS, copy))
 
     @invariant()
-    def what_is_committed_is_right(self) -> None:
+    def committed_state_is_correct(self) -> None:
         if self.knows_state:
-            assert self.memory.states[self.work.copy].value == self.state
+            assert self.memory.states[self.executor.copy].value == self.state
 
     @invariant()
-    def what_is_held_is_whole(self) -> None:
+    def held_results_are_intact(self) -> None:
         for digest in self.held:
-            region = self.work.region_of(digest)
+            region = self.executor.region_of(digest)
             assert region is not None
             assert digest_of(tuple(self.memory.results[region])) == digest
 

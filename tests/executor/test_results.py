@@ -97,7 +97,7 @@ class RingRules(RuleBasedStateMachine):
     def begin(self, count: int) -> None:
         self.ring, self.count = ResultRing(count), count
         self.taken: list[int] = []
-        self.whole: dict[int, int] = {}
+        self.published: dict[int, int] = {}
         self.accepted: int | None = None
         self.committed: int | None = None
         self.fresh: int | None = None
@@ -114,7 +114,7 @@ class RingRules(RuleBasedStateMachine):
         others = set(range(self.count)) - kept - {region}
         assert region != self.fresh or not others
         self.taken.append(region)
-        self.whole.pop(region, None)
+        self.published.pop(region, None)
         self.fresh = None if region == self.fresh else self.fresh
         self.committed = None if region == self.committed else self.committed
 
@@ -124,17 +124,17 @@ class RingRules(RuleBasedStateMachine):
         region = self.taken.pop(0)
         if is_whole:
             self.ring.publish(region, digest(self.next))
-            self.whole[region] = self.next
+            self.published[region] = self.next
             self.fresh = region
             self.next += 1
         else:
             self.ring.release(region)
 
-    @precondition(lambda self: self.whole)
+    @precondition(lambda self: self.published)
     @rule(data=st.data())
     def accept(self, data: st.DataObject) -> None:
-        region = data.draw(st.sampled_from(sorted(self.whole)))
-        self.ring.accept(digest(self.whole[region]))
+        region = data.draw(st.sampled_from(sorted(self.published)))
+        self.ring.accept(digest(self.published[region]))
         self.accepted = region
 
     @rule()
@@ -145,10 +145,10 @@ class RingRules(RuleBasedStateMachine):
             self.fresh = None if self.fresh == self.committed else self.fresh
 
     @invariant()
-    def whole_results_are_found_and_no_other(self) -> None:
+    def only_published_results_are_found(self) -> None:
         found = {number: self.ring.find(digest(number)) for number in range(self.next)}
         held = {number: region for number, region in found.items() if region is not None}
-        assert held == {number: region for region, number in self.whole.items()}
+        assert held == {number: region for region, number in self.published.items()}
 
 
 TestRingRules = RingRules.TestCase

@@ -7,7 +7,7 @@ from greedw_p2p.executor.requests import Computed
 from greedw_p2p.executor.shares import Runs, Share, ShareMetrics, missing_runs
 from greedw_p2p.ids import Ballot, EntryIndex, NodeId
 from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.reduction.parts import Tally, UnitRun
+from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 samples = st.frozensets(st.integers(0, 30))
 
@@ -51,8 +51,8 @@ def test_empty_share_extends_an_empty_share() -> None:
     assert missing_runs((), ()) == ()
 
 
-def computed(*figures: float) -> Computed:
-    samples_, loss_sum, correct, compute_us, apply_us = figures
+def computed(*values: float) -> Computed:
+    samples_, loss_sum, correct, compute_us, apply_us = values
     sizes = int(correct), int(compute_us), int(apply_us)
     where = EntryIndex(1), Ballot(0, NodeId("0" * 32))
     return Computed(*where, int(samples_), loss_sum, *sizes)
@@ -70,5 +70,7 @@ def test_extended_share_sums_the_metrics_of_its_parts_and_resets_its_buckets() -
     assert not share.is_complete
     share.replies.append(computed(1, 0.25, 1, 30, 0))
     assert share.is_complete
-    tally = Tally(5, 0.75, 3)
-    assert share.metrics == ShareMetrics(tally, 130, 20, 0, computations=2, is_representative=False)
+    metric_sums = MetricSums(5, 0.75, 3)
+    assert share.metrics == ShareMetrics(
+        metric_sums, 130, 20, 0, computations=2, is_representative=False
+    )

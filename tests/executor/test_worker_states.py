@@ -35,7 +35,7 @@ from .conftest import (
     A,
     B,
     apply,
-    began,
+    attempt_started,
     computed,
     entry,
     finish_round,
@@ -47,43 +47,46 @@ from .conftest import (
 
 
 def test_lost_worker_is_replaced_and_its_incomplete_share_is_reported_lost() -> None:
-    work = loaded()
-    work.handle(began((0, 8)))
-    effects = work.handle(ev.WorkerExited("it died"))
+    executor = loaded()
+    executor.handle(attempt_started((0, 8)))
+    effects = executor.handle(ev.WorkerExited("it died"))
     assert kinds(effects) == [WorkerLost, ev.OwnShareLost, ev.StartWorker]
-    assert kinds(work.handle(began((0, 8), ballot=1))) == [ev.JoinAttempt, ev.OwnShareLost]
-    assert work.handle(opened()) == [JobLoaded(SPEC, FIRST_STATE)]
-    assert Compute in kinds(work.handle(began((0, 8), ballot=2)))
+    assert kinds(executor.handle(attempt_started((0, 8), ballot=1))) == [
+        ev.JoinAttempt,
+        ev.OwnShareLost,
+    ]
+    assert executor.handle(opened()) == [JobLoaded(SPEC, FIRST_STATE)]
+    assert Compute in kinds(executor.handle(attempt_started((0, 8), ballot=2)))
 
 
 def test_complete_share_is_reused_while_there_is_no_worker() -> None:
-    work = loaded()
-    work.handle(began((0, 8)))
-    work.handle(computed())
-    assert kinds(work.handle(ev.WorkerExited("it died"))) == [WorkerLost, ev.StartWorker]
-    again = work.handle(began((0, 8), ballot=1))
+    executor = loaded()
+    executor.handle(attempt_started((0, 8)))
+    executor.handle(computed())
+    assert kinds(executor.handle(ev.WorkerExited("it died"))) == [WorkerLost, ev.StartWorker]
+    again = executor.handle(attempt_started((0, 8), ballot=1))
     assert kinds(again) == [ev.JoinAttempt, ev.AddOwnMetrics]
 
 
 def test_accepted_result_is_applied_by_the_next_worker() -> None:
-    work = loaded()
-    finish_round(work)
-    asked = work.handle(apply(1, A))
-    work.handle(ev.WorkerExited("it died"))
-    assert work.handle(opened()) == [*asked, JobLoaded(SPEC, FIRST_STATE)]
+    executor = loaded()
+    finish_round(executor)
+    requests = executor.handle(apply(1, A))
+    executor.handle(ev.WorkerExited("it died"))
+    assert executor.handle(opened()) == [*requests, JobLoaded(SPEC, FIRST_STATE)]
 
 
 def test_next_worker_is_reported_loaded_once_the_committed_state_is_complete() -> None:
-    work = loaded()
-    finish_round(work)
-    asked = work.handle(apply(1, A))
-    work.handle(FlipState(entry(1)))
-    work.handle(ev.WorkerExited("it died"))
-    assert work.handle(opened()) == [*asked, Flip(entry(1))]
-    assert work.worker is WorkerState.BEHIND
-    assert work.handle(LoadJob(SPEC, FIRST_STATE, OTHER.node)) == []
-    told = work.handle(Applied(entry(1), AFTER))
-    assert told == [StateApplied(entry(1), AFTER), JobLoaded(SPEC, AFTER)]
+    executor = loaded()
+    finish_round(executor)
+    requests = executor.handle(apply(1, A))
+    executor.handle(FlipState(entry(1)))
+    executor.handle(ev.WorkerExited("it died"))
+    assert executor.handle(opened()) == [*requests, Flip(entry(1))]
+    assert executor.worker is WorkerState.BEHIND
+    assert executor.handle(LoadJob(SPEC, FIRST_STATE, OTHER.node)) == []
+    effects = executor.handle(Applied(entry(1), AFTER))
+    assert effects == [StateApplied(entry(1), AFTER), JobLoaded(SPEC, AFTER)]
 
 
 @pytest.mark.parametrize("has_new_worker", [True, False])
@@ -91,34 +94,34 @@ def test_complete_state_commits_without_a_worker_and_the_next_round_builds_on_it
     has_new_worker: bool,
 ) -> None:
     """The peers continue, so the next round's result must be applied to this state."""
-    work = loaded()
-    finish_round(work)
-    work.handle(apply(1, A))
-    work.handle(Applied(entry(1), AFTER))
-    work.handle(ev.WorkerExited("it died"))
+    executor = loaded()
+    finish_round(executor)
+    executor.handle(apply(1, A))
+    executor.handle(Applied(entry(1), AFTER))
+    executor.handle(ev.WorkerExited("it died"))
     if has_new_worker:
-        work.handle(opened())
-        assert work.handle(FlipState(entry(1))) == [Adopt()]
+        executor.handle(opened())
+        assert executor.handle(FlipState(entry(1))) == [Adopt()]
     else:
-        assert work.handle(FlipState(entry(1))) == []
-    assert (work.copy, work.state) == (1, AFTER)
-    work.handle(FetchResult(EntryIndex(2), B, OTHER.node))
-    work.handle(ResultFetched(EntryIndex(2), B))
-    work.handle(apply(2, B, round_number=1))
+        assert executor.handle(FlipState(entry(1))) == []
+    assert (executor.copy, executor.state) == (1, AFTER)
+    executor.handle(FetchResult(EntryIndex(2), B, OTHER.node))
+    executor.handle(ResultFetched(EntryIndex(2), B))
+    executor.handle(apply(2, B, round_number=1))
     if not has_new_worker:
         # The new worker started loading the job before the commit.
-        assert kinds(work.handle(opened(copy=0))) == [Adopt, Apply, JobLoaded]
+        assert kinds(executor.handle(opened(copy=0))) == [Adopt, Apply, JobLoaded]
 
 
 def test_complete_state_commits_even_after_a_permanent_worker_failure() -> None:
-    work = loaded()
-    finish_round(work)
-    work.handle(apply(1, A))
-    work.handle(Applied(entry(1), AFTER))
-    work.handle(ev.WorkerExited("ValueError", is_permanent=True))
-    assert work.handle(FlipState(entry(1))) == []
-    assert (work.copy, work.state) == (1, AFTER)
-    assert work.region_of(A) is not None
+    executor = loaded()
+    finish_round(executor)
+    executor.handle(apply(1, A))
+    executor.handle(Applied(entry(1), AFTER))
+    executor.handle(ev.WorkerExited("ValueError", is_permanent=True))
+    assert executor.handle(FlipState(entry(1))) == []
+    assert (executor.copy, executor.state) == (1, AFTER)
+    assert executor.region_of(A) is not None
 
 
 def test_worker_exit_before_the_job_is_opened_is_left_to_the_caller() -> None:
@@ -126,49 +129,49 @@ def test_worker_exit_before_the_job_is_opened_is_left_to_the_caller() -> None:
 
 
 def test_state_is_installed_even_if_the_worker_dies_during_the_install() -> None:
-    work = loaded()
-    work.handle(ev.StateReceived(AFTER))
-    work.handle(StateDigested(FIRST_STATE))
-    work.handle(ev.WorkerExited("it died"))
-    assert work.handle(ev.CopyWritten(AFTER)) == []
-    assert kinds(work.handle(opened())) == [DigestState, JobLoaded]
-    assert work.handle(StateDigested(FIRST_STATE)) == [ev.WriteCopy(1, AFTER)]
-    assert ev.Installed(AFTER) in work.handle(ev.CopyWritten(AFTER))
+    executor = loaded()
+    executor.handle(ev.StateReceived(AFTER))
+    executor.handle(StateDigested(FIRST_STATE))
+    executor.handle(ev.WorkerExited("it died"))
+    assert executor.handle(ev.CopyWritten(AFTER)) == []
+    assert kinds(executor.handle(opened())) == [DigestState, JobLoaded]
+    assert executor.handle(StateDigested(FIRST_STATE)) == [ev.WriteCopy(1, AFTER)]
+    assert ev.Installed(AFTER) in executor.handle(ev.CopyWritten(AFTER))
 
 
 def test_worker_restarts_are_limited_and_never_follow_an_exception() -> None:
-    work = loaded()
+    executor = loaded()
     for _ in range(RESTARTS_MAX):
-        assert ev.StartWorker() in work.handle(ev.WorkerExited("it died"))
-        work.handle(opened())
-    failed = only(work.handle(ev.WorkerExited("it died")), WorkerFailed)
+        assert ev.StartWorker() in executor.handle(ev.WorkerExited("it died"))
+        executor.handle(opened())
+    failed = only(executor.handle(ev.WorkerExited("it died")), WorkerFailed)
     assert failed.reason == "it died\nthe worker has already been restarted 3 times"
-    assert work.worker is WorkerState.FAILED
+    assert executor.worker is WorkerState.FAILED
     raised = loaded().handle(ev.WorkerExited("ValueError", is_permanent=True))
     assert raised == [WorkerFailed(SPEC.id, "ValueError")]
 
 
 def test_failing_restart_is_retried_a_few_times_and_reported_once() -> None:
-    work = loaded()
-    assert kinds(work.handle(ev.WorkerExited("it died"))) == [WorkerLost, ev.StartWorker]
+    executor = loaded()
+    assert kinds(executor.handle(ev.WorkerExited("it died"))) == [WorkerLost, ev.StartWorker]
     for _ in range(RESTARTS_MAX - 1):
-        assert work.handle(ev.WorkerExited("no memory")) == [ev.StartWorker()]
-    assert work.handle(ev.WorkerExited("no memory")) == [WorkerFailed(SPEC.id, "no memory")]
+        assert executor.handle(ev.WorkerExited("no memory")) == [ev.StartWorker()]
+    assert executor.handle(ev.WorkerExited("no memory")) == [WorkerFailed(SPEC.id, "no memory")]
 
 
 def test_stalled_worker_is_reported_and_ended_after_the_hang_timeout() -> None:
-    work = loaded()
-    finish_round(work)
-    work.handle(began((0, 8), index=2, round_number=1))
+    executor = loaded()
+    finish_round(executor)
+    executor.handle(attempt_started((0, 8), index=2, round_number=1))
     effects: list[ev.Effect] = []
     while not effects:
-        effects = work.handle(ev.TimePassed(SECOND_US))
+        effects = executor.handle(ev.TimePassed(SECOND_US))
     assert kinds(effects) == [WorkerLost, ev.OwnShareLost]
     assert only(effects, WorkerLost).reason == (
         "the worker of job job-1 has not responded for 3 s; it will be restarted after 30 s"
     )
-    while not (effects := work.handle(ev.TimePassed(SECOND_US))):
-        assert work.worker is WorkerState.SILENT
+    while not (effects := executor.handle(ev.TimePassed(SECOND_US))):
+        assert executor.worker is WorkerState.SILENT
     assert effects == [ev.EndWorker("it did not respond for 31 s; the limit is 30 s")]
 
 
@@ -176,23 +179,23 @@ def test_stalled_worker_is_reported_and_ended_after_the_hang_timeout() -> None:
 def test_recovered_worker_is_reported_loaded_once_the_committed_state_is_complete(
     is_committed: bool,
 ) -> None:
-    work = loaded()
-    finish_round(work)
-    work.handle(apply(1, A))
+    executor = loaded()
+    finish_round(executor)
+    executor.handle(apply(1, A))
     if is_committed:
-        work.handle(FlipState(entry(1)))
+        executor.handle(FlipState(entry(1)))
     for _ in range(3):
-        work.handle(ev.TimePassed(SECOND_US))
-    assert work.worker is WorkerState.SILENT
-    sign = work.handle(StageReached(Stage.READY))
+        executor.handle(ev.TimePassed(SECOND_US))
+    assert executor.worker is WorkerState.SILENT
+    sign = executor.handle(StageReached(Stage.READY))
     assert kinds(sign) == ([] if is_committed else [JobLoaded])
-    told = work.handle(Applied(entry(1), AFTER))
-    assert kinds(told) == ([StateApplied, JobLoaded] if is_committed else [StateApplied])
+    effects = executor.handle(Applied(entry(1), AFTER))
+    assert kinds(effects) == ([StateApplied, JobLoaded] if is_committed else [StateApplied])
 
 
 def test_repeated_load_is_acknowledged_only_while_a_worker_has_the_job() -> None:
-    work = loaded()
+    executor = loaded()
     again = LoadJob(SPEC, FIRST_STATE, OTHER.node)
-    assert work.handle(again) == [JobLoaded(SPEC, FIRST_STATE)]
-    work.handle(ev.WorkerExited("it died"))
-    assert work.handle(again) == []
+    assert executor.handle(again) == [JobLoaded(SPEC, FIRST_STATE)]
+    executor.handle(ev.WorkerExited("it died"))
+    assert executor.handle(again) == []

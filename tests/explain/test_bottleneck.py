@@ -12,15 +12,15 @@ from greedw_p2p.view import Speed
 FAST, SLOW = (200.0, 200.0), (20.0, 40.0)
 
 
-def survey(burden: int | None) -> ClusterSnapshot:
+def snapshot(slow_node: int | None) -> ClusterSnapshot:
     """Return a snapshot of six training nodes, of which at most one is slow."""
-    view = view_of([SLOW if number == burden else FAST for number in range(6)])
+    view = view_of([SLOW if number == slow_node else FAST for number in range(6)])
     speeds = tuple(
-        Speed(node, 400_000 if number == burden else 100_000, 0, 0, 0)
+        Speed(node, 400_000 if number == slow_node else 100_000, 0, 0, 0)
         for number, node in enumerate(view.members)
     )
     names = {node: f"lab-{number}" for number, node in enumerate(view.members)}
-    view = msgspec.structs.replace(view, speeds=speeds, basis=speeds)
+    view = msgspec.structs.replace(view, speeds=speeds, share_speeds=speeds)
     return ClusterSnapshot(view, view.root, names, {}, units=240)
 
 
@@ -39,18 +39,18 @@ def survey(burden: int | None) -> ClusterSnapshot:
 def test_bottleneck_must_be_the_same_in_all_recent_snapshots(
     seen: list[int | str | None], named: str | None
 ) -> None:
-    told, now_s = iter(seen), 0.0
+    pending, now_s = iter(seen), 0.0
 
-    def look() -> ClusterSnapshot:
-        burden = next(told)
-        if isinstance(burden, str):
-            raise DaemonError(burden)
-        return survey(burden)
+    def take_snapshot() -> ClusterSnapshot:
+        slow_node = next(pending)
+        if isinstance(slow_node, str):
+            raise DaemonError(slow_node)
+        return snapshot(slow_node)
 
-    lately = BottleneckDetector(look)
+    detector = BottleneckDetector(take_snapshot)
     for _ in seen:
-        lately.sample(now_s)
-        lately.sample(now_s)  # too early: no snapshot is taken
+        detector.sample(now_s)
+        detector.sample(now_s)  # too early: no snapshot is taken
         now_s += SNAPSHOT_INTERVAL_S
-    found = lately.find()
+    found = detector.find()
     assert (found and found.node) == named

@@ -18,7 +18,7 @@ from greedw_p2p.plan.stripe_selection import IDLE_BYTES
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.routers import view_behind_routers
 from greedw_p2p.testing.views import NBYTES, node_cell, node_id, view_of
-from greedw_p2p.view import ActiveMembers, Speed, Traffic, View
+from greedw_p2p.view import ActiveMembers, Speed, View, Workload
 
 SECOND_US = 1_000_000
 ONE_SLOW = [(200.0, 200.0)] * 5 + [(20.0, 40.0)]
@@ -28,7 +28,7 @@ def names_of(view: View) -> dict[NodeId, str]:
     return {node: f"lab-{int(node, 16)}" for node in view.members}
 
 
-def survey_of(view: View, ages_us: Mapping[LinkKey, int | None] | None = None) -> ClusterSnapshot:
+def snapshot_of(view: View, ages_us: Mapping[LinkKey, int | None] | None = None) -> ClusterSnapshot:
     return ClusterSnapshot(view, view.root, names_of(view), ages_us or {})
 
 
@@ -36,7 +36,7 @@ def survey_of(view: View, ages_us: Mapping[LinkKey, int | None] | None = None) -
 
 
 def test_explanation_names_the_bottleneck_with_its_bandwidth_and_time() -> None:
-    answer = explain(survey_of(view_of(ONE_SLOW)), None)
+    answer = explain(snapshot_of(view_of(ONE_SLOW)), None)
     limit = answer.plan.limit
     assert limit is not None
     assert (limit.part, limit.nodes, limit.both_ways, limit.alike) == (
@@ -53,18 +53,18 @@ def test_explanation_names_the_bottleneck_with_its_bandwidth_and_time() -> None:
 
 
 def test_explanation_counts_equally_loaded_nodes() -> None:
-    limit = explain(survey_of(view_of([(200.0, 200.0)] * 2)), None).plan.limit
+    limit = explain(snapshot_of(view_of([(200.0, 200.0)] * 2)), None).plan.limit
     assert limit is not None
     assert (limit.both_ways, limit.alike) == (True, 1)
 
 
 def test_every_hop_of_the_plan_is_listed_and_loads_add_up() -> None:
     view = view_of(ONE_SLOW)
-    answer = explain(survey_of(view), None)
-    told = {(hop.sender, hop.receiver) for hop in answer.hops}
+    answer = explain(snapshot_of(view), None)
+    listed = {(hop.sender, hop.receiver) for hop in answer.hops}
     for stripe in answer.plan.stripes:
-        assert {(node, parent) for node, parent in stripe.up.items()} <= told
-        assert {(parent, node) for node, parent in stripe.down.items()} <= told
+        assert {(node, parent) for node, parent in stripe.up.items()} <= listed
+        assert {(parent, node) for node, parent in stripe.down.items()} <= listed
     assert len(answer.loads) == 6
     for load in answer.loads:
         sent = sum(hop.carries for hop in answer.hops if hop.sender == load.node)
@@ -77,35 +77,35 @@ def test_every_hop_of_the_plan_is_listed_and_loads_add_up() -> None:
 def test_standby_member_is_not_in_the_explained_plan() -> None:
     smaller = view_of(ONE_SLOW[:5])
     active_set = ActiveMembers(smaller.members, smaller.stripes)
-    survey = survey_of(msgspec.structs.replace(view_of(ONE_SLOW), active_set=active_set))
-    answer = explain(survey, None)
+    snapshot = snapshot_of(msgspec.structs.replace(view_of(ONE_SLOW), active_set=active_set))
+    answer = explain(snapshot, None)
     assert answer.members == 5
-    assert answer.plan == explain(survey_of(smaller), None).plan == forecast(survey, ()).before
+    assert answer.plan == explain(snapshot_of(smaller), None).plan == forecast(snapshot, ()).before
     with pytest.raises(DaemonError, match="lab-5 is on standby"):
-        explain(survey, "lab-5")
+        explain(snapshot, "lab-5")
 
 
 def test_explanation_of_one_node_covers_only_that_node() -> None:
-    survey = survey_of(view_of(ONE_SLOW))
-    answer = explain(survey, "lab-5")
+    snapshot = snapshot_of(view_of(ONE_SLOW))
+    answer = explain(snapshot, "lab-5")
     assert answer.node == "lab-5"
     assert all("lab-5" in (hop.sender, hop.receiver) for hop in answer.hops)
     assert [load.node for load in answer.loads] == ["lab-5"]
     assert answer.places
     assert all("lab-" in place.plan for place in answer.places)
-    assert explain(survey, node_id(5)).node == "lab-5"
+    assert explain(snapshot, node_id(5)).node == "lab-5"
     with pytest.raises(DaemonError, match="no member is named 'pi'") as caught:
-        explain(survey, "pi")
+        explain(snapshot, "pi")
     assert caught.value.exit_code == 2
     assert "lab-0, lab-1, " in caught.value.hint
 
 
 def test_alternatives_are_sorted_and_include_the_current_plan() -> None:
-    answer = explain(survey_of(view_of(ONE_SLOW)), None)
+    answer = explain(snapshot_of(view_of(ONE_SLOW)), None)
     times = [other.predicted_ms for other in answer.alternatives]
     assert times == sorted(times)
-    [here] = [other for other in answer.alternatives if other.is_in_force]
-    assert here.predicted_ms == answer.plan.predicted_ms
+    [current] = [other for other in answer.alternatives if other.is_in_force]
+    assert current.predicted_ms == answer.plan.predicted_ms
     assert any("ring" in other.plan for other in answer.alternatives)
 
 
@@ -113,7 +113,7 @@ def test_bandwidths_have_a_source_and_an_age() -> None:
     view = view_of(ONE_SLOW)
     a, b = view.members[:2]
     ages = {(a, b): 2 * SECOND_US, (b, b): 5 * SECOND_US}
-    answer = explain(survey_of(view, ages), None)
+    answer = explain(snapshot_of(view, ages), None)
     load = next(load for load in answer.loads if load.node == "lab-1")
     assert (load.up.source, load.up.age_ms) == ("traffic", 5000)
     assert load.up.mbit == pytest.approx(200, rel=0.02)
@@ -125,10 +125,10 @@ def test_bandwidths_have_a_source_and_an_age() -> None:
 
 
 def test_node_without_its_own_measurement_gets_the_bandwidth_of_its_best_pair() -> None:
-    answer = explain(survey_of(view_of(ONE_SLOW, with_node_cells=False)), None)
+    answer = explain(snapshot_of(view_of(ONE_SLOW, with_node_cells=False)), None)
     assert {load.up.source for load in answer.loads} == {"best pair"}
-    nothing = msgspec.structs.replace(view_of(ONE_SLOW), links=(), since=())
-    answer = explain(survey_of(nothing), None)
+    nothing = msgspec.structs.replace(view_of(ONE_SLOW), links=(), link_updated_at=())
+    answer = explain(snapshot_of(nothing), None)
     assert {load.up.source for load in answer.loads} <= {"assumed", "processor"}
     assert {hop.rate.source for hop in answer.hops} == {"assumed"}
     assert {hop.latency_ms for hop in answer.hops} == {None}
@@ -137,18 +137,22 @@ def test_node_without_its_own_measurement_gets_the_bandwidth_of_its_best_pair() 
 def test_lower_bounds_and_bandwidths_shared_across_a_cut_are_labeled() -> None:
     slow = {(a, b): 40.0 for a in range(4) for b in range(4) if (a < 2) != (b < 2)}
     view = view_of([(200.0, 200.0)] * 4, pairs=slow)
-    word = node_cell(1, 250, 200, Source.AT_LEAST)
-    links = tuple(word if cell.writer == cell.peer == node_id(1) else cell for cell in view.links)
+    lower_bound = node_cell(1, 250, 200, Source.AT_LEAST)
+    links = tuple(
+        lower_bound if cell.writer == cell.peer == node_id(1) else cell for cell in view.links
+    )
     # Only one of the pairs that cross the cut has been measured.
     known = [
         (cell, entry)
-        for cell, entry in zip(links, view.since, strict=True)
+        for cell, entry in zip(links, view.link_updated_at, strict=True)
         if (cell.writer, cell.peer) not in _CROSSING
     ]
     view = msgspec.structs.replace(
-        view, links=tuple(cell for cell, _ in known), since=tuple(entry for _, entry in known)
+        view,
+        links=tuple(cell for cell, _ in known),
+        link_updated_at=tuple(entry for _, entry in known),
     )
-    answer = explain(survey_of(view, {(node_id(3), node_id(1)): SECOND_US}), None)
+    answer = explain(snapshot_of(view, {(node_id(3), node_id(1)): SECOND_US}), None)
     assert next(load for load in answer.loads if load.node == "lab-1").up.source == "at least"
     crossing = [
         hop
@@ -157,8 +161,8 @@ def test_lower_bounds_and_bandwidths_shared_across_a_cut_are_labeled() -> None:
     ]
     assert crossing
     for hop in crossing:
-        is_it = (hop.sender, hop.receiver) == ("lab-1", "lab-3")
-        assert hop.rate.source == ("probe" if is_it else "shared")
+        is_measured = (hop.sender, hop.receiver) == ("lab-1", "lab-3")
+        assert hop.rate.source == ("probe" if is_measured else "shared")
         assert hop.rate.mbit == pytest.approx(40, rel=0.02)
         assert hop.rate.age_ms == 1000
 
@@ -167,7 +171,7 @@ _CROSSING = [(node_id(a), node_id(b)) for a in (2, 3) for b in (0, 1) if (a, b) 
 
 
 def test_single_node_is_explained_too() -> None:
-    answer = explain(survey_of(view_of([(200.0, 200.0)])), "lab-0")
+    answer = explain(snapshot_of(view_of([(200.0, 200.0)])), "lab-0")
     assert answer.plan.limit is None
     assert (answer.plan.predicted_ms, answer.hops, answer.places) == (0, (), ())
 
@@ -178,7 +182,7 @@ def test_single_node_is_explained_too() -> None:
 def test_dropping_the_slow_node_is_faster_and_does_not_modify_the_view() -> None:
     view = view_of(ONE_SLOW)
     digest = view.digest()
-    answer = forecast(survey_of(view), ["drop=lab-5"])
+    answer = forecast(snapshot_of(view), ["drop=lab-5"])
     assert view.digest() == digest
     assert answer.kept_ms is None
     assert not answer.is_kept
@@ -191,7 +195,7 @@ def test_dropping_the_slow_node_is_faster_and_does_not_modify_the_view() -> None
 def test_bandwidth_change_affects_both_the_current_and_the_new_plan() -> None:
     view = view_of([(200.0, 200.0)] * 6)
     hub = names_of(view)[view.root]
-    answer = forecast(survey_of(view), [f"rate={hub}:5"])
+    answer = forecast(snapshot_of(view), [f"rate={hub}:5"])
     assert answer.kept_ms is not None
     assert answer.kept_ms >= answer.after.predicted_ms > answer.before.predicted_ms
     assert answer.after.limit is not None
@@ -201,7 +205,7 @@ def test_bandwidth_change_affects_both_the_current_and_the_new_plan() -> None:
 
 def test_changes_can_be_combined() -> None:
     answer = forecast(
-        survey_of(view_of(ONE_SLOW)), ["drop=lab-5", "rate=lab-0:10", "rate=lab-1:9.5"]
+        snapshot_of(view_of(ONE_SLOW)), ["drop=lab-5", "rate=lab-0:10", "rate=lab-1:9.5"]
     )
     names = {*answer.after.stripes[0].up, answer.after.stripes[0].root}
     assert names == {f"lab-{number}" for number in range(5)}
@@ -210,21 +214,21 @@ def test_changes_can_be_combined() -> None:
 
 
 def test_plan_is_kept_if_the_change_makes_no_other_plan_better() -> None:
-    answer = forecast(survey_of(view_of(ONE_SLOW)), ["rate=lab-5:25"])
+    answer = forecast(snapshot_of(view_of(ONE_SLOW)), ["rate=lab-5:25"])
     assert (answer.is_kept, answer.added, answer.removed) == (True, (), ())
     assert answer.kept_ms == answer.after.predicted_ms
 
 
 def test_forecast_without_changes_returns_the_current_plan() -> None:
-    survey = survey_of(view_of(ONE_SLOW))
-    answer = forecast(survey, [])
-    assert answer.before == answer.after == explain(survey, None).plan
+    snapshot = snapshot_of(view_of(ONE_SLOW))
+    answer = forecast(snapshot, [])
+    assert answer.before == answer.after == explain(snapshot, None).plan
     assert (answer.is_kept, answer.added, answer.removed) == (True, (), ())
 
 
 def test_default_payload_is_used_without_a_job() -> None:
-    survey = survey_of(view_of(ONE_SLOW, traffic=Traffic()))
-    for answer in (explain(survey, None), forecast(survey, ["drop=lab-1"])):
+    snapshot = snapshot_of(view_of(ONE_SLOW, traffic=Workload()))
+    for answer in (explain(snapshot, None), forecast(snapshot, ["drop=lab-1"])):
         assert (answer.is_idle, answer.nbytes) == (True, IDLE_BYTES)
 
 
@@ -254,7 +258,7 @@ def test_default_payload_is_used_without_a_job() -> None:
 )
 def test_invalid_change_is_rejected_with_a_hint(changes: list[str], message: str) -> None:
     with pytest.raises(DaemonError, match=message) as caught:
-        forecast(survey_of(view_of(ONE_SLOW)), changes)
+        forecast(snapshot_of(view_of(ONE_SLOW)), changes)
     assert caught.value.exit_code == 2
     assert caught.value.hint
     assert "drop=" not in f"{caught.value} {caught.value.hint}"  # internal syntax, not CLI
@@ -268,32 +272,35 @@ def training_on(view: View, *unit_us: int) -> ClusterSnapshot:
     speeds = tuple(
         Speed(node, 1_000 * us, 0, 0, 0) for node, us in zip(view.members, unit_us, strict=True)
     )
-    view = msgspec.structs.replace(view, speeds=speeds, basis=speeds)
-    return dataclasses.replace(survey_of(view), units=240)
+    view = msgspec.structs.replace(view, speeds=speeds, share_speeds=speeds)
+    return dataclasses.replace(snapshot_of(view), units=240)
 
 
 def test_added_machines_take_a_share_of_the_compute() -> None:
-    survey = training_on(view_of([(200.0, 200.0)] * 3), 1_000, 1_000, 1_000)
-    answer = forecast(survey, ["add=1:200", "add=2:200"])
+    snapshot = training_on(view_of([(200.0, 200.0)] * 3), 1_000, 1_000, 1_000)
+    answer = forecast(snapshot, ["add=1:200", "add=2:200"])
     assert answer.before.compute_ms == 80
     assert answer.after.compute_ms == 40
     assert {"new-1", "new-2"} <= {*answer.after.stripes[0].up, answer.after.stripes[0].root}
-    assert survey.view.members == tuple(sorted(survey.names))
+    assert snapshot.view.members == tuple(sorted(snapshot.names))
 
 
 def test_member_with_a_slow_link_and_little_compute_is_reported_with_the_gain() -> None:
-    survey = training_on(view_of(ONE_SLOW), 100, 100, 100, 100, 100, 400)
-    burden = find_bottleneck(survey)
-    assert burden is not None
-    assert burden.node == "lab-5"
-    without = forecast(survey, ["drop=lab-5"])
-    assert (burden.round_ms, burden.without_ms) == (without.before.round_ms, without.after.round_ms)
+    snapshot = training_on(view_of(ONE_SLOW), 100, 100, 100, 100, 100, 400)
+    bottleneck = find_bottleneck(snapshot)
+    assert bottleneck is not None
+    assert bottleneck.node == "lab-5"
+    without = forecast(snapshot, ["drop=lab-5"])
+    assert (bottleneck.round_ms, bottleneck.without_ms) == (
+        without.before.round_ms,
+        without.after.round_ms,
+    )
 
 
 def test_member_is_not_a_bottleneck_if_its_compute_outweighs_its_link_cost() -> None:
     assert find_bottleneck(training_on(view_of(ONE_SLOW), *[200_000] * 6)) is None
     assert find_bottleneck(training_on(view_of([(200.0, 200.0)] * 3), 100, 100, 200)) is None
-    assert find_bottleneck(survey_of(view_of(ONE_SLOW))) is None
+    assert find_bottleneck(snapshot_of(view_of(ONE_SLOW))) is None
 
 
 # -- outbound-only machines ------------------------------------------------------------------------
@@ -301,7 +308,7 @@ def test_member_is_not_a_bottleneck_if_its_compute_outweighs_its_link_cost() -> 
 
 def behind_a_router(hosts: int, open_hosts: int = 1) -> ClusterSnapshot:
     view = view_of([(200.0, 200.0)] * hosts)
-    return survey_of(view_behind_routers(view, range(open_hosts, hosts)))
+    return snapshot_of(view_behind_routers(view, range(open_hosts, hosts)))
 
 
 def test_explanation_offers_no_plan_or_position_that_uses_an_unreachable_pair() -> None:
@@ -329,18 +336,18 @@ def test_added_machine_links_only_to_machines_that_accept_connections() -> None:
     (stripe,) = answer.after.stripes
     assert stripe.up == dict.fromkeys(("lab-1", "lab-2", "lab-3", "new-1", "new-2"), "lab-0")
     assert answer.dialling_only == ("lab-1", "lab-2", "lab-3")
-    open_to_all = forecast(survey_of(view_of([(200.0, 200.0)] * 4)), ["add=1:200"])
+    open_to_all = forecast(snapshot_of(view_of([(200.0, 200.0)] * 4)), ["add=1:200"])
     assert open_to_all.dialling_only == ()
 
 
 def test_only_relay_is_never_reported_as_the_bottleneck() -> None:
     view = view_of([(20.0, 20.0), *[(200.0, 200.0)] * 5])
     speeds = 400, 100, 100, 100, 100, 100
-    burden = find_bottleneck(training_on(view, *speeds))
-    assert burden is not None
-    assert burden.node == "lab-0"
-    burden = find_bottleneck(training_on(view_behind_routers(view, range(1, 6)), *speeds))
-    assert burden is None or burden.node != "lab-0"
+    bottleneck = find_bottleneck(training_on(view, *speeds))
+    assert bottleneck is not None
+    assert bottleneck.node == "lab-0"
+    bottleneck = find_bottleneck(training_on(view_behind_routers(view, range(1, 6)), *speeds))
+    assert bottleneck is None or bottleneck.node != "lab-0"
 
 
 # -- a node's own view ---------------------------------------------------------------------------

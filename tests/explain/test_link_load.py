@@ -54,10 +54,10 @@ def test_hops_add_up_to_what_nodes_send_and_receive(speeds: list[float], style: 
 
 def test_plan_is_deep_if_it_takes_over_twice_the_busiest_link_time() -> None:
     view = view_of([(100, 100)] * 4)
-    strain = link_loads(view.stripes, network_of(view))[0]
-    busy_ns = strain.busy_ns * 1000 // MIB
-    assert is_deep(2 * busy_ns + 1, strain, 1000)
-    assert not is_deep(2 * busy_ns, strain, 1000)
+    load = link_loads(view.stripes, network_of(view))[0]
+    busy_ns = load.busy_ns * 1000 // MIB
+    assert is_deep(2 * busy_ns + 1, load, 1000)
+    assert not is_deep(2 * busy_ns, load, 1000)
 
 
 def test_bound_comes_from_a_slow_node_from_total_bandwidth_or_from_a_cut() -> None:

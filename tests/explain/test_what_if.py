@@ -9,7 +9,7 @@ from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.costs.rooted_trees import degrees
 from greedw_p2p.plan.stripe_selection import predict, select_stripes
 from greedw_p2p.testing.views import NBYTES, node_id, view_of
-from greedw_p2p.view import Traffic, Tree, View
+from greedw_p2p.view import Tree, View, Workload
 
 EQUAL = [(200.0, 200.0)] * 6
 
@@ -39,7 +39,7 @@ def capacities(view: View, number: int) -> tuple[float, float]:
 
 def test_every_style_is_among_the_alternatives_and_the_fastest_comes_first() -> None:
     view = view_of([(200, 200)] * 7 + [(50, 50)])
-    found = alternatives(network_of(view), view.traffic)
+    found = alternatives(network_of(view), view.workload)
     names = {name for _, names in found for name in names}
     assert {"tree", "2 trees", "ring", "star", "sharded-star", "chain", "mst"} <= names
     times = [option.predicted_ns for option, _ in found]
@@ -48,7 +48,7 @@ def test_every_style_is_among_the_alternatives_and_the_fastest_comes_first() -> 
 
 
 def test_requested_style_does_not_hide_the_alternatives() -> None:
-    traffic = Traffic(NBYTES, PlanStyle.STAR)
+    traffic = Workload(NBYTES, PlanStyle.STAR)
     view = view_of(EQUAL, traffic=traffic)
     assert len(alternatives(network_of(view), traffic)) > 3
 
@@ -65,13 +65,13 @@ def test_requested_style_does_not_hide_the_alternatives() -> None:
 def test_placements_are_valid_trees_with_the_node_under_the_stated_parent(
     speeds: list[float], style: PlanStyle, data: st.DataObject
 ) -> None:
-    view = view_of([(speed, speed) for speed in speeds], traffic=Traffic(NBYTES, style))
+    view = view_of([(speed, speed) for speed in speeds], traffic=Workload(NBYTES, style))
     network = network_of(view)
     node = data.draw(st.integers(0, len(speeds) - 1))
-    found = placements(view.stripes, node, range(len(speeds)), network, view.traffic)
+    found = placements(view.stripes, node, range(len(speeds)), network, view.workload)
     for place in found:
         assert place.parent != node
-        assert place.predicted_ns == predict(place.stripes, network, view.traffic)
+        assert place.predicted_ns == predict(place.stripes, network, view.workload)
         for stripe, before in zip(place.stripes, view.stripes, strict=True):
             for tree, old in ((stripe.up, before.up), (stripe.down, before.down)):
                 assert is_tree(tree)
@@ -89,10 +89,10 @@ def test_node_is_moved_with_its_subtree_only_if_the_result_is_a_tree() -> None:
     stripe = (type(view.stripes[0])(1, tree, tree),)
     network = network_of(view)
     whole = {
-        p.parent for p in placements(stripe, 1, range(6), network, view.traffic) if not p.is_leaf
+        p.parent for p in placements(stripe, 1, range(6), network, view.workload) if not p.is_leaf
     }
     assert whole == {4, 5}  # 2 and 3 are its children, and 0 is its current parent
-    root = placements(stripe, 0, range(6), network, view.traffic)
+    root = placements(stripe, 0, range(6), network, view.workload)
     assert {place.is_leaf for place in root} == {True}
     assert {place.stripes[0].up.parents[place.parent] for place in root} == {1, 2, 3, 4, 5}
 
@@ -107,7 +107,12 @@ def test_dropping_members_removes_their_links_and_selects_a_new_plan() -> None:
     assert after.members == tuple(node_id(n) for n in (0, 2, 3, 4))
     assert {cell.writer for cell in after.links} == set(after.members)
     fresh = select_stripes(
-        after.members, after.links, view.traffic, (), root=view.root, since=after.since
+        after.members,
+        after.links,
+        view.workload,
+        (),
+        root=view.root,
+        link_updated_at=after.link_updated_at,
     )
     assert after.stripes == fresh
     assert view.digest() == digest
@@ -131,7 +136,7 @@ def test_speeding_up_the_slow_node_removes_the_bottleneck(with_node_cells: bool)
     after = hypothetical_view(view, [], {node_id(5): cost_of(200)})
     assert capacities(after, 5) == pytest.approx((200, 200), rel=0.02)
     assert not network_of(after).has_slow_pairs
-    times = [predict(v.stripes, network_of(v), v.traffic) for v in (view, after)]
+    times = [predict(v.stripes, network_of(v), v.workload) for v in (view, after)]
     assert times[1] < times[0] / 3
 
 

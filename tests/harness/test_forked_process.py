@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.forked_process import ForkedPopen, fork_server, is_fork_server
 
-LOOKS = """
+INSPECTOR_SOURCE = """
 import json, os, signal, sys
 from pathlib import Path
 
@@ -51,7 +51,7 @@ if __name__ == "__main__":
 def directory(tmp_path_factory):
     """Yield a directory with an importable module that a fork server has loaded."""
     directory = tmp_path_factory.mktemp("modules")
-    (directory / "looks.py").write_text(LOOKS)
+    (directory / "looks.py").write_text(INSPECTOR_SOURCE)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ForkedPopen, "server", None)  # restores the server of other tests afterwards
         patch.setenv("PYTHONPATH", str(directory))
@@ -85,9 +85,9 @@ def test_forked_process_sees_the_same_environment_as_a_spawned_one(directory, pl
             out, err = process.communicate("given", 20)
         assert (process.returncode, err) == (7, "grüße\n")
         found.append(json.loads(out))
-    true, forked = found
-    assert forked == true
-    assert true["parent"] == os.getpid()
+    spawned, forked = found
+    assert forked == spawned
+    assert spawned["parent"] == os.getpid()
 
 
 def test_process_is_spawned_if_its_environment_could_configure_libraries_differently(directory):

@@ -68,5 +68,5 @@ def test_changing_bandwidths_depend_only_on_seed_and_number(seed: int, number: i
 
 def test_common_slowdown_applies_only_when_the_lab_exceeds_the_host() -> None:
     assert common_slowdown({"a": NodeConditions(slowdown=1000)}) == 1
-    crowd = {str(number): NodeConditions() for number in range(1000)}
-    assert common_slowdown(crowd) > 1
+    many = {str(number): NodeConditions() for number in range(1000)}
+    assert common_slowdown(many) > 1

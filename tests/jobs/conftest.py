@@ -57,29 +57,29 @@ Runs = tuple[tuple[int, int], ...]
 
 
 @dataclass(frozen=True)
-class Wishes:
+class FakeThrottleSettings:
     share: int = 100
     share_hours: tuple[Hours, ...] | None = None
     pause_load: int | None = None
 
 
-class Around:
+class FakeNode:
     """Fake node for a job: records events and serves content from a dictionary."""
 
     def __init__(self, folder: Path = Path("/nowhere")) -> None:
         self.me = ME
         self.data_limits = DataLimits(10**9, 0, 10**6)
-        self.throttle = CpuThrottle(Wishes())
+        self.throttle = CpuThrottle(FakeThrottleSettings())
         self.worker_threads = 1
         self.worker_resources = WorkerResources()
         self.events: list[Event] = []
         self.contents: dict[bytes, bytes] = {}
-        self.told: list[tuple[MemberId, StealingMessage]] = []
+        self.sent: list[tuple[MemberId, StealingMessage]] = []
         self.announced: list[JobExpected] = []
         self.stored: dict[bytes, bytes] = {}
         self.fetches: list[tuple[NodeId, bytes]] = []
-        self.let_fetch = asyncio.Event()
-        self.let_fetch.set()
+        self.fetch_allowed = asyncio.Event()
+        self.fetch_allowed.set()
         self.data_plane = DataPlane(
             me=ME,
             dial=self._dial,
@@ -93,15 +93,15 @@ class Around:
             store, server, self.fetch_part, self.post, is_busy=lambda: False
         )
         self.jobs = JobTable(self)
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
 
     def post(self, event: Event) -> None:
         self.events.append(event)
-        self._news.set()
+        self._changed.set()
 
     def send_stealing_message(self, to: MemberId, message: StealingMessage) -> None:
-        self.told.append((to, message))
-        self._news.set()
+        self.sent.append((to, message))
+        self._changed.set()
 
     def announce(self, message: JobExpected, without: object) -> None:
         self.announced.append(message)
@@ -110,8 +110,8 @@ class Around:
         self, holder: NodeId, digest: bytes, target: memoryview, *, was_available: bool = False
     ) -> None:
         self.fetches.append((holder, digest))
-        self._news.set()
-        await self.let_fetch.wait()
+        self._changed.set()
+        await self.fetch_allowed.wait()
         content = self.contents.get(digest)
         if content is None:
             raise PeerError("it does not have it")
@@ -138,8 +138,8 @@ class Around:
     async def until(self, condition: Callable[[], object]) -> None:
         async with asyncio.timeout(WAIT_S):
             while not condition():
-                self._news.clear()
-                await self._news.wait()
+                self._changed.clear()
+                await self._changed.wait()
 
     async def next(self, kind: type[EventT]) -> EventT:
         """Wait for an event of type ``kind``, and remove it and all earlier events."""
@@ -157,36 +157,36 @@ class Around:
         raise PeerError("there are no other nodes")
 
 
-class Life:
+class JobHarness:
     """A node with one loaded job."""
 
-    def __init__(self, around: Around, spec: JobSpec) -> None:
-        self.around, self.spec = around, spec
-        self.jobs = around.jobs
+    def __init__(self, node: FakeNode, spec: JobSpec) -> None:
+        self.node, self.spec = node, spec
+        self.jobs = node.jobs
         self.index = 1
 
     @property
-    def hosted(self) -> Any:
+    def active_job(self) -> Any:
         return self.jobs._jobs[self.spec.id]  # pyright: ignore[reportPrivateUsage]
 
     @property
     def memory(self) -> Any:
-        return self.hosted._memory
+        return self.active_job._memory
 
     @property
-    def own(self) -> Any:
-        return self.memory.sums[self.hosted._executor.own_vector]
+    def own_sum(self) -> Any:
+        return self.memory.sums[self.active_job._executor.own_vector]
 
     @property
     def pid(self) -> int:
-        return int(self.hosted._worker.pid)
+        return int(self.active_job._worker.pid)
 
     async def until_answered(self) -> None:
         """Wait until the worker has answered all requests."""
-        while self.hosted._executor._queue.awaits_reply:  # noqa: ASYNC110 - there is no event to wait for
+        while self.active_job._executor._queue.awaits_reply:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.001)
 
-    def begin(
+    def begin_attempt(
         self,
         runs: Runs,
         *,
@@ -242,16 +242,16 @@ class Life:
 
     async def round(self, entry_id: EntryId) -> tuple[ContentDigest, StateDigest]:
         """Run a round on this node only, and return the digests of its result and new state."""
-        self.begin(((0, BATCH),), round_number=self.index - 1)
-        finished = await self.around.next(AttemptFinished)
+        self.begin_attempt(((0, BATCH),), round_number=self.index - 1)
+        finished = await self.node.next(AttemptFinished)
         self.apply(entry_id, finished.digest)
-        applied = await self.around.next(StateApplied)
+        applied = await self.node.next(StateApplied)
         self.jobs.flip(entry_id)
         self.index += 1
         return finished.digest, applied.state
 
     def state(self) -> bytes:
-        return bytes(self.memory.state(self.hosted._executor.copy))
+        return bytes(self.memory.state(self.active_job._executor.copy))
 
     def result(self, digest: ContentDigest) -> Any:
         content = self.jobs.content(digest)
@@ -287,20 +287,20 @@ def spec() -> JobSpec:
 
 
 @asynccontextmanager
-async def living(spec: JobSpec, state: bytes | None) -> AsyncGenerator[Life, None]:
-    around = Around()
+async def loaded_job(spec: JobSpec, state: bytes | None) -> AsyncGenerator[JobHarness, None]:
+    node = FakeNode()
     try:
         digest = NO_STATE
         if state is not None:
             digest = StateDigest(digest_of(state))
-            around.contents[digest] = state
-        around.jobs.load(LoadJob(spec, digest, HOLDER))
-        loaded = await around.next(JobLoaded)
+            node.contents[digest] = state
+        node.jobs.load(LoadJob(spec, digest, HOLDER))
+        loaded = await node.next(JobLoaded)
         assert loaded.state == digest
-        yield Life(around, spec)
+        yield JobHarness(node, spec)
     finally:
-        await around.jobs.close()
-        await around.data_plane.close()
+        await node.jobs.close()
+        await node.data_plane.close()
 
 
 def run(test: Coroutine[Any, Any, None]) -> None:

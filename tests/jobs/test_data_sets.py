@@ -29,10 +29,10 @@ from greedw_p2p.jobs.job import DataSetInfo, check_data
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import FetchData
-from greedw_p2p.node.events import DataComing, DataMissing, DataNotFetched, DataSettled
+from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataSettled
 from greedw_p2p.wire.messages import Bytes, GetBytes
 
-from .conftest import HOLDER, OTHER, Around, run
+from .conftest import HOLDER, OTHER, FakeNode, run
 
 EDGES: Final = "".join(f"{n}\t{n * 7 % 100_000}\n" for n in range(100_000)).encode()
 DIGEST: Final = ContentDigest(b"d" * 16)
@@ -62,22 +62,22 @@ def job_on(path: Path) -> JobSpec:
     )
 
 
-def given(spec: JobSpec, path: Path) -> dict[bytes, bytes]:
+def served_content(spec: JobSpec, path: Path) -> dict[bytes, bytes]:
     """Return the content served by a member that has the job's data at ``path``."""
     listing, paths = list_data_files(spec.kind, str(path))
     files = {file_key(spec.data_digest, f): paths[f.name].read_bytes() for f in listing.files}
     return {listing_key(spec.data_digest): pack_listing(listing), **files}
 
 
-async def opened(around: Around, spec: JobSpec) -> DataSetInfo:
+async def open_job_data(node: FakeNode, spec: JobSpec) -> DataSetInfo:
     """Read the job's data as a worker does."""
 
     async def read() -> DataSetInfo:
-        found = open_data(spec.kind, around.data_sets.localize_spec(spec).data_dir)
+        found = open_data(spec.kind, node.data_sets.localize_spec(spec).data_dir)
         check_data(spec, found)
         return found
 
-    return await around.data_sets.open_with_data(spec, HOLDER, read)
+    return await node.data_sets.open_with_data(spec, HOLDER, read)
 
 
 def test_fetch_resumes_from_another_member_and_the_next_job_reuses_the_copy(
@@ -87,32 +87,32 @@ def test_fetch_resumes_from_another_member_and_the_next_job_reuses_the_copy(
     spec = job_on(tmp_path / "edges")
 
     async def main() -> None:
-        around = Around(tmp_path / "state")
-        around.contents = given(spec, tmp_path / "edges")
-        opening = asyncio.ensure_future(opened(around, spec))
-        missing = await around.next(DataMissing)
+        node = FakeNode(tmp_path / "state")
+        node.contents = served_content(spec, tmp_path / "edges")
+        opening = asyncio.ensure_future(open_job_data(node, spec))
+        missing = await node.next(DataMissing)
         assert (missing.job, missing.holder) == (spec.id, HOLDER)
         assert "/nowhere/edges.txt" in missing.reason
-        around.data_sets.handle_fetch_request(FetchData(spec.id, HOLDER))
-        await around.until(lambda: len(around.fetches) == 3)  # the listing and the first parts
-        contents, around.contents = around.contents, {}
-        failed = await around.next(DataNotFetched)
+        node.data_sets.handle_fetch_request(FetchData(spec.id, HOLDER))
+        await node.until(lambda: len(node.fetches) == 3)  # the listing and the first parts
+        contents, node.contents = node.contents, {}
+        failed = await node.next(DataNotFetched)
         assert (failed.holder, failed.is_wrong) == (HOLDER, False)
 
-        around.contents = contents
-        around.data_sets.handle_fetch_request(FetchData(spec.id, OTHER.node))
-        again = await around.next(DataComing)
-        assert again.came > 0
+        node.contents = contents
+        node.data_sets.handle_fetch_request(FetchData(spec.id, OTHER.node))
+        again = await node.next(DataProgress)
+        assert again.received_bytes > 0
         assert again.nbytes == len(EDGES)
         assert (await opening).digest == spec.data_digest
-        assert (await around.next(DataSettled)).job == spec.id
+        assert (await node.next(DataSettled)).job == spec.id
 
-        around.data_sets.withdraw(spec.id)
-        fetched = len(around.fetches)
+        node.data_sets.withdraw(spec.id)
+        fetched = len(node.fetches)
         following = msgspec.structs.replace(spec, id=JobId("ranks-2"))
-        assert (await opened(around, following)).digest == spec.data_digest
-        assert len(around.fetches) == fetched
-        await close(around)
+        assert (await open_job_data(node, following)).digest == spec.data_digest
+        assert len(node.fetches) == fetched
+        await close(node)
 
     run(main())
 
@@ -123,29 +123,29 @@ def test_wrong_data_is_discarded_and_its_holder_is_reported(tmp_path: Path) -> N
     spec = job_on(tmp_path / "edges")
 
     async def main() -> None:
-        around = Around(tmp_path / "state")
-        around.contents = given(spec, tmp_path / "changed")
-        opening = asyncio.ensure_future(opened(around, spec))
-        await around.next(DataMissing)
-        around.data_sets.handle_fetch_request(FetchData(spec.id, HOLDER))
-        failed = await around.next(DataNotFetched)
+        node = FakeNode(tmp_path / "state")
+        node.contents = served_content(spec, tmp_path / "changed")
+        opening = asyncio.ensure_future(open_job_data(node, spec))
+        await node.next(DataMissing)
+        node.data_sets.handle_fetch_request(FetchData(spec.id, HOLDER))
+        failed = await node.next(DataNotFetched)
         assert (failed.holder, failed.is_wrong) == (HOLDER, True)
         assert "is not the job's" in failed.reason
         assert list((tmp_path / "state" / "data").iterdir()) == []
 
-        around.data_sets.handle_fetch_request(FetchData(spec.id, None, "lab: it has other data"))
+        node.data_sets.handle_fetch_request(FetchData(spec.id, None, "lab: it has other data"))
         with pytest.raises(DataSetError) as refused:
             await opening
         assert "/nowhere/edges.txt" in str(refused.value)
         assert "no member provides the data: lab: it has other data" in str(refused.value)
-        await close(around)
+        await close(node)
 
     run(main())
 
 
-async def close(around: Around) -> None:
-    await around.data_sets.close()
-    await around.data_plane.close()
+async def close(node: FakeNode) -> None:
+    await node.data_sets.close()
+    await node.data_plane.close()
 
 
 # -- disk storage ----------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ class Disk:
         self.store = DataStore(folder, "lab-2", lambda: self.limits)
         monkeypatch.setattr(shutil, "disk_usage", self._usage)
 
-    def keep(self, number: int, nbytes: int, *, age_s: int = 0) -> ContentDigest:
+    def add_data_set(self, number: int, nbytes: int, *, age_s: int = 0) -> ContentDigest:
         """Store a data set that was last used ``age_s`` seconds ago."""
         digest = ContentDigest(bytes([number]) * 16)
         file = DataFile("data", nbytes)
@@ -187,7 +187,7 @@ def test_least_recently_used_data_is_evicted_and_expired_data_is_removed(
 ) -> None:
     disk = Disk(tmp_path, monkeypatch, 500_000)
     used, oldest, newer = (
-        disk.keep(n, 100_000, age_s=age) for n, age in ((1, 50), (2, 40), (3, 5))
+        disk.add_data_set(n, 100_000, age_s=age) for n, age in ((1, 50), (2, 40), (3, 5))
     )
     disk.store.begin(DIGEST, DataListing(False, (DataFile("data", 200_000),)), (used,))
     assert [bool(disk.store.find(data)) for data in (used, oldest, newer)] == [True, False, True]
@@ -202,13 +202,13 @@ def test_store_enforces_the_size_limit_and_the_free_disk_reserve(
 ) -> None:
     disk = Disk(tmp_path, monkeypatch, 500_000)
     listing = DataListing(False, (DataFile("data", 300_000),))
-    for limits, words in (
+    for limits, message in (
         (DataLimits(200_000, 0, 100), "300 kB, but lab-2 accepts at most 200 kB per job"),
         (DataLimits(0, 0, 100), "300 kB, but lab-2 accepts no data from other members"),
         (DataLimits(10**6, 250_000, 100), "250 kB must stay free"),
     ):
         disk.limits = limits
-        with pytest.raises(DataSetError, match=words) as refused:
+        with pytest.raises(DataSetError, match=message) as refused:
             disk.store.begin(DIGEST, listing, ())
         assert "lab-2" in str(refused.value)
         assert "greedwd --" in refused.value.hint
@@ -275,17 +275,17 @@ def test_server_serves_only_unchanged_data_of_offered_jobs(tmp_path: Path) -> No
     answers: list[tuple[Bytes, bytes]] = []
 
     async def main() -> None:
-        came = asyncio.Event()
+        answered = asyncio.Event()
 
         def send(to: MemberId, message: Any, body: bytes) -> None:
             assert to == OTHER
             answers.append((message, body))
-            came.set()
+            answered.set()
 
         async def ask(digest: bytes, offset: int) -> tuple[Bytes, bytes]:
-            came.clear()
+            answered.clear()
             assert server.handle_request(OTHER, GetBytes(digest, offset, 1000))
-            await came.wait()
+            await answered.wait()
             return answers[-1]
 
         server = DataServer(send)

@@ -18,44 +18,46 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.view import RoundReport
 
 
-def shown(losses: list[float], epoch: int = 32) -> SmoothedLoss:
+def smoothed_loss(losses: list[float], epoch: int = 32) -> SmoothedLoss:
     window = LossWindow(epoch)
     for loss in losses:
         window.add(loss)
-    told = window.smoothed()
-    assert told is not None
-    return told
+    smoothed = window.smoothed()
+    assert smoothed is not None
+    return smoothed
 
 
 def noisy(mean_of: list[float], seed: int) -> list[float]:
-    dice = random.Random(seed)  # noqa: S311
-    return [mean * dice.lognormvariate(0, 0.3) for mean in mean_of]
+    rng = random.Random(seed)  # noqa: S311
+    return [mean * rng.lognormvariate(0, 0.3) for mean in mean_of]
 
 
 def test_mean_covers_each_sample_of_the_latest_epoch_once() -> None:
     epoch = [0.1 * number for number in range(32)]
     for first in (0, 7, 31):
-        told = shown([9.0] * 50 + epoch[first:] + epoch[:first])
-        assert told.mean == pytest.approx(sum(epoch) / 32)
-        assert told.rounds == 32
-    assert shown([9.0, *[1.0] * LOSS_WINDOW_MIN], epoch=1).mean == 1
-    assert shown([9.0, *[1.0] * LOSS_WINDOW_MAX], epoch=5000).mean == 1
+        smoothed = smoothed_loss([9.0] * 50 + epoch[first:] + epoch[:first])
+        assert smoothed.mean == pytest.approx(sum(epoch) / 32)
+        assert smoothed.rounds == 32
+    assert smoothed_loss([9.0, *[1.0] * LOSS_WINDOW_MIN], epoch=1).mean == 1
+    assert smoothed_loss([9.0, *[1.0] * LOSS_WINDOW_MAX], epoch=5000).mean == 1
 
 
 def test_first_rounds_have_an_unbiased_mean_and_no_trend() -> None:
-    assert shown([2.3]) == SmoothedLoss(2.3, "", 1)
-    assert shown([2.3, 2.1]).mean == pytest.approx(2.2)
+    assert smoothed_loss([2.3]) == SmoothedLoss(2.3, "", 1)
+    assert smoothed_loss([2.3, 2.1]).mean == pytest.approx(2.2)
 
 
 @pytest.mark.parametrize(("per_epoch", "trend"), [(0.8, "falling"), (1.25, "rising")])
 def test_slow_trend_is_detected_despite_batch_noise(per_epoch: float, trend: str) -> None:
     line = [per_epoch ** (number / 32) for number in range(96)]
-    assert [shown(noisy(line, seed)).trend for seed in range(50)].count(trend) >= 48
+    assert [smoothed_loss(noisy(line, seed)).trend for seed in range(50)].count(trend) >= 48
 
 
 def test_pure_noise_has_a_level_trend() -> None:
-    assert [shown(noisy([1.0] * 96, seed)).trend for seed in range(200)].count("level") >= 196
-    assert shown([0.5] * 96).trend == "level"
+    assert [smoothed_loss(noisy([1.0] * 96, seed)).trend for seed in range(200)].count(
+        "level"
+    ) >= 196
+    assert smoothed_loss([0.5] * 96).trend == "level"
 
 
 def test_non_finite_losses_are_skipped() -> None:
@@ -68,7 +70,7 @@ def test_non_finite_losses_are_skipped() -> None:
 
 
 def test_loss_is_shown_even_if_its_square_overflows() -> None:
-    assert shown([1.0] * 8 + [1e160]).mean == pytest.approx(1e160 / 9)
+    assert smoothed_loss([1.0] * 8 + [1e160]).mean == pytest.approx(1e160 / 9)
 
 
 def report(name: str, compute_us: int, transfer_us: int) -> RoundReport:

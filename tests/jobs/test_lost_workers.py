@@ -24,7 +24,7 @@ from greedw_p2p.node.events import (
     WorkerLost,
 )
 
-from .conftest import BATCH, HOLDER, ME, Life, digest_of, living, run
+from .conftest import BATCH, HOLDER, ME, JobHarness, digest_of, loaded_job, run
 
 FIRST = EntryId(b"1" * 16)
 
@@ -37,37 +37,37 @@ def state(spec: JobSpec) -> bytes:
     return whole.tobytes()
 
 
-def kill(life: Life) -> None:
-    os.kill(life.pid, signal.SIGKILL)
+def kill(harness: JobHarness) -> None:
+    os.kill(harness.pid, signal.SIGKILL)
 
 
-async def kill_the_next(life: Life, dead: int) -> None:
+async def kill_replacement(harness: JobHarness, dead: int) -> None:
     """Kill the worker that replaces the process ``dead``."""
-    while life.hosted._worker is None or life.pid == dead:  # noqa: ASYNC110 - there is no event to wait for
+    while harness.active_job._worker is None or harness.pid == dead:  # noqa: ASYNC110 - there is no event to wait for
         await asyncio.sleep(0)
-    kill(life)
+    kill(harness)
 
 
-def freeze(life: Life) -> None:
-    os.kill(life.pid, signal.SIGSTOP)
-    os.waitid(os.P_PID, life.pid, os.WSTOPPED | os.WNOWAIT)
+def freeze(harness: JobHarness) -> None:
+    os.kill(harness.pid, signal.SIGSTOP)
+    os.waitid(os.P_PID, harness.pid, os.WSTOPPED | os.WNOWAIT)
 
 
 def test_killed_worker_is_replaced_and_the_job_reaches_the_same_states(
     spec: JobSpec, state: bytes
 ) -> None:
     async def states(*, killed: bool) -> list[bytes]:
-        async with living(spec, state) as life:
+        async with loaded_job(spec, state) as harness:
             found: list[bytes] = []
             for number in range(3):
                 if killed and number:
-                    kill(life)
-                    lost = await life.around.next(WorkerLost)
+                    kill(harness)
+                    lost = await harness.node.next(WorkerLost)
                     assert lost.reason.startswith(
                         "worker of job job-1 died: signal 9 (SIGKILL: killed)"
                     )
-                    assert (await life.around.next(JobLoaded)).state == found[-1]
-                _, after = await life.round(EntryId(bytes([number]) * 16))
+                    assert (await harness.node.next(JobLoaded)).state == found[-1]
+                _, after = await harness.round(EntryId(bytes([number]) * 16))
                 found.append(after)
             return found
 
@@ -81,33 +81,33 @@ def test_attempt_breaks_immediately_if_the_worker_dies_before_its_share_is_compl
     spec: JobSpec, state: bytes
 ) -> None:
     async def test() -> None:
-        async with living(spec, state) as life:
-            freeze(life)
-            life.begin(((0, BATCH),))
-            kill(life)
-            await life.around.next(WorkerLost)
-            broken = await life.around.next(AttemptBroken)
+        async with loaded_job(spec, state) as harness:
+            freeze(harness)
+            harness.begin_attempt(((0, BATCH),))
+            kill(harness)
+            await harness.node.next(WorkerLost)
+            broken = await harness.node.next(AttemptBroken)
             assert (broken.peer, broken.reason) == (ME.node, "the worker of this node was lost")
-            await life.around.next(JobLoaded)
-            life.begin(((0, BATCH),), ballot=1)
-            await life.around.next(AttemptFinished)
+            await harness.node.next(JobLoaded)
+            harness.begin_attempt(((0, BATCH),), ballot=1)
+            await harness.node.next(AttemptFinished)
 
     run(test())
 
 
 def test_committed_result_is_applied_by_the_replacement_worker(spec: JobSpec, state: bytes) -> None:
     async def test() -> None:
-        async with living(spec, state) as life:
-            life.begin(((0, BATCH),))
-            finished = await life.around.next(AttemptFinished)
-            freeze(life)
-            life.apply(FIRST, finished.digest)
-            life.jobs.flip(FIRST)
-            kill(life)
-            await life.around.next(WorkerLost)
-            applied = await life.around.next(StateApplied)
-            assert (await life.around.next(JobLoaded)).state == applied.state
-            assert digest_of(life.state()) == applied.state != digest_of(state)
+        async with loaded_job(spec, state) as harness:
+            harness.begin_attempt(((0, BATCH),))
+            finished = await harness.node.next(AttemptFinished)
+            freeze(harness)
+            harness.apply(FIRST, finished.digest)
+            harness.jobs.flip(FIRST)
+            kill(harness)
+            await harness.node.next(WorkerLost)
+            applied = await harness.node.next(StateApplied)
+            assert (await harness.node.next(JobLoaded)).state == applied.state
+            assert digest_of(harness.state()) == applied.state != digest_of(state)
 
     run(test())
 
@@ -116,20 +116,20 @@ def test_replacement_worker_resumes_from_a_state_committed_while_no_worker_ran(
     spec: JobSpec, state: bytes
 ) -> None:
     async def states(*, killed: bool) -> list[StateDigest]:
-        async with living(spec, state) as life:
-            life.begin(((0, BATCH),))
-            finished = await life.around.next(AttemptFinished)
-            life.apply(FIRST, finished.digest)
-            first = await life.around.next(StateApplied)
+        async with loaded_job(spec, state) as harness:
+            harness.begin_attempt(((0, BATCH),))
+            finished = await harness.node.next(AttemptFinished)
+            harness.apply(FIRST, finished.digest)
+            first = await harness.node.next(StateApplied)
             if killed:
-                kill(life)
-                await life.around.next(WorkerLost)
-            life.jobs.flip(FIRST)
-            assert digest_of(life.state()) == first.state
+                kill(harness)
+                await harness.node.next(WorkerLost)
+            harness.jobs.flip(FIRST)
+            assert digest_of(harness.state()) == first.state
             if killed:
-                assert (await life.around.next(JobLoaded)).state == first.state
-            life.index = 2
-            _, second = await life.round(EntryId(b"2" * 16))
+                assert (await harness.node.next(JobLoaded)).state == first.state
+            harness.index = 2
+            _, second = await harness.round(EntryId(b"2" * 16))
             return [first.state, second]
 
     async def test() -> None:
@@ -142,27 +142,27 @@ def test_stalled_worker_is_reported_lost_and_then_loaded_when_it_catches_up(
     spec: JobSpec, state: bytes
 ) -> None:
     async def test() -> None:
-        async with living(spec, state) as life:
-            life.begin(((0, BATCH),))
-            finished = await life.around.next(AttemptFinished)
-            pid = life.pid
-            freeze(life)
-            life.apply(FIRST, finished.digest)
-            life.jobs.flip(FIRST)
-            progress = life.jobs.progress
+        async with loaded_job(spec, state) as harness:
+            harness.begin_attempt(((0, BATCH),))
+            finished = await harness.node.next(AttemptFinished)
+            pid = harness.pid
+            freeze(harness)
+            harness.apply(FIRST, finished.digest)
+            harness.jobs.flip(FIRST)
+            progress = harness.jobs.progress
             for _ in range(9):
-                life.jobs.tick(TICK_US)
-            lost = await life.around.next(WorkerLost)
+                harness.jobs.tick(TICK_US)
+            lost = await harness.node.next(WorkerLost)
             assert lost.reason == (
                 "the worker of job job-1 has not responded for 2 s; it will be restarted after 30 s"
             )
-            assert life.jobs.progress == progress + 8
-            life.jobs.tick(TICK_US)
-            assert life.jobs.progress == progress + 8
+            assert harness.jobs.progress == progress + 8
+            harness.jobs.tick(TICK_US)
+            assert harness.jobs.progress == progress + 8
             os.kill(pid, signal.SIGCONT)
-            loaded = await life.around.next(JobLoaded)
-            assert loaded.state == digest_of(life.state()) != digest_of(state)
-            assert life.pid == pid
+            loaded = await harness.node.next(JobLoaded)
+            assert loaded.state == digest_of(harness.state()) != digest_of(state)
+            assert harness.pid == pid
 
     run(test())
 
@@ -171,13 +171,13 @@ def test_worker_that_dies_during_its_restart_is_restarted_again(
     spec: JobSpec, state: bytes
 ) -> None:
     async def test() -> None:
-        async with living(spec, state) as life:
-            dead = life.pid
-            kill(life)
-            await life.around.next(WorkerLost)
-            await kill_the_next(life, dead)
-            await life.around.next(JobLoaded)
-            assert not any(isinstance(event, WorkerFailed) for event in life.around.events)
+        async with loaded_job(spec, state) as harness:
+            dead = harness.pid
+            kill(harness)
+            await harness.node.next(WorkerLost)
+            await kill_replacement(harness, dead)
+            await harness.node.next(JobLoaded)
+            assert not any(isinstance(event, WorkerFailed) for event in harness.node.events)
 
     run(test())
 
@@ -188,35 +188,35 @@ def test_worker_that_raised_is_not_replaced_and_state_installation_fails(
     monkeypatch.setenv(FAULT_VARIABLE, "raise:0")
 
     async def test() -> None:
-        async with living(spec, state) as life:
-            life.begin(((0, BATCH),))
-            await life.around.next(WorkerFailed)
-            broken = await life.around.next(AttemptBroken)
+        async with loaded_job(spec, state) as harness:
+            harness.begin_attempt(((0, BATCH),))
+            await harness.node.next(WorkerFailed)
+            broken = await harness.node.next(AttemptBroken)
             assert broken.peer == ME.node
-            assert not any(isinstance(event, WorkerLost) for event in life.around.events)
+            assert not any(isinstance(event, WorkerLost) for event in harness.node.events)
             digest = StateDigest(digest_of(state))
-            life.jobs.install(InstallState(spec, digest, HOLDER))
-            told = await life.around.next(StateNotInstalled)
-            assert told.reason == "the worker of job job-1 has failed"
+            harness.jobs.install(InstallState(spec, digest, HOLDER))
+            failure = await harness.node.next(StateNotInstalled)
+            assert failure.reason == "the worker of job job-1 has failed"
 
     run(test())
 
 
 def test_a_worker_that_hangs_is_replaced(spec: JobSpec, state: bytes) -> None:
     async def test() -> None:
-        async with living(spec, state) as life:
-            await life.round(FIRST)
-            freeze(life)
-            life.begin(((0, BATCH),), round_number=1)
-            progress = life.jobs.progress
+        async with loaded_job(spec, state) as harness:
+            await harness.round(FIRST)
+            freeze(harness)
+            harness.begin_attempt(((0, BATCH),), round_number=1)
+            progress = harness.jobs.progress
             for _ in range(30):
-                life.jobs.tick(1_000_000)
-            assert life.jobs.progress == progress + 2
-            assert "has not responded for 3 s" in (await life.around.next(WorkerLost)).reason
-            life.jobs.tick(1_000_000)
-            lost = await life.around.next(WorkerLost)
+                harness.jobs.tick(1_000_000)
+            assert harness.jobs.progress == progress + 2
+            assert "has not responded for 3 s" in (await harness.node.next(WorkerLost)).reason
+            harness.jobs.tick(1_000_000)
+            lost = await harness.node.next(WorkerLost)
             assert "was killed: it did not respond for 31 s" in lost.reason
-            await life.around.next(JobLoaded)
-            assert life.jobs.progress >= progress + 2
+            await harness.node.next(JobLoaded)
+            assert harness.jobs.progress >= progress + 2
 
     run(test())

@@ -28,7 +28,7 @@ from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.programs.tiny import TINY
 
-from .conftest import HOLDER, Around, run
+from .conftest import HOLDER, FakeNode, run
 
 COMMAND = "greedw join --programs"
 
@@ -37,14 +37,14 @@ def packed_of(source: str) -> bytes:
     return pack(with_packages(Bundle("tiny.py", {"tiny.py": source.encode()})))
 
 
-class Node(Around):
-    """A node that distributes programs. ``may`` is its program permission."""
+class ProgramNode(FakeNode):
+    """A node that distributes programs. ``has_permission`` is its program permission."""
 
-    def __init__(self, folder: Path, *, may: bool = False) -> None:
+    def __init__(self, folder: Path, *, has_permission: bool = False) -> None:
         super().__init__()
-        self.may, self.folder = may, folder / "programs"
+        self.has_permission, self.folder = has_permission, folder / "programs"
         folder.mkdir(exist_ok=True)
-        files = ProgramFiles(folder, "lab-2", lambda: self.may)
+        files = ProgramFiles(folder, "lab-2", lambda: self.has_permission)
         self.programs = ProgramDistributor(files, self.fetch, lambda: [HOLDER])
 
     async def refusal(self, spec: JobSpec) -> str:
@@ -70,41 +70,41 @@ def parts_of(packed: bytes, size: int = 100) -> list[ProgramPart]:
     ]  # fmt: skip
 
 
-async def start_at(node: Node, packed: bytes, **settings: Any) -> JobSpec:
+async def submit_on(node: ProgramNode, packed: bytes, **settings: Any) -> JobSpec:
     """Submit a program as a local user does."""
     for part in parts_of(packed):
         await node.programs.upload(part)
-    told = {"kind": "program", "program": digest_of(packed).hex(), "program_name": "My Tiny.py"}
-    spec, _ = await node.jobs.prepare(JobRequest.parse(told | settings))
+    fields = {"kind": "program", "program": digest_of(packed).hex(), "program_name": "My Tiny.py"}
+    spec, _ = await node.jobs.prepare(JobRequest.parse(fields | settings))
     return spec
 
 
 def test_remote_program_is_not_fetched_or_run_without_permission(tmp_path: Path) -> None:
     async def main() -> None:
-        starter, other = Node(tmp_path / "a"), Node(tmp_path / "b")
+        submitter, other = ProgramNode(tmp_path / "a"), ProgramNode(tmp_path / "b")
         packed = packed_of(TINY)
         try:
-            spec = await start_at(starter, packed)
+            spec = await submit_on(submitter, packed)
             assert spec.id.startswith("my-tiny-")
             assert spec.data_dir == ""
-            content = starter.programs.content(spec.program.digest)
+            content = submitter.programs.content(spec.program.digest)
             assert content == packed
             other.contents[spec.program.digest] = packed
             # A path supplied by a member is never used, whatever it contains.
             evil = tmp_path / "evil.py"
             evil.write_text(f"open({str(tmp_path / 'ran')!r}, 'w')")
-            for wanted in (
+            for variant in (
                 spec,
                 msgspec.structs.replace(spec, data_dir=str(evil)),
                 msgspec.structs.replace(spec, data_dir=str(evil), program=None),
             ):
-                reason = await other.refusal(wanted)
+                reason = await other.refusal(variant)
                 assert COMMAND in reason or "specifies no program" in reason, reason
             assert other.fetches == []
             assert not other.folder.exists()
 
             assert COMMAND in await other.refusal(spec)
-            other.may = True
+            other.has_permission = True
             assert (await other.next(JobMayLoad)).job == spec.id
             # NO_STATE avoids a state transfer. The rest of loading is the same as for other jobs.
             other.jobs.load(
@@ -114,11 +114,11 @@ def test_remote_program_is_not_fetched_or_run_without_permission(tmp_path: Path)
             assert other.programs.content(spec.program.digest) == packed
             assert not (tmp_path / "ran").exists()
 
-            other.may = False  # a replacement worker needs the permission again
+            other.has_permission = False  # a replacement worker needs the permission again
             os.kill(other.jobs._jobs[spec.id]._worker.pid, signal.SIGKILL)
             assert COMMAND in (await other.next(WorkerFailed)).reason
         finally:
-            await asyncio.gather(starter.close(), other.close())
+            await asyncio.gather(submitter.close(), other.close())
 
     run(main())
 
@@ -127,9 +127,12 @@ def test_corrupt_or_oversized_program_or_missing_package_is_rejected_with_a_reas
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
-        starter, other = Node(tmp_path / "a"), Node(tmp_path / "b", may=True)
+        submitter, other = (
+            ProgramNode(tmp_path / "a"),
+            ProgramNode(tmp_path / "b", has_permission=True),
+        )
         try:
-            spec = await start_at(starter, packed_of(TINY))
+            spec = await submit_on(submitter, packed_of(TINY))
             packed = packed_of(TINY)
             other.contents[spec.program.digest] = packed[:-1] + b"?"
             with pytest.MonkeyPatch.context() as patch:
@@ -150,7 +153,7 @@ def test_corrupt_or_oversized_program_or_missing_package_is_rejected_with_a_reas
             huge = msgspec.structs.replace(program, digest=ContentDigest(b"x" * 16), nbytes=2**40)
             assert "bytes" in await other.refusal(msgspec.structs.replace(spec, program=huge))
         finally:
-            await asyncio.gather(starter.close(), other.close())
+            await asyncio.gather(submitter.close(), other.close())
 
     run(main())
 
@@ -159,17 +162,20 @@ def test_member_with_a_different_package_version_runs_the_program_and_reports_it
     tmp_path: Path,
 ) -> None:
     async def main() -> None:
-        starter, other = Node(tmp_path / "a"), Node(tmp_path / "b", may=True)
+        submitter, other = (
+            ProgramNode(tmp_path / "a"),
+            ProgramNode(tmp_path / "b", has_permission=True),
+        )
         try:
             listed = msgspec.msgpack.encode([[["numpy", "numpy", "0.9"], ["msgspec", "", ""]]])
             packed = pack(Bundle("tiny.py", {"tiny.py": TINY.encode(), PACKAGE_LIST_FILE: listed}))
-            spec = await start_at(starter, packed)
+            spec = await submit_on(submitter, packed)
             other.contents[spec.program.digest] = packed
             other.jobs.load(LoadJob(spec, NO_STATE, HOLDER))
             note = (await other.next(JobLoaded)).note
             assert note == f"has other versions: numpy {np.__version__} instead of 0.9"
         finally:
-            await asyncio.gather(starter.close(), other.close())
+            await asyncio.gather(submitter.close(), other.close())
 
     run(main())
 
@@ -177,11 +183,11 @@ def test_member_with_a_different_package_version_runs_the_program_and_reports_it
 @pytest.mark.parametrize("numbers", [(1,), (0, 2), (0, 1, 1)])
 def test_upload_with_a_missing_part_is_not_stored(tmp_path: Path, numbers: tuple[int, ...]) -> None:
     async def main() -> None:
-        node = Node(tmp_path / "a")
+        node = ProgramNode(tmp_path / "a")
         parts = parts_of(packed_of(TINY))
-        *sound, last = [parts[number] for number in numbers]
+        *valid, last = [parts[number] for number in numbers]
         try:
-            for part in sound:
+            for part in valid:
                 await node.programs.upload(part)
             with pytest.raises(DaemonError, match="a part is missing"):
                 await node.programs.upload(last)
@@ -195,7 +201,7 @@ def test_upload_with_a_missing_part_is_not_stored(tmp_path: Path, numbers: tuple
 def test_program_is_kept_while_a_checkpoint_of_its_job_exists(tmp_path: Path) -> None:
     files = ProgramFiles(tmp_path, "lab-2", lambda: True)
     packed = [packed_of(f"number = {number}") for number in range(3)]
-    trained, coming, unneeded = (digest_of(one) for one in packed)
+    trained, incoming, unneeded = (digest_of(one) for one in packed)
     for one in packed:
         files.write_packed(digest_of(one), one, is_local=True)
     checkpoint = checkpoint_at(30)
@@ -207,9 +213,9 @@ def test_program_is_kept_while_a_checkpoint_of_its_job_exists(tmp_path: Path) ->
     CheckpointStore(tmp_path).write(
         msgspec.structs.replace(checkpoint, entry=entry, state=digest), state
     )
-    files.remove_unneeded([coming])
+    files.remove_unneeded([incoming])
     assert files.read_packed(trained) == packed[0]
-    assert files.read_packed(coming) == packed[1]
+    assert files.read_packed(incoming) == packed[1]
     assert files.read_packed(unneeded) is None
 
 

@@ -254,10 +254,10 @@ def test_stalls_separated_by_full_bandwidth_do_not_lower_the_estimate() -> None:
 def test_node_cell_publishes_the_best_link_in_each_direction() -> None:
     estimator = _estimator()
     assert _add_rate(estimator, 12.0) == _code(12.0)
-    told = LinkCell(OTHER, ME, Incarnation(1), 1, 0, _code(48.0), source=Source.PROBE)
-    table = LinkTable([told, LinkCell(PEER, ME, Incarnation(1), 1, 0, _code(24.0))])
+    peer_cell = LinkCell(OTHER, ME, Incarnation(1), 1, 0, _code(48.0), source=Source.PROBE)
+    table = LinkTable([peer_cell, LinkCell(PEER, ME, Incarnation(1), 1, 0, _code(24.0))])
     estimator.add_rtt(OTHER, 1_000, 0)
-    (about_me,) = [cell for cell in estimator.cells(table) if cell.is_node_cell]
-    assert (about_me.cost, about_me.sent_cost) == (_code(12.0), _code(48.0))
-    assert (about_me.source, about_me.sent_source) == (Source.PROBE, Source.PROBE)
-    assert about_me.latency == CODE_UNKNOWN
+    (node_cell,) = [cell for cell in estimator.cells(table) if cell.is_node_cell]
+    assert (node_cell.cost, node_cell.sent_cost) == (_code(12.0), _code(48.0))
+    assert (node_cell.source, node_cell.sent_source) == (Source.PROBE, Source.PROBE)
+    assert node_cell.latency == CODE_UNKNOWN

@@ -19,7 +19,7 @@ STEP_US = 20_000
 ZERO = ConnectionReading(PEER, 0, 0, 0, 0, 0, 0)
 
 
-def _grown(
+def _advanced(
     reading: ConnectionReading, *, sent: int = 0, received: int = 0, busy_us: int = 0
 ) -> ConnectionReading:
     return reading._replace(
@@ -36,7 +36,7 @@ def _measured(
     meter.read([reading], 0)
     for step in range(1, steps + 1):
         limited = reading.window_limited_us + limited_us
-        reading = _grown(reading, sent=sent, busy_us=busy_us)._replace(window_limited_us=limited)
+        reading = _advanced(reading, sent=sent, busy_us=busy_us)._replace(window_limited_us=limited)
         meter.read([reading], step * STEP_US)
     return meter.take(ended=True)
 
@@ -67,7 +67,7 @@ def test_window_starts_with_traffic_and_ends_when_traffic_stops() -> None:
     for now_us in range(0, 300_000, STEP_US):
         meter.read([reading], now_us)
     for now_us in range(300_000, 300_000 + 3 * STEP_US, STEP_US):
-        reading = _grown(reading, received=700)
+        reading = _advanced(reading, received=700)
         meter.read([reading], now_us)
     meter.read([reading], 360_000)
     (window,) = meter.take(ended=True)
@@ -83,7 +83,7 @@ def test_stripes_are_merged_into_one_flow_per_peer() -> None:
     readings = [ZERO, ZERO._replace(stripe=1), ZERO._replace(peer=OTHER)]
     for step in range(6):
         meter.read(readings, step * STEP_US)
-        readings = [_grown(reading, sent=100 * (n + 1)) for n, reading in enumerate(readings)]
+        readings = [_advanced(reading, sent=100 * (n + 1)) for n, reading in enumerate(readings)]
     (window,) = meter.take(ended=True)
     assert [(flow.peer, flow.sent_bytes) for flow in window.flows] == [
         (PEER, 1_500),
@@ -93,10 +93,10 @@ def test_stripes_are_merged_into_one_flow_per_peer() -> None:
 
 def test_replacement_connection_is_counted_from_its_own_start() -> None:
     meter = FlowMeter()
-    meter.read([_grown(ZERO, sent=10_000_000, busy_us=9_000_000)], 0)
+    meter.read([_advanced(ZERO, sent=10_000_000, busy_us=9_000_000)], 0)
     reading = ZERO
     for step in range(1, 7):
-        reading = _grown(reading, sent=50)
+        reading = _advanced(reading, sent=50)
         meter.read([reading], step * STEP_US)
     assert sum(window.sent_bytes for window in meter.take(ended=True)) == 250
 
@@ -105,10 +105,10 @@ def test_traffic_between_attempts_is_not_counted() -> None:
     meter = FlowMeter()
     meter.read([ZERO], 0)
     meter.take(ended=True)
-    reading = _grown(ZERO, sent=5_000_000)
+    reading = _advanced(ZERO, sent=5_000_000)
     for step in range(6):
         meter.read([reading], 1_000_000 + step * STEP_US)
-        reading = _grown(reading, sent=10)
+        reading = _advanced(reading, sent=10)
     assert sum(window.sent_bytes for window in meter.take(ended=True)) == 50
 
 
@@ -116,7 +116,7 @@ def test_number_of_uncollected_windows_is_bounded() -> None:
     meter, reading = FlowMeter(), ZERO
     for step in range(6 * WINDOWS_MAX * WINDOW_US // STEP_US):
         meter.read([reading], step * STEP_US)
-        reading = _grown(reading, sent=10)
+        reading = _advanced(reading, sent=10)
     assert meter.is_full
     assert len(meter.take(ended=False)) == WINDOWS_MAX
 
@@ -129,7 +129,7 @@ def test_every_byte_is_in_one_window_except_for_a_short_remainder(
     meter.read([reading], now_us)
     for sent, pause_us in moves:
         now_us += pause_us
-        reading = _grown(reading, sent=sent)
+        reading = _advanced(reading, sent=sent)
         meter.read([reading], now_us)
     counted = sum(window.sent_bytes for window in meter.take(ended=False))
     rest = sum(window.sent_bytes for window in meter.take(ended=True))
@@ -140,12 +140,14 @@ def test_every_byte_is_in_one_window_except_for_a_short_remainder(
 
 def _series(meter: SeriesMeter, first: int, stop: int) -> list[tuple[Window, ...]]:
     """Run back-to-back attempts of 20 ms on a busy connection and return the reports."""
-    told: list[tuple[Window, ...]] = []
+    reports: list[tuple[Window, ...]] = []
     for step in range(first, stop):
-        reading = _grown(ZERO._replace(waiting_bytes=1), sent=5_000 * step, busy_us=STEP_US * step)
+        reading = _advanced(
+            ZERO._replace(waiting_bytes=1), sent=5_000 * step, busy_us=STEP_US * step
+        )
         if meter.is_due(step * STEP_US):
-            told.append(meter.read([reading], step * STEP_US))
-    return [windows for windows in told if windows]
+            reports.append(meter.read([reading], step * STEP_US))
+    return [windows for windows in reports if windows]
 
 
 def test_short_attempts_are_combined_into_windows_that_are_never_network_limited() -> None:

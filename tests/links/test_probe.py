@@ -120,12 +120,12 @@ def test_probes_of_a_slow_link_stay_small() -> None:
 @pytest.mark.parametrize(("cost", "probes"), [(0, 6), (code_of_cost(10**9 // 6), 3)])
 def test_link_is_provisional_until_its_last_initial_probe_can_be_reported(cost, probes) -> None:
     schedule, table = ProbeSchedule(ME), LinkTable([_cell(PEER, ME, cost)])
-    rough: list[int] = []
+    provisional_times: list[int] = []
     for now_us in range(0, 4 * STALE_AFTER_US, TICK_US):
         schedule.next_probe([PEER], table, now_us)
         if schedule.is_provisional(PEER, table, now_us):
-            rough.append(now_us)
-    assert rough == list(range(0, probes * PAIR_INTERVAL_US, TICK_US))
+            provisional_times.append(now_us)
+    assert provisional_times == list(range(0, probes * PAIR_INTERVAL_US, TICK_US))
     schedule.discard(PEER)
     assert schedule.is_provisional(PEER, table, now_us)
 
@@ -179,11 +179,11 @@ def test_pieces_that_arrive_simultaneously_count_as_one_microsecond() -> None:
 
 def test_a_probe_with_a_missing_repeated_or_contradicting_piece_gives_no_sample() -> None:
     whole = _pieces(Probe(PEER, 1, 4, 1_000))
-    lying = Piece(1, 2, 4, 60_000)
+    inconsistent = Piece(1, 2, 4, 60_000)
     for broken in (
         [whole[0], whole[2], whole[3]],
         [whole[0], whole[1], whole[1], whole[2], whole[3]],
-        [whole[0], whole[1], lying, whole[3]],
+        [whole[0], whole[1], inconsistent, whole[3]],
         whole[1:],
     ):
         receiver = ProbeReceiver()
@@ -270,7 +270,7 @@ def _settled_schedule(table: LinkTable, me: NodeId = ME) -> ProbeSchedule:
     return schedule
 
 
-def _about(node: NodeId, cost: int, version: int = 9) -> LinkCell:
+def _node_cell(node: NodeId, cost: int, version: int = 9) -> LinkCell:
     return LinkCell(
         node, node, Incarnation(1), version, -1, cost, 100, Source.TRAFFIC, Source.PROBE
     )
@@ -294,35 +294,37 @@ def test_sender_limit_is_checked_with_an_uninvolved_peer() -> None:
 
 
 def test_nodes_take_turns_to_check_the_download_capacity_of_a_peer() -> None:
-    table = LinkTable([*_all_at(100), _about(NODES[0], 200)])
+    table = LinkTable([*_all_at(100), _node_cell(NODES[0], 200)])
     schedules = {node: _settled_schedule(LinkTable(_all_at(100)), node) for node in NODES[1:]}
     checked: list[NodeId] = []
     for now_us in range(LATER_US, LATER_US + 6 * CHECK_SLOT_US, TICK_US):
-        at_once = [
+        simultaneous = [
             (node, probe.peer)
             for node, schedule in schedules.items()
             if (probe := schedule.next_probe(NODES, table, now_us)) is not None
         ]
-        assert len(at_once) <= 1
-        checked += [node for node, peer in at_once if peer == NODES[0]]
+        assert len(simultaneous) <= 1
+        checked += [node for node, peer in simultaneous if peer == NODES[0]]
     assert sorted(checked) == list(NODES[1:])
 
 
 def test_node_cell_is_checked_only_if_its_links_were_clearly_faster() -> None:
     for cost, due in ((110, False), (200, True)):
-        table = LinkTable([*_all_at(100), _about(NODES[0], cost)])
+        table = LinkTable([*_all_at(100), _node_cell(NODES[0], cost)])
         schedule = _settled_schedule(LinkTable(_all_at(100)), NODES[1])
         times = range(LATER_US, LATER_US + 6 * CHECK_SLOT_US, TICK_US)
         assert any(schedule.next_probe(NODES, table, now_us) for now_us in times) is due
 
 
 def test_probes_other_than_checks_are_throttled_during_rounds() -> None:
-    sparing = CapacityChecks(is_throttled=True)
+    throttled = CapacityChecks(is_throttled=True)
     times = range(STALE_AFTER_US + 120_000_000, STALE_AFTER_US + 180_000_000, TICK_US)
     for cells, count in ((_all_at(100), 0), ([], 60_000_000 // THROTTLED_INTERVAL_US)):
         schedule = _settled_schedule(LinkTable(_all_at(100)))
         sent = [
-            t for t in times if schedule.next_probe(NODES, LinkTable(cells), t, sparing) is not None
+            t
+            for t in times
+            if schedule.next_probe(NODES, LinkTable(cells), t, throttled) is not None
         ]
         assert len(sent) == count
     schedule = _settled_schedule(LinkTable(_all_at(100)))
@@ -332,7 +334,7 @@ def test_probes_other_than_checks_are_throttled_during_rounds() -> None:
 
 
 def test_pair_slower_than_both_endpoints_is_reprobed_with_backoff() -> None:
-    cells = [*_all_at(100), *(_about(node, 100) for node in NODES)]
+    cells = [*_all_at(100), *(_node_cell(node, 100) for node in NODES)]
     table = LinkTable([cell for cell in cells if (cell.writer, cell.peer) != (PEER, ME)])
     table.merge([_cell(PEER, ME, 200)])
     schedule = _settled_schedule(LinkTable(_all_at(100)))
@@ -348,13 +350,13 @@ def test_pair_slower_than_both_endpoints_is_reprobed_with_backoff() -> None:
 
 
 def test_pair_that_became_slow_is_reprobed_soon_regardless_of_earlier_backoff() -> None:
-    known = LinkTable([*_all_at(100), *(_about(node, 100) for node in NODES)])
+    known = LinkTable([*_all_at(100), *(_node_cell(node, 100) for node in NODES)])
     schedule = ProbeSchedule(ME)
     before = [
         t for t in range(0, 2 * STALE_AFTER_US, TICK_US) if schedule.next_probe([PEER], known, t)
     ]
     assert before[-1] - before[-2] > 60_000_000
-    slow = LinkTable([*_all_at(200), *(_about(node, 100) for node in NODES)])
+    slow = LinkTable([*_all_at(200), *(_node_cell(node, 100) for node in NODES)])
     times = range(before[-1], before[-1] + 60_000_000, TICK_US)
     after = [t for t in times if schedule.next_probe([PEER], slow, t)]
     assert after[0] - before[-1] <= BAD_REPROBE_AFTER_US + TICK_US
@@ -380,7 +382,7 @@ class ShapedLink:
         return times
 
 
-class Measured:
+class ProbedLink:
     """The sender, receiver and link table of one link, advanced tick by tick."""
 
     def __init__(self) -> None:
@@ -413,13 +415,13 @@ class Measured:
 
 @pytest.mark.parametrize("mbit", [10, 50, 100, 200, 400, 800])
 def test_probes_measure_a_shaped_links_bandwidth_within_fifteen_percent(mbit: int) -> None:
-    measured = Measured()
+    measured = ProbedLink()
     measured.run(ShapedLink(mbit * 125_000.0, burst=50_000), 0, 30_000_000)
     assert measured.rate() == pytest.approx(mbit * 125_000.0, rel=0.15)
 
 
 def test_initially_slow_link_is_soon_measured_as_fast() -> None:
-    measured = Measured()
+    measured = ProbedLink()
     slow, fast = (ShapedLink(mbit * 125_000.0, burst=50_000) for mbit in (10, 200))
     measured.run(slow, 0, REPROBE_AFTER_US)
     assert measured.rate() == pytest.approx(10 * 125_000.0, rel=0.15)
@@ -428,16 +430,16 @@ def test_initially_slow_link_is_soon_measured_as_fast() -> None:
 
 
 def test_next_probe_corrects_initial_probes_that_were_all_a_third_too_slow() -> None:
-    measured = Measured()
-    held_up, free = (ShapedLink(mbit * 125_000.0, burst=50_000) for mbit in (6.9, 9.5))
-    measured.run(held_up, 0, REPROBE_AFTER_US)
+    measured = ProbedLink()
+    delayed, free = (ShapedLink(mbit * 125_000.0, burst=50_000) for mbit in (6.9, 9.5))
+    measured.run(delayed, 0, REPROBE_AFTER_US)
     measured.run(free, REPROBE_AFTER_US, 2 * REPROBE_AFTER_US)
     assert measured.probes == PROBES_OF_LAST_SIZE + 1
     assert measured.rate() == pytest.approx(9.5 * 125_000.0, rel=0.05)
 
 
 def test_persistently_slow_link_is_reprobed_with_backoff() -> None:
-    measured = Measured()
+    measured = ProbedLink()
     slow = ShapedLink(10 * 125_000.0, burst=50_000)
     measured.run(slow, 0, REPROBE_AFTER_US)
     before, probes = measured.cell(), measured.probes

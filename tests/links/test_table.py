@@ -23,8 +23,10 @@ CELLS = st.builds(
 CELL_LISTS = st.lists(CELLS, max_size=12)
 
 
-def _cell(writer: int, peer: int, *, life: int = 1, version: int = 1, cost: int = 5) -> LinkCell:
-    return LinkCell(NODES[writer], NODES[peer], Incarnation(life), version, 3, cost)
+def _cell(
+    writer: int, peer: int, *, incarnation: int = 1, version: int = 1, cost: int = 5
+) -> LinkCell:
+    return LinkCell(NODES[writer], NODES[peer], Incarnation(incarnation), version, 3, cost)
 
 
 @given(st.data(), CELL_LISTS)
@@ -48,13 +50,13 @@ def test_merge_of_tables_is_associative(
 
 @given(CELL_LISTS, CELL_LISTS)
 def test_merge_reports_exactly_the_cells_that_changed_and_nothing_twice(
-    before: list[LinkCell], news: list[LinkCell]
+    before: list[LinkCell], incoming: list[LinkCell]
 ) -> None:
     table = LinkTable(before)
     old = table.cells()
-    changed = table.merge(news)
+    changed = table.merge(incoming)
     assert sorted(changed) == sorted(set(table.cells()) - set(old))
-    assert table.merge(news) == ()
+    assert table.merge(incoming) == ()
     assert table.merge(table.cells()) == ()
 
 
@@ -68,12 +70,12 @@ def test_newer_than_returns_exactly_the_cells_that_a_merge_would_change(
 
 
 def test_later_incarnation_of_the_writer_wins_over_any_version() -> None:
-    table = LinkTable([_cell(0, 1, life=1, version=99, cost=5)])
-    table.merge([_cell(0, 1, life=2, version=1, cost=7)])
+    table = LinkTable([_cell(0, 1, incarnation=1, version=99, cost=5)])
+    table.merge([_cell(0, 1, incarnation=2, version=1, cost=7)])
     found = table.get(writer=NODES[0], peer=NODES[1])
     assert found is not None
     assert found.cost == 7
-    assert table.merge([_cell(0, 1, life=1, version=100)]) == ()
+    assert table.merge([_cell(0, 1, incarnation=1, version=100)]) == ()
 
 
 def test_discarding_a_node_drops_its_cells_as_writer_and_as_peer() -> None:

@@ -10,11 +10,11 @@ from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.links.flows import SERIES_WINDOWS, WINDOW_US, FlowWindow, Window
 from greedw_p2p.testing.fluid_network import FluidNetwork, FluidTree
 from greedw_p2p.testing.views import view_of
-from greedw_p2p.view import Traffic
+from greedw_p2p.view import Workload
 
-from .traffic_bed import MBIT, NODES, Bed
+from .traffic_bed import MBIT, NODES, TrafficTestbed
 
-MIDDLING = 6_650_000
+MEDIUM = 6_650_000
 
 BINARY = (0, 0, 0, 1, 1, 2, 2, 3)
 """Nodes 0 to 3 are hubs of three, three, three and two edges."""
@@ -28,8 +28,8 @@ def _network(mbits: Sequence[float]) -> FluidNetwork:
     return FluidNetwork(list(rates), list(rates))
 
 
-def _probed(network: FluidNetwork) -> Bed:
-    bed = Bed(network)
+def _probed(network: FluidNetwork) -> TrafficTestbed:
+    bed = TrafficTestbed(network)
     bed.probe_all()
     return bed
 
@@ -44,7 +44,7 @@ def test_short_attempts_can_raise_probed_estimates_but_never_lower_them(
     bed = _probed(_network([100] * 3))
     nbytes = int(carried * MBIT * WINDOW_US)
     window = Window(WINDOW_US, (FlowWindow(NODES[1], nbytes, nbytes, 0),))
-    bed.saw_series(0, [window] * SERIES_WINDOWS)
+    bed.record_series(0, [window] * SERIES_WINDOWS)
     found = [rate / MBIT for rate in (bed.up(0), bed.down(0), bed.pair(1, 0), bed.pair(2, 0))]
     assert found == pytest.approx([estimated] * 3 + [100], rel=0.05)
 
@@ -53,10 +53,10 @@ def test_short_attempts_can_raise_probed_estimates_but_never_lower_them(
 def test_new_links_are_probed_even_if_their_endpoints_have_limits_from_earlier_rounds(
     mbit: int,
 ) -> None:
-    bed = Bed(_network([mbit] * 4))
+    bed = TrafficTestbed(_network([mbit] * 4))
     bed.is_probing = False  # as if node 3 joined later
     for _ in range(4):
-        bed.all_reduce(MIDDLING * mbit // 200, [(0, 0, 0)])
+        bed.all_reduce(MEDIUM * mbit // 200, [(0, 0, 0)])
     bed.is_probing = True
     bed.idle(12_000_000)
     found = [bed.pair(*direction) / MBIT for n in range(3) for direction in ((3, n), (n, 3))]
@@ -98,10 +98,10 @@ def test_sender_to_two_saturated_receivers_is_not_taken_for_the_bottleneck() -> 
 
 
 def test_bottlenecks_are_measured_from_traffic_without_probes() -> None:
-    bed = Bed(_network([50, *[200] * 7]))
+    bed = TrafficTestbed(_network([50, *[200] * 7]))
     bed.is_probing = False
     for _ in range(3):
-        bed.all_reduce(MIDDLING, [(1, 1, 1, 1, 2, 2, 3, 3)])
+        bed.all_reduce(MEDIUM, [(1, 1, 1, 1, 2, 2, 3, 3)])
     # The bottlenecks are both directions of the slow node, and the downlink of node 2, to which two
     # leaves start sending simultaneously.
     for found, mbit in ((bed.up(0), 50), (bed.down(0), 50), (bed.down(2), 200)):
@@ -113,24 +113,24 @@ def test_bottlenecks_are_measured_from_traffic_without_probes() -> None:
 
 
 def test_double_stars_of_equal_nodes_show_every_uplink_and_downlink() -> None:
-    bed = Bed(_network([100] * 4))
+    bed = TrafficTestbed(_network([100] * 4))
     bed.is_probing = False
     stars = [tuple(root for _ in range(4)) for root in range(4)]
     for _ in range(3):
-        bed.all_reduce(MIDDLING, stars)
+        bed.all_reduce(MEDIUM, stars)
     for node in range(4):
         assert bed.up(node) == pytest.approx(100 * MBIT, rel=0.1)
         assert bed.down(node) == pytest.approx(100 * MBIT, rel=0.1)
 
 
 def test_noise_of_eight_percent_rarely_changes_the_published_cells() -> None:
-    bed = Bed(_network([*[200] * 4, 100, 100, 50, 50]))
+    bed = TrafficTestbed(_network([*[200] * 4, 100, 100, 50, 50]))
     bed.jitter(0.08)
     bed.probe_all()
-    bed.all_reduce(MIDDLING, [BINARY])
+    bed.all_reduce(MEDIUM, [BINARY])
     before = bed.versions()
     for _ in range(10):
-        bed.all_reduce(MIDDLING, [BINARY])
+        bed.all_reduce(MEDIUM, [BINARY])
     assert sum(bed.versions()) - sum(before) <= 4
 
 
@@ -146,7 +146,7 @@ def test_slowdown_and_recovery_of_a_leaf_are_each_detected_within_two_rounds(
     for mbit in (20, 200):
         (bed.network.up if direction == "up" else bed.network.down)[leaf] = mbit * MBIT
         for _ in range(2):
-            bed.all_reduce(MIDDLING, [BINARY])
+            bed.all_reduce(MEDIUM, [BINARY])
         bed.idle(300_000)
         for node in range(8):
             up, down = (mbit if (node, of) == (leaf, direction) else 200 for of in ("up", "down"))
@@ -161,20 +161,20 @@ def test_slow_hub_is_distinguished_from_its_neighbors_within_two_rounds() -> Non
     bed = _probed(_network([200] * 8))
     bed.network.up[3] = bed.network.down[3] = 20 * MBIT
     for _ in range(2):
-        bed.all_reduce(MIDDLING, [BINARY])
+        bed.all_reduce(MEDIUM, [BINARY])
     assert bed.down(3) == pytest.approx(20 * MBIT, rel=0.1)
     for other in (0, 1, 2, 4, 5, 6, 7):
         assert bed.up(other) == pytest.approx(200 * MBIT, rel=0.1)
         assert bed.down(other) == pytest.approx(200 * MBIT, rel=0.1)
     # A plan in which node 3 is a leaf also measures its uplink.
     for _ in range(2):
-        bed.all_reduce(MIDDLING, [(0, 0, 0, 0, 1, 2, 2, 4)])
+        bed.all_reduce(MEDIUM, [(0, 0, 0, 0, 1, 2, 2, 4)])
     assert bed.up(3) == pytest.approx(20 * MBIT, rel=0.1)
 
 
 def _ring(count: int) -> list[FluidTree]:
-    stripes = view_of([(200, 200)] * count, traffic=Traffic(MIDDLING, PlanStyle.RING)).stripes
-    part = MIDDLING / len(stripes)
+    stripes = view_of([(200, 200)] * count, traffic=Workload(MEDIUM, PlanStyle.RING)).stripes
+    part = MEDIUM / len(stripes)
     return [FluidTree(part, stripe.up.parents, stripe.down.parents) for stripe in stripes]
 
 
@@ -220,7 +220,7 @@ def test_halved_cut_is_attributed_to_the_crossing_pair_and_not_to_any_node() -> 
     for mbit in (60, 30, 60):
         network.cuts = [(frozenset(range(4)), mbit * MBIT)]
         for _ in range(2):
-            bed.all_reduce(MIDDLING, [SITES])
+            bed.all_reduce(MEDIUM, [SITES])
         bed.idle(300_000)
         # The broadcast cannot outpace the reduction, so the reverse direction is never saturated.
         assert bed.pair(4, 0) == pytest.approx(mbit * MBIT, rel=0.1)
@@ -235,11 +235,11 @@ def test_wrong_attribution_is_corrected_by_a_probe_over_another_path() -> None:
     bed = _probed(network)
     network.cuts = [(frozenset((0, 1)), 40 * MBIT)]
     tree = (2, 2, 2, 2, 3)
-    bed.all_reduce(MIDDLING, [tree])
+    bed.all_reduce(MEDIUM, [tree])
     bed.idle(5_000_000)
     assert bed.down(2) == pytest.approx(200 * MBIT, rel=0.1)
     for _ in range(3):
-        bed.all_reduce(MIDDLING, [tree])
+        bed.all_reduce(MEDIUM, [tree])
     assert bed.down(2) == pytest.approx(200 * MBIT, rel=0.1)
     assert bed.pair(0, 2) + bed.pair(1, 2) == pytest.approx(40 * MBIT, rel=0.15)
 

@@ -10,7 +10,7 @@ from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell
 from greedw_p2p.links.flows import FlowMeter, Window
 from greedw_p2p.links.scale import cost_ns_per_mib
 from greedw_p2p.links.table import LinkTable
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 from greedw_p2p.membership.peers import Peers
 from greedw_p2p.membership.roster import Roster
 from greedw_p2p.node.context import Boot, Context
@@ -39,7 +39,7 @@ MBIT = 0.125
 """One Mbit/s in bytes per microsecond."""
 
 
-class Bed:
+class TrafficTestbed:
     """Link monitors, their network and a simulated clock. Gossip takes one tick."""
 
     def __init__(self, network: FluidNetwork, seed: int = 1) -> None:
@@ -72,7 +72,7 @@ class Bed:
     def idle(self, duration_us: int) -> None:
         """Advance time without round traffic."""
         for _ in range(duration_us // STEP_US):
-            self._pass()
+            self._step()
 
     def all_reduce(
         self, nbytes: int, trees: Sequence[tuple[int, ...]], *, window_bytes: float = 8e6
@@ -94,20 +94,20 @@ class Bed:
         start_us = self.now_us
         while not self._running.is_done:
             self._running.step()
-            self._pass()
+            self._step()
             assert self.now_us - start_us < 600_000_000, "the all-reduce did not finish"
         took_us = self.now_us - start_us
         self._running, self._is_round = None, False
         for number in range(len(self.nodes)):
             self._read(number)
-            self._tell(number, ended=True)
-        for measuring in self.nodes if self.is_probing else ():
-            measuring.probe(quiet=False)
+            self._report_windows(number, ended=True)
+        for monitor in self.nodes if self.is_probing else ():
+            monitor.probe(quiet=False)
             self._deliver()
         self.idle(60_000)
         return took_us
 
-    def saw_series(self, node: int, windows: Sequence[Window]) -> None:
+    def record_series(self, node: int, windows: Sequence[Window]) -> None:
         """Report the traffic windows of a series of short attempts to a node."""
         self.nodes[node].record_traffic(TrafficSeen(tuple(windows), is_series=True))
         self._publish(node)
@@ -145,7 +145,7 @@ class Bed:
 
     # -- time ----------------------------------------------------------------------------------
 
-    def _pass(self) -> None:
+    def _step(self) -> None:
         self.now_us += STEP_US
         if self.now_us % 100_000 < STEP_US:
             self.network.jitter = 1 + self._rng.uniform(-self._jitter, self._jitter)
@@ -153,7 +153,7 @@ class Bed:
             for number in range(len(self.nodes)):
                 self._read(number)
                 if self._meters[number].is_full:
-                    self._tell(number, ended=False)
+                    self._report_windows(number, ended=False)
         for number in range(len(self.nodes)):
             if (self.now_us + number * 30_000) % TICK_US < STEP_US:
                 self._tick(number)
@@ -173,7 +173,7 @@ class Bed:
     def _read(self, number: int) -> None:
         self._meters[number].read(self._connections.readings_of(number), self.now_us)
 
-    def _tell(self, number: int, *, ended: bool) -> None:
+    def _report_windows(self, number: int, *, ended: bool) -> None:
         windows = self._meters[number].take(ended=ended)
         self._contexts[number].now_us = self.now_us
         if windows:
@@ -189,9 +189,9 @@ class Bed:
             for sender, context in enumerate(self._contexts):
                 effects = context.out.take()
                 waiting |= bool(effects)
-                self._carry(sender, [effect for effect in effects if isinstance(effect, Send)])
+                self._transmit(sender, [effect for effect in effects if isinstance(effect, Send)])
 
-    def _carry(self, sender: int, sends: Iterable[Send]) -> None:
+    def _transmit(self, sender: int, sends: Iterable[Send]) -> None:
         chunks: dict[int, int] = {}
         for send in sends:
             receiver = NODES.index(send.to.node)
@@ -203,27 +203,27 @@ class Bed:
                     self.probes.append((self.now_us, sender, receiver))
                 rate = self.network.bandwidth_of((sender, receiver))
                 context.now_us += int(chunks[receiver] / rate)
-            self._hand_over(sender, receiver, send.message)
+            self._dispatch(sender, receiver, send.message)
             context.now_us = self.now_us
 
-    def _hand_over(self, sender: int, receiver: int, message: ControlMessage) -> None:
-        node, who = self.nodes[receiver], self.members[sender].id
+    def _dispatch(self, sender: int, receiver: int, message: ControlMessage) -> None:
+        node, sender_id = self.nodes[receiver], self.members[sender].id
         match message:
             case ProbeChunk():
-                node.on_probe(who, message)
+                node.on_probe(sender_id, message)
             case ProbeTiming():
                 rate = round(1e6 * self.network.bandwidth_of((receiver, sender)))
-                node.record_delivery_rate(DeliveryRateSeen(who.node, rate))
-                node.on_message(who, message, quiet=False)
+                node.record_delivery_rate(DeliveryRateSeen(sender_id.node, rate))
+                node.on_message(sender_id, message, quiet=False)
             case _:
                 assert isinstance(message, MeasurementMessage), (
                     "link monitors send only measurement messages"
                 )
-                node.on_message(who, message, quiet=not self._is_round)
+                node.on_message(sender_id, message, quiet=not self._is_round)
                 self._publish(receiver)
 
     def _context(self, me: Member) -> Context:
-        durable = Durable(LINEAGE, EntryIndex(0), Config(self.members))
+        durable = DurableState(LINEAGE, EntryIndex(0), Config(self.members))
         context = Context(
             me=me,
             boot=Boot(ClusterId("c" * 32), "test", durable, ()),

@@ -34,7 +34,7 @@ from greedw_p2p.log.audit_report import AuditReport, EpochSamples, RoundSpan, au
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JobRecord, Rounds, unwitnessed_after
 from greedw_p2p.record import pack
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import ViewDelta
 
 SPEC = JobSpec(
@@ -56,7 +56,7 @@ NODES = tuple(NodeId(f"{number:032x}") for number in range(1, 4))
 RANGE = re.compile(r"samples (\d+) to (\d+) are (missing|doubled|not of this round)")
 
 
-class Counting(NamedTuple):
+class CountedRound(NamedTuple):
     """A round as recorded by an entry. Each part is (node number, start, units)."""
 
     round: int
@@ -77,16 +77,16 @@ def units_of(round_number: int) -> int:
     return stop - start
 
 
-def right(round_number: int) -> Counting:
+def valid_round(round_number: int) -> CountedRound:
     units = units_of(round_number)
-    return Counting(round_number, ((0, 0, 1), (1, 1, units - 1)), units)
+    return CountedRound(round_number, ((0, 0, 1), (1, 1, units - 1)), units)
 
 
 def contributions(parts: tuple[tuple[int, int, int], ...]) -> tuple[Contribution, ...]:
     return tuple(Contribution(member(number), start, units) for number, start, units in parts)
 
 
-def trail_of(spec: JobSpec, sequence: list[Counting]) -> AuditTrail:
+def trail_of(spec: JobSpec, sequence: list[CountedRound]) -> AuditTrail:
     trail = AuditTrail(spec.id)
     for index, step in enumerate(sequence):
         parts = contributions(step.parts)
@@ -105,14 +105,14 @@ rounds = st.integers(0, SPEC.rounds + 2)
 parts = st.lists(
     st.tuples(st.integers(0, 2), st.integers(0, 6), st.integers(0, 5)), max_size=4
 ).map(tuple)
-odd = st.builds(Counting, rounds, parts, st.integers(0, 6))
-usual = rounds.map(right)
+arbitrary_rounds = st.builds(CountedRound, rounds, parts, st.integers(0, 6))
+valid_rounds = rounds.map(valid_round)
 
 
 @st.composite
-def spoilt(draw: st.DrawFn) -> list[Counting]:
+def corrupted_sequences(draw: st.DrawFn) -> list[CountedRound]:
     """Draw the job's rounds with some omitted, duplicated, moved or given other parts."""
-    sequence = [right(number) for number in range(SPEC.rounds)]
+    sequence = [valid_round(number) for number in range(SPEC.rounds)]
     for _ in range(draw(st.integers(0, 4))):
         at = draw(st.integers(0, len(sequence) - 1))
         match draw(st.sampled_from(["leave out", "double", "move", "change"])):
@@ -123,15 +123,19 @@ def spoilt(draw: st.DrawFn) -> list[Counting]:
             case "move":
                 sequence.insert(draw(st.integers(0, len(sequence) - 1)), sequence.pop(at))
             case _:
-                sequence[at] = draw(odd)._replace(round=sequence[at].round)
+                sequence[at] = draw(arbitrary_rounds)._replace(round=sequence[at].round)
     return sequence
 
 
-sequences = st.one_of(spoilt(), st.lists(st.one_of(usual, odd), max_size=20))
+sequences = st.one_of(
+    corrupted_sequences(), st.lists(st.one_of(valid_rounds, arbitrary_rounds), max_size=20)
+)
 first_rounds = st.integers(0, 5)
 
 
-def expected_faults(spec: JobSpec, sequence: list[Counting]) -> list[tuple[int, int, FaultKind]]:
+def expected_faults(
+    spec: JobSpec, sequence: list[CountedRound]
+) -> list[tuple[int, int, FaultKind]]:
     """Compute the expected faults directly from the list of counted rounds."""
     found: list[tuple[int, int, FaultKind]] = []
     seen: list[int] = []
@@ -157,7 +161,7 @@ def expected_faults(spec: JobSpec, sequence: list[Counting]) -> list[tuple[int, 
 @settings(max_examples=150)
 @given(sequence=sequences, first_round=first_rounds)
 def test_trail_flags_each_round_not_counted_once_in_order_with_its_own_samples(
-    sequence: list[Counting], first_round: int
+    sequence: list[CountedRound], first_round: int
 ) -> None:
     spec = msgspec.structs.replace(SPEC, first_round=first_round)
     trail = trail_of(spec, sequence)
@@ -167,30 +171,34 @@ def test_trail_flags_each_round_not_counted_once_in_order_with_its_own_samples(
 @settings(max_examples=150)
 @given(sequence=sequences, first_round=first_rounds, done=st.integers(0, SPEC.rounds))
 def test_audit_is_complete_only_if_each_sample_was_counted_once(
-    sequence: list[Counting], first_round: int, done: int
+    sequence: list[CountedRound], first_round: int, done: int
 ) -> None:
     spec = msgspec.structs.replace(SPEC, first_round=first_round)
     done = max(done, first_round)
     report = report_of(spec, trail_of(spec, sequence), done)
     own = [step for step in sequence if spec.first_round <= step.round < spec.rounds]
     times = Counter(step.round for step in own)
-    wanted = range(first_round, done)
-    assert report.missing == tuple(_runs([r for r in wanted if r not in times]))
+    expected_rounds = range(first_round, done)
+    assert report.missing == tuple(_runs([r for r in expected_rounds if r not in times]))
     assert report.doubled == tuple(sorted(r + 1 for r in times if times[r] > 1))
-    is_perfect = not expected_faults(spec, sequence) and all(r in times for r in wanted)
+    is_perfect = not expected_faults(spec, sequence) and all(r in times for r in expected_rounds)
     assert report.complete == is_perfect
     assert report.samples == sum(len(step.positions) for step in sequence)
     by_epoch: dict[int, int] = {}
     for step in own:
         epoch = spec.epoch_of(step.round) + 1
         by_epoch[epoch] = by_epoch.get(epoch, 0) + len(step.positions)
-    told = {e: epochs for epochs in report.epochs for e in range(epochs.first, epochs.last + 1)}
-    assert sum(epochs.last - epochs.first + 1 for epochs in report.epochs) == len(told)
-    assert {e: told[e].samples for e in told if told[e].samples} == {
+    reported = {e: epochs for epochs in report.epochs for e in range(epochs.first, epochs.last + 1)}
+    assert sum(epochs.last - epochs.first + 1 for epochs in report.epochs) == len(reported)
+    assert {e: reported[e].samples for e in reported if reported[e].samples} == {
         e: samples for e, samples in by_epoch.items() if samples
     }
-    owed = Counter(spec.epoch_of(r) + 1 for r in wanted for _ in range(units_of(r)))
-    assert {e: told[e].expected for e in told if told[e].expected} == dict(owed)
+    expected_samples = Counter(
+        spec.epoch_of(r) + 1 for r in expected_rounds for _ in range(units_of(r))
+    )
+    assert {e: reported[e].expected for e in reported if reported[e].expected} == dict(
+        expected_samples
+    )
 
 
 def _runs(numbers: list[int]) -> list[RoundSpan]:
@@ -204,9 +212,9 @@ def _runs(numbers: list[int]) -> list[RoundSpan]:
 
 
 @settings(max_examples=150)
-@given(step=odd)
+@given(step=arbitrary_rounds)
 def test_fault_names_exactly_the_samples_that_are_missing_doubled_or_foreign(
-    step: Counting,
+    step: CountedRound,
 ) -> None:
     step = step._replace(round=step.round % SPEC.rounds)
     trail = trail_of(SPEC, [step])
@@ -220,9 +228,11 @@ def test_fault_names_exactly_the_samples_that_are_missing_doubled_or_foreign(
 
 
 @given(sequence=sequences)
-def test_order_of_the_parts_within_a_round_makes_no_difference(sequence: list[Counting]) -> None:
-    turned = [step._replace(parts=tuple(reversed(step.parts))) for step in sequence]
-    assert trail_of(SPEC, turned) == trail_of(SPEC, sequence)
+def test_order_of_the_parts_within_a_round_makes_no_difference(
+    sequence: list[CountedRound],
+) -> None:
+    reordered = [step._replace(parts=tuple(reversed(step.parts))) for step in sequence]
+    assert trail_of(SPEC, reordered) == trail_of(SPEC, sequence)
 
 
 # -- entries ---------------------------------------------------------------------------------------
@@ -230,7 +240,7 @@ def test_order_of_the_parts_within_a_round_makes_no_difference(sequence: list[Co
 ME = Member(NODES[0], Incarnation(1), "a", Address("127.0.0.1", 1))
 
 
-def entry_of(kind: EntryKind, job: JobState | None, step: Counting | None = None) -> Entry:
+def entry_of(kind: EntryKind, job: JobState | None, step: CountedRound | None = None) -> Entry:
     return Entry(
         lineage=LineageId("0" * 32),
         index=EntryIndex(1 if job is None else job.next_round),
@@ -238,7 +248,7 @@ def entry_of(kind: EntryKind, job: JobState | None, step: Counting | None = None
         previous=EntryId(b""),
         state=StateDigest(b""),
         result=NO_CONTENT,
-        outcome=None if step is None else Tally(step.samples, 1.0, 0),
+        outcome=None if step is None else MetricSums(step.samples, 1.0, 0),
         contributions=() if step is None else contributions(step.parts),
         config=Config((ME,)),
         leader=ME.node,
@@ -252,10 +262,10 @@ def test_entries_of_a_whole_job_fold_into_a_complete_trail_of_one_run() -> None:
     trail = trail_after(None, None, entry_of(EntryKind.CONFIG, job))
     for number in range(SPEC.rounds):
         before, job = job, job.after_round(1.0)
-        trail = trail_after(trail, before, entry_of(EntryKind.ROUND, job, right(number)))
+        trail = trail_after(trail, before, entry_of(EntryKind.ROUND, job, valid_round(number)))
         if job.evaluation_due:
             before, job = job, job.after_evaluation(0.5)
-            scored = Counting(number, ((0, 0, 2),), 2)
+            scored = CountedRound(number, ((0, 0, 2),), 2)
             trail = trail_after(trail, before, entry_of(EntryKind.EVALUATION, job, scored))
     assert trail is not None
     assert [(run.first, run.stop, run.samples) for run in trail.runs] == [(0, 12, 40)]
@@ -267,7 +277,7 @@ def test_entries_of_a_whole_job_fold_into_a_complete_trail_of_one_run() -> None:
 
 def test_trail_restarts_with_each_job_and_is_kept_by_other_entries() -> None:
     job = JobState.started(SPEC, StateDigest(b"s"))
-    trail = trail_of(SPEC, [right(0)])
+    trail = trail_of(SPEC, [valid_round(0)])
     assert trail_after(trail, job, entry_of(EntryKind.CONFIG, job)) == trail
     other = JobState.started(msgspec.structs.replace(SPEC, id=JobId("job-2")), StateDigest(b"s"))
     assert trail_after(trail, job, entry_of(EntryKind.CONFIG, other)) == AuditTrail(JobId("job-2"))
@@ -277,7 +287,7 @@ def test_trail_restarts_with_each_job_and_is_kept_by_other_entries() -> None:
 def test_job_without_a_received_trail_has_an_unknown_audit() -> None:
     job = JobState.started(SPEC, StateDigest(b"s"))
     after = job.after_round(1.0)
-    assert trail_after(None, job, entry_of(EntryKind.ROUND, after, right(0))) is None
+    assert trail_after(None, job, entry_of(EntryKind.ROUND, after, valid_round(0))) is None
     report = audit(JobRecord(after, None), lambda node: node)
     assert (report.known, report.complete) == (False, False)
 
@@ -287,7 +297,7 @@ def test_round_that_the_log_skips_is_missing_and_one_that_it_repeats_is_doubled(
     trail: AuditTrail | None = AuditTrail(SPEC.id)
     for next_round, number in ((1, 0), (3, 1), (3, 3), (4, 3)):
         after = msgspec.structs.replace(job, next_round=next_round)
-        trail = trail_after(trail, job, entry_of(EntryKind.ROUND, after, right(number)))
+        trail = trail_after(trail, job, entry_of(EntryKind.ROUND, after, valid_round(number)))
         job = after
     report = audit(JobRecord(job, trail), lambda node: node)
     assert report.missing == (RoundSpan(3, 3),)
@@ -325,7 +335,7 @@ def test_smallest_contributors_are_merged_when_there_are_too_many_nodes() -> Non
 def test_audit_of_a_million_epochs_is_quick_and_short() -> None:
     spec = msgspec.structs.replace(SPEC, epochs=1_000_000)
     trail = AuditTrail(spec.id)
-    trail = count_rounds(trail, spec, 0, EntryIndex(1), 4, contributions(right(0).parts))
+    trail = count_rounds(trail, spec, 0, EntryIndex(1), 4, contributions(valid_round(0).parts))
     run = msgspec.structs.replace(trail.runs[0], stop=spec.rounds, samples=10_000_000)
     whole = msgspec.structs.replace(trail, runs=(run,))
     assert report_of(spec, whole, spec.rounds).epochs == (EpochSamples(1, 1_000_000, 10, 10),)
@@ -341,16 +351,16 @@ def test_unwitnessed_ranges_cover_all_rounds_that_a_node_skipped(
 ) -> None:
     spec = msgspec.structs.replace(SPEC, epochs=1_000)
     job = JobState.started(spec, StateDigest(b"s"))
-    told: tuple[Rounds, ...] = ()
+    unwitnessed: tuple[Rounds, ...] = ()
     jumped: set[int] = set()
     for is_jump, steps in moves:
         after = msgspec.structs.replace(job, next_round=job.next_round + steps)
         if is_jump:
-            told = unwitnessed_after(told, job, after)
+            unwitnessed = unwitnessed_after(unwitnessed, job, after)
             jumped |= set(range(job.next_round, after.next_round))
         job = after
-    named = {r for rounds in told for r in range(rounds.first, rounds.stop)}
+    named = {r for rounds in unwitnessed for r in range(rounds.first, rounds.stop)}
     assert named >= jumped
-    assert len(told) <= 64
-    if len(told) > 1:
+    assert len(unwitnessed) <= 64
+    if len(unwitnessed) > 1:
         assert named == jumped

@@ -20,7 +20,7 @@ from greedw_p2p.ids import (
     StateDigest,
 )
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import AcceptedConfig, AcceptedSuccession, Ancestor, Durable
+from greedw_p2p.log.durable import AcceptedConfig, AcceptedSuccession, Ancestor, DurableState
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.succession import (
     SuccessionBallot,
@@ -42,9 +42,9 @@ def node(number: int) -> NodeId:
     return NodeId(f"{number:032x}")
 
 
-def member(number: int, life: int = 1) -> Member:
+def member(number: int, incarnation: int = 1) -> Member:
     address = Address(f"10.0.0.{number}", 7946)
-    return Member(node(number), Incarnation(life), f"n{number}", address)
+    return Member(node(number), Incarnation(incarnation), f"n{number}", address)
 
 
 def config(*numbers: int) -> Config:
@@ -53,11 +53,11 @@ def config(*numbers: int) -> Config:
 
 def record(
     committed: Config | None, index: int = 0, change: tuple[int, Config] | None = None
-) -> Durable:
+) -> DurableState:
     accepted_config = None
     if change is not None:
         accepted_config = AcceptedConfig(EntryIndex(change[0]), Ballot(0, node(1)), change[1])
-    return Durable(OLD, EntryIndex(index), committed, accepted_config)
+    return DurableState(OLD, EntryIndex(index), committed, accepted_config)
 
 
 def base_at(index: int, of: Config, lineage: LineageId = OLD) -> Checkpoint:
@@ -69,14 +69,16 @@ def base_at(index: int, of: Config, lineage: LineageId = OLD) -> Checkpoint:
     return Checkpoint(entry, view, StateDigest(b""), None)
 
 
-def campaign(*answers: SuccessorPromise, forced: bool = False) -> SuccessionBallot:
+def ballot_with(*answers: SuccessorPromise, forced: bool = False) -> SuccessionBallot:
     made = SuccessionBallot(OLD, Ballot(1, node(9)), forced=forced)
     for answer in answers:
         made.on_promise(answer)
     return made
 
 
-def restarted(number: int, durable: Durable, base: Checkpoint | None = None) -> SuccessorPromise:
+def restarted(
+    number: int, durable: DurableState, base: Checkpoint | None = None
+) -> SuccessorPromise:
     return SuccessorPromise(member(number, 2), durable, base)
 
 
@@ -87,8 +89,8 @@ def restarted(number: int, durable: Durable, base: Checkpoint | None = None) -> 
 class Machine:
     """A model node: its incarnation, durable record and in-memory commit index."""
 
-    life: int = 1
-    disk: Durable = field(default_factory=lambda: record(None))
+    incarnation: int = 1
+    disk: DurableState = field(default_factory=lambda: record(None))
     memory: int | None = None
 
     def persist(self, index: int, committed: Config, change: tuple[int, Config] | None) -> None:
@@ -110,27 +112,29 @@ class Model:
             self.machines[number].memory = 0
             self.machines[number].persist(0, self.chosen[0], None)
 
-    def life(self, number: int) -> Member:
-        return member(number, self.machines[number].life)
+    def current_member(self, number: int) -> Member:
+        return member(number, self.machines[number].incarnation)
 
-    def living(self, of: Config, index: int) -> list[int]:
+    def running(self, of: Config, index: int) -> list[int]:
         """Return the running members that know the log up to entry ``index``."""
         return [
             n
             for n, machine in self.machines.items()
-            if self.life(n).id in of and machine.memory is not None and machine.memory >= index
+            if self.current_member(n).id in of
+            and machine.memory is not None
+            and machine.memory >= index
         ]
 
     def propose(self, members: list[int], voters: set[int], learners: set[int]) -> None:
         """Propose a config that ``voters`` accept and, if it is chosen, ``learners`` learn."""
         now, index = self.chosen[-1], len(self.chosen) - 1
-        after = Config(tuple(self.life(n) for n in members))
+        after = Config(tuple(self.current_member(n) for n in members))
         if after == now:
             return
-        able = [n for n in self.living(now, index) if n in voters]
-        for number in able:
+        accepting = [n for n in self.running(now, index) if n in voters]
+        for number in accepting:
             self.machines[number].persist(index, now, (index + 1, after))
-        if not now.is_quorum(self.life(n).id for n in able):
+        if not now.is_quorum(self.current_member(n).id for n in accepting):
             return
         self.chosen.append(after)
         for number in sorted(learners):
@@ -140,7 +144,7 @@ class Model:
 
     def restart(self, number: int) -> None:
         machine = self.machines[number]
-        machine.life, machine.memory = machine.life + 1, None
+        machine.incarnation, machine.memory = machine.incarnation + 1, None
 
     def qualifying(self) -> list[set[int]]:
         numbers = sorted(self.machines)
@@ -148,8 +152,8 @@ class Model:
         return [set(numbers) for numbers in sets if self.qualifies(numbers)]
 
     def qualifies(self, numbers: tuple[int, ...]) -> bool:
-        lives = {node(n): Incarnation(self.machines[n].life) for n in numbers}
-        return qualifies(required_configs(self.machines[n].disk for n in numbers), lives)
+        incarnations = {node(n): Incarnation(self.machines[n].incarnation) for n in numbers}
+        return qualifies(required_configs(self.machines[n].disk for n in numbers), incarnations)
 
 
 @settings(max_examples=300)
@@ -168,23 +172,23 @@ def test_qualifying_sets_intersect_and_none_qualifies_while_a_quorum_is_alive(
     sets = model.qualifying()
     assert all(one & other for one in sets for other in sets)
     newest = model.chosen[-1]
-    living = [n for n in model.machines if model.life(n).id in newest]
-    if newest.is_quorum(model.life(n).id for n in living):
+    running = [n for n in model.machines if model.current_member(n).id in newest]
+    if newest.is_quorum(model.current_member(n).id for n in running):
         assert sets == []
 
 
 def test_all_members_qualify_after_a_full_restart() -> None:
-    lives = {node(n): Incarnation(2) for n in (1, 2, 3)}
-    assert qualifies(required_configs([record(config(1, 2, 3))]), lives)
+    incarnations = {node(n): Incarnation(2) for n in (1, 2, 3)}
+    assert qualifies(required_configs([record(config(1, 2, 3))]), incarnations)
 
 
 def test_accepted_but_uncommitted_config_also_needs_a_proven_dead_quorum() -> None:
     shrunk = config(1, 4)
     records = [record(config(1, 2, 3), 5, (6, shrunk)), record(config(1, 2, 3), 5)]
     assert required_configs(records) == (config(1, 2, 3), shrunk)
-    lives = {node(2): Incarnation(2), node(3): Incarnation(2), node(1): Incarnation(1)}
-    assert not qualifies(required_configs(records), lives)
-    assert qualifies(required_configs(records), {**lives, node(1): Incarnation(2)})
+    incarnations = {node(2): Incarnation(2), node(3): Incarnation(2), node(1): Incarnation(1)}
+    assert not qualifies(required_configs(records), incarnations)
+    assert qualifies(required_configs(records), {**incarnations, node(1): Incarnation(2)})
 
 
 def test_an_accepted_config_below_the_newest_committed_one_does_not_matter() -> None:
@@ -221,7 +225,7 @@ def test_promise_refuses_lower_ballots_and_is_idempotent() -> None:
 
 def test_acceptance_implies_a_promise_and_is_refused_below_a_promise() -> None:
     durable = record(config(1, 2, 3))
-    value = campaign(*(restarted(n, durable) for n in (1, 2, 3))).choose()
+    value = ballot_with(*(restarted(n, durable) for n in (1, 2, 3))).choose()
     vote = with_accepted(durable, Ballot(4, node(1)), value)
     assert vote is not None
     assert vote.promised == Ballot(4, node(1))
@@ -230,8 +234,8 @@ def test_acceptance_implies_a_promise_and_is_refused_below_a_promise() -> None:
 
 def test_successor_of_another_lineage_is_not_accepted() -> None:
     durable = record(config(1, 2, 3))
-    value = campaign(*(restarted(n, durable) for n in (1, 2, 3))).choose()
-    other = Durable(OLDER, EntryIndex(0), config(1))
+    value = ballot_with(*(restarted(n, durable) for n in (1, 2, 3))).choose()
+    other = DurableState(OLDER, EntryIndex(0), config(1))
     assert with_accepted(other, Ballot(4, node(1)), value) is None
 
 
@@ -240,7 +244,7 @@ def test_successor_of_another_lineage_is_not_accepted() -> None:
 
 def test_successor_resumes_from_the_newest_state_and_its_holder_is_first_and_leads() -> None:
     durable = record(config(1, 2, 3))
-    chosen = campaign(
+    chosen = ballot_with(
         restarted(1, durable, base_at(4, config(1, 2, 3))),
         restarted(2, durable),
         restarted(3, durable, base_at(6, config(1, 2, 3))),
@@ -254,17 +258,19 @@ def test_successor_resumes_from_the_newest_state_and_its_holder_is_first_and_lea
 
 
 def test_state_of_an_older_lineage_is_used_only_if_the_current_lineage_has_none() -> None:
-    later = Durable(OLD, EntryIndex(9), config(1, 2), ancestors=(Ancestor(OLDER, forced=False),))
+    later = DurableState(
+        OLD, EntryIndex(9), config(1, 2), ancestors=(Ancestor(OLDER, forced=False),)
+    )
     ancient = base_at(50, config(1, 2), OLDER)
     young = base_at(9, config(1, 2))
-    both = campaign(restarted(1, later, ancient), restarted(2, later, young))
+    both = ballot_with(restarted(1, later, ancient), restarted(2, later, young))
     assert both.best_base() == (node(2), young)
-    assert campaign(restarted(1, later, ancient)).best_base() == (node(1), ancient)
+    assert ballot_with(restarted(1, later, ancient)).best_base() == (node(1), ancient)
 
 
 def test_state_of_a_foreign_history_is_never_taken() -> None:
     foreign = base_at(50, config(1, 2), LineageId("f" * 32))
-    made = campaign(restarted(1, record(config(1)), foreign))
+    made = ballot_with(restarted(1, record(config(1)), foreign))
     assert made.best_base() == (None, None)
     assert made.choose().genesis.index == 0
 
@@ -272,20 +278,20 @@ def test_state_of_a_foreign_history_is_never_taken() -> None:
 def test_value_accepted_at_the_highest_ballot_is_proposed_unchanged() -> None:
     durable = record(config(1, 2, 3))
     values = [
-        campaign(*(restarted(n, durable) for n in some)).choose() for some in ((1, 2), (2, 3))
+        ballot_with(*(restarted(n, durable) for n in some)).choose() for some in ((1, 2), (2, 3))
     ]
     voted = [
-        Durable(OLD, EntryIndex(0), config(1, 2, 3), None, None, AcceptedSuccession(b, value))
+        DurableState(OLD, EntryIndex(0), config(1, 2, 3), None, None, AcceptedSuccession(b, value))
         for b, value in zip((Ballot(2, node(1)), Ballot(1, node(3))), values, strict=True)
     ]
-    again = campaign(restarted(1, voted[0]), restarted(2, voted[1]), restarted(3, durable))
+    again = ballot_with(restarted(1, voted[0]), restarted(2, voted[1]), restarted(3, durable))
     assert again.choose() == values[0]
     assert not again.is_new
 
 
 def test_new_value_goes_to_the_state_holder_first_and_an_adopted_value_to_all() -> None:
     durable = record(config(1, 2, 3))
-    fresh = campaign(
+    fresh = ballot_with(
         restarted(1, durable), restarted(2, durable, base_at(3, config(1))), restarted(3, durable)
     )
     value = fresh.choose()
@@ -294,7 +300,7 @@ def test_new_value_goes_to_the_state_holder_first_and_an_adopted_value_to_all() 
     assert fresh.pending_voters() == (member(1, 2).id, member(3, 2).id)
     voted = with_accepted(durable, Ballot(1, node(9)), value)
     assert voted is not None
-    found = campaign(restarted(1, voted), restarted(2, durable), restarted(3, durable))
+    found = ballot_with(restarted(1, voted), restarted(2, durable), restarted(3, durable))
     found.choose()
     assert len(found.pending_voters()) == 3
 
@@ -302,7 +308,7 @@ def test_new_value_goes_to_the_state_holder_first_and_an_adopted_value_to_all() 
 def test_value_is_chosen_exactly_when_its_acceptors_qualify() -> None:
     durable = record(config(1, 2, 3))
     alive = SuccessorPromise(member(4), durable, None)
-    made = campaign(restarted(1, durable), restarted(2, durable), restarted(3, durable), alive)
+    made = ballot_with(restarted(1, durable), restarted(2, durable), restarted(3, durable), alive)
     made.choose()
     assert not made.on_ack(node(4))
     assert not made.on_ack(node(5))
@@ -326,16 +332,16 @@ def test_blocking_members_are_the_running_members_whose_restart_would_suffice() 
     shrunk = record(config(1, 2, 3), 5, (6, config(1)))
     alive = SuccessorPromise(member(1), shrunk, None)
     both = (restarted(2, record(config(1, 2, 3), 5)), restarted(3, shrunk))
-    assert campaign(alive, *both).blocking_members() == (member(1).id,)
+    assert ballot_with(alive, *both).blocking_members() == (member(1).id,)
     # Two of three members are alive, so their quorum may be alive. A single restarted member
     # changes nothing.
-    assert campaign(alive, SuccessorPromise(member(2), shrunk, None)).blocking_members() != ()
-    assert campaign(restarted(3, shrunk)).blocking_members() == ()
+    assert ballot_with(alive, SuccessorPromise(member(2), shrunk, None)).blocking_members() != ()
+    assert ballot_with(restarted(3, shrunk)).blocking_members() == ()
 
 
 def test_forced_recovery_needs_a_majority_of_the_respondents() -> None:
     durable = record(config(1, 2, 3, 4, 5))
-    made = campaign(*(SuccessorPromise(member(n), durable, None) for n in (4, 5)), forced=True)
+    made = ballot_with(*(SuccessorPromise(member(n), durable, None) for n in (4, 5)), forced=True)
     value = made.choose()
     assert value.forced
     assert value.config.nodes == (node(4), node(5))
@@ -346,7 +352,7 @@ def test_forced_recovery_needs_a_majority_of_the_respondents() -> None:
 @pytest.mark.parametrize("forced", [False, True])
 def test_chosen_value_round_trips_through_the_codec(forced: bool) -> None:
     durable = record(config(1, 2, 3))
-    made = campaign(*(restarted(n, durable) for n in (1, 2, 3)), forced=forced)
+    made = ballot_with(*(restarted(n, durable) for n in (1, 2, 3)), forced=forced)
     value = made.choose()
     assert unpack(pack(value), type(value)) == value
 
@@ -376,6 +382,6 @@ def test_record_keeps_a_bounded_number_of_ancestors_and_stays_decodable() -> Non
         older = (*durable.ancestors, Ancestor(durable.lineage, forced=number == 299))
         lineage = LineageId(f"{number:032x}")
         durable = durable.with_lineage(lineage, EntryIndex(0), config(1), older)
-    assert unpack(pack(durable), Durable) == durable
+    assert unpack(pack(durable), DurableState) == durable
     assert durable.was_forced_since(LineageId(f"{297:032x}"))
     assert not durable.was_forced_since(durable.lineage)

@@ -20,7 +20,7 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.log.acceptor import Acceptor
 from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.log.proposer import BallotPhase, Promised, Proposer
+from greedw_p2p.log.proposer import BallotPhase, Proposer, ReceivedPromise
 from greedw_p2p.view import ViewDelta
 
 
@@ -114,8 +114,8 @@ def test_value_of_the_highest_accepted_ballot_is_taken_over_unchanged() -> None:
     proposer = Proposer(member(1).node, config(3), member(1).node)
     own = proposer.start_higher(ballot(8, owner=2))
     low, high = entry(2), entry(3)
-    assert not proposer.on_promise(member(1).id, own, Promised(ballot(7, owner=2), low))
-    assert proposer.on_promise(member(3).id, own, Promised(ballot(8, owner=2), high))
+    assert not proposer.on_promise(member(1).id, own, ReceivedPromise(ballot(7, owner=2), low))
+    assert proposer.on_promise(member(3).id, own, ReceivedPromise(ballot(8, owner=2), high))
     assert proposer.value == high
     with pytest.raises(AssertionError, match="unchanged"):
         proposer.propose(low)
@@ -124,10 +124,10 @@ def test_value_of_the_highest_accepted_ballot_is_taken_over_unchanged() -> None:
 def test_promises_of_non_members_and_other_incarnations_do_not_count() -> None:
     proposer = Proposer(member(1).node, config(3), member(1).node)
     own = proposer.start_higher(None)
-    reborn = MemberId(member(2).node, Incarnation(2))
-    none = Promised(None, None)
+    reincarnated = MemberId(member(2).node, Incarnation(2))
+    none = ReceivedPromise(None, None)
     assert not proposer.on_promise(member(1).id, own, none)
-    assert not proposer.on_promise(reborn, own, none)
+    assert not proposer.on_promise(reincarnated, own, none)
     assert not proposer.on_promise(member(9).id, own, none)
     assert proposer.on_promise(member(2).id, own, none)
 
@@ -168,7 +168,9 @@ class Race:
         leader = member(1).node
         self.acceptors = {m.id: Acceptor() for m in self.config.members}
         self.proposers = [Proposer(m.node, self.config, leader) for m in self.config.members]
-        self.sent: list[tuple[str, int, MemberId, Ballot, Entry | None, Promised | None]] = []
+        self.sent: list[
+            tuple[str, int, MemberId, Ballot, Entry | None, ReceivedPromise | None]
+        ] = []
         self.chosen: set[bytes] = set()
 
     def step(self) -> None:
@@ -205,12 +207,12 @@ class Race:
         voter: MemberId,
         own: Ballot,
         value: Entry | None,
-        promised: Promised | None,
+        promised: ReceivedPromise | None,
     ) -> None:
         acceptor, proposer = self.acceptors[voter], self.proposers[number]
         if kind == "prepare":
             if acceptor.promise(own):
-                held = Promised(acceptor.accepted_ballot, acceptor.accepted)
+                held = ReceivedPromise(acceptor.accepted_ballot, acceptor.accepted)
                 self.sent.append(("promise", number, voter, own, None, held))
             elif acceptor.promised is not None:
                 proposer.on_refusal(acceptor.promised)

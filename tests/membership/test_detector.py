@@ -24,11 +24,13 @@ PEERS = tuple(MemberId(NodeId(f"{n:032x}"), Incarnation(1)) for n in range(4))
 A, B, C, D = PEERS
 SUSPECT_US = SUSPECT_AFTER_TICKS * TICK_US
 
-ticks_of_words = st.lists(st.sets(st.sampled_from((B, C, D))), min_size=1, max_size=120)
+activity_per_tick = st.lists(st.sets(st.sampled_from((B, C, D))), min_size=1, max_size=120)
 lags = st.lists(st.integers(0, 12 * TICK_US), min_size=1, max_size=120)
 
 
-def judged(detector: FailureDetector, now_us: int, **confirmed: int) -> tuple[MemberId, ...]:
+def detect_and_ping(
+    detector: FailureDetector, now_us: int, **confirmed: int
+) -> tuple[MemberId, ...]:
     """Run detection, ping the late peers as a node does, and return the suspected peers."""
     found = detector.detect(now_us, {A: confirmed.get("by", 0)})
     for peer in found.late:
@@ -39,12 +41,12 @@ def judged(detector: FailureDetector, now_us: int, **confirmed: int) -> tuple[Me
 def silent_until_suspected(detector: FailureDetector, *, by: int = 0, from_us: int = 0) -> int:
     """Return the microseconds of silence, from ``from_us``, until A is suspected."""
     for now_us in range(from_us, from_us + SILENCE_US_MAX + 20 * TICK_US, TICK_US):
-        if A in judged(detector, now_us, by=by):
+        if A in detect_and_ping(detector, now_us, by=by):
             return now_us - from_us
     raise AssertionError("a silent peer was never suspected")
 
 
-@given(active_peers=ticks_of_words, lag_us=lags, answer_us=st.integers(0, TICK_US))
+@given(active_peers=activity_per_tick, lag_us=lags, answer_us=st.integers(0, TICK_US))
 def test_peer_that_responds_to_pings_is_never_suspected(
     active_peers: list[set[MemberId]], lag_us: list[int], answer_us: int
 ) -> None:
@@ -53,11 +55,11 @@ def test_peer_that_responds_to_pings_is_never_suspected(
     for peer in PEERS:
         detector.watch(peer, 0)
     now_us = 0
-    for number, spoken in enumerate(active_peers):
+    for number, active in enumerate(active_peers):
         lag = lag_us[number % len(lag_us)]
         now_us += TICK_US + lag
         detector.record_stall(now_us, lag)
-        for peer in sorted(spoken):
+        for peer in sorted(active):
             detector.record_activity(peer, now_us)
         found = detector.detect(now_us, dict.fromkeys(PEERS, number % 5))
         assert A not in found.suspected
@@ -85,7 +87,7 @@ def test_silent_peer_is_always_suspected_within_the_bound(
     for now_us in range(0, SILENCE_US_MAX + 8 * TICK_US, TICK_US):
         for peer in sorted(active_peers[now_us // TICK_US % len(active_peers)]):
             detector.record_activity(peer, now_us)
-        if A in judged(detector, now_us, by=confirmations):
+        if A in detect_and_ping(detector, now_us, by=confirmations):
             return
     raise AssertionError("a silent peer was never suspected")
 
@@ -109,24 +111,24 @@ def test_detection_does_not_depend_on_the_order_in_which_peers_are_watched(
         for peer in peers:
             detector.watch(peer, 0)
     now_us = 0
-    for what, peer, figure in steps:
-        now_us += figure
+    for action, peer, value in steps:
+        now_us += value
         found: list[object] = []
         for detector in (one, other):
-            match what:
+            match action:
                 case "activity":
                     found.append(detector.record_activity(peer, now_us))
                 case "measured":
-                    detector.record_rtt(peer, figure, now_us - figure)
+                    detector.record_rtt(peer, value, now_us - value)
                 case "reached":
                     detector.record_indirect_ack(peer, B, now_us)
                 case "doubt":
                     detector.mark_replaced(peer, now_us)
                 case "sleep":
-                    detector.record_stall(now_us, figure)
+                    detector.record_stall(now_us, value)
                     detector.mark_all_unverified(now_us)
                 case _:
-                    found.append(judged(detector, now_us, by=figure % 4))
+                    found.append(detect_and_ping(detector, now_us, by=value % 4))
         assert found[:1] == found[1:]
 
 
@@ -146,9 +148,9 @@ def test_indirectly_reachable_peer_gets_the_shortest_timeout_and_is_reported_sep
     detector = FailureDetector()
     detector.watch(A, 0)
     for now_us in range(0, SUSPECT_US_MIN, TICK_US):
-        assert judged(detector, now_us) == ()
+        assert detect_and_ping(detector, now_us) == ()
     detector.record_indirect_ack(A, B, SUSPECT_US_MIN)
-    assert judged(detector, SUSPECT_US_MIN) == (A,)
+    assert detect_and_ping(detector, SUSPECT_US_MIN) == (A,)
     assert detector.reachable_via(A, SUSPECT_US_MIN) == (B,)
     assert detector.reachable_via(A, SUSPECT_US_MIN + 60_000_000) == ()
 
@@ -158,9 +160,9 @@ def test_peer_is_not_suspected_before_it_was_pinged_and_had_time_to_respond() ->
     detector.watch(A, 0)
     detector.record_rtt(A, 100_000, 0)
     later_us = 10 * SUSPECT_US
-    assert judged(detector, later_us) == ()
-    assert judged(detector, later_us + TICK_US) == ()
-    assert judged(detector, later_us + 3 * TICK_US) == (A,)
+    assert detect_and_ping(detector, later_us) == ()
+    assert detect_and_ping(detector, later_us + TICK_US) == ()
+    assert detect_and_ping(detector, later_us + 3 * TICK_US) == (A,)
 
 
 def test_only_long_round_trips_extend_the_suspicion_timeout() -> None:
@@ -263,8 +265,8 @@ def test_replaced_incarnation_is_suspected_after_one_tick_unless_it_responds() -
         detector.record_ping(peer, 0)
         assert detector.is_unverified(peer)
     detector.record_activity(B, 100, request_sent_us=0)
-    assert judged(detector, TICK_US - 1) == ()
-    assert judged(detector, TICK_US) == (A,)
+    assert detect_and_ping(detector, TICK_US - 1) == ()
+    assert detect_and_ping(detector, TICK_US) == (A,)
     assert not detector.is_unverified(B)
 
 

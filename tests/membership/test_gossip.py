@@ -24,13 +24,13 @@ def member(number: int, incarnation: int = 1) -> Member:
     )
 
 
-def heartbeat(*deaf: NodeId) -> Heartbeat:
+def heartbeat(*unreachable: NodeId) -> Heartbeat:
     return Heartbeat(
         committed=EntryIndex(0),
         entry_id=NO_ENTRY,
         state=NO_STATE,
         capable=False,
-        unreachable=deaf,
+        unreachable=unreachable,
         newcomers=(),
         reaches_quorum=True,
         requests_admission=False,
@@ -43,7 +43,7 @@ def heartbeat(*deaf: NodeId) -> Heartbeat:
     )
 
 
-rumours = st.builds(
+gossip_updates = st.builds(
     GossipUpdate,
     member=st.builds(member, st.integers(1, 3), st.integers(1, 3)),
     version=st.integers(0, 2),
@@ -51,15 +51,15 @@ rumours = st.builds(
 )
 
 
-@given(updates=st.lists(rumours, max_size=12), data=st.data())
+@given(updates=st.lists(gossip_updates, max_size=12), data=st.data())
 def test_roster_converges_regardless_of_the_order_of_updates(
     updates: list[GossipUpdate], data: st.DataObject
 ) -> None:
     shuffled = data.draw(st.permutations(updates))
     one, other = Roster(member(9)), Roster(member(9))
     one.merge(tuple(updates))
-    for rumour in shuffled:
-        other.merge((rumour, rumour))
+    for update in shuffled:
+        other.merge((update, update))
     assert one.all_updates() == other.all_updates()
 
 
@@ -74,9 +74,9 @@ def test_incarnation_that_has_left_is_not_revived_by_a_higher_version() -> None:
     roster = Roster(member(9))
     roster.merge((GossipUpdate(member(1), 0, Liveness.LEFT),))
     roster.merge((GossipUpdate(member(1), 7, Liveness.ALIVE),))
-    rumour = roster.update_of(member(1).node)
-    assert rumour is not None
-    assert rumour.liveness is Liveness.LEFT
+    update = roster.update_of(member(1).node)
+    assert update is not None
+    assert update.liveness is Liveness.LEFT
 
 
 def test_suspected_node_refutes_with_a_higher_version() -> None:
@@ -85,8 +85,8 @@ def test_suspected_node_refutes_with_a_higher_version() -> None:
     other.declare(member(1), Liveness.SUSPECT)
     me.merge(other.all_updates())
     other.merge(me.all_updates())
-    rumour = other.update_of(member(1).node)
-    assert rumour == GossipUpdate(member(1), 1, Liveness.ALIVE)
+    update = other.update_of(member(1).node)
+    assert update == GossipUpdate(member(1), 1, Liveness.ALIVE)
 
 
 def test_updates_are_transmitted_a_bounded_number_of_times_least_transmitted_first() -> None:
@@ -95,16 +95,18 @@ def test_updates_are_transmitted_a_bounded_number_of_times_least_transmitted_fir
     assert queue.take(1, group_size=2) == ("A",)
     queue.put("b", "B")
     assert queue.take(1, group_size=2) == ("B",)
-    told = list(itertools.takewhile(bool, (queue.take(2, group_size=2) for _ in range(100))))
-    assert 0 < len(told) < 10
+    transmitted = list(itertools.takewhile(bool, (queue.take(2, group_size=2) for _ in range(100))))
+    assert 0 < len(transmitted) < 10
     assert len(queue) == 0
 
 
 def test_retransmissions_are_capped_in_the_largest_cluster() -> None:
     queue: TransmitQueue[str, str] = TransmitQueue()
     queue.put("a", "A")
-    told = itertools.takewhile(bool, (queue.take(1, group_size=MEMBERS_MAX) for _ in range(100)))
-    assert len(list(told)) == RETRANSMITS_MAX
+    transmitted = itertools.takewhile(
+        bool, (queue.take(1, group_size=MEMBERS_MAX) for _ in range(100))
+    )
+    assert len(list(transmitted)) == RETRANSMITS_MAX
 
 
 def test_update_reaches_every_node_through_gossip_alone() -> None:
@@ -120,7 +122,7 @@ def test_update_reaches_every_node_through_gossip_alone() -> None:
     raise AssertionError("some roster never received every node's update")
 
 
-def asked_until_suspected(peers: Peers, from_us: int) -> int:
+def ping_until_suspected(peers: Peers, from_us: int) -> int:
     """Ping late peers, which never respond, and return the time of the first suspicion."""
     for now_us in range(from_us, from_us + 100 * TICK_US, TICK_US):
         late, suspected = peers.detect_failures(now_us)
@@ -135,7 +137,7 @@ def asked_until_suspected(peers: Peers, from_us: int) -> int:
 def test_peer_is_suspected_after_silence_and_alive_after_its_next_message() -> None:
     peers = Peers(member(9).id)
     peers.record_connect(member(1), 0)
-    now_us = asked_until_suspected(peers, 0)
+    now_us = ping_until_suspected(peers, 0)
     assert now_us == SUSPECT_AFTER_TICKS * TICK_US
     assert peers.detect_failures(now_us + 1)[1] == ()
     assert peers.condition(member(1).id) is Condition.SUSPECTED
@@ -268,8 +270,8 @@ def test_peers_of_a_large_cluster_take_turns_and_the_leader_gets_every_heartbeat
     schedule = settled(me, tuple(others))
     spacing = spacing_ticks(count)
     ticks = [schedule.recipients(USUAL, tuple(others), leader.node) for _ in range(spacing)]
-    heard = Counter(peer for tick in ticks for peer in tick)
-    assert heard == {peer: spacing if peer == leader else 1 for peer in others}
+    received = Counter(peer for tick in ticks for peer in tick)
+    assert received == {peer: spacing if peer == leader else 1 for peer in others}
     assert max(map(len, ticks)) <= HEARTBEATS_PER_TICK + 1
 
 
@@ -286,7 +288,7 @@ def test_change_of_compute_capability_is_sent_to_all_peers_immediately() -> None
 def test_node_that_is_catching_up_sends_every_heartbeat_to_all_peers() -> None:
     me, *others = members(MEMBERS_MAX)
     schedule = settled(me, tuple(others))
-    for follows in ({"requests_admission": True}, {"min_round_interval_us": 5}):
-        behind = msgspec.structs.replace(USUAL, **follows)
+    for fields in ({"requests_admission": True}, {"min_round_interval_us": 5}):
+        behind = msgspec.structs.replace(USUAL, **fields)
         assert schedule.recipients(behind, tuple(others), None) == tuple(others)
         assert schedule.recipients(behind, tuple(others), None) == tuple(others)

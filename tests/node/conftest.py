@@ -8,7 +8,7 @@ from greedw_p2p.testing.memoization import memoized_plans
 
 from .voters import Voter, waiting_voter
 
-WHOLE_BYTES_MAX = probe.PROBE_BYTES_MAX
+ORIGINAL_PROBE_BYTES_MAX = probe.PROBE_BYTES_MAX
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +43,7 @@ def _small_probes(monkeypatch: pytest.MonkeyPatch) -> None:
 def full_size_probes(_small_probes: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Restore probe growth, for tests that depend on the results or timing of probes."""
     for module in (probe, estimate):
-        monkeypatch.setattr(module, "PROBE_BYTES_MAX", WHOLE_BYTES_MAX)
+        monkeypatch.setattr(module, "PROBE_BYTES_MAX", ORIGINAL_PROBE_BYTES_MAX)
 
 
 @pytest.fixture

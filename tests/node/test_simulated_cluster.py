@@ -275,9 +275,9 @@ def test_job_ends_everywhere_whenever_a_worker_dies(hosts: int, seed: int) -> No
     cluster = training(hosts, seed=seed, epochs=40)
     cluster.run_for(50_000 + rng.randrange(20_000))
     victim = rng.randrange(hosts)
-    senior = cluster.status(0).members[0].name == cluster.hosts[victim].name
+    is_oldest = cluster.status(0).members[0].name == cluster.hosts[victim].name
     cluster.hosts[victim].kill_worker(_job_id(cluster, victim), "worker died: signal 9")
-    end = "failed" if senior and hosts < 3 else "finished"
+    end = "failed" if is_oldest and hosts < 3 else "finished"
     cluster.run_until(
         lambda: all(cluster.job_state(n) == end for n in range(hosts)),
         within_us=30 * SECOND_US,
@@ -288,7 +288,7 @@ def test_job_ends_everywhere_whenever_a_worker_dies(hosts: int, seed: int) -> No
 
 def test_job_is_refused_before_first_round_naming_the_node_that_lacks_data() -> None:
     cluster = formed(3, seed=41)
-    cluster.hosts[1].refusal = "data set /data has hash aa, the job names bb"
+    cluster.hosts[1].refusal_reason = "data set /data has hash aa, the job names bb"
     cluster.submit(2)
     cluster.run_until(lambda: cluster.hosts[2].replies != [], within_us=20 * SECOND_US)
     reply = cluster.hosts[2].replies[-1]
@@ -377,10 +377,10 @@ def test_restarted_member_is_admitted_as_new_incarnation_when_no_job_runs() -> N
     cluster.run_for(SECOND_US)
     cluster.restart(victim)
 
-    def lives() -> dict[str, int]:
+    def incarnations() -> dict[str, int]:
         return {m.name: m.incarnation for m in cluster.status(victim).members}
 
-    cluster.run_until(lambda: lives().get(f"host-{victim}") == 2, within_us=20 * SECOND_US)
+    cluster.run_until(lambda: incarnations().get(f"host-{victim}") == 2, within_us=20 * SECOND_US)
     assert cluster.are_members(0, 1, 2)
 
 

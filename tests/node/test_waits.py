@@ -108,7 +108,7 @@ def test_member_recalled_from_standby_participates_promptly() -> None:
         host.unit_us = 5_000
     cluster.submit(0, epochs=100_000, alone=True)
 
-    def resting() -> tuple[str, ...]:
+    def standby() -> tuple[str, ...]:
         node = cluster.hosts[0].node
         assert node is not None
         assert node.ledger is not None
@@ -119,8 +119,8 @@ def test_member_recalled_from_standby_participates_promptly() -> None:
         parts = () if node is None or node.ledger is None else node.ledger.entry.contributions
         return late.member.id in [part.member for part in parts]
 
-    cluster.run_until(lambda: resting() == (late.node_id,), within_us=20 * SECOND_US)
+    cluster.run_until(lambda: standby() == (late.node_id,), within_us=20 * SECOND_US)
     cluster.run_until(lambda: "state installed" in events_of(cluster, 2), within_us=9 * SECOND_US)
     cluster.network.extra_latency_us.clear()
-    cluster.run_until(lambda: not resting(), within_us=20 * SECOND_US)
+    cluster.run_until(lambda: not standby(), within_us=20 * SECOND_US)
     cluster.run_until(takes_part, within_us=2 * SECOND_US)

@@ -42,7 +42,9 @@ class Voter:
     now_us: int
     accept: Accept
 
-    def tell(self, message: ControlMessage, sender: MemberId | None = None) -> list[effects.Effect]:
+    def deliver(
+        self, message: ControlMessage, sender: MemberId | None = None
+    ) -> list[effects.Effect]:
         received = events.MessageReceived(sender or self.leader, self.lineage, message)
         return self.node.handle(received, self.now_us)
 
@@ -59,15 +61,15 @@ class Voter:
     @property
     def view(self) -> View:
         """The view from which the round is planned."""
-        newest = answers(self.tell(CatchUp(EntryIndex(0), fresh=True)), Entries)[0]
+        newest = answers(self.deliver(CatchUp(EntryIndex(0), newest_only=True)), Entries)[0]
         assert isinstance(newest, Entries)
         assert newest.from_view is not None
         return newest.from_view
 
-    def told_accept(self, **changes: object) -> list[effects.Effect]:
+    def deliver_accept(self, **changes: object) -> list[effects.Effect]:
         """Deliver the round's ACCEPT with the given entry fields changed."""
         entry = msgspec.structs.replace(self.round, **changes)
-        return self.tell(msgspec.structs.replace(self.accept, entry=entry))
+        return self.deliver(msgspec.structs.replace(self.accept, entry=entry))
 
     def config_entry(self) -> Entry:
         """Return an entry that removes the other member instead of training."""
@@ -84,8 +86,8 @@ class Voter:
         )
 
 
-def answers(told: list[effects.Effect], kind: type) -> list[object]:
-    return [e.message for e in told if isinstance(e, Send) and isinstance(e.message, kind)]
+def answers(emitted: list[effects.Effect], kind: type) -> list[object]:
+    return [e.message for e in emitted if isinstance(e, Send) and isinstance(e.message, kind)]
 
 
 def heartbeat(voter: Voter) -> Heartbeat:

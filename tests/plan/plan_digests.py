@@ -15,7 +15,7 @@ from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.view import RoundReport, Traffic, ViewDelta
+from greedw_p2p.view import RoundReport, ViewDelta, Workload
 
 CASES = {
     "equal nodes, exact search": (5, 0, False),
@@ -66,7 +66,7 @@ def plan_digest(name: str, rng: random.Random) -> str:
     config = Config(tuple(members))
     # A set, because its order changes with PYTHONHASHSEED.
     delta = ViewDelta(tuple(set(cells)), tuple(reports))
-    view = next_view(genesis_view(config), config, delta, Traffic(796_840))
+    view = next_view(genesis_view(config), config, delta, Workload(796_840))
     nodes = [member.node for member in members]
     rng.shuffle(nodes)
     whole = make_plan(view, nodes, 1_000, 796_840)

@@ -12,9 +12,9 @@ from greedw_p2p.jobs.spec import PlanStyle, Shares
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.view import Edge, RoundReport, Speed, Traffic, View, ViewDelta
+from greedw_p2p.view import Edge, RoundReport, Speed, View, ViewDelta, Workload
 
-IDLE = Traffic()
+IDLE = Workload()
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(10))
 
@@ -113,7 +113,7 @@ def test_the_view_does_not_depend_on_the_order_within_config_and_delta(data: st.
 # -- speeds ---------------------------------------------------------------------------------------
 
 
-def _known(compute_us: int, fixed_us: int = 0) -> tuple[View, Config]:
+def _view_with_speed(compute_us: int, fixed_us: int = 0) -> tuple[View, Config]:
     """Return a view after two equal reports of 100 units."""
     config = _config([0])
     view = genesis_view(config)
@@ -122,7 +122,7 @@ def _known(compute_us: int, fixed_us: int = 0) -> tuple[View, Config]:
     return view, config
 
 
-def _figures(view: View, node: int) -> tuple[int, ...]:
+def _speed_fields(view: View, node: int) -> tuple[int, ...]:
     """Return the fields of a node's speed that planning uses."""
     speed = _speed(view, node)
     return speed.unit_ns, speed.fixed_ns, speed.outlier_ns, speed.outliers
@@ -155,7 +155,7 @@ def test_single_short_round_barely_moves_the_speed_estimate() -> None:
 
 
 def test_deviation_of_a_report_is_clamped_to_a_quarter() -> None:
-    view, config = _known(800_000)
+    view, config = _view_with_speed(800_000)
     quarter = _speed(_with_reports(view, config, _report(0, 100, 1_000_000)), 0).unit_ns
     assert 8_700_000 < quarter < 8_800_000
     after = _with_reports(view, config, _report(0, 100, 1_190_000))
@@ -165,10 +165,10 @@ def test_deviation_of_a_report_is_clamped_to_a_quarter() -> None:
 def test_fixed_cost_is_subtracted_and_keeps_its_ratio_to_the_unit_time() -> None:
     config = _config([0])
     view = _with_reports(genesis_view(config), config, _report(0, 60, 900, 300))
-    assert _figures(view, 0) == (10_000, 300_000, 0, 0)
+    assert _speed_fields(view, 0) == (10_000, 300_000, 0, 0)
     # Both the fixed part and the per-unit part take 1.2 times as long.
     view = _with_reports(view, config, _report(0, 60, 1_080, 360))
-    unit_ns, fixed_ns, *_ = _figures(view, 0)
+    unit_ns, fixed_ns, *_ = _speed_fields(view, 0)
     assert 11_000 < unit_ns < 11_200
     assert fixed_ns == pytest.approx(30 * unit_ns, abs=30)
 
@@ -182,19 +182,19 @@ def test_fixed_cost_above_the_compute_time_leaves_a_unit_time_of_one_nanosecond(
 
 
 def test_two_slow_reports_in_a_row_are_held_back_and_the_third_makes_the_speed_jump() -> None:
-    view, config = _known(10_000, 2_000)
-    calm = _speed(view, 0)
+    view, config = _view_with_speed(10_000, 2_000)
+    baseline = _speed(view, 0)
     held = view
     for count, compute_us in ((1, 17_000), (2, 22_000)):
         held = _with_reports(held, config, _report(0, 100, compute_us, compute_us // 5))
-        assert _speed(held, 0).unit_ns == calm.unit_ns == 80_000
+        assert _speed(held, 0).unit_ns == baseline.unit_ns == 80_000
         assert _speed(held, 0).outliers == count
     back = _with_reports(held, config, _report(0, 100, 10_000, 2_000))
-    assert _figures(back, 0) == _figures(view, 0)
+    assert _speed_fields(back, 0) == _speed_fields(view, 0)
     # The speed jumps to the closer of the last two reports. The first slow round may have been slow
     # only in part.
     jumped = _with_reports(held, config, _report(0, 100, 21_000, 4_200))
-    assert _figures(jumped, 0) == (168_000, 4_200_000, 0, 0)
+    assert _speed_fields(jumped, 0) == (168_000, 4_200_000, 0, 0)
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ def test_one_much_faster_report_makes_the_speed_jump_immediately() -> None:
     view = _with_reports(genesis_view(config), config, _report(0, 100, 10_000))
     view = _with_reports(view, config, _report(0, 100, 40_000))
     view = _with_reports(view, config, _report(0, 100, 4_000))
-    assert _figures(view, 0) == (40_000, 0, 0, 0)
+    assert _speed_fields(view, 0) == (40_000, 0, 0, 0)
 
 
 def test_slow_reports_that_are_not_in_a_row_do_not_make_the_speed_jump() -> None:
@@ -253,10 +253,12 @@ def test_shares_follow_speeds_after_the_first_round() -> None:
 def _rounds_until_shares_move(compute_us: int, fixed_us: int = 0) -> int | None:
     """Return the number of rounds until the shares become unequal, or None if never."""
     config = _config([0, 1])
-    calm = _report(0, 500, fixed_us + 50_000, fixed_us)
-    view = _with_reports(genesis_view(config), config, calm)
+    baseline = _report(0, 500, fixed_us + 50_000, fixed_us)
+    view = _with_reports(genesis_view(config), config, baseline)
     for number in range(1, 60):
-        view = _with_reports(view, config, calm, _report(1, 500, fixed_us + compute_us, fixed_us))
+        view = _with_reports(
+            view, config, baseline, _report(1, 500, fixed_us + compute_us, fixed_us)
+        )
         if _shares(view, 1_000) != [500, 500]:
             return number
     return None
@@ -348,29 +350,29 @@ def _measured(codes: Mapping[int, int]) -> tuple[View, Config]:
 def test_tree_is_kept_while_a_new_one_is_less_than_eight_percent_better() -> None:
     # A hub of degree three costs 3 x c(160). A chain is 5.7 % better with the other nodes at code
     # 176, and 13.5 % better at code 172.
-    def news(code: int, version: int) -> ViewDelta:
+    def delta_with(code: int, version: int) -> ViewDelta:
         return ViewDelta(_cells({0: 160, 1: 160, 2: code, 3: code, 4: code}, version))
 
-    one_tree = Traffic(0, PlanStyle.GREEDY)
+    one_tree = Workload(0, PlanStyle.GREEDY)
     config = _config(range(5))
-    view = next_view(genesis_view(config), config, news(184, 1), one_tree)
-    assert _ends(view, 0) == 3
-    nearly = next_view(view, config, news(176, 2), one_tree)
+    view = next_view(genesis_view(config), config, delta_with(184, 1), one_tree)
+    assert _degree(view, 0) == 3
+    nearly = next_view(view, config, delta_with(176, 2), one_tree)
     assert nearly.links != view.links
     assert nearly.stripes == view.stripes
-    clearly = next_view(view, config, news(172, 2), one_tree)
-    assert _ends(clearly, 0) == 2
+    clearly = next_view(view, config, delta_with(172, 2), one_tree)
+    assert _degree(clearly, 0) == 2
 
 
 def test_the_tree_changes_when_an_inner_node_became_slow() -> None:
     view, config = _measured(dict.fromkeys(range(6), 160))
-    inner = next(n for n in range(6) if _ends(view, n) == 2)
+    inner = next(n for n in range(6) if _degree(view, n) == 2)
     codes = {n: 240 if n == inner else 160 for n in range(6)}
     after = next_view(view, config, ViewDelta(_cells(codes, version=2)), IDLE)
-    assert _ends(after, inner) == 1
+    assert _degree(after, inner) == 1
 
 
-def _ends(view: View, node: int) -> int:
+def _degree(view: View, node: int) -> int:
     edges = [edge for edge in view.tree.edges_of(view.members) if edge.node != edge.parent]
     return sum(NODES[node] in (edge.node, edge.parent) for edge in edges)
 
@@ -400,7 +402,7 @@ def test_equal_shares_setting_keeps_shares_equal_but_still_tracks_speeds() -> No
     config = _config(range(4))
     view = genesis_view(config)
     for shares, expected in ((Shares.EQUAL, [16] * 4), (Shares.ADAPTIVE, [24, 24, 11, 5])):
-        traffic = Traffic(0, shares=shares)
+        traffic = Workload(0, shares=shares)
         reports = tuple(_report(n, 100, 100_000 * slow) for n, slow in enumerate((1, 1, 2, 4)))
         view = next_view(view, config, ViewDelta((), reports), traffic)
         assert _speed(view, 3).unit_ns == 4 * _speed(view, 0).unit_ns

@@ -13,12 +13,12 @@ FAST, SLOW = 100.0, 2.0
 STATE_BYTES = 40_000_000
 
 
-def of(*mbits: float) -> tuple[View, Config]:
+def view_and_config(*mbits: float) -> tuple[View, Config]:
     return view_on(mbits), config_of(len(mbits))
 
 
 def test_first_followers_are_the_fastest_nodes_that_form_a_quorum_with_the_trainer() -> None:
-    view, config = of(FAST, SLOW, FAST, FAST, SLOW)
+    view, config = view_and_config(FAST, SLOW, FAST, FAST, SLOW)
     assert first_followers(view, config, NODES[0], NODES) == (NODES[2], NODES[3])
     assert first_followers(view, config, NODES[0], (NODES[1], NODES[3])) == (NODES[3], NODES[1])
     assert first_followers(view, config, NODES[0], (NODES[4],)) == (NODES[4],), (
@@ -27,18 +27,18 @@ def test_first_followers_are_the_fastest_nodes_that_form_a_quorum_with_the_train
 
 
 def test_half_of_the_members_suffice_with_the_oldest_member() -> None:
-    view, config = of(FAST, FAST, FAST, FAST)
+    view, config = view_and_config(FAST, FAST, FAST, FAST)
     assert first_followers(view, config, NODES[0], NODES) == (NODES[1],)
     assert len(first_followers(view, config, NODES[3], NODES)) == 1, (
         "the oldest member is the first follower"
     )
-    slow_senior, _ = of(SLOW, FAST, FAST, FAST)
-    assert first_followers(slow_senior, config, NODES[3], NODES) == (NODES[1], NODES[2])
+    slow_oldest, _ = view_and_config(SLOW, FAST, FAST, FAST)
+    assert first_followers(slow_oldest, config, NODES[3], NODES) == (NODES[1], NODES[2])
 
 
 @pytest.mark.parametrize("count", range(1, 8))
 def test_first_followers_are_the_smallest_quorum_for_any_trainer(count: int) -> None:
-    view, config = of(*[FAST] * count)
+    view, config = view_and_config(*[FAST] * count)
     config = Config(config.members[::-1])
     for me in config.nodes:
         first = first_followers(view, config, me, NODES)
@@ -47,38 +47,38 @@ def test_first_followers_are_the_smallest_quorum_for_any_trainer(count: int) -> 
 
 
 def test_oldest_of_two_members_has_no_state_transfer_cost() -> None:
-    view, _ = of(FAST, FAST)
-    junior, senior = state_transfer_costs(network_of(view), NODES[1]).values()
-    assert junior > senior == 0
+    view, _ = view_and_config(FAST, FAST)
+    younger, oldest = state_transfer_costs(network_of(view), NODES[1]).values()
+    assert younger > oldest == 0
 
 
 def test_segment_lasts_twice_as_long_as_the_state_transfer_to_the_first_followers() -> None:
-    view, config = of(*[FAST / 4] * 3)
+    view, config = view_and_config(*[FAST / 4] * 3)
     assert segment_us(view, config, NODES[0], 100_000) == 2_000_000
     assert segment_us(view, config, NODES[0], STATE_BYTES) == pytest.approx(25_600_000, rel=0.1)
-    alone, only = of(FAST)
-    assert segment_us(alone, only, NODES[0], STATE_BYTES) == 2_000_000
+    solo_view, solo_config = view_and_config(FAST)
+    assert segment_us(solo_view, solo_config, NODES[0], STATE_BYTES) == 2_000_000
 
 
 def test_large_state_lengthens_segments_even_without_followers() -> None:
-    assert segment_us(*of(FAST), NODES[0], 400 << 20) == 20_000_000
+    assert segment_us(*view_and_config(FAST), NODES[0], 400 << 20) == 20_000_000
 
 
 def test_many_followers_lengthen_segments_even_on_fast_links() -> None:
-    many = of(*[10 * FAST] * 7)
+    many = view_and_config(*[10 * FAST] * 7)
     assert segment_us(*many, NODES[0], 10 << 20) == 12_500_000
     assert segment_us(*many, NODES[0], 400 << 20) == 60_000_000
 
 
 def test_one_follower_on_a_slow_link_does_not_lengthen_segments() -> None:
-    view, config = of(FAST, FAST, FAST)
-    slow, _ = of(FAST, SLOW, FAST)
+    view, config = view_and_config(FAST, FAST, FAST)
+    slow, _ = view_and_config(FAST, SLOW, FAST)
     both = (segment_us(each, config, NODES[0], STATE_BYTES) for each in (view, slow))
     assert len({*both}) == 1
 
 
 def test_concurrent_followers_share_the_upload_bandwidth_of_the_trainer() -> None:
-    few, many = of(*[FAST / 4] * 3), of(*[FAST / 4] * 7)
+    few, many = view_and_config(*[FAST / 4] * 3), view_and_config(*[FAST / 4] * 7)
     assert segment_us(*many, NODES[0], STATE_BYTES) == pytest.approx(
         3 * segment_us(*few, NODES[0], STATE_BYTES), rel=0.01
     )

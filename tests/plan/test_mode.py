@@ -20,17 +20,17 @@ from greedw_p2p.plan.mode import (
     RemainingWork,
     estimate_modes,
     mode_costs,
-    next_surplus,
+    next_prediction_error,
     select,
     solo_times,
 )
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.view import RoundReport, Speed, Traffic, View, ViewDelta
+from greedw_p2p.view import RoundReport, Speed, View, ViewDelta, Workload
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(1, 9))
 MS = 1_000_000
-TRAFFIC = Traffic(nbytes=800_000, solo_units=100)
-TRAFFIC_OF_VIEWS = Traffic(nbytes=800_000, solo_units=150)
+TRAFFIC = Workload(nbytes=800_000, solo_units=100)
+TRAFFIC_OF_VIEWS = Workload(nbytes=800_000, solo_units=150)
 
 
 def speeds(*unit_us: int) -> tuple[Speed, ...]:
@@ -41,7 +41,7 @@ def solo_after(
     before: NodeId | None,
     members: Sequence[NodeId],
     known: Sequence[Speed],
-    traffic: Traffic,
+    traffic: Workload,
     parallel_ns: int,
     uploads: Sequence[int] = (),
     transfers: Sequence[int] = (),
@@ -62,9 +62,9 @@ def test_fastest_node_trains_solo_if_data_parallel_rounds_take_longer() -> None:
 
 @pytest.mark.parametrize("parallel_ms", [4.7, 5.3])
 def test_current_mode_is_kept_if_the_other_is_only_slightly_faster(parallel_ms: float) -> None:
-    known, together = speeds(100, 50, 200), int(parallel_ms * MS)
+    known, parallel_ns = speeds(100, 50, 200), int(parallel_ms * MS)
     for before in (None, NODES[1]):
-        assert solo_after(before, NODES[:3], known, TRAFFIC, together) == before
+        assert solo_after(before, NODES[:3], known, TRAFFIC, parallel_ns) == before
 
 
 def test_solo_trainer_is_replaced_only_by_a_clearly_faster_node() -> None:
@@ -72,16 +72,14 @@ def test_solo_trainer_is_replaced_only_by_a_clearly_faster_node() -> None:
     assert solo_after(NODES[0], NODES[:2], speeds(100, 50), TRAFFIC, 90 * MS) == NODES[1]
 
 
-def after_stretches(
-    view: View, count: int, unit_us: dict[NodeId, int]
-) -> tuple[View, list[NodeId]]:
+def after_segments(view: View, count: int, unit_us: dict[NodeId, int]) -> tuple[View, list[NodeId]]:
     """Run ``count`` solo segments and return the view and the trainer chosen after each."""
     chosen = []
     for _ in range(count):
-        told = RoundReport(
+        reported = RoundReport(
             view.solo_trainer, 150, 150 * unit_us[view.solo_trainer], 0, 0, 0, 0, solo_rounds=100
         )
-        view = next_view(view, config_of(3), ViewDelta((), (told,)), TRAFFIC_OF_VIEWS)
+        view = next_view(view, config_of(3), ViewDelta((), (reported,)), TRAFFIC_OF_VIEWS)
         chosen.append(view.solo_trainer)
     return view, chosen
 
@@ -91,11 +89,11 @@ def test_solo_trainer_is_not_replaced_by_a_node_measured_only_in_a_short_burst(
     unit_us: int,
 ) -> None:
     view = view_of(20)
-    first, pace = view.solo_trainer, dict.fromkeys(NODES, unit_us)
-    view, chosen = after_stretches(view, 30, pace)
+    first, unit_times = view.solo_trainer, dict.fromkeys(NODES, unit_us)
+    view, chosen = after_segments(view, 30, unit_times)
     assert set(chosen) == {first}
     assert view.sustained_percent == unit_us
-    view, _ = after_stretches(view, 4, pace | {first: 2 * unit_us})
+    view, _ = after_segments(view, 4, unit_times | {first: 2 * unit_us})
     assert view.solo_trainer not in (None, first)
 
 
@@ -103,7 +101,7 @@ def test_solo_trainer_is_kept_through_occasional_short_slowdowns() -> None:
     view = view_of(20)
     first = view.solo_trainer
     for unit_us in (100, 250) * 10:
-        view, chosen = after_stretches(view, 2, {first: unit_us})
+        view, chosen = after_segments(view, 2, {first: unit_us})
         view = next_view(view, config_of(3), ViewDelta(), TRAFFIC_OF_VIEWS)
         assert {*chosen, view.solo_trainer} == {first}
 
@@ -111,53 +109,53 @@ def test_solo_trainer_is_kept_through_occasional_short_slowdowns() -> None:
 @pytest.mark.parametrize("later_us", [50, 200])
 def test_replaced_solo_trainer_is_retried_and_kept_only_if_it_is_fast(later_us: int) -> None:
     view = view_of(20)
-    first, pace = view.solo_trainer, dict.fromkeys(NODES, 100)
-    view, _ = after_stretches(view, 3, pace | {first: 50})
-    view, _ = after_stretches(view, 4, pace | {first: 200})
+    first, unit_times = view.solo_trainer, dict.fromkeys(NODES, 100)
+    view, _ = after_segments(view, 3, unit_times | {first: 50})
+    view, _ = after_segments(view, 4, unit_times | {first: 200})
     assert view.solo_trainer != first
-    _, chosen = after_stretches(view, 600, pace | {first: later_us})
+    _, chosen = after_segments(view, 600, unit_times | {first: later_us})
     if later_us == 50:
         assert set(chosen[250:]) == {first}
     else:
         assert 0 < chosen.count(first) <= 12
 
 
-def timed(*unit_us: int) -> View:
+def initial_view(*unit_us: int) -> View:
     """Return the view at the start of a job on slow links, with the given unit times."""
     config = config_of(len(unit_us))
-    idle = next_view(view_of(20, len(unit_us)), config, ViewDelta(), Traffic())
-    told = tuple(
+    idle = next_view(view_of(20, len(unit_us)), config, ViewDelta(), Workload())
+    reported = tuple(
         RoundReport(n, 150, 150 * us, 0, 0, 0, 0) for n, us in zip(NODES, unit_us, strict=False)
     )
-    return next_view(idle, config, ViewDelta((), told), TRAFFIC_OF_VIEWS)
+    return next_view(idle, config, ViewDelta((), reported), TRAFFIC_OF_VIEWS)
 
 
 def test_job_starts_on_the_fastest_node_even_if_shares_would_be_equal() -> None:
-    assert timed(125, 125, 100).solo_trainer == NODES[2]
+    assert initial_view(125, 125, 100).solo_trainer == NODES[2]
 
 
 def test_solo_trainer_with_long_run_queue_waits_is_replaced_by_the_other_of_two_nodes() -> None:
-    view = timed(100, 160)
-    crowded = RoundReport(NODES[0], 150, 75_000, 0, 0, 0, 0, waited_us=60_000, solo_rounds=30)
+    view = initial_view(100, 160)
+    contended = RoundReport(NODES[0], 150, 75_000, 0, 0, 0, 0, run_queue_us=60_000, solo_rounds=30)
     for _ in range(3):
         assert view.solo_trainer == NODES[0]
-        view = next_view(view, config_of(2), ViewDelta((), (crowded,)), TRAFFIC_OF_VIEWS)
+        view = next_view(view, config_of(2), ViewDelta((), (contended,)), TRAFFIC_OF_VIEWS)
     assert view.solo_trainer == NODES[1]
 
 
 def test_fastest_node_stays_solo_trainer_regardless_of_its_fixed_cost() -> None:
-    view = timed(100, 250, 135)
-    told = RoundReport(NODES[0], 150, 15_000, 7_500, 0, 0, 0, solo_rounds=100)
+    view = initial_view(100, 250, 135)
+    reported = RoundReport(NODES[0], 150, 15_000, 7_500, 0, 0, 0, solo_rounds=100)
     for _ in range(20):
-        view = next_view(view, config_of(3), ViewDelta((), (told,)), TRAFFIC_OF_VIEWS)
+        view = next_view(view, config_of(3), ViewDelta((), (reported,)), TRAFFIC_OF_VIEWS)
         assert view.solo_trainer == NODES[0]
 
 
 def test_node_that_was_slow_from_its_first_segment_is_retried() -> None:
-    pace = dict(zip(NODES, (50, 200, 200), strict=False))
-    view, _ = after_stretches(timed(*pace.values()), 5, pace | {NODES[0]: 900})
+    unit_times = dict(zip(NODES, (50, 200, 200), strict=False))
+    view, _ = after_segments(initial_view(*unit_times.values()), 5, unit_times | {NODES[0]: 900})
     assert view.solo_trainer != NODES[0]
-    assert after_stretches(view, 400, pace)[0].solo_trainer == NODES[0]
+    assert after_segments(view, 400, unit_times)[0].solo_trainer == NODES[0]
 
 
 def test_fastest_uploader_is_chosen_among_nodes_of_similar_speed() -> None:
@@ -167,15 +165,15 @@ def test_fastest_uploader_is_chosen_among_nodes_of_similar_speed() -> None:
 
 
 def test_faster_node_on_a_slow_link_is_chosen_only_for_long_jobs() -> None:
-    known, together = speeds(100, 80), 90 * MS  # 10 and 8 ms per round
+    known, parallel_ns = speeds(100, 80), 90 * MS  # 10 and 8 ms per round
     seconds = (1_000 * MS, 2_500 * MS)
     for rounds, best in ((400, NODES[0]), (4_000, NODES[1])):
-        handing = [ns // rounds for ns in seconds]
-        assert solo_after(None, NODES[:2], known, TRAFFIC, together, (), handing) == best
+        transfers = [ns // rounds for ns in seconds]
+        assert solo_after(None, NODES[:2], known, TRAFFIC, parallel_ns, (), transfers) == best
     much_slower = speeds(100, 60)
     for rounds, best in ((100, NODES[0]), (4_000, NODES[1])):
-        handing = [ns // rounds for ns in seconds]
-        chosen = solo_after(NODES[0], NODES[:2], much_slower, TRAFFIC, together, (), handing)
+        transfers = [ns // rounds for ns in seconds]
+        chosen = solo_after(NODES[0], NODES[:2], much_slower, TRAFFIC, parallel_ns, (), transfers)
         assert chosen == best, "a new solo trainer must fetch the state first"
 
 
@@ -190,7 +188,7 @@ def test_single_member_trains_solo_unless_the_job_disables_it() -> None:
     config = config_of(1)
     view = next_view(genesis_view(config), config, ViewDelta(), TRAFFIC)
     assert view.solo_trainer == NODES[0]
-    for traffic in (Traffic(nbytes=800_000), Traffic(nbytes=800_000, standby_units=100)):
+    for traffic in (Workload(nbytes=800_000), Workload(nbytes=800_000, standby_units=100)):
         assert next_view(view, config, ViewDelta(), traffic).solo_trainer is None
 
 
@@ -200,17 +198,17 @@ def report(node: NodeId, *, round_us: int = 0, compute_us: int = 5_000) -> Round
 
 def test_round_time_surplus_is_learned_and_decays_slowly() -> None:
     reports = [report(node, round_us=30_000) for node in NODES[:2]]
-    first = next_surplus(None, reports, 10 * MS, is_solo=False)
+    first = next_prediction_error(None, reports, 10 * MS, is_solo=False)
     assert first == 10 * MS // 4  # the first round may be late for any reason
     surplus = first
     for _ in range(30):
-        surplus = next_surplus(surplus, reports, 10 * MS, is_solo=False)
+        surplus = next_prediction_error(surplus, reports, 10 * MS, is_solo=False)
     assert surplus is not None
     assert surplus == pytest.approx(20 * MS, rel=0.01)
-    kept = next_surplus(surplus, reports[:1], 10 * MS, is_solo=True)
+    kept = next_prediction_error(surplus, reports[:1], 10 * MS, is_solo=True)
     assert kept is not None
     assert 0.9 * surplus < kept < surplus
-    assert next_surplus(None, [report(NODES[0])], 10 * MS, is_solo=False) is None
+    assert next_prediction_error(None, [report(NODES[0])], 10 * MS, is_solo=False) is None
 
 
 def config_of(count: int) -> Config:
@@ -237,11 +235,11 @@ def view_of(mbit: float, count: int = 3) -> View:
 def test_final_state_transfer_is_free_on_the_node_that_submitted_the_job(
     mbit: float, chosen: NodeId | None
 ) -> None:
-    config, ahead = config_of(3), RemainingWork(rounds=10, state_bytes=2**30)
-    idle = next_view(view_of(mbit), config, ViewDelta(), Traffic())
+    config, remaining = config_of(3), RemainingWork(rounds=10, state_bytes=2**30)
+    idle = next_view(view_of(mbit), config, ViewDelta(), Workload())
     origin = RoundReport(NODES[2], 150, 15_000, 0, 0, 0, 0, is_origin=True)
     delta = ViewDelta((), (report(NODES[0]), report(NODES[1]), origin))
-    assert next_view(idle, config, delta, TRAFFIC_OF_VIEWS, ahead).solo_trainer == chosen
+    assert next_view(idle, config, delta, TRAFFIC_OF_VIEWS, remaining).solo_trainer == chosen
 
 
 def test_slow_links_select_a_solo_trainer_as_leader_and_fast_links_data_parallel_mode() -> None:
@@ -253,8 +251,8 @@ def test_slow_links_select_a_solo_trainer_as_leader_and_fast_links_data_parallel
     for view in (slow, fast):
         estimates = estimate_modes(view)
         assert estimates is not None
-        is_sooner = min(estimates.solo_ns.values()) < estimates.active_ns
-        assert is_sooner == (view.solo_trainer is not None)
+        is_solo_faster = min(estimates.solo_ns.values()) < estimates.active_ns
+        assert is_solo_faster == (view.solo_trainer is not None)
 
 
 def after_rounds(view: View, rounds: list[tuple[int, int]]) -> list[NodeId | None]:
@@ -309,11 +307,11 @@ def test_data_parallel_rounds_may_be_only_slightly_slower_than_solo_rounds(
 def test_surplus_is_reset_when_a_member_first_reports_its_speed() -> None:
     view = view_of(4_000)
     others = tuple(speed for speed in view.speeds if speed.node != NODES[2])
-    view = msgspec.structs.replace(view, solo_trainer=NODES[0], surplus_ns=20 * MS)
-    told = ViewDelta((), (report(NODES[2]),))
-    assert next_view(view, config_of(3), told, TRAFFIC_OF_VIEWS).solo_trainer is not None
+    view = msgspec.structs.replace(view, solo_trainer=NODES[0], prediction_error_ns=20 * MS)
+    reported = ViewDelta((), (report(NODES[2]),))
+    assert next_view(view, config_of(3), reported, TRAFFIC_OF_VIEWS).solo_trainer is not None
     without = msgspec.structs.replace(view, speeds=others)
-    assert next_view(without, config_of(3), told, TRAFFIC_OF_VIEWS).solo_trainer is None
+    assert next_view(without, config_of(3), reported, TRAFFIC_OF_VIEWS).solo_trainer is None
 
 
 def test_data_parallel_mode_is_not_resumed_if_the_transfer_outweighs_the_remaining_gain() -> None:
@@ -328,22 +326,22 @@ def test_data_parallel_mode_is_not_resumed_if_the_transfer_outweighs_the_remaini
     st.sampled_from([None, *NODES[:4]]),
 )
 def test_mode_selection_is_idempotent(
-    unit_us: list[int], together: int, before: NodeId | None
+    unit_us: list[int], parallel_ns: int, before: NodeId | None
 ) -> None:
     members = NODES[: len(unit_us)]
     known = speeds(*unit_us)
-    chosen = solo_after(before, members, known, TRAFFIC, together)
+    chosen = solo_after(before, members, known, TRAFFIC, parallel_ns)
     assert chosen is None or chosen in members
-    assert solo_after(chosen, members, known, TRAFFIC, together) == chosen
+    assert solo_after(chosen, members, known, TRAFFIC, parallel_ns) == chosen
 
 
 def test_baseline_plan_styles_disable_single_node_mode() -> None:
-    assert Traffic(style=PlanStyle.RING).solo_units == 0
+    assert Workload(style=PlanStyle.RING).solo_units == 0
 
 
 # -- active sets ----------------------------------------------------------------------------------
 
-STANDBY_TRAFFIC = Traffic(nbytes=800_000, solo_units=400, standby_units=400)
+STANDBY_TRAFFIC = Workload(nbytes=800_000, solo_units=400, standby_units=400)
 UNIT_US = 1_000
 
 
@@ -367,7 +365,7 @@ def cells(mbits: Sequence[float], latencies: Sequence[int] = ()) -> tuple[LinkCe
 
 
 def view_on(
-    mbits: Sequence[float], latencies: Sequence[int] = (), traffic: Traffic = STANDBY_TRAFFIC
+    mbits: Sequence[float], latencies: Sequence[int] = (), traffic: Workload = STANDBY_TRAFFIC
 ) -> View:
     """Return the view of a job's second round: links and speeds are known."""
     config = config_of(len(mbits))
@@ -380,7 +378,7 @@ def reports_of(nodes: Sequence[NodeId], round_ms: int = 0) -> ViewDelta:
     return ViewDelta((), tuple(reports))
 
 
-def ways(view: View) -> ModeEstimates:
+def estimates_of(view: View) -> ModeEstimates:
     found = estimate_modes(view)
     assert found is not None
     return found
@@ -390,7 +388,7 @@ def test_node_with_a_slow_link_is_on_standby_while_the_others_train() -> None:
     view = view_on([1000, 1000, 1000, 10])
     assert view.solo_trainer is None
     assert view.standby == NODES[3:4]
-    found = ways(view)
+    found = estimates_of(view)
     assert 4 * found.active_ns < found.all_ns
     assert 2 * found.active_ns < min(found.solo_ns.values())
 
@@ -415,15 +413,15 @@ def test_no_standby_if_the_quorum_needs_the_node_or_the_user_fixed_the_participa
 
 def test_active_set_has_its_own_plan_and_contains_the_leader() -> None:
     view = view_on([1000, 1000, 10, 1000])
-    awake = (*NODES[:2], NODES[3])
-    assert preferred_root(view) in awake
-    plan = make_plan(view, awake, 400, STANDBY_TRAFFIC.nbytes)
+    active = (*NODES[:2], NODES[3])
+    assert preferred_root(view) in active
+    plan = make_plan(view, active, 400, STANDBY_TRAFFIC.nbytes)
     assert view.active_set is not None
     assert plan.stripes == view.active_set.stripes
-    assert plan.predicted_ns < ways(view).active_ns
+    assert plan.predicted_ns < estimates_of(view).active_ns
     shown = active_view(view)
-    assert shown.members == awake
-    assert make_plan(shown, awake, 400, STANDBY_TRAFFIC.nbytes).stripes == plan.stripes
+    assert shown.members == active
+    assert make_plan(shown, active, 400, STANDBY_TRAFFIC.nbytes).stripes == plan.stripes
 
 
 def test_standby_member_becomes_active_when_its_link_is_as_fast_as_the_others() -> None:
@@ -454,11 +452,11 @@ def test_active_set_is_a_quorum_and_no_other_mode_is_clearly_faster(
     config = config_of(len(mbits))
     working = [member.id for member in config.members if member.node not in view.standby]
     assert config.is_quorum(working)
-    found = ways(view)
-    in_force = found.active_ns if view.solo_trainer is None else found.solo_ns[view.solo_trainer]
-    assert in_force <= 1.25 * min(found.active_ns, found.all_ns, *found.solo_ns.values())
+    found = estimates_of(view)
+    current_ns = found.active_ns if view.solo_trainer is None else found.solo_ns[view.solo_trainer]
+    assert current_ns <= 1.25 * min(found.active_ns, found.all_ns, *found.solo_ns.values())
     # A node that receives the view has none of its cached values and must get the same result.
     copied = msgspec.structs.replace(view)
-    news = reports_of(config.nodes, data.draw(st.integers(1, 5_000)))
-    after = next_view(view, config, news, STANDBY_TRAFFIC)
-    assert after.digest() == next_view(copied, config, news, STANDBY_TRAFFIC).digest()
+    delta = reports_of(config.nodes, data.draw(st.integers(1, 5_000)))
+    after = next_view(view, config, delta, STANDBY_TRAFFIC)
+    assert after.digest() == next_view(copied, config, delta, STANDBY_TRAFFIC).digest()

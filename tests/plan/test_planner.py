@@ -19,13 +19,13 @@ from greedw_p2p.plan.stripe_selection import select_stripes
 from greedw_p2p.plan.trees import growth
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.testing.views import view_of
-from greedw_p2p.view import Traffic, View, ViewDelta
+from greedw_p2p.view import View, ViewDelta, Workload
 
 from .effort import lines_run
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(16))
 
-SMALL, MIDDLING, LARGE = 800_000, 6_650_000, 100_000_000
+SMALL, MEDIUM, LARGE = 800_000, 6_650_000, 100_000_000
 
 
 def _view(mbits: Sequence[int]) -> View:
@@ -43,7 +43,7 @@ def _view(mbits: Sequence[int]) -> View:
         for b in range(count)
         if a != b
     )
-    return next_view(genesis_view(config), config, ViewDelta(cells), Traffic())
+    return next_view(genesis_view(config), config, ViewDelta(cells), Workload())
 
 
 def _code(mbit: int) -> int:
@@ -67,7 +67,7 @@ BEDS = {
 
 
 @pytest.mark.parametrize("bed", BEDS)
-@pytest.mark.parametrize("gradient_bytes", [0, 4, SMALL, MIDDLING, LARGE])
+@pytest.mark.parametrize("gradient_bytes", [0, 4, SMALL, MEDIUM, LARGE])
 def test_every_plan_is_complete_and_within_its_bounds(bed: str, gradient_bytes: int) -> None:
     view = _view(BEDS[bed])
     plan = make_plan(view, view.members, 128, gradient_bytes)
@@ -131,10 +131,7 @@ def test_plan_uses_the_current_tree_even_if_another_would_be_better() -> None:
 def test_sizes_follow_the_gradient_and_the_network() -> None:
     slow, fast = _view(BEDS["homogeneous"]), _view(BEDS["fast"])
     sizes = [
-        [
-            make_plan(v, v.members, 8, nbytes).chunk_bytes // KIB
-            for nbytes in (SMALL, MIDDLING, LARGE)
-        ]
+        [make_plan(v, v.members, 8, nbytes).chunk_bytes // KIB for nbytes in (SMALL, MEDIUM, LARGE)]
         for v in (slow, fast)
     ]
     assert sizes == [[16, 32, 64], [256, 512, 512]]
@@ -142,7 +139,7 @@ def test_sizes_follow_the_gradient_and_the_network() -> None:
 
 def test_larger_gradients_travel_in_larger_chunks_over_a_gigabit() -> None:
     view = _view([1000] * 4)
-    sizes = [make_plan(view, view.members, 8, n).chunk_bytes for n in (SMALL, MIDDLING, LARGE)]
+    sizes = [make_plan(view, view.members, 8, n).chunk_bytes for n in (SMALL, MEDIUM, LARGE)]
     assert sizes == [64 * KIB, 128 * KIB, 256 * KIB]
 
 
@@ -150,13 +147,13 @@ def test_chunk_size_depends_on_a_cut_but_not_on_an_avoidable_slow_pair() -> None
     crossing = [(a, b) for a in range(4) for b in range(4) if a // 2 != b // 2]
     slow_pairs = [], [(0, 1), (1, 0)], crossing
     views = [view_of([(1000, 1000)] * 4, pairs=dict.fromkeys(some, 50)) for some in slow_pairs]
-    sizes = [make_plan(view, view.members, 8, MIDDLING).chunk_bytes // KIB for view in views]
+    sizes = [make_plan(view, view.members, 8, MEDIUM).chunk_bytes // KIB for view in views]
     assert sizes == [128, 128, 32]
 
 
 def test_send_buffers_grow_with_bandwidth_up_to_the_size_for_unshaped_links() -> None:
     views = [_view([mbit] * 2) for mbit in (200, 1000, 2000, FAST)]
-    sizes = [make_plan(view, view.members, 8, MIDDLING).send_buffers[0] for view in views]
+    sizes = [make_plan(view, view.members, 8, MEDIUM).send_buffers[0] for view in views]
     assert sizes == pytest.approx([128 * KIB, MIB / 2, MIB, MIB], rel=0.1)
 
 
@@ -176,7 +173,7 @@ def test_window_is_at_least_the_size_that_benchmarks_require() -> None:
 def test_the_send_buffers_of_the_busiest_node_hold_ten_to_twenty_milliseconds(bed: str) -> None:
     mbits = BEDS[bed]
     view = _view(mbits)
-    plan = make_plan(view, view.members, 8, MIDDLING)
+    plan = make_plan(view, view.members, 8, MEDIUM)
     held_s = [0.0] * len(mbits)
     for node, mbit in enumerate(mbits):
         buffer = plan.send_buffer_of(plan.nodes[node])
@@ -192,13 +189,13 @@ def test_bound_matches_the_known_values_of_the_testbeds() -> None:
     # node.
     for mbits, bound_s in (([191] * 8, 0.4657 * 1.0), ([48, *[191] * 7], 1.065 * 1.04)):
         view = _view(mbits)
-        plan = make_plan(view, view.members, 8, MIDDLING)
+        plan = make_plan(view, view.members, 8, MEDIUM)
         assert plan.bound_ns == pytest.approx(bound_s * 1e9, rel=0.06)
 
 
 def test_plan_with_one_slow_node_is_within_ten_percent_of_the_bound() -> None:
     view = _view(BEDS["one slow"])
-    plan = make_plan(view, view.members, 8, MIDDLING)
+    plan = make_plan(view, view.members, 8, MEDIUM)
     assert plan.predicted_ns < 1.10 * plan.bound_ns
 
 
@@ -217,7 +214,7 @@ def test_planning_a_thousand_nodes_runs_no_loop_over_their_million_pairs() -> No
     plans: list[Plan] = []
 
     def decide_and_plan() -> None:
-        traffic = Traffic(LARGE)
+        traffic = Workload(LARGE)
         stripes = select_stripes(nodes, cells, traffic, ())
         marks = (EntryIndex(1),) * len(cells)
         view = View(EntryIndex(1), nodes, cells, marks, (), (), (), traffic, stripes)
@@ -267,12 +264,12 @@ def test_tree_avoids_the_given_edges_whenever_such_a_tree_exists(
     assert tuple(edge.node for edge in plan.tree.edges_of(plan.nodes)) == nodes
     assert len(_edges(plan)) == count - 1
     assert plan.root == root
-    reached, ahead = {root}, [root]
-    while ahead:
-        one = ahead.pop()
+    reached, frontier = {root}, [root]
+    while frontier:
+        one = frontier.pop()
         near = {n for n in nodes if n not in reached and tuple(sorted((one, n))) not in avoid}
         reached |= near
-        ahead += near
+        frontier += near
     if len(reached) == count:
         assert not _edges(plan) & {frozenset(pair) for pair in avoid}
 

@@ -14,9 +14,9 @@ from greedw_p2p.plan.prediction import loads_of
 from greedw_p2p.plan.stripe_selection import predict, scored_candidates
 from greedw_p2p.plan.trees import growth
 from greedw_p2p.plan.trees.candidates import striped_candidates
-from greedw_p2p.view import Stripe, Traffic
+from greedw_p2p.view import Stripe, Workload
 
-from .beds import LARGE, MIDDLING, SHAPED, SMALL, bed, bound_s, cells_of, ids
+from .beds import LARGE, MEDIUM, SHAPED, SMALL, bed, bound_s, cells_of, ids
 
 # Median seconds, measured with a prototype and static plans: ring stripes, four trees, or else one
 # greedy tree.
@@ -32,7 +32,7 @@ MEASURED = {
 }
 
 
-def _best_stripes(network: Network, traffic: Traffic) -> tuple[Stripe, ...]:
+def _best_stripes(network: Network, traffic: Workload) -> tuple[Stripe, ...]:
     if traffic.style is PlanStyle.STRIPED:
         return next(striped_candidates(network, 4)).stripes
     return min(scored_candidates(network, traffic), key=lambda option: option.predicted_ns).stripes
@@ -43,9 +43,9 @@ def test_predicted_times_are_within_ten_percent_of_measured_ones(
     name: str, style: PlanStyle
 ) -> None:
     network = bed(name)
-    for nbytes, measured_s in zip((SMALL, MIDDLING, LARGE), MEASURED[name, style], strict=True):
+    for nbytes, measured_s in zip((SMALL, MEDIUM, LARGE), MEASURED[name, style], strict=True):
         if measured_s is not None:
-            traffic = Traffic(nbytes, style)
+            traffic = Workload(nbytes, style)
             predicted = predict(_best_stripes(network, traffic), network, traffic)
             assert predicted / 1e9 == pytest.approx(measured_s, rel=0.10)
 
@@ -59,7 +59,7 @@ def test_times_on_equal_unshaped_nodes_are_within_a_quarter_of_measured_ones() -
         (PlanStyle.CHAIN, 0.23),
         (PlanStyle.STAR, 0.41),
     ):
-        traffic = Traffic(LARGE, style)
+        traffic = Workload(LARGE, style)
         predicted = predict(_best_stripes(network, traffic), network, traffic)
         assert predicted / 1e9 == pytest.approx(measured_s, rel=0.25)
 
@@ -74,8 +74,8 @@ def test_bound_matches_the_analytic_bound_at_the_delivered_bandwidth(name: str) 
 @pytest.mark.parametrize("name", SHAPED)
 def test_best_plan_is_predicted_within_the_target_ratio_of_the_bound(name: str) -> None:
     network = bed(name)
-    for nbytes, ratio in ((SMALL, 1.15), (MIDDLING, 1.12), (LARGE, 1.10)):
-        best = min(option.predicted_ns for option in scored_candidates(network, Traffic(nbytes)))
+    for nbytes, ratio in ((SMALL, 1.15), (MEDIUM, 1.12), (LARGE, 1.10)):
+        best = min(option.predicted_ns for option in scored_candidates(network, Workload(nbytes)))
         assert best / 1e9 <= ratio * bound_s(name, nbytes)
 
 
@@ -100,7 +100,7 @@ def _loads(stripes: tuple[Stripe, ...], count: int) -> tuple[list[Fraction], lis
 def test_candidate_loads_match_their_edges_and_bound_the_predicted_time(name: str) -> None:
     network = bed(name)
     for style in PlanStyle:
-        for option in scored_candidates(network, Traffic(MIDDLING, style)):
+        for option in scored_candidates(network, Workload(MEDIUM, style)):
             loads = loads_of(option.stripes, network)
             sent, received = _loads(option.stripes, len(network))
             assert [Fraction(part, loads.total) for part in loads.up] == sent
@@ -112,14 +112,14 @@ def test_candidate_loads_match_their_edges_and_bound_the_predicted_time(name: st
                 * Fraction(network.cuts.costs[0][-1], loads.total),
             )
             assert loads.bottleneck_ns_per_mib(network) == int(busiest)
-            assert option.predicted_ns >= int(busiest) * MIDDLING // MIB
+            assert option.predicted_ns >= int(busiest) * MEDIUM // MIB
 
 
 def test_one_tree_crosses_the_cut_once_each_way_and_the_ring_twice() -> None:
     network = bed("two_sites8")
-    tree = _best_stripes(network, Traffic(LARGE, PlanStyle.GREEDY))
+    tree = _best_stripes(network, Workload(LARGE, PlanStyle.GREEDY))
     assert loads_of(tree, network).cuts == ((0, 1, 1), (1, 0, 1))
-    ring = _best_stripes(network, Traffic(LARGE, PlanStyle.RING))
+    ring = _best_stripes(network, Workload(LARGE, PlanStyle.RING))
     loads = loads_of(ring, network)
     assert all(14 <= 8 * part // loads.total <= 16 for _, _, part in loads.cuts)
 
@@ -135,8 +135,8 @@ def test_compiled_loops_match_the_python_reference(
     found: list[list[tuple[str, tuple[Stripe, ...], int]]] = []
     for least in (1 << 30, 0):
         monkeypatch.setattr(growth, "COMPILED_NODES_MIN", least)
-        made = scored_candidates(network, Traffic(SMALL, PlanStyle.STRIPED))
-        made += scored_candidates(network, Traffic(SMALL, PlanStyle.GREEDY))
+        made = scored_candidates(network, Workload(SMALL, PlanStyle.STRIPED))
+        made += scored_candidates(network, Workload(SMALL, PlanStyle.GREEDY))
         found.append([(o.name, o.stripes, o.predicted_ns) for o in made])
     assert found[0] == found[1]
 

@@ -16,7 +16,7 @@ StartCommand = Callable[..., "subprocess.Popen[str]"]
 RunCommand = Callable[..., "subprocess.CompletedProcess[str]"]
 
 
-def forget_program() -> None:
+def unload_program() -> None:
     """Unload the program, so that a different one with the same name can be loaded."""
     program.load.cache_clear()
     sys.modules.pop("train_it", None)
@@ -70,11 +70,13 @@ def start_greedw(fork: None) -> StartCommand:
 def run_greedw(start_greedw: StartCommand) -> RunCommand:
     """Return a function that runs ``greedw`` to completion."""
 
-    def run(*arguments: object, given: str | None = None) -> "subprocess.CompletedProcess[str]":
+    def run(
+        *arguments: object, stdin_text: str | None = None
+    ) -> "subprocess.CompletedProcess[str]":
         pipe = subprocess.PIPE
         with start_greedw(*arguments, stdin=pipe, stdout=pipe, stderr=pipe) as process:
             try:
-                out, err = process.communicate(given, timeout=120)
+                out, err = process.communicate(stdin_text, timeout=120)
             except BaseException:
                 process.kill()
                 raise

@@ -232,7 +232,7 @@ def source_of(features: list[str], loss: str) -> str:
     )
 
 
-def drawn(seed: int) -> tuple[list[str], str]:
+def random_program(seed: int) -> tuple[list[str], str]:
     """Return the features and the loss that a seed selects."""
     draws = random.Random(seed)  # noqa: S311
     features = draws.sample(sorted(FEATURES), draws.randint(2, 4))

@@ -18,17 +18,17 @@ from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.settings import ProgramOptions, ProgramSettings
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 Split = Sequence[tuple[int, int]]
 """Each node's (first micro-batch, count), in the order in which the shares are summed."""
 
 
-def examined(path: Path, **options: object) -> tuple[JobSpec, str]:
+def examine_program(path: Path, **options: object) -> tuple[JobSpec, str]:
     """Return the job that ``greedw train`` would start, and its notes."""
-    order = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32, "epochs": 3} | options)
-    facts = open_data(PROGRAM, str(path), order.data_use())
-    spec = msgspec.structs.replace(order.spec(JobId("plain-1"), facts), data_dir=str(path))
+    request = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32, "epochs": 3} | options)
+    facts = open_data(PROGRAM, str(path), request.data_use())
+    spec = msgspec.structs.replace(request.spec(JobId("plain-1"), facts), data_dir=str(path))
     return spec, "\n".join(facts.description)
 
 
@@ -93,26 +93,35 @@ class Rounds:
     def sum(self, split: Split | None = None) -> Floats:
         """Return the sum of all shares of the next round."""
         start, stop = self.spec.batch_range(self.number)
-        grain, tally, total = self.spec.micro_batch_size, Tally(0, 0.0, 0), None
+        micro_batch_size, metric_sums, total = (
+            self.spec.micro_batch_size,
+            MetricSums(0, 0.0, 0),
+            None,
+        )
         for node, (first, count) in enumerate(split or [(0, stop)]):
             begin, end = (
-                min(start + first * grain, stop),
-                min(start + (first + count) * grain, stop),
+                min(start + first * micro_batch_size, stop),
+                min(start + (first + count) * micro_batch_size, stop),
             )
-            share, told = aligned_floats(self.job.layout.gradient.elements), list[int]()
+            share, ready_buckets = aligned_floats(self.job.layout.gradient.elements), list[int]()
             job = self.jobs[node % len(self.jobs)]
             partial = job.compute(
-                self.state, self.number, begin, end - begin, gradient=share, ready=told.append
+                self.state,
+                self.number,
+                begin,
+                end - begin,
+                gradient=share,
+                ready=ready_buckets.append,
             )
-            assert told == list(job.layout.gradient.send_order)
+            assert ready_buckets == list(job.layout.gradient.send_order)
             assert partial.samples == end - begin
-            tally = tally.plus(partial)
+            metric_sums = metric_sums.plus(partial)
             if total is None:
                 total = share
             else:
                 ADD[self.spec.reduction](total, total, [share])
-        self.losses.append(tally.mean_loss)
-        self.tally = tally
+        self.losses.append(metric_sums.mean_loss)
+        self.metric_sums = metric_sums
         assert total is not None
         return total
 
@@ -120,11 +129,11 @@ class Rounds:
         """Compute a round and apply it."""
         result = self.sum(split)
         if self.spec.reduction is not Reduction.EXACT:
-            is_packed = self.spec.reduction is Reduction.INT8
-            divide = quantization.sum_quantized_slots if is_packed else summation.sum_slots
+            is_quantized = self.spec.reduction is Reduction.INT8
+            divide = quantization.sum_quantized_slots if is_quantized else summation.sum_slots
             start, stop = self.spec.batch_range(self.number)
-            nobody = np.empty((0, 1, 0), np.float32)
-            divide(result, result, nobody, 0, 0, len(result), np.float32(stop - start))
+            no_slots = np.empty((0, 1, 0), np.float32)
+            divide(result, result, no_slots, 0, 0, len(result), np.float32(stop - start))
         self.job.apply(self.state, self.number, result, self.other)
         self.state, self.other = self.other, self.state
         self.number += 1
@@ -142,8 +151,8 @@ def arrays_of(file: ModelFile, state: StateBytes, rounds: int) -> dict[str, Any]
         return {name: tensor.in_row(row).copy() for name, tensor in by_name.items()}
     from greedw_p2p.programs.pytorch import file_formats, saving  # noqa: PLC0415
 
-    wanted = {key: by_name[name] for key, name in file.keys.items()}
-    wanted |= {t.name: t for t in file.tensors if t.is_trained}
+    tensors = {key: by_name[name] for key, name in file.keys.items()}
+    tensors |= {t.name: t for t in file.tensors if t.is_trained}
     return file_formats.arrays_of(
-        {key: saving.tensor_of(t, row, rounds) for key, t in wanted.items() if t.is_stored}
+        {key: saving.tensor_of(t, row, rounds) for key, t in tensors.items() if t.is_stored}
     )

@@ -41,12 +41,12 @@ def loss(model, batch):
 )
 
 
-def attending(x: str) -> str:
+def attention_source(x: str) -> str:
     return f"F.scaled_dot_product_attention(*[{x}.view(-1, 1, 3, 2)] * 3, dropout_p=0.3).flatten(1)"
 
 
 MASK = "(torch.rand(len(x), 2) < 0.15)"
-INNER = attending("F.dropout(model[0](x)[:, :6])")
+INNER = attention_source("F.dropout(model[0](x)[:, :6])")
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ INNER = attending("F.dropout(model[0](x)[:, :6])")
         ("cross_entropy(model(x), y)", LossKind.MEAN),
         ("cross_entropy(model(x), y) + model[0].weight.square().sum()", LossKind.MEAN),
         ("cross_entropy(model(x + torch.randn_like(x) * torch.rand(len(x), 1)), y)", LossKind.MEAN),
-        (f"cross_entropy(model({attending('x')}), y)", LossKind.MEAN),
+        (f"cross_entropy(model({attention_source('x')}), y)", LossKind.MEAN),
         (
             f"cross_entropy(checkpoint(lambda: model({INNER}), use_reentrant=False), y)",
             LossKind.MEAN,
@@ -156,9 +156,9 @@ def test_configured_micro_batch_is_used_even_if_it_changes_the_loss(
     path = make_program(f"{NET}    return cross_entropy(model(x - x.mean(0)), y)")
 
     def job(**options):
-        order = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32, "batch": 32} | options)
-        facts = open_data(PROGRAM, str(path), order.data_use())
-        return order.spec(JobId("job-1"), facts), facts.description[0]
+        request = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32, "batch": 32} | options)
+        facts = open_data(PROGRAM, str(path), request.data_use())
+        return request.spec(JobId("job-1"), facts), facts.description[0]
 
     assert job()[0].micro_batch_size == 32
     assert job(local_steps=1)[0].local.micro_batch_size == 32
@@ -253,8 +253,8 @@ def test_int8_quantizes_no_statistics(make_program: MakeProgram, is_local: bool)
     found = []
     for reduction in (Reduction.FLOAT32, Reduction.INT8):
         options = {"batch": 16, "reduction": reduction, "local_steps": 2 if is_local else None}
-        order = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32} | options)
-        spec = order.spec(JobId("job-1"), open_data(PROGRAM, str(path), order.data_use()))
+        request = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32} | options)
+        spec = request.spec(JobId("job-1"), open_data(PROGRAM, str(path), request.data_use()))
         rounds = Rounds(msgspec.structs.replace(spec, data_dir=str(path)))
         rounds.step()
         found.append(rounds.arrays()["0.running_var"])
@@ -264,19 +264,19 @@ def test_int8_quantizes_no_statistics(make_program: MakeProgram, is_local: bool)
 def test_non_finite_held_out_samples_are_reported_and_skipped(
     make_program: MakeProgram,
 ) -> None:
-    spoilt = """
+    corrupted = """
 clean = data
 def data():
     train, held_out = clean()
     held_out[5][0][0] /= 0
     return train, held_out
 """
-    rounds = Rounds(spec_of(make_program(CNN + spoilt)))
-    tally = rounds.job.evaluate(rounds.state, 0, 8)
-    assert (tally.samples, tally.skipped) == (8, 1)
-    assert tally.fault == "held-out sample 5 has a loss that is not finite"
+    rounds = Rounds(spec_of(make_program(CNN + corrupted)))
+    metric_sums = rounds.job.evaluate(rounds.state, 0, 8)
+    assert (metric_sums.samples, metric_sums.skipped) == (8, 1)
+    assert metric_sums.fault == "held-out sample 5 has a loss that is not finite"
     parts = [rounds.job.evaluate(rounds.state, *part) for part in ((0, 5), (6, 2))]
-    assert math.isclose(tally.mean_loss, parts[0].plus(parts[1]).mean_loss, rel_tol=1e-6)
+    assert math.isclose(metric_sums.mean_loss, parts[0].plus(parts[1]).mean_loss, rel_tol=1e-6)
 
 
 def test_loss_that_uses_autograd_can_be_evaluated(make_program: MakeProgram) -> None:

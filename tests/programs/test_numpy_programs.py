@@ -11,7 +11,7 @@ from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.program import load
 from greedw_p2p.reduction.content import state_digest
 
-from .conftest import MakeProgram, forget_program
+from .conftest import MakeProgram, unload_program
 from .rounds import Rounds, notes_of, spec_of
 
 LINE = """
@@ -104,7 +104,7 @@ def test_missing_package_is_reported_with_install_command(
     assert caught.value.hint == f"install it: {sys.executable} -m pip install rarelib"
 
 
-SELDOM = """
+RARE_DRAWS = """
 import random
 import numpy as np
 
@@ -133,10 +133,10 @@ def test_random_draws_of_samples_and_batch_are_independent_of_earlier_reads(
         found = program.samples(program.train, numbers, 5, 1, "training")
         return found, random.random(), np.random.random()  # noqa: NPY002, S311
 
-    program = load(str(make_program(SELDOM)))
+    program = load(str(make_program(RARE_DRAWS)))
     alone = {number: read([number]) for number in range(12)}
-    forget_program()
-    program = load(str(make_program(SELDOM)))
+    unload_program()
+    program = load(str(make_program(RARE_DRAWS)))
     read(before)
     together, *after = read(list(range(12)))
     assert together == [alone[number][0][0] for number in range(12)]
@@ -147,6 +147,6 @@ def test_random_draws_of_samples_and_batch_are_independent_of_earlier_reads(
 def test_sample_seeds_differ_between_samples_and_epochs(
     make_program: MakeProgram,
 ) -> None:
-    program = load(str(make_program(SELDOM)))
+    program = load(str(make_program(RARE_DRAWS)))
     epochs = [program.samples(program.train, [5, 6], 5, epoch, "training") for epoch in (0, 1)]
     assert len({found for epoch in epochs for _, found in epoch}) == 4

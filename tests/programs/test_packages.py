@@ -35,13 +35,13 @@ def test_oversized_package_list_is_rejected(tmp_path: Path) -> None:
 
 
 def test_missing_and_mismatched_packages_are_reported_as_pip_requirements() -> None:
-    wanted = (
+    required = (
         Package("numpy", "numpy", version("numpy")),
         Package("msgspec", "msgspec", "0.0.1"),
         Package("rarelib", "python-rarelib", "3.1"),
     )
-    assert [str(one) for one in missing_packages(wanted)] == ["python-rarelib==3.1"]
-    assert version_mismatches(wanted) == ((wanted[1], version("msgspec")),)
+    assert [str(one) for one in missing_packages(required)] == ["python-rarelib==3.1"]
+    assert version_mismatches(required) == ((required[1], version("msgspec")),)
 
 
 def test_program_with_missing_package_is_rejected_with_install_command(
@@ -50,12 +50,14 @@ def test_program_with_missing_package_is_rejected_with_install_command(
     listed = [["msgspec", "msgspec", "0.0.1"], ["rarelib", "python-rarelib", "3.1"]]
     assert check_installed(tmp_path) == ""
     (tmp_path / PACKAGE_LIST_FILE).write_bytes(msgspec.msgpack.encode([listed[:1]]))
-    told = f"has other versions: msgspec {version('msgspec')} instead of 0.0.1"
-    assert check_installed(tmp_path) == told
+    warning = f"has other versions: msgspec {version('msgspec')} instead of 0.0.1"
+    assert check_installed(tmp_path) == warning
     (tmp_path / PACKAGE_LIST_FILE).write_bytes(msgspec.msgpack.encode([listed]))
-    with pytest.raises(DataSetError, match=f"no module named 'rarelib' in {sys.executable}") as no:
+    with pytest.raises(
+        DataSetError, match=f"no module named 'rarelib' in {sys.executable}"
+    ) as error:
         check_installed(tmp_path)
-    assert no.value.hint.endswith(f"{sys.executable} -m pip install python-rarelib==3.1")
+    assert error.value.hint.endswith(f"{sys.executable} -m pip install python-rarelib==3.1")
     (tmp_path / PACKAGE_LIST_FILE).write_bytes(b"?")
     with pytest.raises(DataSetError, match="cannot be read"):
         check_installed(tmp_path)

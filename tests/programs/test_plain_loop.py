@@ -9,8 +9,8 @@ import pytest
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 
 from .conftest import MakeProgram
-from .features import FEATURES, LOSSES, drawn, plain_loop, source_of
-from .rounds import Rounds, examined
+from .features import FEATURES, LOSSES, plain_loop, random_program, source_of
+from .rounds import Rounds, examine_program
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 torch.set_num_threads(1)
@@ -33,7 +33,7 @@ NEED_WHOLE_BATCHES = {
 def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "all") -> JobSpec:
     # With a tiny epsilon, Adam amplifies the rounding error of a gradient near 0 to a full step.
     rule = {"optimizer": "adamw", "epsilon": 0.02} if is_adam else {"optimizer": "momentum"}
-    spec, notes = examined(path, batch=24, seed=seed, learning_rate=0.03, **rule)
+    spec, notes = examine_program(path, batch=24, seed=seed, learning_rate=0.03, **rule)
     if "batch normalization sees 16 samples at a time" in notes:
         assert "--micro-batch 24 gives a plain loop's result" in notes
         spec = msgspec.structs.replace(spec, micro_batch_size=24)  # the note's advice must work
@@ -48,13 +48,15 @@ def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "al
         rounds = Rounds(msgspec.structs.replace(spec, reduction=reduction), nodes)
         for _ in range(spec.rounds):
             rounds.step(SHARES if nodes > 1 else None)
-        found, most = rounds.arrays(), 2e-2 if reduction is Reduction.INT8 else 2e-5
+        found, tolerance = rounds.arrays(), 2e-2 if reduction is Reduction.INT8 else 2e-5
         where = f"{reduction} on {nodes}:\n{notes}"
         for name, array in plain.arrays.items():
-            np.testing.assert_allclose(found[name], array, most, most, err_msg=f"{name}, {where}")
-        np.testing.assert_allclose(rounds.losses, plain.losses, most, err_msg=where)
+            np.testing.assert_allclose(
+                found[name], array, tolerance, tolerance, err_msg=f"{name}, {where}"
+            )
+        np.testing.assert_allclose(rounds.losses, plain.losses, tolerance, err_msg=where)
         held_out = rounds.job.evaluate(rounds.state, 0, spec.held_out).mean_loss
-        assert held_out == pytest.approx(plain.held_out_loss, most), where
+        assert held_out == pytest.approx(plain.held_out_loss, tolerance), where
     return spec
 
 
@@ -72,5 +74,5 @@ def test_each_feature_gives_the_plain_result_and_whole_batches_only_if_needed(
 def test_seeded_programs_give_the_plain_result_in_every_mode(
     make_program: MakeProgram, seed: int
 ) -> None:
-    features, loss = drawn(seed)
+    features, loss = random_program(seed)
     compare(make_program(source_of(features, loss)), loss, is_adam=seed % 2 == 0, seed=seed)

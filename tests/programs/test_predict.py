@@ -27,12 +27,12 @@ from greedw_p2p.programs.program import load
 from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 
-from .conftest import MakeProgram, RunCommand, forget_program
+from .conftest import MakeProgram, RunCommand, unload_program
 from .rounds import Rounds, spec_of
 from .sources import CNN, HEAD
 from .tiny import TINY
 
-ASKED = """
+PREDICT_FUNCTIONS = """
 def predict(model, batch):
     return scores(model, batch[0] if isinstance(batch, tuple) else batch)
 
@@ -57,7 +57,7 @@ def predict(state_dir: Path, run_greedw: RunCommand) -> RunCommand:
 def train(make_program: MakeProgram, state_dir: Path) -> Train:
     """Return a function that trains a program for two rounds and fills the state directory."""
 
-    def made(source: str) -> Rounds:
+    def train_program(source: str) -> Rounds:
         path = make_program(source)
         packed = pack(collect(path))
         digest = digest_of(packed)
@@ -75,17 +75,17 @@ def train(make_program: MakeProgram, state_dir: Path) -> Train:
         CheckpointStore(state_dir).write(checkpoint, rounds.state.data)
         return rounds
 
-    return made
+    return train_program
 
 
-def said_of(rounds: Rounds, *files: str) -> list[Any]:
+def predictions_of(rounds: Rounds, *files: str) -> list[Any]:
     found = program_prediction.predict(
         TrainedProgram(rounds.spec, rounds.state, rounds.number), files
     )
     return [to_json_value(entry) for part in found for entry in part]
 
 
-def told(done: "subprocess.CompletedProcess[str]") -> dict[str, Any]:
+def json_output(done: "subprocess.CompletedProcess[str]") -> dict[str, Any]:
     assert done.returncode == 0, done.stderr
     answer: dict[str, Any] = json.loads(done.stdout)
     return answer
@@ -94,31 +94,31 @@ def told(done: "subprocess.CompletedProcess[str]") -> dict[str, Any]:
 def test_predict_handles_held_out_samples_files_and_standard_input(
     train: Train, predict: RunCommand, tmp_path: Path
 ) -> None:
-    rounds = train(TINY + ASKED)
+    rounds = train(TINY + PREDICT_FUNCTIONS)
     model, held_out = rounds.arrays(), load(rounds.spec.data_dir).held_out
     rows = np.stack([row for row, _ in held_out])
-    wanted = 1 / (1 + np.exp(-(rows @ model["weights"] + model["bias"])))
+    expected = 1 / (1 + np.exp(-(rows @ model["weights"] + model["bias"])))
     done = predict()
     assert done.returncode == 0, done.stderr
     assert done.stderr == "Predictions of train-1 after round 2:\n"
-    np.testing.assert_allclose(list(map(float, done.stdout.split())), wanted, rtol=1e-5)
+    np.testing.assert_allclose(list(map(float, done.stdout.split())), expected, rtol=1e-5)
 
     first, second = tmp_path / "first \udcff.txt", tmp_path / "second.txt"
     np.savetxt(first, rows[:5])
     np.savetxt(second, rows[5:6])
-    assert told(predict(first, second, "--json")) == {
+    assert json_output(predict(first, second, "--json")) == {
         "schema": 1,
         "job": "train-1",
         "round": 2,
         "accuracy": None,
-        "predictions": pytest.approx(wanted[:6].tolist()),
+        "predictions": pytest.approx(expected[:6].tolist()),
     }
     array = tmp_path / "said.npy"
-    answer = told(predict("-", "-o", array, "--json", given=second.read_text()))
+    answer = json_output(predict("-", "-o", array, "--json", given=second.read_text()))
     assert answer == {
         "schema": 1, "job": "train-1", "round": 2, "output": str(array), "shape": [1],
     }  # fmt: skip
-    np.testing.assert_allclose(np.load(array), wanted[5:6])
+    np.testing.assert_allclose(np.load(array), expected[5:6])
 
 
 def test_predict_function_can_be_added_after_training(
@@ -126,13 +126,13 @@ def test_predict_function_can_be_added_after_training(
 ) -> None:
     rounds = Rounds(spec_of(make_program(TINY)))
     with pytest.raises(ProgramError, match=r"train_it.py defines no function predict\(\)") as error:
-        said_of(rounds)
+        predictions_of(rounds)
     assert "greedw predict --program FILE" in error.value.hint
-    forget_program()
+    unload_program()
     path = make_program(TINY + "def predict(model, batch): return [{'is': 1} for _ in batch[1]]")
-    assert said_of(rounds) == [{"is": 1}] * 40
+    assert predictions_of(rounds) == [{"is": 1}] * 40
     with pytest.raises(ProgramError, match=r"train_it.py defines no function read\(\)"):
-        said_of(rounds, str(path))
+        predictions_of(rounds, str(path))
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def test_faulty_predict_function_is_reported_with_the_users_lines(
 ) -> None:
     rounds = Rounds(spec_of(make_program(TINY + function)))
     with pytest.raises(ProgramError, match=message):
-        said_of(rounds)
+        predictions_of(rounds)
 
 
 @pytest.mark.parametrize(
@@ -169,10 +169,10 @@ def test_faulty_predict_function_is_reported_with_the_users_lines(
 def test_faulty_read_function_is_reported_with_the_file_or_return_type(
     make_program: MakeProgram, function: str, message: str
 ) -> None:
-    path = make_program(TINY + ASKED + function, {"a.txt": ""})
+    path = make_program(TINY + PREDICT_FUNCTIONS + function, {"a.txt": ""})
     rounds = Rounds(spec_of(path))
     with pytest.raises(ProgramError, match=message):
-        said_of(rounds, str(path.with_name("a.txt")))
+        predictions_of(rounds, str(path.with_name("a.txt")))
 
 
 def test_pytorch_model_without_predict_function_matches_the_exported_model(
@@ -185,10 +185,10 @@ def test_pytorch_model_without_predict_function_matches_the_exported_model(
     model = program.model(1)
     model.load_state_dict({name: torch.from_numpy(a) for name, a in rounds.arrays().items()})
     with torch.no_grad():
-        wanted = model.eval()(torch.stack([row for row, _ in program.held_out]))
-    np.testing.assert_allclose(said_of(rounds), wanted, atol=1e-6)
-    without_label = said_of(rounds, "/anything")
-    np.testing.assert_allclose(without_label, wanted[:1], atol=1e-6)
+        expected = model.eval()(torch.stack([row for row, _ in program.held_out]))
+    np.testing.assert_allclose(predictions_of(rounds), expected, atol=1e-6)
+    without_label = predictions_of(rounds, "/anything")
+    np.testing.assert_allclose(without_label, expected[:1], atol=1e-6)
 
 
 def test_large_frozen_parameters_are_exported_only_if_randomly_initialized(
@@ -205,10 +205,10 @@ def model():
     return nn.Sequential(*frozen, nn.Linear(6, 2, bias=False))
 """
     rounds = Rounds(spec_of(make_program(HEAD + source), seed=9))
-    wanted = rounds.job._backend._trial.model.state_dict()
+    expected = rounds.job._backend._trial.model.state_dict()
     found = TrainedProgram(rounds.spec, rounds.state, 0).state_dict()
     assert list(found) == ["1.weight", "2.weight", "3.weight"]
-    assert all(tensor.equal(wanted[name]) for name, tensor in found.items())
+    assert all(tensor.equal(expected[name]) for name, tensor in found.items())
     assert "load the file with strict=False" in capsys.readouterr().err
 
 
@@ -223,11 +223,11 @@ def test_a_job_of_version_0_2_is_exported_without_its_data(
     old = {"program": None, "data_digest": facts.digest, "payload_bytes": facts.payload_bytes}
     rounds = Rounds(msgspec.structs.replace(spec_of(path), **old))
     rounds.step()
-    forget_program()
+    unload_program()
     make_program(source + "def data(): raise FileNotFoundError")
-    found, wanted = TrainedProgram(rounds.spec, rounds.state, 1).state_dict(), rounds.arrays()
-    assert list(found) == list(wanted)
-    assert all(found[name].tolist() == wanted[name].tolist() for name in wanted)
+    found, expected = TrainedProgram(rounds.spec, rounds.state, 1).state_dict(), rounds.arrays()
+    assert list(found) == list(expected)
+    assert all(found[name].tolist() == expected[name].tolist() for name in expected)
 
 
 def test_predict_without_the_data_does_not_reinitialize_the_model(
@@ -247,8 +247,8 @@ def read(path): return [(torch.ones(6),)]
 """
     rounds = Rounds(spec_of(make_program(HEAD + source)))
     rounds.step()
-    wanted = said_of(rounds, "/anything")
+    expected = predictions_of(rounds, "/anything")
     file = model_file_of(rounds.job._program, rounds.job._backend)
     monkeypatch.setattr(trained, "_read", lambda _: file)  # as in a state directory
     make_program(HEAD + source + "def data(): raise FileNotFoundError")
-    assert torch.tensor(said_of(rounds, "/anything")).allclose(torch.tensor(wanted))
+    assert torch.tensor(predictions_of(rounds, "/anything")).allclose(torch.tensor(expected))

@@ -67,7 +67,7 @@ LAST = "return cross_entropy(model(batch[0]), batch[1])"
 SUM = LAST[:-1] + ", reduction='sum')"
 
 
-def later(rounds: Rounds) -> Rounds:
+def enable_late_behavior(rounds: Rounds) -> Rounds:
     """Run one round, then enable the behavior that the examination did not see."""
     rounds.step()
     sys.modules["train_it"].LATE = True
@@ -202,7 +202,7 @@ def data():
         assert math.isnan(rounds.losses[-1]) == (number == at)
         assert total.any() != (number == at)
         message = "sample 30 of the training data failed: OSError: image 30 is cut short\n  File"
-        assert (message in rounds.tally.fault) == (number == at)
+        assert (message in rounds.metric_sums.fault) == (number == at)
     with pytest.raises(ProgramError, match="held-out samples 28, 29, 30, 31 cannot be scored"):
         rounds.job.evaluate(rounds.state, 28, 4)
 
@@ -210,7 +210,9 @@ def data():
 def test_program_that_fails_in_three_consecutive_rounds_raises(
     make_program: MakeProgram,
 ) -> None:
-    rounds = later(Rounds(spec_of(make_program(net("if LATE: raise ValueError('too late')")))))
+    rounds = enable_late_behavior(
+        Rounds(spec_of(make_program(net("if LATE: raise ValueError('too late')"))))
+    )
     first = rounds.number
     for number in (first, first + 1, first + 1):  # a retried round counts once
         rounds.number = number
@@ -221,9 +223,11 @@ def test_program_that_fails_in_three_consecutive_rounds_raises(
 
 
 def test_late_error_in_loss_is_reported_with_its_samples(make_program: MakeProgram) -> None:
-    rounds = later(Rounds(spec_of(make_program(net("if LATE: raise ValueError('too late')")))))
+    rounds = enable_late_behavior(
+        Rounds(spec_of(make_program(net("if LATE: raise ValueError('too late')"))))
+    )
     rounds.sum()
-    assert re.match(r"samples \d+, .*ValueError: too late\n.*in forward", rounds.tally.fault)
+    assert re.match(r"samples \d+, .*ValueError: too late\n.*in forward", rounds.metric_sums.fault)
 
 
 @pytest.mark.parametrize(
@@ -240,7 +244,7 @@ def test_late_error_in_loss_is_reported_with_its_samples(make_program: MakeProgr
 def test_late_write_that_cannot_be_replicated_ends_the_job_immediately(
     make_program: MakeProgram, change: str, message: str
 ) -> None:
-    rounds = later(Rounds(spec_of(make_program(net(f"if LATE: {change}")))))
+    rounds = enable_late_behavior(Rounds(spec_of(make_program(net(f"if LATE: {change}")))))
     with pytest.raises(ProgramError, match=f"round 2: loss.. {message}"):
         rounds.sum()
 
@@ -248,7 +252,9 @@ def test_late_write_that_cannot_be_replicated_ends_the_job_immediately(
 def test_a_late_write_to_a_small_buffer_is_kept_with_one_warning(
     make_program: MakeProgram, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    rounds = later(Rounds(spec_of(make_program(net("if LATE: self.late = self.late / 2")))))
+    rounds = enable_late_behavior(
+        Rounds(spec_of(make_program(net("if LATE: self.late = self.late / 2"))))
+    )
     rounds.step()
     rounds.step()
     assert rounds.arrays()["late"] == 0.25
@@ -266,16 +272,16 @@ def test_micro_batch_that_exceeds_memory_is_rejected_before_the_first_round(
 
 
 def test_round_that_runs_out_of_memory_later_is_skipped(make_program: MakeProgram) -> None:
-    rounds = later(Rounds(spec_of(make_program(net("if LATE: np.empty(2**50)")))))
+    rounds = enable_late_behavior(Rounds(spec_of(make_program(net("if LATE: np.empty(2**50)")))))
     rounds.sum()
-    assert "Unable to allocate" in rounds.tally.fault
+    assert "Unable to allocate" in rounds.metric_sums.fault
 
 
 def test_a_weight_for_some_batches_only_is_refused(make_program: MakeProgram) -> None:
     source = loss("if len(batch[0]) == 2: " + LAST, "return " + LAST[7:] + ", 4")
     rounds = Rounds(spec_of(make_program(source)))
     rounds.sum()
-    assert "returned a weight for some batches only" in rounds.tally.fault
+    assert "returned a weight for some batches only" in rounds.metric_sums.fault
 
 
 @pytest.mark.parametrize(
@@ -311,9 +317,9 @@ def test_mismatch_with_the_node_that_started_the_job_is_rejected_by_name(
     )
     spec = spec_of(make_program(source))
     if isinstance(change, int):
-        made = list(DIGEST_LAYOUT.unpack(spec.data_digest))
-        made[change] += 1
-        change = {"data_digest": ContentDigest(DIGEST_LAYOUT.pack(*made))}
+        digests = list(DIGEST_LAYOUT.unpack(spec.data_digest))
+        digests[change] += 1
+        change = {"data_digest": ContentDigest(DIGEST_LAYOUT.pack(*digests))}
     with pytest.raises(DataSetError, match=message) as error:
         open_job(msgspec.structs.replace(spec, **change))
     assert error.value.hint
@@ -337,7 +343,9 @@ def test_program_named_like_a_loaded_module_is_rejected(make_program: MakeProgra
 def test_empty_share_has_zero_gradient(make_program: MakeProgram) -> None:
     rounds = Rounds(spec_of(make_program(LINEAR)))
     gradient = np.ones(rounds.job.layout.gradient.elements, np.float32)
-    told: list[int] = []
-    partial = rounds.job.compute(rounds.state, 0, 0, 0, gradient=gradient, ready=told.append)
-    assert (partial.samples, partial.loss_sum, told) == (0, 0.0, [0])
+    ready_buckets: list[int] = []
+    partial = rounds.job.compute(
+        rounds.state, 0, 0, 0, gradient=gradient, ready=ready_buckets.append
+    )
+    assert (partial.samples, partial.loss_sum, ready_buckets) == (0, 0.0, [0])
     assert not gradient.any()

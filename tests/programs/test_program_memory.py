@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from tests.worker.conftest import StartWorker
 
 SAMPLE_MIB = 4
-HUNGRY = f"""
+MEMORY_INTENSIVE = f"""
 import numpy as np
 
 def model():
@@ -51,14 +51,14 @@ def free(mib: float) -> Callable[[], int]:
     return lambda: int(mib * MIB)
 
 
-def needed(said: str) -> int:
-    found = re.search(r"needs about ([\d,]+) MiB of memory, and [\d,]+ MiB are free", said)
+def needed_mib(message: str) -> int:
+    found = re.search(r"needs about ([\d,]+) MiB of memory, and [\d,]+ MiB are free", message)
     assert found
     return int(found[1].replace(",", ""))
 
 
 def test_oversized_model_is_rejected_before_it_is_created(make_program: MakeProgram) -> None:
-    spec = spec_of(make_program(HUNGRY))
+    spec = spec_of(make_program(MEMORY_INTENSIVE))
     check_vectors(spec, free(300))
     with pytest.raises(ProgramError) as caught:
         check_vectors(spec, free(0.01))
@@ -67,9 +67,11 @@ def test_oversized_model_is_rejected_before_it_is_created(make_program: MakeProg
 
 def large_spec(make_program: MakeProgram, **changes: object) -> JobSpec:
     """Return a job with a gradient of 100 MiB and a state of 200 MiB."""
-    told = {"payload_bytes": 100 * MIB, "solo_enabled": True} | changes
-    spec = spec_of(make_program(HUNGRY), optimizer=OptimizerSettings(OptimizerKind.MOMENTUM))
-    return msgspec.structs.replace(spec, **told)
+    fields = {"payload_bytes": 100 * MIB, "solo_enabled": True} | changes
+    spec = spec_of(
+        make_program(MEMORY_INTENSIVE), optimizer=OptimizerSettings(OptimizerKind.MOMENTUM)
+    )
+    return msgspec.structs.replace(spec, **fields)
 
 
 def test_large_model_allows_solo_mode_only_if_all_members_have_enough_memory(
@@ -114,10 +116,10 @@ def test_oversized_micro_batch_is_rejected_by_extrapolating_from_a_few_samples(
     make_program: MakeProgram,
 ) -> None:
     ask = f"from {refused.__module__} import *; print(*refused(Path(sys.argv[1])), sep='\\n')"
-    command = [sys.executable, "-c", f"import sys; {ask}", str(make_program(HUNGRY))]
+    command = [sys.executable, "-c", f"import sys; {ask}", str(make_program(MEMORY_INTENSIVE))]
     root = Path(__file__).parents[2]
-    said, hint = subprocess.check_output(command, text=True, cwd=root).splitlines()
-    assert needed(said) == pytest.approx(32 * SAMPLE_MIB, rel=0.2)
+    message, hint = subprocess.check_output(command, text=True, cwd=root).splitlines()
+    assert needed_mib(message) == pytest.approx(32 * SAMPLE_MIB, rel=0.2)
     assert "--micro-batch" in hint
 
 
@@ -125,7 +127,7 @@ def test_worker_rejects_job_that_exceeds_memory_and_accepts_the_next(
     start_worker: "StartWorker",  # noqa: F811
     make_program: MakeProgram,
 ) -> None:
-    spec = spec_of(make_program(HUNGRY), micro_batch_size=2)
+    spec = spec_of(make_program(MEMORY_INTENSIVE), micro_batch_size=2)
     huge = msgspec.structs.replace(spec, payload_bytes=2**44)
 
     async def main() -> None:

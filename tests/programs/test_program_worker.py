@@ -12,11 +12,8 @@ import uvloop
 
 from greedw_daemon.worker.messages import (
     Apply,
-    BeginSpeculation,
-    BucketArrived,
     Compute,
     Flip,
-    SpeculationReport,
 )
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import DataSetError
@@ -49,7 +46,7 @@ def _fork_with_torch(fork: None) -> Iterator[None]:
         yield
 
 
-def test_a_worker_begins_a_round_early_and_has_the_bits_of_one_that_waited(
+def test_worker_process_computes_the_same_state_and_gradient_as_the_job_itself(
     start_worker: "StartWorker",  # noqa: F811
     make_program: MakeProgram,
 ) -> None:
@@ -65,16 +62,12 @@ def test_a_worker_begins_a_round_early_and_has_the_bits_of_one_that_waited(
             first = await worker.prepare(spec, initialise=True)
             assert first == state_digest(Rounds(spec).state.data)
             worker.memory.results[2][:] = result
-            worker.send(BeginSpeculation(1, 0, 2, (), UnitRun(16, 8), 1))
-            for bucket in reversed(range(len(rounds.job.layout.gradient.buckets))):
-                worker.send(BucketArrived(1, bucket))
-            worker.send(Apply(ENTRY, 0, 2, speculation_ticket=1))
+            worker.send(Apply(ENTRY, 0, 2))
             worker.send(Flip(ENTRY))
             ballot = Ballot(0, NodeId("0" * 32))
             runs = (UnitRun(16, 8),)
             worker.send(Compute(EntryIndex(2), ballot, 1, runs, extends=False, own_vector=1))
             await recorder.until(lambda: recorder.computed)
-            assert [early.is_kept for early in recorder.all(SpeculationReport)] == [True]
             assert worker.memory.state(1) == rounds.state.data
             assert worker.memory.sums[1].tobytes() == expected.tobytes()
 

@@ -16,7 +16,7 @@ from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.program import load
 from greedw_p2p.programs.reading import MicroBatch
 
-from .conftest import MakeProgram, forget_program
+from .conftest import MakeProgram, unload_program
 from .rounds import Rounds, notes_of, spec_of
 from .tiny import TINY
 
@@ -27,12 +27,12 @@ TABLE = DRAWS.normal([50_000, 40, 0.04], [20_000, 12, 0.01], (300, 3))
 DECODED = (IMAGES + DRAWS.integers(-1, 2, IMAGES.shape)).clip(0, 255).astype(np.uint8)
 
 
-def apart(one, other):
+def difference(one, other):
     def reader(samples):
         return lambda numbers: [samples[number] for number in numbers]
 
-    wanted = fingerprint.fingerprint_of(reader(one), len(one))
-    return fingerprint.difference(wanted, reader(other), len(other))
+    expected = fingerprint.fingerprint_of(reader(one), len(one))
+    return fingerprint.difference(expected, reader(other), len(other))
 
 
 def labelled(images, labels):
@@ -62,7 +62,7 @@ def with_row(table, number, row):
     ids=["labels", "order", "scale", "channels", "unit", "offset", "tail", "nan", "text", "tokens"],
 )
 def test_different_samples_exceed_the_decoding_tolerance(one, other) -> None:
-    assert apart(one, other) > fingerprint.DECODING_TOLERANCE
+    assert difference(one, other) > fingerprint.DECODING_TOLERANCE
 
 
 def test_different_decoder_or_one_changed_row_is_detected_but_tolerated() -> None:
@@ -71,18 +71,20 @@ def test_different_decoder_or_one_changed_row_is_detected_but_tolerated() -> Non
         (IMAGES / 255, DECODED / 255),
         (TABLE, with_row(TABLE, 77, TABLE[77] * 1.1)),
     ):
-        assert fingerprint.ROUNDING_TOLERANCE < apart(one, other) < fingerprint.DECODING_TOLERANCE
+        assert (
+            fingerprint.ROUNDING_TOLERANCE < difference(one, other) < fingerprint.DECODING_TOLERANCE
+        )
 
 
 def test_float32_rounding_is_within_the_rounding_tolerance() -> None:
-    assert apart(TABLE, TABLE.astype(np.float32)) < fingerprint.ROUNDING_TOLERANCE
+    assert difference(TABLE, TABLE.astype(np.float32)) < fingerprint.ROUNDING_TOLERANCE
 
 
 def test_fingerprint_samples_all_parts_of_a_huge_data_set() -> None:
-    asked: list[int] = []
-    found = fingerprint.fingerprint_of(lambda some: asked.extend(some) or list(some), 10**10)
+    requested: list[int] = []
+    found = fingerprint.fingerprint_of(lambda some: requested.extend(some) or list(some), 10**10)
     assert found.count >= 64
-    assert {number * 20 // 10**10 for number in asked} == set(range(20))
+    assert {number * 20 // 10**10 for number in requested} == set(range(20))
 
 
 STORED = TINY + "def data(): return [(row, row[0] > 0) for row in np.load('rows.npy')], []\n"
@@ -97,11 +99,11 @@ def test_different_floats_are_rejected_and_slightly_different_floats_cause_a_war
     spec = spec_of(path)
     open_job(spec)
     np.save(path.with_name("rows.npy"), rows * 1.002)
-    forget_program()
+    unload_program()
     open_job(spec)
     assert "has slightly different samples" in warnings.pop()
     np.save(path.with_name("rows.npy"), rows * [1, 1, 1, -1, 1, 1])
-    forget_program()
+    unload_program()
     with pytest.raises(
         DataSetError, match="has different samples, or a different order, on this machine"
     ):
@@ -116,7 +118,7 @@ def test_random_numbers_drawn_at_import_are_reproducible(
 ) -> None:
     path, drawn = make_program(f"{TINY}\nimport random\nDRAWN = {draw}, {draw}"), set()
     for _ in range(2):
-        forget_program()
+        unload_program()
         np.random.seed()  # noqa: NPY002
         load(str(path))
         drawn.add(sys.modules["train_it"].DRAWN)
@@ -185,7 +187,7 @@ def test_billions_of_samples_train_without_a_permutation(make_program: MakeProgr
     rounds = Rounds(spec_of(make_program(TINY + WINDOWS.replace("COUNT", "9 * 10**9"))))
     rounds.step()
     assert math.isfinite(rounds.losses[0])
-    assert max(rounds.job._numbers(MicroBatch(0, 0, 64))) > 8 * 10**9
+    assert max(rounds.job._sample_indices(MicroBatch(0, 0, 64))) > 8 * 10**9
 
 
 def test_a_large_job_of_version_0_2_keeps_its_order(
@@ -194,5 +196,5 @@ def test_a_large_job_of_version_0_2_keeps_its_order(
     monkeypatch.setattr("greedw_p2p.data.permutation.SORTED_SAMPLES_MAX", 100)
     spec, first = spec_of(make_program(TINY)), MicroBatch(0, 0, 16)
     old = open_job(msgspec.structs.replace(spec, program=None))
-    assert old._numbers(first) == epoch_permutation(1, 0, 300)[:16].tolist()
-    assert open_job(spec)._numbers(first) != old._numbers(first)
+    assert old._sample_indices(first) == epoch_permutation(1, 0, 300)[:16].tolist()
+    assert open_job(spec)._sample_indices(first) != old._sample_indices(first)

@@ -13,7 +13,7 @@ from greedw_p2p.programs.seeding import seed_global_generators, seed_of
 from greedw_p2p.programs.settings import Precision, ProgramSettings
 from greedw_p2p.reduction.content import state_digest
 
-from .conftest import MakeProgram, forget_program
+from .conftest import MakeProgram, unload_program
 from .rounds import Rounds, spec_of
 from .sources import CNN, HEAD
 
@@ -209,9 +209,9 @@ def test_weighted_loss_is_averaged_over_the_whole_round(
     if clip:
         torch.nn.utils.clip_grad_norm_(module.parameters(), clip)
     torch.optim.SGD(module.parameters(), spec.learning_rate).step()
-    found, most = rounds.arrays(), 1e-3 if reduction is Reduction.INT8 else 1e-6
+    found, tolerance = rounds.arrays(), 1e-3 if reduction is Reduction.INT8 else 1e-6
     for name, parameter in module.named_parameters():
-        np.testing.assert_allclose(found[name], parameter.detach(), rtol=1e-5, atol=most)
+        np.testing.assert_allclose(found[name], parameter.detach(), rtol=1e-5, atol=tolerance)
 
 
 GROUPS = (
@@ -280,7 +280,7 @@ def test_gradients_outside_float16_range_are_correct_and_no_round_is_skipped(
         coarse.number = fine.number = number
         one, other = gradient_of(coarse), gradient_of(fine)
         np.testing.assert_allclose(one, other, atol=0.01 * np.abs(other).max())
-    assert not coarse.tally.fault
+    assert not coarse.metric_sums.fault
 
 
 def test_non_finite_loss_in_float16_gives_a_non_finite_sum(
@@ -308,7 +308,7 @@ def loss(model, batch):
 """
     )
     same = Rounds(spec_of(make_program(GROUPS))).sum()
-    forget_program()
+    unload_program()
     assert np.array_equal(Rounds(spec_of(make_program(source))).sum(), same)
 
 
@@ -347,7 +347,7 @@ def model():
     for in_parts in (False, True):
         path = make_program(source.replace("IN_PARTS", str(in_parts)))
         sums.append(Rounds(spec_of(path)).sum())
-        forget_program()
+        unload_program()
     np.testing.assert_allclose(*sums, rtol=1e-5, atol=1e-6)
 
 
@@ -359,15 +359,8 @@ def test_torchscript_model_has_the_same_gradient_as_the_eager_model(
     scripted = plain.replace("return nn.Seq", script + "nn.Seq") + ")"
     sums: list[Any] = []
     for source in (plain, scripted):
-        rounds = Rounds(spec_of(make_program(source)))
-        total = np.zeros_like(rounds.sum())
-        asked: list[int] = []
-        rounds.job.compute(
-            rounds.state, 0, 0, 16, gradient=total, ready=lambda _: None, needs=asked.append
-        )
-        assert asked
-        sums.append(total)
-        forget_program()
+        sums.append(Rounds(spec_of(make_program(source))).sum())
+        unload_program()
     np.testing.assert_allclose(*sums, rtol=1e-5, atol=1e-6)
 
 
@@ -392,8 +385,40 @@ def model():
     rounds = Rounds(spec_of(make_program(source), reduction=Reduction.FLOAT32))
     for _ in range(3):
         rounds.step([(1, 3), (0, 1)])
-    still, slowly, fast = rounds.arrays()["seen"]
-    assert still == np.float32(0.1)
+    constant, slow, fast = rounds.arrays()["seen"]
+    assert constant == np.float32(0.1)
     # A buffer changes by the sample-weighted mean of the micro-batches' changes. A micro-batch has
     # four samples, or two at the end of an epoch.
-    assert (slowly, fast) == pytest.approx((0.1 + 0.4 + 0.4 + 0.2, 0.1 + 4 + 4 + 2))
+    assert (slow, fast) == pytest.approx((0.1 + 0.4 + 0.4 + 0.2, 0.1 + 4 + 4 + 2))
+
+
+class CanceledError(Exception):
+    pass
+
+
+@pytest.mark.parametrize("buckets_before", [0, 1])
+def test_canceling_a_round_works_even_if_the_program_catches_every_exception(
+    make_program: MakeProgram, buckets_before: int
+) -> None:
+    source = (
+        CNN
+        + """
+def loss(model, batch):
+    try:
+        return cross_entropy(model(batch[0]), batch[1])
+    except BaseException:
+        return (model[0].weight ** 2).sum()
+"""
+    )
+    rounds = Rounds(spec_of(make_program(source)))
+    expected, finished = rounds.sum(), list[int]()
+
+    def ready(bucket: int) -> None:
+        if len(finished) == buckets_before:
+            raise CanceledError
+        finished.append(bucket)
+
+    with pytest.raises(CanceledError):
+        rounds.job.compute(rounds.state, 0, 0, 16, gradient=np.zeros_like(expected), ready=ready)
+    assert np.array_equal(rounds.sum(), expected)
+    assert not rounds.metric_sums.fault

@@ -27,7 +27,7 @@ from greedw_p2p.reduction.attempt import (
     StripeAttempt,
     StripeShape,
 )
-from greedw_p2p.reduction.parts import Contribution, Part, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums, SumMetadata
 
 
 def member(number: int) -> MemberId:
@@ -47,10 +47,10 @@ def shape(**changes: Any) -> StripeShape:
     return replace(base, **changes)
 
 
-def part(*ranges: tuple[int, int, int]) -> Part:
-    return Part(
-        tuple(Contribution(member(who), start, units) for who, start, units in ranges),
-        Tally(1, 1.0, 1),
+def part(*ranges: tuple[int, int, int]) -> SumMetadata:
+    return SumMetadata(
+        tuple(Contribution(member(number), start, units) for number, start, units in ranges),
+        MetricSums(1, 1.0, 1),
     )
 
 
@@ -58,7 +58,7 @@ def feed(machine: StripeAttempt, events: Iterable[Event]) -> list[Action]:
     return [action for event in events for action in machine.handle(event)]
 
 
-def root_with_parts(own: Part, child: Part, **changes: Any) -> list[Action]:
+def root_with_parts(own: SumMetadata, child: SumMetadata, **changes: Any) -> list[Action]:
     machine = StripeAttempt(shape(chunks=0, **changes))
     return feed(machine, [OwnChunksReady(0), OwnFinished(own), ChildFinished(0, child)])
 
@@ -72,8 +72,8 @@ def test_root_accepts_several_ranges_from_a_participant_that_took_over_work() ->
     own, child = part((0, 4, 2), (0, 0, 1), (0, 7, 1)), part((1, 6, 1), (1, 1, 3))
     (_, finish) = root_with_parts(own, child, total_units=8)
     assert isinstance(finish, Finish)
-    assert finish.part is not None
-    assert finish.part.contributions == own.contributions + child.contributions
+    assert finish.metadata is not None
+    assert finish.metadata.contributions == own.contributions + child.contributions
 
 
 def test_root_accepts_a_participant_without_units() -> None:
@@ -91,7 +91,7 @@ def test_root_accepts_a_participant_without_units() -> None:
     ],
 )
 def test_root_refuses_missing_contributors_and_missing_units(
-    own: Part, child: Part, message: str
+    own: SumMetadata, child: SumMetadata, message: str
 ) -> None:
     with pytest.raises(ContributionError, match=message) as caught:
         root_with_parts(own, child)
@@ -111,7 +111,7 @@ def test_root_refuses_missing_contributors_and_missing_units(
     ],
 )
 def test_non_participants_and_duplicates_are_refused_and_the_child_is_named(
-    child: Part, message: str
+    child: SumMetadata, message: str
 ) -> None:
     with pytest.raises(ContributionError, match=message) as caught:
         root_with_parts(part((0, 0, 2)), child)
@@ -119,8 +119,8 @@ def test_non_participants_and_duplicates_are_refused_and_the_child_is_named(
 
 
 def test_other_incarnation_of_a_participant_is_refused() -> None:
-    older = MemberId(member(1).node, Incarnation(2))
-    stale = Part((Contribution(older, 2, 2),), Tally(1, 1.0, 1))
+    other_incarnation = MemberId(member(1).node, Incarnation(2))
+    stale = SumMetadata((Contribution(other_incarnation, 2, 2),), MetricSums(1, 1.0, 1))
     with pytest.raises(ContributionError, match="00000000/2 is not a participant"):
         root_with_parts(part((0, 0, 2)), stale)
 
@@ -142,7 +142,7 @@ def test_root_without_children_sums_only_its_own_part() -> None:
     assert actions == [
         Reduce(0, 1),
         Reduce(1, 2),
-        Finish(Tally(1, 1.0, 1), part((0, 0, 4))),
+        Finish(MetricSums(1, 1.0, 1), part((0, 0, 4))),
     ]
 
 
@@ -180,10 +180,10 @@ def test_leaf_of_the_reduce_tree_sends_its_own_part_and_forwards_the_result() ->
         SendDown(0),
         SendDown(1),
     ]
-    figures = Tally(1, 1.0, 1)
-    assert machine.handle(ResultFinished(figures)) == [
-        SendResultSummary(figures),
-        Finish(figures, None),
+    metrics = MetricSums(1, 1.0, 1)
+    assert machine.handle(ResultFinished(metrics)) == [
+        SendResultSummary(metrics),
+        Finish(metrics, None),
     ]
 
 
@@ -215,8 +215,8 @@ def test_inner_node_respects_its_window_and_forwards_a_result_before_summing_mor
             ChildFinished(0, part((1, 0, 2))),
             ChildFinished(0, part((1, 0, 2))),
         ],
-        [ResultFinished(Tally(1, 1.0, 1))],
-        [OwnChunksReady(2), ChildChunkArrived(0), ResultFinished(Tally(1, 1.0, 1))],
+        [ResultFinished(MetricSums(1, 1.0, 1))],
+        [OwnChunksReady(2), ChildChunkArrived(0), ResultFinished(MetricSums(1, 1.0, 1))],
     ],
 )
 def test_premature_or_surplus_message_raises_a_peer_error(events: list[Event]) -> None:

@@ -39,25 +39,27 @@ def test_digest_is_the_hash_of_the_block_hashes_and_empty_for_no_content() -> No
 def test_digest_does_not_depend_on_the_stripes_or_their_arrival_order(
     sizes: list[int], weights: list[int], chunk_bytes: int, rng: random.Random
 ) -> None:
-    travelling = list(range(len(sizes)))
-    rng.shuffle(travelling)
-    layout = BucketLayout(tuple(sizes), order=tuple(travelling))
+    send_order = list(range(len(sizes)))
+    rng.shuffle(send_order)
+    layout = BucketLayout(tuple(sizes), order=tuple(send_order))
     content = bytes_for(layout)
     parts = layout.split_into_stripes(weights)
     hashed = ContentHash(content, parts)
-    due = [(stripe, span) for stripe, part in enumerate(parts) for span in part.chunks(chunk_bytes)]
-    order = [stripe for stripe, _ in due]
+    chunks = [
+        (stripe, span) for stripe, part in enumerate(parts) for span in part.chunks(chunk_bytes)
+    ]
+    order = [stripe for stripe, _ in chunks]
     rng.shuffle(order)
-    queues = [[span for at, span in due if at == stripe] for stripe in range(len(parts))]
+    queues = [[span for at, span in chunks if at == stripe] for stripe in range(len(parts))]
     for stripe in order:
         hashed.stripes[stripe].advance(queues[stripe].pop(0).nbytes)
     assert hashed.digest() == content_digest(content)
     # A stripe's digest does not depend on how it is interleaved with other stripes.
     for stripe, part in enumerate(parts):
-        alone = ContentHash(content, parts)
+        isolated = ContentHash(content, parts)
         for span in part.chunks(chunk_bytes):
-            alone.stripes[stripe].advance(span.nbytes)
-        assert alone.stripes[stripe].digest() == hashed.stripes[stripe].digest()
+            isolated.stripes[stripe].advance(span.nbytes)
+        assert isolated.stripes[stripe].digest() == hashed.stripes[stripe].digest()
 
 
 def test_stripe_digest_detects_a_flipped_bit_in_its_own_stripe_only() -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from greedw_p2p.reduction.faults import NOT_FINITE, Fault, grouped
-from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, Tally
+from greedw_p2p.reduction.faults import NOT_FINITE, Fault, group_by_cause
+from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, MetricSums
 
 
 @pytest.mark.parametrize(
@@ -24,14 +24,14 @@ def test_fault_shows_its_cause_first(text: str, shown: str) -> None:
 
 def test_equal_causes_are_merged_and_exceptions_come_first() -> None:
     raised = [Fault.parse(f"sample {n}: ValueError: x is not finite", f"m{n}") for n in range(10)]
-    first, second = grouped([Fault.parse(NOT_FINITE, "a"), *raised])
+    first, second = group_by_cause([Fault.parse(NOT_FINITE, "a"), *raised])
     assert str(first).endswith("(sample 0; on m0, m1, m2, m3, m4, m5, m6, m7 and others)")
     assert (first.is_numeric, second.is_numeric) == (False, True)
 
 
 def test_long_fault_is_truncated_at_a_line_break_unless_it_has_only_one_line() -> None:
     def sent(fault: str) -> str:
-        return Tally(1, 0.0, 0, fault=fault).with_truncated_fault().fault
+        return MetricSums(1, 0.0, 0, fault=fault).with_truncated_fault().fault
 
     assert sent("E: x\n  at\n" + "y" * FAULT_CHARS_MAX) == "E: x\n  at"
     assert sent("y" * 2 * FAULT_CHARS_MAX + "\n  at") == "y" * FAULT_CHARS_MAX

@@ -34,7 +34,7 @@ from greedw_p2p.reduction.attempt import (
     StripeAttempt,
     StripeShape,
 )
-from greedw_p2p.reduction.parts import Contribution, Part, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums, SumMetadata
 
 Vector = NDArray[np.float32]
 CHUNK = 3
@@ -45,11 +45,11 @@ def member(number: int) -> MemberId:
     return MemberId(NodeId(f"{number:032x}"), Incarnation(1))
 
 
-def figures_of(number: int) -> Tally:
-    return Tally(samples=number + 1, loss_sum=0.1 * (number + 1), correct=number)
+def metrics_of(number: int) -> MetricSums:
+    return MetricSums(samples=number + 1, loss_sum=0.1 * (number + 1), correct=number)
 
 
-Frame = Vector | Part | Tally
+Frame = Vector | SumMetadata | MetricSums
 
 
 @dataclass
@@ -121,9 +121,9 @@ class SimTree:
             places = up_parents[number], up_children, down_parents[number], down_children
             self.nodes.append(SimNode(number, *places, shape, own))
 
-    def own_part(self, number: int) -> Part:
+    def own_part(self, number: int) -> SumMetadata:
         own = Contribution(member(number), self.starts[number], self.units[number])
-        return Part((own,), figures_of(number))
+        return SumMetadata((own,), metrics_of(number))
 
     def steps(self, *, reading_results: bool = True) -> list[Callable[[], None]]:
         """Return all steps that are possible next."""
@@ -136,9 +136,9 @@ class SimTree:
         return found
 
     def can_read(self, sender: int, node: SimNode, frame: Frame, reading_results: bool) -> bool:
-        if isinstance(frame, Part):
+        if isinstance(frame, SumMetadata):
             return True
-        if isinstance(frame, Tally) or self.is_result(frame):
+        if isinstance(frame, MetricSums) or self.is_result(frame):
             return reading_results
         return node.machine.has_free_slot(node.up_children.index(sender))
 
@@ -155,9 +155,9 @@ class SimTree:
 
     def read(self, sender: int, node: SimNode, queue: deque[Frame]) -> None:
         frame = queue.popleft()
-        if isinstance(frame, Part):
+        if isinstance(frame, SumMetadata):
             self.handle(node, ChildFinished(node.up_children.index(sender), frame))
-        elif isinstance(frame, Tally):
+        elif isinstance(frame, MetricSums):
             self.handle(node, ResultFinished(frame))
         elif self.is_result(frame):
             assert sender == node.down_parent
@@ -190,9 +190,9 @@ class SimTree:
                 self.send_down(node, chunk)
             case SendPartSummary(part):
                 self.send(node, node.up_parent, part)
-            case SendResultSummary(figures):
+            case SendResultSummary(metrics):
                 for child in node.down_children:
-                    self.send(node, child, figures)
+                    self.send(node, child, metrics)
             case ResumeChild(child):
                 assert (
                     node.machine.has_free_slot(child)
@@ -233,12 +233,12 @@ class SimTree:
     def check_wires(self) -> None:
         """Check that the window bounds the frames in flight on every edge of each tree."""
         for queue in self.wires.values():
-            results = sum(1 for f in queue if isinstance(f, Tally) or self.is_any_result(f))
+            results = sum(1 for f in queue if isinstance(f, MetricSums) or self.is_any_result(f))
             assert results <= self.window + 1, "more than a window of results on an edge"
             assert len(queue) - results <= self.window + 1, "more than a window of sums on an edge"
 
     def is_any_result(self, frame: Frame) -> bool:
-        return not isinstance(frame, Part | Tally) and self.is_result(frame)
+        return not isinstance(frame, SumMetadata | MetricSums) and self.is_result(frame)
 
     def expected(self) -> Vector:
         """Return the sum in the order of the reduce tree, divided once."""
@@ -251,9 +251,9 @@ class SimTree:
 
         return subtree(self.nodes[0]) / self.divisor
 
-    def expected_figures(self) -> Tally:
-        def subtree(node: SimNode) -> Tally:
-            total = figures_of(node.number)
+    def expected_metrics(self) -> MetricSums:
+        def subtree(node: SimNode) -> MetricSums:
+            total = metrics_of(node.number)
             for child in node.up_children:
                 total = total.plus(subtree(self.nodes[child]))
             return total
@@ -267,9 +267,9 @@ class SimTree:
             assert node.finish is not None, f"node {node.number} waits: {node.machine.wait_state()}"
             assert node.machine.is_finished
             assert node.result.tobytes() == expected
-            assert node.finish.metrics == self.expected_figures()
+            assert node.finish.metrics == self.expected_metrics()
         assert not any(self.wires.values())
-        part = self.nodes[0].finish.part if self.nodes[0].finish else None
+        part = self.nodes[0].finish.metadata if self.nodes[0].finish else None
         assert part is not None
         assert sorted(r.member for r in part.contributions) == [
             member(n.number) for n in self.nodes
@@ -349,21 +349,21 @@ def test_three_nodes_finish_in_every_order_of_events(
 ) -> None:
     first = SimTree(up, down, chunks=2, window=1, slots=1, units=[1, 1, 1])
     # Steps are identified by index, so a copy of a tree can take the steps of the original.
-    seen, open_ends, ends = {state_of(first)}, [first], 0
-    while open_ends:
-        tree = open_ends.pop()
+    seen, frontier, ends = {state_of(first)}, [first], 0
+    while frontier:
+        tree = frontier.pop()
         count = len(tree.steps())
         if not count:
             tree.check_end()
             ends += 1
-        whole = pickle.dumps(tree)  # copies five times as fast as deepcopy
+        pickled = pickle.dumps(tree)  # copies five times as fast as deepcopy
         for place in range(count):
-            other: SimTree = pickle.loads(whole)  # noqa: S301 - pickled above
+            other: SimTree = pickle.loads(pickled)  # noqa: S301 - pickled above
             other.steps()[place]()
             other.check_wires()
             if state_of(other) not in seen:
                 seen.add(state_of(other))
-                open_ends.append(other)
+                frontier.append(other)
     assert ends == 1
     assert len(seen) > 50
 
@@ -383,8 +383,8 @@ def state_of(tree: SimTree) -> tuple[object, ...]:
     ]
     # Include the frame types: a node's counters do not show which summary it waits for.
     wires = [
-        (way, *(type(frame).__name__ + str(getattr(frame, "ndim", "")) for frame in queue))
-        for way, queue in sorted(tree.wires.items())
+        (edge, *(type(frame).__name__ + str(getattr(frame, "ndim", "")) for frame in queue))
+        for edge, queue in sorted(tree.wires.items())
         if queue
     ]
     return (*nodes, *wires)

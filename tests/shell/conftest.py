@@ -28,7 +28,7 @@ SMALL_HELD_OUT: Final = 100
 
 
 @dataclass(frozen=True)
-class Answer:
+class CommandResult:
     code: int
     out: str
     err: str
@@ -40,7 +40,7 @@ class Answer:
         return answer
 
 
-def _command_of(arguments: tuple[object, ...]) -> list[str]:
+def _cli_command(arguments: tuple[object, ...]) -> list[str]:
     return [sys.executable, "-P", "-m", "greedw_cli", *map(str, arguments)]
 
 
@@ -50,18 +50,18 @@ def _fork(fork: None) -> None:
 
 
 @pytest.fixture(scope="session")
-def greedw() -> Callable[..., Answer]:
+def greedw() -> Callable[..., CommandResult]:
     """Return a function that runs the CLI in a subprocess and waits for it."""
 
-    def run(*arguments: object, given: str = "", limit_s: float = COMMAND_S) -> Answer:
+    def run(*arguments: object, given: str = "", limit_s: float = COMMAND_S) -> CommandResult:
         piped = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        with ForkedPopen(_command_of(arguments), text=True, **piped) as process:
+        with ForkedPopen(_cli_command(arguments), text=True, **piped) as process:
             try:
                 out, err = process.communicate(given, limit_s)
             except BaseException:
                 process.kill()
                 raise
-        return Answer(process.returncode, out, err)
+        return CommandResult(process.returncode, out, err)
 
     return run
 
@@ -74,7 +74,7 @@ def start_greedw() -> Iterator[Callable[..., subprocess.Popen[str]]]:
     def start(*arguments: object, **options: Any) -> subprocess.Popen[str]:
         piped: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         process: subprocess.Popen[str] = ForkedPopen(
-            _command_of(arguments), text=True, process_group=0, **(piped | options)
+            _cli_command(arguments), text=True, process_group=0, **(piped | options)
         )
         started.append(process)
         return process

@@ -34,17 +34,17 @@ table inet router {
 """
 
 
-def _routers_are_possible() -> bool:
+def _firewall_is_available() -> bool:
     if shutil.which("nft") is None or not namespaces_are_allowed():
         return False
     network = FaultyNamespaces(["probe"])
     try:
-        return _close(network, "probe").returncode == 0
+        return _block_incoming(network, "probe").returncode == 0
     finally:
         network.close()
 
 
-def _close(network: FaultyNamespaces, name: str) -> subprocess.CompletedProcess[str]:
+def _block_incoming(network: FaultyNamespaces, name: str) -> subprocess.CompletedProcess[str]:
     """Block incoming connections to a machine. Its outbound connections work normally."""
     command = [*network.prefix_of(name), "nft", "-f", "-"]
     return subprocess.run(command, input=ROUTER, text=True, capture_output=True, check=False)
@@ -52,11 +52,11 @@ def _close(network: FaultyNamespaces, name: str) -> subprocess.CompletedProcess[
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    if not _routers_are_possible():
+    if not _firewall_is_available():
         pytest.skip("needs root, ip, tc and nft, and a kernel with namespaces and nftables")
     network = FaultyNamespaces(NAMES)
     for name in CLOSED:
-        closed = _close(network, name)
+        closed = _block_incoming(network, name)
         assert closed.returncode == 0, closed.stderr
     with closing(LocalCluster(NAMES, network=network)) as made:
         made.start()

@@ -33,7 +33,7 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return directory
 
 
-def strays(temporary: Path) -> list[str]:
+def leftovers(temporary: Path) -> list[str]:
     """Return the files and running processes of the demo that used this directory."""
     found = [path.name for path in temporary.iterdir()]
     marker = f"TMPDIR={temporary}".encode()
@@ -76,7 +76,7 @@ def test_json_result_shows_that_nothing_was_lost_when_a_machine_died_and_rejoine
     assert sum(answer["samples_counted"].values()) == EPOCHS * 8000
     # The emulated machines have their configured throughput, whatever the host's speed and load.
     assert answer["seconds_alone"] == pytest.approx(EPOCHS * 8000 / 1600, rel=0.4)
-    assert strays(temporary) == []
+    assert leftovers(temporary) == []
 
 
 @pytest.mark.slow
@@ -93,7 +93,7 @@ def test_demo_prints_a_human_readable_summary(temporary: Path) -> None:
     assert "batch 800, 1 epoch\n" in out
     assert "learned little" not in out
     assert "killed" not in out.lower()
-    assert strays(temporary) == []
+    assert leftovers(temporary) == []
 
 
 def test_demo_reports_poor_accuracy_and_keeps_state_and_logs_on_request(
@@ -106,10 +106,10 @@ def test_demo_reports_poor_accuracy_and_keeps_state_and_logs_on_request(
     assert "--epochs" in answer.out
     assert (kept / "lab-0.log").stat().st_size > 0
     assert (kept / "lab-0").is_dir()
-    assert strays(temporary) == []
+    assert leftovers(temporary) == []
 
 
-def until_it_says(process: subprocess.Popen[str], text: str) -> None:
+def wait_for_output(process: subprocess.Popen[str], text: str) -> None:
     assert process.stdout is not None
     seen = ""
     while text not in seen:
@@ -131,14 +131,14 @@ def test_signal_during_the_demo_leaves_nothing_behind(
     trigger: str, number: signal.Signals, code: int, temporary: Path, start_greedw: Start
 ) -> None:
     process = start_greedw("demo", "--nodes", 2, "--epochs", EPOCHS)
-    until_it_says(process, trigger)
-    assert strays(temporary)
+    wait_for_output(process, trigger)
+    assert leftovers(temporary)
     os.killpg(process.pid, number)
     _, err = process.communicate(timeout=20)
     assert process.returncode == code
     assert "All temporary processes and files were removed." in err
     assert "Traceback" not in err
-    assert strays(temporary) == []
+    assert leftovers(temporary) == []
 
 
 @pytest.mark.slow
@@ -167,7 +167,7 @@ def test_ctrl_c_on_a_terminal_ends_the_live_table_and_leaves_nothing_behind(
         os.close(ours)
     assert "round" in screen
     assert "Traceback" not in screen
-    assert strays(temporary) == []
+    assert leftovers(temporary) == []
 
 
 def read_until(descriptor: int, text: str) -> str:
@@ -181,12 +181,12 @@ def read_until(descriptor: int, text: str) -> str:
 
 def test_repeated_ctrl_c_still_cleans_up(temporary: Path, start_greedw: Start) -> None:
     process = start_greedw("demo", "--nodes", 1, "--epochs", 1000)
-    until_it_says(process, "round ")
+    wait_for_output(process, "round ")
     for _ in range(3):
         os.killpg(process.pid, signal.SIGINT)
     _, err = process.communicate(timeout=20)
     assert process.returncode == 130, err
-    assert strays(temporary) == []
+    assert leftovers(temporary) == []
 
 
 @pytest.mark.slow
@@ -205,8 +205,8 @@ def test_daemon_killed_early_is_reported_promptly_with_its_signal(
     stage: str, victim: str, temporary: Path, start_greedw: Start
 ) -> None:
     process = start_greedw("demo", "--nodes", 2, "--epochs", 1000)
-    read_stage(process, stage)
-    os.kill(process_of_daemon(victim, temporary), signal.SIGKILL)
+    wait_for_stage(process, stage)
+    os.kill(daemon_pid(victim, temporary), signal.SIGKILL)
     begin_s = time.monotonic()
     _, err = process.communicate(timeout=20)
     assert time.monotonic() - begin_s < 10
@@ -216,10 +216,10 @@ def test_daemon_killed_early_is_reported_promptly_with_its_signal(
     assert "greedw status" not in err
     assert "start it" not in err
     assert len(err.splitlines()) <= 14
-    assert strays(temporary) == []
+    assert leftovers(temporary) == []
 
 
-def read_stage(process: subprocess.Popen[str], stage: str) -> None:
+def wait_for_stage(process: subprocess.Popen[str], stage: str) -> None:
     assert process.stdout is not None
     seen = ""
     while stage not in seen:
@@ -228,7 +228,7 @@ def read_stage(process: subprocess.Popen[str], stage: str) -> None:
         seen += some
 
 
-def process_of_daemon(name: str, temporary: Path) -> int:
+def daemon_pid(name: str, temporary: Path) -> int:
     """Wait for a daemon of the demo and return its PID. Workers have a different command line."""
     deadline_s = time.monotonic() + 10
     while time.monotonic() < deadline_s:

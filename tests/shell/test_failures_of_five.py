@@ -17,7 +17,7 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from tests.support.commit_log import LoggedCommit, commits_of, parse_commits, round_s, since
 
-from .ordeal import GO_ON_S, Ordeal
+from .ordeal import PROGRESS_S, FaultScenario
 
 NAMES: Final = "abcde"
 FOUNDER: Final = "a"
@@ -27,11 +27,11 @@ RESUME_S: Final = 3.0
 Run = Callable[..., Any]
 
 
-def leader(scenario: Ordeal, at: str = FOUNDER) -> str:
+def leader(scenario: FaultScenario, at: str = FOUNDER) -> str:
     return str(scenario.daemons[at].status()["leader"])
 
 
-def survive(scenario: Ordeal, victims: Iterable[str]) -> None:
+def kill_and_check_recovery(scenario: FaultScenario, victims: Iterable[str]) -> None:
     """Kill daemons simultaneously and check the latency of the survivors' next two commits."""
     victims = list(victims)
     survivors = [daemon for name, daemon in scenario.daemons.items() if name not in victims]
@@ -65,31 +65,33 @@ def two_commits(daemon: DaemonProcess, known: int, after_s: float) -> list[Logge
 
 
 @pytest.fixture(scope="module")
-def scenario(networked: Callable[..., LocalCluster]) -> Ordeal:
-    return Ordeal.begin(networked(*NAMES))
+def scenario(networked: Callable[..., LocalCluster]) -> FaultScenario:
+    return FaultScenario.start(networked(*NAMES))
 
 
 @pytest.mark.slow
-def test_training_survives_killing_the_leader_and_the_founder_in_turn(scenario: Ordeal) -> None:
+def test_training_survives_killing_the_leader_and_the_founder_in_turn(
+    scenario: FaultScenario,
+) -> None:
     leader_name = leader(scenario)
     for victim in (leader_name, FOUNDER if leader_name != FOUNDER else "b"):
-        survive(scenario, [victim])
+        kill_and_check_recovery(scenario, [victim])
         scenario.cluster.start(victim)
-        scenario.trains(NAMES)
+        scenario.wait_until_training(NAMES)
 
 
 @pytest.mark.slow
-def test_training_survives_killing_two_of_five_simultaneously(scenario: Ordeal) -> None:
+def test_training_survives_killing_two_of_five_simultaneously(scenario: FaultScenario) -> None:
     leader_name = leader(scenario)
     victims = [leader_name, "b" if leader_name != "b" else "c"]
-    survive(scenario, victims)
+    kill_and_check_recovery(scenario, victims)
     scenario.cluster.start(*victims)
-    scenario.trains(NAMES)
+    scenario.wait_until_training(NAMES)
 
 
 @pytest.mark.slow
 def test_partitioned_minority_freezes_while_the_majority_keeps_training(
-    scenario: Ordeal, greedw: Run
+    scenario: FaultScenario, greedw: Run
 ) -> None:
     leader_name = leader(scenario)
     minority = [leader_name, "b" if leader_name != "b" else "c"]
@@ -97,37 +99,39 @@ def test_partitioned_minority_freezes_while_the_majority_keeps_training(
     scenario.cluster.network.partition(minority, majority)
     try:
         for name in minority:
-            status = greedw("status", "--check", "--state-dir", scenario.freezes(name).state_dir)
+            status = greedw(
+                "status", "--check", "--state-dir", scenario.wait_until_frozen(name).state_dir
+            )
             assert status.code == 7, status
             assert "2 of 5 members reachable, 3 needed" in status.out
             for missing in majority:
                 assert re.search(rf"\b{missing} at \S+ \(suspected, ", status.out), status.out
         frozen = {name: scenario.job.round_at(scenario.daemons[name]) for name in minority}
-        scenario.job.wait_for_rounds([scenario.daemons[name] for name in majority], 3, GO_ON_S)
+        scenario.job.wait_for_rounds([scenario.daemons[name] for name in majority], 3, PROGRESS_S)
         assert {name: scenario.job.round_at(scenario.daemons[name]) for name in minority} == frozen
     finally:
         scenario.cluster.network.heal()
-    scenario.trains(NAMES)
+    scenario.wait_until_training(NAMES)
 
 
 @pytest.mark.slow
 def test_node_stalled_for_ten_seconds_does_not_block_training_and_catches_up(
-    scenario: Ordeal,
+    scenario: FaultScenario,
 ) -> None:
     victim = scenario.daemons[leader(scenario)]
     others = [daemon for daemon in scenario.daemons.values() if daemon is not victim]
     incarnation = victim.status()["incarnation"]
     end_s = time.time() + 10
     victim.freeze(worker=True)
-    scenario.job.wait_for_rounds(others, 3, GO_ON_S)
+    scenario.job.wait_for_rounds(others, 3, PROGRESS_S)
     scenario.cluster.wait_for(lambda: time.time() > end_s, 11, "ten seconds to pass")
     victim.thaw()
-    scenario.trains(NAMES)
+    scenario.wait_until_training(NAMES)
     assert victim.status()["incarnation"] == incarnation
 
 
 @pytest.mark.slow
 def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
-    scenario: Ordeal, greedw: Run
+    scenario: FaultScenario, greedw: Run
 ) -> None:
-    scenario.ends_whole(greedw)
+    scenario.stop_and_verify(greedw)

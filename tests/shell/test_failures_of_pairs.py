@@ -9,7 +9,7 @@ import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 
-from .ordeal import GO_ON_S, Ordeal
+from .ordeal import PROGRESS_S, FaultScenario
 
 pytestmark = pytest.mark.slow
 
@@ -17,26 +17,26 @@ Run = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
-def pair(networked: Callable[..., LocalCluster]) -> Ordeal:
-    return Ordeal.begin(networked("a", "b"))
+def pair(networked: Callable[..., LocalCluster]) -> FaultScenario:
+    return FaultScenario.start(networked("a", "b"))
 
 
-def frozen_text(pair: Ordeal, greedw: Run) -> str:
+def frozen_text(pair: FaultScenario, greedw: Run) -> str:
     """Wait until b freezes, and return its status output."""
-    status = greedw("status", "--check", "--state-dir", pair.freezes("b").state_dir)
+    status = greedw("status", "--check", "--state-dir", pair.wait_until_frozen("b").state_dir)
     assert status.code == 7, status
     return str(status.out)
 
 
-def test_oldest_member_continues_alone_and_readmits_the_other(pair: Ordeal) -> None:
+def test_oldest_member_continues_alone_and_readmits_the_other(pair: FaultScenario) -> None:
     pair.daemons["b"].kill()
-    pair.job.wait_for_rounds([pair.cluster.first], 3, GO_ON_S)
+    pair.job.wait_for_rounds([pair.cluster.first], 3, PROGRESS_S)
     pair.cluster.start("b")
-    pair.trains("ab")
+    pair.wait_until_training("ab")
 
 
 def test_newer_member_freezes_while_the_oldest_is_stalled_and_then_resumes(
-    pair: Ordeal, greedw: Run
+    pair: FaultScenario, greedw: Run
 ) -> None:
     oldest, newer = pair.daemons.values()
     oldest.signal(signal.SIGSTOP)
@@ -46,12 +46,12 @@ def test_newer_member_freezes_while_the_oldest_is_stalled_and_then_resumes(
     assert "greedw recover --force" in text
     rounds = pair.job.round_at(newer)
     oldest.thaw()
-    pair.trains("ab")
+    pair.wait_until_training("ab")
     assert pair.job.round_at(oldest) > rounds
 
 
 def test_newer_member_resumes_from_its_round_after_the_oldest_restarts(
-    pair: Ordeal, greedw: Run
+    pair: FaultScenario, greedw: Run
 ) -> None:
     oldest, newer = pair.daemons.values()
     oldest.kill()
@@ -60,12 +60,12 @@ def test_newer_member_resumes_from_its_round_after_the_oldest_restarts(
     assert "greedw recover --force" in text
     rounds = pair.job.round_at(newer)
     pair.cluster.start("a")
-    pair.trains("ab")
+    pair.wait_until_training("ab")
     assert pair.job.round_at(oldest) > rounds
     assert pair.job.round_at(newer) > rounds
 
 
 def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
-    pair: Ordeal, greedw: Run
+    pair: FaultScenario, greedw: Run
 ) -> None:
-    pair.ends_whole(greedw)
+    pair.stop_and_verify(greedw)

@@ -13,7 +13,7 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from tests.support.commit_log import commits_of, longest_pause_s, round_s
 
-from .ordeal import GO_ON_S, Ordeal
+from .ordeal import PROGRESS_S, FaultScenario
 
 pytestmark = pytest.mark.slow
 
@@ -27,20 +27,22 @@ Run = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
-def three(networked: Callable[..., LocalCluster]) -> Ordeal:
-    scenario = Ordeal.begin(networked(*MEMBERS, "d", members=MEMBERS), MEMBERS, mbit=FAST_MBIT)
+def three(networked: Callable[..., LocalCluster]) -> FaultScenario:
+    scenario = FaultScenario.start(
+        networked(*MEMBERS, "d", members=MEMBERS), MEMBERS, mbit=FAST_MBIT
+    )
     scenario.cluster.network.limit("d", FAST_MBIT / 10)
     return scenario
 
 
 def test_joiner_on_a_slow_link_is_admitted_while_another_members_worker_is_stalled(
-    three: Ordeal, greedw: Run
+    three: FaultScenario, greedw: Run
 ) -> None:
     members = [three.daemons[name] for name in MEMBERS]
     healthy, victim = members[:2], members[2]
     victim.freeze(daemon=False, worker=True)
     frozen_s = time.time()
-    three.job.wait_for_rounds(healthy, 5, GO_ON_S)
+    three.job.wait_for_rounds(healthy, 5, PROGRESS_S)
     pause_s = longest_pause_s(commits_of(healthy[0]), frozen_s, time.time())
     sys.stdout.write(f"a paused for {pause_s:.1f} s when the worker of c stalled\n")
     assert pause_s < 8.0
@@ -52,7 +54,7 @@ def test_joiner_on_a_slow_link_is_admitted_while_another_members_worker_is_stall
         assert seen_by(daemon, "c")[0] == "alive"
         assert not re.search(r'event="peer lost" peer=c ', daemon.log())
     victim.thaw()
-    three.job.wait_for_rounds(members, 3, GO_ON_S)
+    three.job.wait_for_rounds(members, 3, PROGRESS_S)
     shares = greedw("topology", "--json", "--state-dir", healthy[0].state_dir).json()["shares"]
     assert set(shares) == {*MEMBERS, "d"}
     assert min(shares.values()) > 0
@@ -64,15 +66,15 @@ def seen_by(daemon: DaemonProcess, name: str) -> tuple[str, bool]:
     return seen[name]["state"], seen[name]["can_compute"]
 
 
-def check_joining(three: Ordeal, others: list[DaemonProcess]) -> None:
+def check_joining(three: FaultScenario, others: list[DaemonProcess]) -> None:
     """Join d, and check that the others pause no longer than a round that includes d."""
     round_time_s = round_s(commits_of(others[0]))
     begin_s = time.time()
     three.cluster.join("d", by="a")
-    three.cluster.wait_for_members([*MEMBERS, "d"], GO_ON_S)
+    three.cluster.wait_for_members([*MEMBERS, "d"], PROGRESS_S)
     admitted_s = time.time()
     joiner = three.daemons["d"]
-    three.job.wait_for_rounds([joiner], 4, GO_ON_S)
+    three.job.wait_for_rounds([joiner], 4, PROGRESS_S)
     with_joiner_s = longest_pause_s(commits_of(joiner), admitted_s, time.time())
     for daemon in others:
         pause_s = longest_pause_s(commits_of(daemon), begin_s, admitted_s)
@@ -84,22 +86,24 @@ def check_joining(three: Ordeal, others: list[DaemonProcess]) -> None:
         assert pause_s <= 1.5 * with_joiner_s, summary  # one round, plus a margin for a busy host
 
 
-def test_killed_worker_is_replaced_and_no_member_is_lost(three: Ordeal) -> None:
+def test_killed_worker_is_replaced_and_no_member_is_lost(three: FaultScenario) -> None:
     cluster, victim = three.cluster, three.daemons["c"]
     workers = victim.children()
     victim.kill_workers()
     find_loss = partial(re.search, r'event="worker lost".*SIGKILL')
     cluster.wait_for(lambda: find_loss(victim.log()), NOTICE_S, "the worker loss")
     cluster.wait_for(
-        lambda: victim.children() not in ([], workers), GO_ON_S, "c to have a new worker"
+        lambda: victim.children() not in ([], workers), PROGRESS_S, "c to have a new worker"
     )
     cluster.wait_for(
-        lambda: cluster.first.status()["topology"]["shares"].get("c", 0) > 0, GO_ON_S, "c's share"
+        lambda: cluster.first.status()["topology"]["shares"].get("c", 0) > 0,
+        PROGRESS_S,
+        "c's share",
     )
-    three.trains([*MEMBERS, "d"])
+    three.wait_until_training([*MEMBERS, "d"])
 
 
 def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
-    three: Ordeal, greedw: Run
+    three: FaultScenario, greedw: Run
 ) -> None:
-    three.ends_whole(greedw)
+    three.stop_and_verify(greedw)

@@ -7,41 +7,41 @@ import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 
-from .ordeal import GO_ON_S, ROUNDS_PER_EPOCH, Ordeal
+from .ordeal import PROGRESS_S, ROUNDS_PER_EPOCH, FaultScenario
 
 Run = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
-def three(networked: Callable[..., LocalCluster]) -> Ordeal:
-    return Ordeal.begin(networked("a", "b", "c"))
+def three(networked: Callable[..., LocalCluster]) -> FaultScenario:
+    return FaultScenario.start(networked("a", "b", "c"))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["abc", "cba"])
 def test_job_survives_power_loss_on_all_machines_in_any_restart_order(
-    order: str, three: Ordeal
+    order: str, three: FaultScenario
 ) -> None:
     first = three.cluster.first
     done = three.job.round_at(first)
     # Pass the end of an epoch, where a checkpoint is written.
-    three.job.wait_for_rounds([first], 2 * ROUNDS_PER_EPOCH, GO_ON_S)
+    three.job.wait_for_rounds([first], 2 * ROUNDS_PER_EPOCH, PROGRESS_S)
     for daemon in three.daemons.values():
         daemon.kill()
     for name in order:
         three.cluster.start(name)
-    three.trains("abc")
+    three.wait_until_training("abc")
     assert three.job.round_at(first) >= done + ROUNDS_PER_EPOCH
 
 
 @pytest.mark.slow
 def test_recover_force_continues_without_a_quorum_and_readmits_returning_members(
-    three: Ordeal, greedw: Run
+    three: FaultScenario, greedw: Run
 ) -> None:
     lineage = three.daemons["c"].status()["lineage"]
     for name in "ab":
         three.daemons[name].kill()
-    survivor = three.freezes("c")
+    survivor = three.wait_until_frozen("c")
     rounds = three.job.round_at(survivor)
     preview = greedw("recover", "--state-dir", survivor.state_dir)
     assert preview.code == 0, preview
@@ -53,15 +53,15 @@ def test_recover_force_continues_without_a_quorum_and_readmits_returning_members
     assert "greedw recover --force" in status
     recovered = greedw("recover", "--force", "--yes", "--state-dir", survivor.state_dir)
     assert recovered.code == 0, recovered
-    three.trains("c")
+    three.wait_until_training("c")
     assert survivor.status()["lineage"] != lineage
     assert three.job.round_at(survivor) >= rounds
     three.cluster.start("a", "b")
-    three.trains("abc")
+    three.wait_until_training("abc")
 
 
 @pytest.mark.slow
 def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
-    three: Ordeal, greedw: Run
+    three: FaultScenario, greedw: Run
 ) -> None:
-    three.ends_whole(greedw)
+    three.stop_and_verify(greedw)

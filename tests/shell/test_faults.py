@@ -24,7 +24,7 @@ from tests.support.training import Training
 from .conftest import closing
 
 TRAIN_S: Final = 60.0
-NOTICE_S: Final = 5.0
+DETECT_S: Final = 5.0
 HANG_S: Final = 3
 SLOWDOWN: Final = 100.0
 """Worker slowdown. At a few rounds per second, failures are detected in time on a busy host."""
@@ -54,21 +54,21 @@ def members_of(daemon: DaemonProcess) -> dict[str, str]:
     return {member["name"]: member["state"] for member in daemon.status()["members"]}
 
 
-def is_missed(daemon: DaemonProcess, name: str) -> bool:
+def is_suspected(daemon: DaemonProcess, name: str) -> bool:
     return members_of(daemon)[name] != "alive"
 
 
-def is_told(daemon: DaemonProcess, words: str) -> bool:
+def reports_conflict(daemon: DaemonProcess, words: str) -> bool:
     return words in daemon.status()["identity_conflict"]
 
 
-def notices(cluster: LocalCluster, job: Training, name: str, *, since_s: float) -> None:
+def check_detection(cluster: LocalCluster, job: Training, name: str, *, since_s: float) -> None:
     """Check that all other members detect the failure in time and keep training."""
     others = [cluster.daemons[other] for other in members_of(cluster.first) if other != name]
     for daemon in others:
-        left_s = max(0.1, since_s + NOTICE_S - time.monotonic())
+        left_s = max(0.1, since_s + DETECT_S - time.monotonic())
         cluster.wait_for(
-            partial(is_missed, daemon, name), left_s, f"{daemon.name} to suspect {name}"
+            partial(is_suspected, daemon, name), left_s, f"{daemon.name} to suspect {name}"
         )
         assert (job.at(daemon) or {})["state"] == "running"
     job.wait_for_rounds(others, 3, TRAIN_S)
@@ -89,9 +89,9 @@ def test_crashed_worker_is_replaced_and_the_job_continues(
     b = cluster.daemons["b"]
     cluster.wait_for(lambda: job.round_at(cluster.first) >= 5, TRAIN_S, "the worker to exit")
     loss = re.compile(rf'event="worker lost".*{FAULT_VARIABLE} asked for')
-    cluster.wait_for(lambda: loss.search(b.log()), NOTICE_S, "the worker loss")
+    cluster.wait_for(lambda: loss.search(b.log()), DETECT_S, "the worker loss")
     cluster.wait_for(
-        lambda: cluster.first.status()["topology"]["shares"].get("b", 0) > 0, NOTICE_S, "b's share"
+        lambda: cluster.first.status()["topology"]["shares"].get("b", 0) > 0, DETECT_S, "b's share"
     )
     job.wait_for_rounds([cluster.first, b], 3, TRAIN_S)
     assert (job.at(b) or {})["state"] == "running"
@@ -103,7 +103,7 @@ def test_silent_peer_is_detected_within_five_seconds_and_readmitted_when_it_resu
     members = list(members_of(cluster.first))
     silent = cluster.daemons["b"]
     silent.signal(signal.SIGSTOP)
-    notices(cluster, job, "b", since_s=time.monotonic())
+    check_detection(cluster, job, "b", since_s=time.monotonic())
     silent.signal(signal.SIGCONT)
     cluster.wait_for_members(members)
     job.wait_for_rounds([cluster.first, silent], 3, TRAIN_S)
@@ -117,7 +117,7 @@ def test_killed_peer_is_detected_by_all_within_five_seconds_and_can_be_evicted(
 ) -> None:
     others = [name for name in members_of(cluster.first) if name != "c"]
     cluster.daemons["c"].signal(signal.SIGKILL)
-    notices(cluster, job, "c", since_s=time.monotonic())
+    check_detection(cluster, job, "c", since_s=time.monotonic())
     for name in others:
         text = greedw("status", "--check", "--state-dir", cluster.daemons[name].state_dir)
         assert text.code == 7
@@ -141,11 +141,11 @@ def test_evicted_live_member_is_disconnected_and_cannot_rejoin(
     evicted = greedw("evict", "d", "--state-dir", cluster.daemons["b"].state_dir)
     assert evicted.code == 0, evicted
     cluster.wait_for_members(others)
-    reports_eviction = partial(is_told, last, "this node was evicted")
-    cluster.wait_for(reports_eviction, NOTICE_S, "d to report its eviction")
+    reports_eviction = partial(reports_conflict, last, "this node was evicted")
+    cluster.wait_for(reports_eviction, DETECT_S, "d to report its eviction")
     last.kill()
     cluster.start("d")
-    cluster.wait_for(reports_eviction, NOTICE_S, "d to report its eviction again")
+    cluster.wait_for(reports_eviction, DETECT_S, "d to report its eviction again")
     job.wait_for_rounds([cluster.first], 3, TRAIN_S)
     assert alive_members(cluster.first.status()) == others
 

@@ -80,16 +80,16 @@ def test_job_fails_with_the_reason_when_too_few_members_can_run_it(
 def test_others_finish_the_job_when_one_members_worker_raises(
     cluster: LocalCluster, greedw: Run
 ) -> None:
-    mended = cluster.daemons["c"]
-    del mended.environment[FAULT_VARIABLE]
-    mended.kill()
+    repaired = cluster.daemons["c"]
+    del repaired.environment[FAULT_VARIABLE]
+    repaired.kill()
     cluster.start("c")
     cluster.wait_for_members("abc")
-    failed_before = raised(cluster.daemons["b"])
+    failed_before = fault_count(cluster.daemons["b"])
     arguments = ("train", "mnist-2nn", "--epochs", 2, "--batch", 800, "--together")
     answer = greedw(*arguments, "--state-dir", cluster.first.state_dir)
     assert answer.code == 0, answer
-    assert raised(cluster.daemons["b"]) == failed_before + 1
+    assert fault_count(cluster.daemons["b"]) == failed_before + 1
     for name in "ac":
         assert newest(cluster.daemons[name], "finished")
     cluster.wait_for_members("abc")
@@ -100,6 +100,6 @@ def newest(daemon: Any, state: str) -> dict[str, Any] | None:
     return job if job is not None and job["state"] == state else None
 
 
-def raised(daemon: Any) -> int:
+def fault_count(daemon: Any) -> int:
     """Count the worker failures that the injected fault caused."""
     return len(re.findall(rf'event="worker failed".*{FAULT_VARIABLE} asked for', daemon.log()))

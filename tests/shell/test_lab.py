@@ -42,7 +42,7 @@ def bring_up(start_greedw: Start, tmp_path: Path, *options: str) -> None:
     assert "The lab is up: 2 machines" in out
 
 
-def wait_for_rate(greedw: Run, directory: Path, low: float, high: float) -> None:
+def wait_for_bandwidth(greedw: Run, directory: Path, low: float, high: float) -> None:
     """Wait until the measured bandwidth from lab-1 to lab-0 is within the bounds, in Mbit/s."""
     arguments = ("--state-dir", directory / "lab-0", "topology", "--explain", "--json")
     deadline_s = time.monotonic() + WAIT_S
@@ -66,7 +66,7 @@ def test_nodes_follow_the_profile_until_they_are_changed(
         (1, 100, "alive"),
         (3, 10, "alive"),
     ]
-    wait_for_rate(greedw, tmp_path / "lab", 8, 12)
+    wait_for_bandwidth(greedw, tmp_path / "lab", 8, 12)
     again = lab("up")
     assert again.code == 5
     assert "greedw lab down" in again.err
@@ -100,7 +100,7 @@ def test_netns_option_limits_bandwidth_in_the_kernel(
     greedw: Run, lab: Callable[..., Any], start_greedw: Start, tmp_path: Path
 ) -> None:
     bring_up(start_greedw, tmp_path, "--netns", "--slow-all", "1")
-    wait_for_rate(greedw, tmp_path / "lab", 8, 12)
+    wait_for_bandwidth(greedw, tmp_path / "lab", 8, 12)
     assert lab("down").code == 0
 
 

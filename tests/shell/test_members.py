@@ -24,7 +24,7 @@ WAIT_S = 60.0
 SLOWDOWN = 100.0
 """Worker slowdown while machines join: a few rounds per second instead of about 100."""
 
-NOBODY = Invitation(ClusterId("c" * 32), b"i" * 8, b"s" * 16, (Address("127.0.0.1", 9),))
+UNISSUED = Invitation(ClusterId("c" * 32), b"i" * 8, b"s" * 16, (Address("127.0.0.1", 9),))
 """A well-formed invitation that no cluster issued."""
 
 
@@ -79,7 +79,7 @@ def test_invite_prints_only_the_token_on_stdout(pair: LocalCluster, greedw: Run)
 
 
 def test_join_reports_a_typo_in_the_token(greedw: Run, tmp_path: Path) -> None:
-    token = format_token(NOBODY)
+    token = format_token(UNISSUED)
     wrong = token[:-1] + ("q" if token[-1] != "q" else "p")
     answer = greedw("join", wrong, "--state-dir", tmp_path)
     assert answer.code == 5, answer
@@ -88,7 +88,7 @@ def test_join_reports_a_typo_in_the_token(greedw: Run, tmp_path: Path) -> None:
 
 
 def test_join_reports_a_token_of_another_version(greedw: Run, tmp_path: Path) -> None:
-    answer = greedw("join", "gw2" + format_token(NOBODY)[3:], "--state-dir", tmp_path)
+    answer = greedw("join", "gw2" + format_token(UNISSUED)[3:], "--state-dir", tmp_path)
     assert answer.code == 6, answer
     assert "version" in answer.err
     assert "Traceback" not in answer.err
@@ -97,7 +97,7 @@ def test_join_reports_a_token_of_another_version(greedw: Run, tmp_path: Path) ->
 def test_join_names_an_unreachable_address(greedw: Run, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as closed:
         port = closed.getsockname()[1]
-    unreachable = replace(NOBODY, addresses=(Address("127.0.0.1", port),))
+    unreachable = replace(UNISSUED, addresses=(Address("127.0.0.1", port),))
     answer = greedw("join", format_token(unreachable), "--state-dir", tmp_path)
     assert answer.code == 4, answer
     assert f"127.0.0.1:{port}" in answer.err
@@ -152,7 +152,7 @@ def test_file_in_place_of_the_state_directory_is_named(
 ) -> None:
     path = tmp_path / "file"
     path.touch()
-    arguments = command if command == ["init"] else [*command, format_token(NOBODY)]
+    arguments = command if command == ["init"] else [*command, format_token(UNISSUED)]
     answer = greedw(*arguments, "--state-dir", path)
     assert answer.code not in {0, 3}
     assert str(path) in answer.err

@@ -27,7 +27,7 @@ Run = Callable[..., Any]
 Start = Callable[..., subprocess.Popen[str]]
 
 
-def computed_alone(path: str) -> tuple[str, dict[int, float]]:
+def compute_reference(path: str) -> tuple[str, dict[int, float]]:
     """Return the final state digest and the ranks, computed in this process."""
     request = PageRankRequest(path, tolerance=0, rounds=ROUNDS, weighted=True)
     spec = request.spec(JobId("alone-1"), open_data(request.kind, path))
@@ -84,17 +84,17 @@ def test_ranks_are_bit_identical_although_a_node_dies(
     options += ("--together",)
     command = start_greedw("pagerank", file, *options, *here)
 
-    def has_begun() -> bool:
+    def has_started() -> bool:
         job = survivor.newest_job()
         return job is not None and job["round"] > 20
 
-    cluster.wait_for(has_begun, START_S, "twenty rounds")
+    cluster.wait_for(has_started, START_S, "twenty rounds")
     victim.signal(signal.SIGKILL)
     assert (survivor.newest_job() or {})["round"] < ROUNDS
     out, err = command.communicate(timeout=START_S)
     assert command.returncode == 0, err
     answer = json.loads(out)
-    digest, ranks = computed_alone(str(file))
+    digest, ranks = compute_reference(str(file))
     assert answer["job"]["round"] == ROUNDS
     assert set(answer["job"]["digests"].values()) == {digest}
     heading, *lines = table.read_text().splitlines()

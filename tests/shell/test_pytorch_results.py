@@ -12,7 +12,7 @@ from greedw_daemon.harness.cluster import LocalCluster
 from tests.conftest import forking
 from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
 from tests.programs.features import plain_loop, source_of
-from tests.programs.rounds import examined
+from tests.programs.rounds import examine_program
 from tests.programs.sources import HEAD
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -82,7 +82,7 @@ def test_two_daemons_match_the_parameters_and_losses_of_a_plain_loop(
     assert "note: model() leaves the submodule backbone in evaluation mode" in trained.err
     exported = greedw("export", "-o", output, *here)
     assert "OFFSET.weight, OFFSET.bias: trained, but not part of the model" in exported.err
-    spec, _ = examined(path, batch=24, seed=2, learning_rate=0.02, epsilon=0.02)
+    spec, _ = examine_program(path, batch=24, seed=2, learning_rate=0.02, epsilon=0.02)
     plain, found, job = plain_loop(path, spec, loss), np.load(output), trained.json()["job"]
     assert set(found) == set(plain.arrays)
     for name, array in plain.arrays.items():

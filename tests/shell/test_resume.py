@@ -56,11 +56,11 @@ def written_round(daemon: DaemonProcess) -> int | None:
 def ended(
     cluster: LocalCluster, daemon: DaemonProcess, job_id: str, replicas: int = 1
 ) -> dict[str, Any]:
-    def look() -> dict[str, Any] | None:
+    def poll() -> dict[str, Any] | None:
         job = job_at(daemon, job_id)
         return job if job.get("state") in ENDED and len(job["digests"]) == replicas else None
 
-    return cluster.wait_for(look, TRAIN_S, f"{job_id} to end")
+    return cluster.wait_for(poll, TRAIN_S, f"{job_id} to end")
 
 
 def stopped_after(
@@ -76,7 +76,7 @@ def stopped_after(
     return job_id
 
 
-def bits_of_a_whole_run(cluster: LocalCluster, data_dir: Path, epochs: int = EPOCHS) -> str:
+def uninterrupted_digest(cluster: LocalCluster, data_dir: Path, epochs: int = EPOCHS) -> str:
     """Return the final state digest of an uninterrupted job."""
     job = ended(cluster, cluster.first, train(cluster.first, data_dir, epochs))
     assert job["state"] == "finished", job
@@ -95,7 +95,7 @@ def test_stopped_job_resumes_to_identical_bits_and_is_audited_in_two_parts(
     job_id = stopped_after(single, daemon, data_dir, 45)
     done = job_at(daemon, job_id)["round"]
     epochs = done // 20 + 3
-    whole = bits_of_a_whole_run(single, data_dir, epochs)
+    whole = uninterrupted_digest(single, data_dir, epochs)
     answer = greedw(
         "resume", job_id[:-1], "--epochs", epochs, "--json", "--state-dir", daemon.state_dir
     )
@@ -131,7 +131,7 @@ def test_damaged_checkpoint_is_skipped_and_an_older_one_gives_identical_bits(
     # The same round may also have been written at the end of its epoch.
     assert done - 40 <= job["first_round"] <= done
     assert job["first_round"] % 20 == 0
-    assert set(job["digests"].values()) == {bits_of_a_whole_run(single, data_dir, epochs)}
+    assert set(job["digests"].values()) == {uninterrupted_digest(single, data_dir, epochs)}
     warnings = [line for line in daemon.log().splitlines() if "damaged checkpoint skipped" in line]
     assert warnings
     assert all(str(newest) in line for line in warnings)
@@ -197,7 +197,7 @@ def test_job_resumes_in_a_new_cluster_after_its_machine_left_and_restarted(
     ).json()["job"]
     assert (resumed["resumed_from"], resumed["first_round"]) == (job_id, job["round"])
     bits = ended(cluster, daemon, resumed["id"])["digests"]
-    assert set(bits.values()) == {bits_of_a_whole_run(cluster, data_dir, epochs)}
+    assert set(bits.values()) == {uninterrupted_digest(cluster, data_dir, epochs)}
 
 
 @pytest.mark.slow

@@ -66,7 +66,7 @@ def watch(cluster: LocalCluster, job_id: str, daemons: Iterable[DaemonProcess]) 
     ended: dict[str, dict[str, Any]] = {}
     daemons = list(daemons)
 
-    def look() -> bool:
+    def poll() -> bool:
         for daemon in daemons:
             job = job_at(daemon, job_id)
             if job is None:
@@ -79,7 +79,7 @@ def watch(cluster: LocalCluster, job_id: str, daemons: Iterable[DaemonProcess]) 
                 ended[daemon.name] = job
         return len(ended) == len(daemons)
 
-    cluster.wait_for(look, TRAIN_S, "the job to end everywhere")
+    cluster.wait_for(poll, TRAIN_S, "the job to end everywhere")
     return digests, losses, ended[daemons[0].name]
 
 
@@ -180,7 +180,7 @@ def test_ctrl_c_stops_following_and_the_job_continues(
     assert f"greedw stop {job['id']}" in err
     assert "Traceback" not in err
     later = single.wait_for(
-        lambda: beyond(running_job(single.first), job["round"]), 10, "another round"
+        lambda: past_round(running_job(single.first), job["round"]), 10, "another round"
     )
     assert later["id"] == job["id"]
     assert greedw("stop", job["id"], "--state-dir", single.first.state_dir).code == 0
@@ -191,7 +191,7 @@ def running_job(daemon: DaemonProcess) -> dict[str, Any] | None:
     return job if job is not None and job["state"] == "running" else None
 
 
-def beyond(job: dict[str, Any] | None, round_number: int) -> dict[str, Any] | None:
+def past_round(job: dict[str, Any] | None, round_number: int) -> dict[str, Any] | None:
     return job if job is not None and job["round"] > round_number else None
 
 
@@ -201,7 +201,7 @@ def test_status_and_topology_show_the_running_cluster(four: LocalCluster, greedw
     )
     assert detached.code == 0, detached
     job_id = detached.out.strip()
-    four.wait_for(lambda: beyond(running_job(four.first), 10), TRAIN_S, "ten rounds")
+    four.wait_for(lambda: past_round(running_job(four.first), 10), TRAIN_S, "ten rounds")
     status = greedw("status", "--json", "--state-dir", four.daemons["d"].state_dir).json()
     assert status["schema"] == 1
     assert status["name"] == "d"
@@ -235,7 +235,7 @@ def test_founder_leaves_during_a_job_and_the_others_finish_and_train_again(
     cluster.start()
     cluster.form()
     job_id = train(cluster.first, **SHORT)
-    cluster.wait_for(lambda: beyond(running_job(cluster.first), 1), TRAIN_S, "two rounds")
+    cluster.wait_for(lambda: past_round(running_job(cluster.first), 1), TRAIN_S, "two rounds")
     here = ("--state-dir", cluster.first.state_dir)
     following = start_greedw("jobs", "--follow", job_id[:-2], *here)
     assert following.stdout is not None

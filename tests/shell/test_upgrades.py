@@ -111,7 +111,7 @@ def wait_for_round(cluster, daemon, job, least):
     cluster.wait_for(lambda: round_at(daemon, job) >= least, UPGRADE_S, what, log_source=daemon)
 
 
-def is_whole(greedw, cluster, job):
+def stop_and_audit(greedw, cluster, job):
     """Stop the job, and return whether every daemon counted each sample once."""
     cluster.call(cluster.first, "stop", "the job to stop", timeout_s=STOP_S, job=job)
     audits = [
@@ -141,9 +141,9 @@ def test_cluster_of_the_first_release_is_upgraded_machine_by_machine(
         daemon.signal(signal.SIGTERM)
         assert daemon.wait(STOP_S) == 0
         cluster.start(daemon.name)
-        seen = partial(concern_of, daemon, "versions")
-        concern = cluster.wait_for(seen, STOP_S, "a version warning", log_source=daemon)
-        assert "an older greedw" in concern["text"]
+        seen = partial(health_warning, daemon, "versions")
+        warning = cluster.wait_for(seen, STOP_S, "a version warning", log_source=daemon)
+        assert "an older greedw" in warning["text"]
         refused = greedw("recover", "--force", "--yes", "--state-dir", daemon.state_dir)
         assert (refused.code, "older greedw" in refused.err) == (5, True)
     reached = round_at(a, job)
@@ -152,7 +152,7 @@ def test_cluster_of_the_first_release_is_upgraded_machine_by_machine(
     cluster.start("a")
     cluster.wait_for_members("abc", UPGRADE_S)
     wait_for_round(cluster, c, job, reached + 3)
-    assert is_whole(greedw, cluster, job)
+    assert stop_and_audit(greedw, cluster, job)
 
 
 def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
@@ -203,15 +203,18 @@ def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
     wait_for_round(cluster, b, job, round_at(a, job) + 5)
     for daemon in (a, b):
         events = daemon.call("events")["events"]
-        (begun,) = [event for event in events if event["event"].startswith("lineage ")]
-        assert (begun["severity"], begun["fields"]["reason"]) == ("info", "after a planned upgrade")
+        (started,) = [event for event in events if event["event"].startswith("lineage ")]
+        assert (started["severity"], started["fields"]["reason"]) == (
+            "info",
+            "after a planned upgrade",
+        )
         # The log has lines of both versions; the first wording is that of 0.2.0.
         for unplanned in ("lost its memory", "members has restarted", "has restarted ("):
             assert unplanned not in daemon.log()
-    assert is_whole(greedw, cluster, job)
+    assert stop_and_audit(greedw, cluster, job)
 
 
-def concern_of(daemon, subject):
+def health_warning(daemon, subject):
     return next((c for c in daemon.status()["concerns"] if c["subject"] == subject), None)
 
 
@@ -246,15 +249,15 @@ def test_members_restart_together_and_an_excluded_member_rejoins_once_upgraded(
     reached = round_at(c, job)
     wait_for_round(cluster, a, job, reached + 3)
     for daemon, which in ((a, "c runs an older"), (c, "a and b run a newer")):
-        concern = cluster.wait_for(
-            partial(concern_of, daemon, "versions"), STOP_S, "a version warning"
+        warning = cluster.wait_for(
+            partial(health_warning, daemon, "versions"), STOP_S, "a version warning"
         )
-        assert concern["text"].startswith(which)
+        assert warning["text"].startswith(which)
 
     install_next(tmp_path / "c")
     cluster.wait_for_members("abc", UPGRADE_S)
     wait_for_round(cluster, c, job, round_at(a, job) + 5)
-    assert is_whole(greedw, cluster, job)
+    assert stop_and_audit(greedw, cluster, job)
 
 
 def install_next(place):

@@ -76,31 +76,31 @@ def address(cluster: LocalCluster) -> Iterator[str]:
 @pytest.fixture
 def visit(browser: Any, address: str) -> Iterator[Callable[..., Any]]:
     """Yield a function that opens the page; fail on external requests or console output."""
-    wrong: list[str] = []
+    problems: list[str] = []
     contexts: list[Any] = []
 
-    def look_at(request: Any) -> None:
+    def check_request(request: Any) -> None:
         if not request.url.startswith((address, "data:")):
-            wrong.append(request.url)
+            problems.append(request.url)
 
     def visit(**options: Any) -> Any:
         context = browser.new_context(**options)
         contexts.append(context)
         context.set_default_timeout(LIMIT_MS)
         page = context.new_page()
-        page.on("request", look_at)
-        page.on("pageerror", lambda error: wrong.append(str(error)))
-        page.on("console", lambda message: wrong.append(message.text))
+        page.on("request", check_request)
+        page.on("pageerror", lambda error: problems.append(str(error)))
+        page.on("console", lambda message: problems.append(message.text))
         page.goto(address)
         return page
 
     yield visit
     for context in contexts:
         context.close()
-    assert wrong == []
+    assert problems == []
 
 
-def shown(page: Any, selector: str, text: str) -> None:
+def wait_for_text(page: Any, selector: str, text: str) -> None:
     """Wait until an element matches a pattern, without reloading the page."""
     found = page.locator(selector).filter(has_text=re.compile(text, re.DOTALL))
     sync_api.expect(found.first).to_be_visible(timeout=LIMIT_MS)
@@ -114,22 +114,22 @@ def test_page_follows_a_job_while_a_machine_dies_and_rejoins(
     cluster: LocalCluster, visit: Callable[..., Any]
 ) -> None:
     page = visit(**PHONE)
-    shown(page, "#state", r"Healthy.*mnist-2nn trains on 3 machines.*epoch \d+ of 1,000")
+    wait_for_text(page, "#state", r"Healthy.*mnist-2nn trains on 3 machines.*epoch \d+ of 1,000")
     # The job's progress depends on how long the browser took to start.
     legend = page.locator("#state .legend").inner_text().replace(",", "")
     epoch, epochs, round_number, rounds = map(int, re.findall(r"\d+", legend))
     assert (epoch, epochs, rounds) == (1 + round_number // 40, 1000, 40_000)
-    shown(page, "#charts figcaption", "Loss")
+    wait_for_text(page, "#charts figcaption", "Loss")
     assert has_no_text_cut_off(page)
     cluster.daemons["pi"].kill()
-    shown(page, "#state", "Degraded.*trains on 2 of 3 machines")
-    shown(page, "#trouble", "missing.*pi at.*check that pi is up")
-    shown(page, "#machines tr.gone", "pi")
+    wait_for_text(page, "#state", "Degraded.*trains on 2 of 3 machines")
+    wait_for_text(page, "#trouble", "missing.*pi at.*check that pi is up")
+    wait_for_text(page, "#machines tr.gone", "pi")
     assert has_no_text_cut_off(page)
     cluster.start("pi")
-    shown(page, "#state", "Healthy.*trains on 3 machines")
-    shown(page, "#events", "pi rejoined after a restart.*lost the connection to pi")
-    shown(page, "#charts .legend", "machine lost")
+    wait_for_text(page, "#state", "Healthy.*trains on 3 machines")
+    wait_for_text(page, "#events", "pi rejoined after a restart.*lost the connection to pi")
+    wait_for_text(page, "#charts .legend", "machine lost")
     assert page.locator("#said").inner_text().startswith("Healthy")
 
 
@@ -137,7 +137,7 @@ def test_chart_values_are_readable_by_keyboard_while_the_page_updates(
     visit: Callable[..., Any],
 ) -> None:
     page = visit(viewport={"width": 1200, "height": 900}, timezone_id="Asia/Tokyo")
-    shown(page, "#charts figcaption", "Samples per second")
+    wait_for_text(page, "#charts figcaption", "Samples per second")
     reader = page.locator("#reader")
     reader.focus()
     reader.press("Home")
@@ -188,7 +188,7 @@ def test_page_outlives_the_daemon_and_shows_the_last_known_state(
     cluster: LocalCluster, visit: Callable[..., Any]
 ) -> None:
     page = visit()
-    shown(page, "#state", "Healthy")
+    wait_for_text(page, "#state", "Healthy")
     cluster.first.kill()
-    shown(page, "#state", "No daemon.*It was like this at")
-    shown(page, "#machines", "desk")
+    wait_for_text(page, "#state", "No daemon.*It was like this at")
+    wait_for_text(page, "#machines", "desk")

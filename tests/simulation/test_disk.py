@@ -7,7 +7,7 @@ import pytest
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import EntryIndex, Incarnation, LineageId, NodeId, StateDigest
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.testing.checkpoint_writer import directory_name, write_steps
 from greedw_p2p.testing.disk import MANIFEST_FILE, STATE_FILE, Disk, DiskFullError
@@ -92,9 +92,9 @@ def test_full_disk_rejects_checkpoints_but_keeps_old_ones_and_the_durable_record
     disk.full = True
     with pytest.raises(DiskFullError):
         write(disk, 2, keep=1)
-    disk.durable = Durable(LINEAGE, EntryIndex(5), None)
+    disk.durable = DurableState(LINEAGE, EntryIndex(5), None)
     assert survivors(disk, 0) == [1]
-    assert disk.durable == Durable(LINEAGE, EntryIndex(5), None)
+    assert disk.durable == DurableState(LINEAGE, EntryIndex(5), None)
 
 
 def test_only_the_most_recently_written_checkpoints_are_kept() -> None:

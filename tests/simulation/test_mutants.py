@@ -38,6 +38,8 @@ def test_mutant_is_detected(name: str) -> None:
     assert mutant is not None
     kill = find_mutant(mutant, first=known_seeds().get(name, 0))
     assert kill.seeds is not None, f"{name} survived {SEEDS_BUDGET} runs: {mutant.description}"
+    # These errors come from a patch that no longer fits the code, not from the planted bug.
+    assert not kill.fault.startswith(("TypeError", "AttributeError", "NameError")), kill.fault
 
 
 def test_every_mutant_has_exactly_one_recorded_seed_within_the_budget() -> None:
@@ -52,9 +54,9 @@ def cheapest_seed(name: str) -> int | None:
     assert mutant is not None, f"unknown mutant {name}"
     cost_s, cheapest, stop, seed = float("inf"), None, SEEDS_BUDGET, 0
     while seed < stop and cost_s > SHORT_S:
-        begin_s = time.process_time()
+        start_s = time.process_time()
         is_found = find_mutant(mutant, first=seed, budget=1).seeds is not None
-        taken_s = time.process_time() - begin_s
+        taken_s = time.process_time() - start_s
         if is_found and taken_s < cost_s:
             if cheapest is None:
                 stop = min(stop, seed + MORE_SEEDS)

@@ -30,7 +30,7 @@ def computes(cluster: SimCluster, number: int) -> bool:
     return any(one.is_self and one.can_compute for one in cluster.status(number).members)
 
 
-def goes_on(cluster: SimCluster) -> bool:
+def makes_progress(cluster: SimCluster) -> bool:
     before = cluster.oracle.rounds
     return cluster.run_until(lambda: cluster.oracle.rounds > before + 3, within_us=60 * SECOND_US)
 
@@ -39,7 +39,7 @@ def test_machine_on_which_samples_raise_leaves_the_job_in_the_third_round() -> N
     cluster = training(unit_us=20_000)
     cluster.hosts[1].program.failure_mode = ProgramFailureMode.RAISES
     cluster.run_until(lambda: "worker failed" in events_of(cluster, 1), within_us=20 * SECOND_US)
-    assert goes_on(cluster)
+    assert makes_progress(cluster)
     # The third round may have started speculatively, before the second was decided.
     assert 0 < events_of(cluster, 0).count("round passed over") < CONSECUTIVE_SKIPS_MAX
     assert cluster.are_members(0, 1, 2)
@@ -51,7 +51,7 @@ def test_crashing_program_is_restarted_three_times() -> None:
     cluster.run_until(lambda: "worker failed" in events_of(cluster, 2), within_us=20 * SECOND_US)
     (reason,) = [n.fields["reason"] for n in cluster.hosts[2].notes if n.event == "worker failed"]
     assert f"restarted {RESTARTS_MAX} times" in str(reason)
-    assert goes_on(cluster)
+    assert makes_progress(cluster)
 
 
 def test_others_continue_while_program_hangs_on_one_machine_until_worker_is_replaced() -> None:
@@ -59,7 +59,7 @@ def test_others_continue_while_program_hangs_on_one_machine_until_worker_is_repl
     program = cluster.hosts[2].program
     program.failure_mode = ProgramFailureMode.HANGS
     cluster.run_until(lambda: "worker lost" in events_of(cluster, 2), within_us=60 * SECOND_US)
-    assert goes_on(cluster)
+    assert makes_progress(cluster)
     program.repair()
     is_back = cluster.oracle.liveness.no_worker_hangs
     cluster.run_until(lambda: is_back() and computes(cluster, 2), within_us=60 * SECOND_US)
@@ -74,7 +74,7 @@ def test_samples_that_raise_on_every_machine_fail_the_job_and_the_next_one_runs(
     for host in cluster.hosts:
         host.program.repair()
     cluster.submit(0, epochs=100_000)
-    assert goes_on(cluster)
+    assert makes_progress(cluster)
     assert [job.state for job in cluster.jobs(1)] == ["failed", "running"]
 
 
@@ -87,11 +87,11 @@ def test_others_do_not_wait_for_a_member_that_hangs_on_an_earlier_entry() -> Non
 def test_member_without_worker_does_not_vote_for_a_state_that_most_others_lack() -> None:
     """Later proposers would have to adopt that value, and correct replicas would refuse it."""
     planned = replace(CampaignSpec(15, 16, profile="programs").run_plan(15), faults=())
-    alone = Run(planned)
-    agenda, (bad, *_, broken, _) = alone.cluster.agenda, alone.cluster.hosts[:5]
+    simulation = Run(planned)
+    agenda, (bad, *_, broken, _) = simulation.cluster.agenda, simulation.cluster.hosts[:5]
 
-    def spoil() -> None:
-        if bad.workers and alone.cluster.oracle.liveness.can_spare(bad):
+    def corrupt_state() -> None:
+        if bad.workers and simulation.cluster.oracle.liveness.can_spare(bad):
             bad.corrupt_next_state(max(bad.workers))
 
     def fail() -> None:
@@ -100,6 +100,6 @@ def test_member_without_worker_does_not_vote_for_a_state_that_most_others_lack()
     agenda.at(5_017_000, fail)
     agenda.at(7_744_000, broken.program.repair)
     for after_us in range(0, 1_600_000, 400_000):
-        agenda.at(7_525_000 + after_us, spoil)
-    assert alone.go().fault == ""
+        agenda.at(7_525_000 + after_us, corrupt_state)
+    assert simulation.go().fault == ""
     assert [note.event for note in bad.notes].count("replica diverged") > 0

@@ -58,10 +58,10 @@ def test_cluster_recovers_from_corrupted_state_that_spreads_or_outlasts_its_job(
 
 
 def test_trace_is_determined_by_the_seed() -> None:
-    order = CampaignSpec(0, 100, profile="mixed")
-    one = run_seed(order, 7).trace
-    assert run_seed(order, 7).trace == one
-    assert run_seed(order, 8).trace != one
+    campaign = CampaignSpec(0, 100, profile="mixed")
+    one = run_seed(campaign, 7).trace
+    assert run_seed(campaign, 7).trace == one
+    assert run_seed(campaign, 8).trace != one
 
 
 @pytest.mark.slow
@@ -91,8 +91,8 @@ def test_nodes_of_a_simulation_share_each_view_and_plan(monkeypatch: pytest.Monk
         return next_view(view, *news)
 
     monkeypatch.setattr(memoization, "next_view", counting)
-    order = CampaignSpec(0, 1, profile="nine", kinds=frozenset())
-    outcome = run_seed(order, 0)
+    campaign = CampaignSpec(0, 1, profile="nine", kinds=frozenset())
+    outcome = run_seed(campaign, 0)
     assert outcome.fault == ""
     assert len(folded) <= outcome.entries
 
@@ -105,7 +105,7 @@ def test_targeted_faults_reach_every_step() -> None:
         power = profile_named("power")
         assert power is not None
         planned = plan_seed(seed, power, nodes=3, kinds=ALL)
-        aims = tuple(
+        targeted = tuple(
             TargetedFault(
                 step,
                 2_000_000,
@@ -120,7 +120,7 @@ def test_targeted_faults_reach_every_step() -> None:
             for after in (False, True)
         )
         faults = tuple(fault for fault in planned.faults if not isinstance(fault, TargetedFault))
-        missing -= set(run(replace(planned, faults=(*faults, *aims))).triggered)
+        missing -= set(run(replace(planned, faults=(*faults, *targeted))).triggered)
         if not missing:
             return
     assert missing == set()
@@ -130,8 +130,10 @@ def test_members_reincarnate_and_continue_when_state_is_lost_with_oldest_member(
     """The oldest member chose a round alone, admitted a third, and crashed with the state."""
     run = Run(CampaignSpec(163, 164, profile="three", only=frozenset({2, 3, 4})).run_plan(163))
     assert run.go().fault == ""
-    given_up = [h.name for h in run.cluster.hosts for n in h.notes if n.event == "votes given up"]
-    assert given_up == ["host-1", "host-2"]
+    reincarnated = [
+        h.name for h in run.cluster.hosts for n in h.notes if n.event == "votes given up"
+    ]
+    assert reincarnated == ["host-1", "host-2"]
     assert run.cluster.oracle.recovery.count == 1
 
 
@@ -171,16 +173,16 @@ def test_run_passes_when_last_holder_of_a_state_leaves_before_it_is_written() ->
 def test_failing_run_is_reported_with_replay_command_and_minimal_faults() -> None:
     mutant = mutant_named("old-ballot-not-refused") or mutant_named("lower-ballot-not-refused")
     assert mutant is not None
-    order = CampaignSpec(0, 100, profile="mixed")
+    campaign = CampaignSpec(0, 100, profile="mixed")
     with mutant.apply():
-        outcome = next(o for o in (run_seed(order, seed) for seed in range(100)) if o.fault)
-        failure = explain_failure(order, outcome, minimize=True)
+        outcome = next(o for o in (run_seed(campaign, seed) for seed in range(100)) if o.fault)
+        failure = explain_failure(campaign, outcome, minimize=True)
         only = failure.shrunk.rpartition("--only ")[2]
         numbers = frozenset[int]() if only == "none" else frozenset(map(int, only.split(",")))
-        again = run(order.run_plan(outcome.seed).only(numbers))
+        again = run(campaign.run_plan(outcome.seed).only(numbers))
         assert again.fault != ""
         for number in numbers:
-            assert run(order.run_plan(outcome.seed).only(numbers - {number})).fault == ""
+            assert run(campaign.run_plan(outcome.seed).only(numbers - {number})).fault == ""
     seed = outcome.seed
     assert failure.replay == f"greedw simulate --seeds {seed}:{seed + 1} --profile mixed"
     assert len(failure.faults) == len(numbers)
@@ -193,9 +195,9 @@ def kind_of(fault: PlannedFault | TargetedFault | FaultScenario) -> str:
 @pytest.mark.parametrize("kind", KINDS)
 def test_disabling_a_fault_kind_removes_only_faults_of_that_kind(kind: str) -> None:
     for seed in range(27):
-        order = CampaignSpec(seed, seed + 1)
-        everything = order.run_plan(seed)
-        without = replace(order, kinds=ALL - {kind}).run_plan(seed)
+        campaign = CampaignSpec(seed, seed + 1)
+        everything = campaign.run_plan(seed)
+        without = replace(campaign, kinds=ALL - {kind}).run_plan(seed)
         kept = tuple(fault for fault in everything.faults if kind != kind_of(fault))
         assert without.faults == kept
         assert without.torn_writes == (kind != "torn-writes")
@@ -219,14 +221,14 @@ def test_some_plans_leave_hosts_down_permanently() -> None:
 
 @pytest.mark.slow
 def test_every_fault_scenario_is_triggered_by_some_run() -> None:
-    begun: set[str] = set()
+    triggered: set[str] = set()
     for seed in range(93, 300):  # the rarest scenario occurs in 1 of 50 runs, first at seed 93
-        begun |= {*run_seed(CampaignSpec(seed, seed + 1, profile="plots"), seed).triggered} & {
+        triggered |= {*run_seed(CampaignSpec(seed, seed + 1, profile="plots"), seed).triggered} & {
             *SCENARIOS
         }
-        if begun == {*SCENARIOS}:
+        if triggered == {*SCENARIOS}:
             return
-    assert begun == {*SCENARIOS}
+    assert triggered == {*SCENARIOS}
 
 
 @pytest.mark.slow

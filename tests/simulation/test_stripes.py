@@ -9,37 +9,37 @@ from greedw_p2p.plan import fold
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.testing.attempt import SimAttempt
 from greedw_p2p.testing.campaign import CampaignSpec, run_seed
-from greedw_p2p.testing.data_plane import SimBulk
-from greedw_p2p.view import Stripe, Traffic, Tree
+from greedw_p2p.testing.data_plane import SimDataPlane
+from greedw_p2p.view import Stripe, Tree, Workload
 
 # pyright: reportPrivateUsage=false
 
 SEEDS = range(16)
-SHAPED = range(8)
+RANDOM_TREE_SEEDS = range(8)
 """Seeds for random trees. These 8 detect the same partial-sum mutants as 16 do; the last mutant
 needs the eighth seed."""
 
 
-class Watch:
+class AttemptCounter:
     """Counters of finished and failed multi-stripe attempts on all hosts."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.finished = 0
         self.broken = 0
-        self.two_ways = 0
-        finish, break_ = SimBulk._finish, SimBulk._fail
+        self.asymmetric = 0
+        finish, break_ = SimDataPlane._finish, SimDataPlane._fail
 
-        def finished(bulk: SimBulk, attempt: SimAttempt, *ended: object) -> None:
+        def finished(bulk: SimDataPlane, attempt: SimAttempt, *ended: object) -> None:
             self.finished += len(attempt.stripes) > 1
-            self.two_ways += any(s.up_parent != s.down_parent for s in attempt.stripes)
+            self.asymmetric += any(s.up_parent != s.down_parent for s in attempt.stripes)
             finish(bulk, attempt, *ended)  # type: ignore[arg-type]  # pyright: ignore
 
-        def broken(bulk: SimBulk, attempt: SimAttempt, peer: NodeId, reason: str) -> None:
+        def broken(bulk: SimDataPlane, attempt: SimAttempt, peer: NodeId, reason: str) -> None:
             self.broken += len(attempt.stripes) > 1
             break_(bulk, attempt, peer, reason)
 
-        monkeypatch.setattr(SimBulk, "_finish", finished)
-        monkeypatch.setattr(SimBulk, "_fail", broken)
+        monkeypatch.setattr(SimDataPlane, "_finish", finished)
+        monkeypatch.setattr(SimDataPlane, "_fail", broken)
 
 
 def random_tree(rng: random.Random, count: int, root: int) -> Tree:
@@ -51,8 +51,8 @@ def random_tree(rng: random.Random, count: int, root: int) -> Tree:
     return Tree(tuple(parents))
 
 
-def any_stripes(
-    network: Network, traffic: Traffic, before: tuple[Stripe, ...], root: NodeId | None = None
+def random_stripes(
+    network: Network, traffic: Workload, before: tuple[Stripe, ...], root: NodeId | None = None
 ) -> tuple[Stripe, ...]:
     """Return random stripes that ignore link costs and are identical on every node."""
     del before
@@ -72,15 +72,17 @@ def any_stripes(
 def test_every_sample_counts_once_under_faults_in_multi_stripe_rounds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    watch = Watch(monkeypatch)
+    counter = AttemptCounter(monkeypatch)
     # Campaigns include many more such runs. This test only runs enough of them to show that faults
     # hit multi-stripe attempts.
     for seed in SEEDS:
         outcome = run_seed(CampaignSpec(seed, seed + 1, profile="stripes"), seed)
         assert outcome.fault == ""
-        if watch.finished > 100 and watch.broken > 5 and watch.two_ways > 50:
+        if counter.finished > 100 and counter.broken > 5 and counter.asymmetric > 50:
             return
-    pytest.fail(f"{watch.finished} finished, {watch.broken} failed, {watch.two_ways} asymmetric")
+    pytest.fail(
+        f"{counter.finished} finished, {counter.broken} failed, {counter.asymmetric} asymmetric"
+    )
 
 
 @pytest.mark.slow
@@ -88,11 +90,11 @@ def test_every_sample_counts_once_under_faults_in_multi_stripe_rounds(
 def test_arbitrary_reduce_and_broadcast_trees_give_the_same_result(
     monkeypatch: pytest.MonkeyPatch, profile: str
 ) -> None:
-    monkeypatch.setattr(fold, "select_for_network", any_stripes)
-    watch = Watch(monkeypatch)
-    for seed in SHAPED:
+    monkeypatch.setattr(fold, "select_for_network", random_stripes)
+    counter = AttemptCounter(monkeypatch)
+    for seed in RANDOM_TREE_SEEDS:
         outcome = run_seed(CampaignSpec(seed, seed + 1, profile=profile), seed)
         assert outcome.fault == ""
-    assert watch.finished > 20
-    assert watch.broken > 0
-    assert watch.two_ways > 20
+    assert counter.finished > 20
+    assert counter.broken > 0
+    assert counter.asymmetric > 20

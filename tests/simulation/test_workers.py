@@ -21,17 +21,17 @@ from greedw_p2p.testing.runner import run
 SECOND_US = 1_000_000
 
 
-class Watch:
+class ShareCounter:
     """Counters of all computed shares and of those started speculatively."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.shares = self.early = 0
+        self.shares = self.speculative = 0
         compute = SimProcess._compute
 
         def computing(process: SimProcess, request: Compute) -> object:
             self.shares += 1
-            self.early += process._speculative is not None and process._speculative.is_prefix_of(
-                request
+            self.speculative += (
+                process._speculative is not None and process._speculative.is_prefix_of(request)
             )
             return compute(process, request)
 
@@ -39,10 +39,10 @@ class Watch:
 
 
 def test_most_rounds_start_speculatively_without_faults(monkeypatch: pytest.MonkeyPatch) -> None:
-    watch, profile = Watch(monkeypatch), profile_named("mixed")
+    counter, profile = ShareCounter(monkeypatch), profile_named("mixed")
     assert profile is not None
     assert run(plan_seed(1, profile, nodes=3, kinds=frozenset())).fault == ""
-    assert watch.early > watch.shares // 2
+    assert counter.speculative > counter.shares // 2
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -76,9 +76,9 @@ def test_others_continue_without_stalled_worker_until_it_resumes() -> None:
     worker = cluster.hosts[1].workers[job]
     worker.freeze(5 * SECOND_US)
     silent = WorkerState.SILENT
-    cluster.run_until(lambda: worker.work.worker is silent, within_us=4 * SECOND_US)
+    cluster.run_until(lambda: worker.executor.worker is silent, within_us=4 * SECOND_US)
     before = cluster.oracle.rounds
     cluster.run_for(SECOND_US)
     assert cluster.oracle.rounds > before + 10
-    cluster.run_until(lambda: worker.work.worker is WorkerState.READY, within_us=4 * SECOND_US)
+    cluster.run_until(lambda: worker.executor.worker is WorkerState.READY, within_us=4 * SECOND_US)
     cluster.run_until(lambda: cluster.status(1).jobs[-1].state == "running", within_us=SECOND_US)

@@ -25,7 +25,7 @@ GUEST = "guest"
 """A node that joins and is then evicted."""
 
 WAIT_S = 180.0
-LEFT_OUT = ("lock", "lock.host", "reserve", "control.sock")
+OMITTED = ("lock", "lock.host", "reserve", "control.sock")
 """Files that a daemon recreates. The reserve is 256 KiB of random bytes."""
 
 DATA = "/proc/self/cwd"
@@ -70,15 +70,15 @@ class Release:
         )
         return done.stdout.strip() if done.returncode == 0 else None
 
-    def ask(self, name, *arguments):
+    def run_json(self, name, *arguments):
         return json.loads(self.run(name, *arguments, "--json"))
 
     def job(self, name, job):
-        return next((j for j in self.ask(name, "jobs")["jobs"] if j["id"] == job), {})
+        return next((j for j in self.run_json(name, "jobs")["jobs"] if j["id"] == job), {})
 
     def wait_for_members(self, *names):
         def are_there(name):
-            members = self.ask(name, "status")["members"]
+            members = self.run_json(name, "status")["members"]
             return sorted(m["name"] for m in members if m["state"] == "alive") == sorted(names)
 
         for name in names:
@@ -107,7 +107,7 @@ def main():
     parser.add_argument("name", help="name of the sample: the release's version")
     parser.add_argument("--jobs", action="store_true", help="create the sample in jobs/")
     options = parser.parse_args()
-    scenario, target = (run_jobs, HERE / "jobs") if options.jobs else (live, HERE)
+    scenario, target = (run_jobs, HERE / "jobs") if options.jobs else (run_cluster, HERE)
     with tempfile.TemporaryDirectory() as scratch:
         source, sample = Path(scratch) / "source", Path(scratch) / "sample"
         sample.mkdir()
@@ -155,7 +155,7 @@ def code_of(source):
     }
 
 
-def live(release):
+def run_cluster(release):
     """Run a scenario that creates every kind of state file, and record the commands' output."""
     write_digits(release.sample / "digits")
     write_texts(release.sample)
@@ -186,25 +186,30 @@ def live(release):
     ranked = release.run(first, "pagerank", "--rounds", 20, "--detach")
     release.wait_for_end(ranked)
     texts = ("text-cnn", "--data", f"{DATA}/texts.tsv", "--embeddings", f"{DATA}/vectors.txt")
-    cut = release.run(first, "train", *texts, "--batch", 10, "--epochs", 9999, "--detach")
-    wait_for(lambda: all(len(release.checkpoints(name, cut)) > 1 for name in MEMBERS))
+    interrupted = release.run(first, "train", *texts, "--batch", 10, "--epochs", 9999, "--detach")
+    wait_for(lambda: all(len(release.checkpoints(name, interrupted)) > 1 for name in MEMBERS))
     recorded = {
-        "members": release.ask(first, "status")["members"],
-        "jobs": release.ask(first, "jobs")["jobs"],
-        "invites": release.ask(first, "invites")["invites"],
+        "members": release.run_json(first, "status")["members"],
+        "jobs": release.run_json(first, "jobs")["jobs"],
+        "invites": release.run_json(first, "invites")["invites"],
     }
     release.kill()
-    recorded["ended"] = {"finished": finished, "stopped": stopped, "ranked": ranked, "cut": cut}
+    recorded["ended"] = {
+        "finished": finished,
+        "stopped": stopped,
+        "ranked": ranked,
+        "cut": interrupted,
+    }
     recorded["predictions"] = {
-        job: release.ask(first, "predict", file, "--job", job)
+        job: release.run_json(first, "predict", file, "--job", job)
         for job, file in (
             (finished, "digits/t10k-images-idx3-ubyte"),
             (stopped, "digits/t10k-images-idx3-ubyte"),
-            (cut, "new.txt"),
+            (interrupted, "new.txt"),
         )
     }
     (release.sample / "told.json").write_text(json.dumps(recorded, indent=2) + "\n")
-    thin_out(release, MEMBERS[:2])
+    prune(release, MEMBERS[:2])
 
 
 def run_jobs(release):
@@ -213,7 +218,7 @@ def run_jobs(release):
     first, second = MEMBERS[:2]
     release.start(first, second)
     release.run(first, "init", "--name", "house")
-    release.run(second, "join", "--programs", release.ask(first, "invite")["token"])
+    release.run(second, "join", "--programs", release.run_json(first, "invite")["token"])
     release.wait_for_members(first, second)
     arrays, layers = (HERE / "programs" / name for name in ("arrays.py", "layers.py"))
     adamw = ("--optimizer", "adamw", "--lr", 0.01)
@@ -237,17 +242,17 @@ def run_jobs(release):
         wait_for(lambda job=job: release.job(first, job).get("round", 0) > 30)
         release.run(first, "stop", job)
         release.wait_for_end(job)
-    cut = ids["numpy interrupted"] = start("numpy", 9999)
-    wait_for(lambda: len(release.checkpoints(first, cut)) > 1)
+    interrupted = ids["numpy interrupted"] = start("numpy", 9999)
+    wait_for(lambda: len(release.checkpoints(first, interrupted)) > 1)
     jobs = {case: release.job(first, job) for case, job in ids.items()}
     release.kill()
     exported = release.sample.parent / "exported.npz"
     for job in jobs.values():
-        answer = release.ask(first, "export", job["id"], "--optimizer-state", "-o", exported)
+        answer = release.run_json(first, "export", job["id"], "--optimizer-state", "-o", exported)
         job["export"] = {"round": answer["round"], "arrays": digests_of(exported)}
         exported.unlink()
     (release.sample / "jobs.json").write_text(json.dumps(jobs, indent=2) + "\n")
-    thin_out(release, (first,))
+    prune(release, (first,))
 
 
 def digests_of(file):
@@ -259,12 +264,12 @@ def digests_of(file):
         }
 
 
-def thin_out(release, kept):
+def prune(release, kept):
     """Keep only the given members, and only the newest checkpoint of each job."""
     for name in {GUEST, *MEMBERS} - set(kept):
         shutil.rmtree(release.sample / name, ignore_errors=True)
     for name in kept:
-        for left_out in LEFT_OUT:
+        for left_out in OMITTED:
             (release.sample / name / left_out).unlink(missing_ok=True)
         for job in (release.sample / name / "checkpoints").iterdir():
             for older in release.checkpoints(name, job.name)[:-1]:

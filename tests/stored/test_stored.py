@@ -69,10 +69,10 @@ def test_identity_keys_and_cluster_match_the_member(directory, recorded):
 def test_consensus_state_has_the_members_and_the_lineage_before_the_power_failure(
     directory, recorded
 ):
-    agreement = directory.consensus_state()
-    assert sorted(agreement.config.nodes) == sorted(member["id"] for member in recorded["members"])
-    assert [ancestor.lineage for ancestor in agreement.ancestors] == [directory.cluster().lineage]
-    assert agreement.lineage != directory.cluster().lineage
+    consensus = directory.consensus_state()
+    assert sorted(consensus.config.nodes) == sorted(member["id"] for member in recorded["members"])
+    assert [ancestor.lineage for ancestor in consensus.ancestors] == [directory.cluster().lineage]
+    assert consensus.lineage != directory.cluster().lineage
 
 
 def test_invitations_and_evicted_nodes_are_kept(directory, recorded):
@@ -169,15 +169,17 @@ def verdict(daemon):
 @pytest.mark.slow
 def test_daemon_is_healthy_lists_the_jobs_and_resumes_them(cluster, greedw, recorded, jobs):
     greedw("recover", "--force", "--yes")
-    cut, stopped = recorded["ended"]["cut"], recorded["ended"]["stopped"]
+    interrupted, stopped = recorded["ended"]["cut"], recorded["ended"]["stopped"]
 
     def listed():
         return {job["id"]: job for job in cluster.first.call("jobs")["jobs"]}
 
     # This job was interrupted, so it resumes automatically.
-    cluster.wait_for(lambda: listed()[cut]["round"] > jobs[cut]["round"], COMMAND_S, "a round")
+    cluster.wait_for(
+        lambda: listed()[interrupted]["round"] > jobs[interrupted]["round"], COMMAND_S, "a round"
+    )
     cluster.wait_for(lambda: verdict(cluster.first) == HEALTHY, COMMAND_S, "health")
-    greedw("stop", cut)
+    greedw("stop", interrupted)
     for job in (recorded["ended"][what] for what in ("finished", "stopped", "ranked")):
         same = ("kind", "state", "round", "rounds", "accuracy", "loss")
         assert [listed()[job][field] for field in same] == [jobs[job][field] for field in same]

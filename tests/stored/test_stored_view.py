@@ -33,7 +33,7 @@ STATE_BYTES = 2**20
 
 
 def test_stored_fields_keep_their_positions():
-    assert (VIEW.solo_trainer, VIEW.lost_percent) == (VIEW.members[2], 150)
+    assert (VIEW.solo_trainer, VIEW.switch_progress_percent) == (VIEW.members[2], 150)
     assert VIEW.digest().hex() == "4e67586dacef205825907306378e59be"
     assert (DELTA.reports[2].reserved, DELTA.reports[2].is_origin) == (100, True)
 
@@ -46,5 +46,5 @@ def test_marked_segment_has_the_usual_length():
 def test_fastest_mode_follows_the_marked_segment_and_the_mark_is_cleared(compute_us, solo):
     segment = RoundReport(VIEW.solo_trainer, 150, compute_us, 0, 0, 0, 0, solo_rounds=100)
     remaining = RemainingWork(100_000, STATE_BYTES)
-    after = next_view(VIEW, CONFIG, ViewDelta((), (segment,)), VIEW.traffic, remaining)
-    assert (after.solo_trainer, after.lost_percent) == (solo, 0)
+    after = next_view(VIEW, CONFIG, ViewDelta((), (segment,)), VIEW.workload, remaining)
+    assert (after.solo_trainer, after.switch_progress_percent) == (solo, 0)

@@ -44,12 +44,12 @@ def _strategy(info: types.Type) -> st.SearchStrategy[Any]:
 def _scalar(info: types.Type) -> st.SearchStrategy[Any]:  # noqa: PLR0911 - one per type
     match info:
         case types.IntType():
-            most = info.lt - 1 if info.lt is not None else info.le
-            return st.integers(info.ge, most)
+            maximum = info.lt - 1 if info.lt is not None else info.le
+            return st.integers(info.ge, maximum)
         case types.FloatType():
-            least = info.gt if info.gt is not None else info.ge
+            minimum = info.gt if info.gt is not None else info.ge
             return st.floats(
-                least,
+                minimum,
                 info.le if info.lt is None else info.lt,
                 exclude_min=info.gt is not None,
                 exclude_max=info.lt is not None,
@@ -93,4 +93,4 @@ def _struct(info: types.StructType) -> st.SearchStrategy[Any]:
 
 def _view(*, links: tuple[LinkCell, ...], since: EntryIndex, **others: Any) -> View:
     """Return a view with one ``since`` entry per link."""
-    return View(links=links, since=(since,) * len(links), **others)
+    return View(links=links, link_updated_at=(since,) * len(links), **others)

@@ -26,7 +26,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.limits import CONTROL_BODY_BYTES_MAX, KIB, MEMBERS_MAX, MIB, NAME_CHARS_MAX
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.record import Record, pack
-from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, Contribution, Tally
+from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, Contribution, MetricSums
 from greedw_p2p.view import RoundReport, ViewDelta
 from greedw_p2p.wire.codec import (
     BULK_LIMITS,
@@ -73,7 +73,7 @@ LINEAGE = LineageId("0123456789abcdef" * 2)
 NEST = b"\xdd" + struct.pack(">I", 65_536)
 
 
-def _cut(limits_kind: type[Record], wire: bytes) -> Frame:
+def _parse_frame(limits_kind: type[Record], wire: bytes) -> Frame:
     if limits_kind in HANDSHAKE_TYPES:
         limits = HANDSHAKE_LIMITS
     else:
@@ -154,11 +154,11 @@ def test_message_round_trips_and_matches_the_reference_msgpack_bytes(
     assert pack(message) == _packb(msgspec.to_builtins(message, builtin_types=(bytes,)))
     if kind in CONTROL_TYPES:
         body = bytes(message.size) if isinstance(message, ProbeChunk) else b""
-        frame = _cut(kind, encode_control(LINEAGE, message, len(body)) + body)
+        frame = _parse_frame(kind, encode_control(LINEAGE, message, len(body)) + body)
         assert decode_control(frame) == (LINEAGE, message)
         return
     body = b"body" if kind in TYPES_WITH_BODY else b""
-    frame = _cut(kind, encode(message, body) + body)
+    frame = _parse_frame(kind, encode(message, body) + body)
     assert frame.body == body
     assert decode(frame.kind, frame.header, (kind,)) == message
 
@@ -166,7 +166,7 @@ def test_message_round_trips_and_matches_the_reference_msgpack_bytes(
 def test_encode_counts_the_bytes_of_a_body_of_wider_elements() -> None:
     chunk = PartChunk(LINEAGE, EntryIndex(1), Ballot(0, NodeId("0a" * 16)), 0, 1, 2)
     floats = memoryview(bytearray(64)).cast("f")
-    frame = _cut(PartChunk, encode(chunk, floats) + bytes(floats))
+    frame = _parse_frame(PartChunk, encode(chunk, floats) + bytes(floats))
     assert len(frame.body) == 64
 
 
@@ -268,9 +268,9 @@ def test_bomb_in_any_field_is_refused_in_little_memory(
 
 def test_array_of_more_elements_than_a_field_allows_is_refused_before_it_is_built() -> None:
     count = MEMBERS_MAX + 1
-    rumours = b"\xdd" + struct.pack(">I", count) + b"\x90" * count
+    updates = b"\xdd" + struct.pack(">I", count) + b"\x90" * count
     with pytest.raises(MalformedMessageError, match=f"length <= {MEMBERS_MAX}"):
-        decode(KIND_OF[Gossip], b"\x93" + rumours + b"\x90\xc2", (Gossip,))
+        decode(KIND_OF[Gossip], b"\x93" + updates + b"\x90\xc2", (Gossip,))
 
 
 @pytest.mark.parametrize(
@@ -305,7 +305,9 @@ def test_control_header_shorter_than_a_lineage_is_refused() -> None:
 def test_body_that_differs_from_the_declared_size_is_refused(
     message: ControlMessage | ContentMessage, body_bytes: int
 ) -> None:
-    frame = _cut(type(message), encode_control(LINEAGE, message, body_bytes) + bytes(body_bytes))
+    frame = _parse_frame(
+        type(message), encode_control(LINEAGE, message, body_bytes) + bytes(body_bytes)
+    )
     with pytest.raises(MalformedMessageError, match=type(message).__name__):
         decode_control(frame)
 
@@ -321,7 +323,9 @@ def test_body_that_differs_from_the_declared_size_is_refused(
 def test_body_of_the_declared_size_is_accepted(
     message: ContentMessage | ControlMessage, body_bytes: int
 ) -> None:
-    frame = _cut(type(message), encode_control(LINEAGE, message, body_bytes) + bytes(body_bytes))
+    frame = _parse_frame(
+        type(message), encode_control(LINEAGE, message, body_bytes) + bytes(body_bytes)
+    )
     assert decode_control(frame) == (LINEAGE, message)
 
 
@@ -342,22 +346,33 @@ def test_join_response_of_the_largest_cluster_fits_its_limit() -> None:
 
 
 def largest_report(node: NodeId) -> RoundReport:
-    most = 2**62 - 1
+    maximum = 2**62 - 1
     return RoundReport(
-        node, most, most, most, most, most, most, most, most, fault="x" * FAULT_CHARS_MAX
+        node,
+        maximum,
+        maximum,
+        maximum,
+        maximum,
+        maximum,
+        maximum,
+        maximum,
+        maximum,
+        fault="x" * FAULT_CHARS_MAX,
     )
 
 
 def test_summary_of_the_largest_cluster_fits_the_bulk_limit() -> None:
-    most = 2**62 - 1
+    maximum = 2**62 - 1
     nodes = [NodeId(f"{number:032x}") for number in range(MEMBERS_MAX)]
     summary = PartSummary(
         LINEAGE,
-        EntryIndex(most),
-        Ballot(most, nodes[0]),
+        EntryIndex(maximum),
+        Ballot(maximum, nodes[0]),
         0,
-        tuple(Contribution(MemberId(node, Incarnation(most)), most, most) for node in nodes),
-        Tally(most, 1.0, most),
+        tuple(
+            Contribution(MemberId(node, Incarnation(maximum)), maximum, maximum) for node in nodes
+        ),
+        MetricSums(maximum, 1.0, maximum),
         tuple(largest_report(node) for node in nodes),
         (),
     )

@@ -8,10 +8,10 @@ from greedw_p2p.wire.codec import KIND_OF
 
 DOCS = Path(__file__).parents[2] / "docs"
 
-PING_FOR = """\
-### 21 PingFor (control)
+INDIRECT_PING = """\
+### 21 IndirectPing (control)
 
-Asks a third node to ping `target`, which the sender does not hear.
+Request that a third node ping `target`, which is silent toward the sender (SWIM).
 
 | # | field | type |
 | --- | --- | --- |
@@ -32,7 +32,7 @@ def test_site_lists_the_fields_of_each_message_and_of_each_record_in_it() -> Non
     assert heads == [(str(kind), of.__name__) for of, kind in sorted(KIND_OF.items(), key=_kind)]
     records = set(re.findall(r"(?m)^### (\w+)$", listed))
     assert records == set(re.findall(r"\[(\w+)\]\(#", listed))
-    assert PING_FOR in listed
+    assert INDIRECT_PING in listed
 
 
 def _kind(item: tuple[type, int]) -> int:

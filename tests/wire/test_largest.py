@@ -23,10 +23,10 @@ from greedw_p2p.limits import (
 )
 from greedw_p2p.links.cell import COST_CODE_MAX, LATENCY_CODE_MAX, LinkCell, Source
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import AcceptedConfig, Durable, Succession
+from greedw_p2p.log.durable import AcceptedConfig, DurableState, Succession
 from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind
-from greedw_p2p.reduction.parts import Contribution, Tally
-from greedw_p2p.view import RoundReport, Speed, Stripe, Traffic, Tree, View, ViewDelta
+from greedw_p2p.reduction.parts import Contribution, MetricSums
+from greedw_p2p.view import RoundReport, Speed, Stripe, Tree, View, ViewDelta, Workload
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import (
     ControlMessage,
@@ -37,13 +37,15 @@ from greedw_p2p.wire.messages import (
 )
 
 LINEAGE = LineageId("a" * 32)
-LIFE = Incarnation(2**31)
+INCARNATION = Incarnation(2**31)
 COUNT = 2**40
 NODES = [NodeId(f"{number:032x}") for number in range(MEMBERS_MAX)]
 ADDRESS = Address("f" * 39, 65_535)
-CONFIG = Config(tuple(Member(node, LIFE, "n" * NAME_CHARS_MAX, ADDRESS) for node in NODES))
+CONFIG = Config(tuple(Member(node, INCARNATION, "n" * NAME_CHARS_MAX, ADDRESS) for node in NODES))
 LINKS = tuple(
-    LinkCell(a, b, LIFE, 2**31, LATENCY_CODE_MAX, COST_CODE_MAX, COST_CODE_MAX, Source.AT_LEAST)
+    LinkCell(
+        a, b, INCARNATION, 2**31, LATENCY_CODE_MAX, COST_CODE_MAX, COST_CODE_MAX, Source.AT_LEAST
+    )
     for a in NODES
     for b in NODES
 )
@@ -54,7 +56,7 @@ def largest() -> list[ControlMessage]:
     speeds = tuple(Speed(node, COUNT, COUNT, COUNT, 9) for node in NODES)
     tree = Tree((MEMBERS_MAX - 1,) * MEMBERS_MAX)
     stripes = (Stripe(2**32 - 1, tree, tree),) * MEMBERS_MAX
-    traffic = Traffic(COUNT, PlanStyle.SHARDED_STAR)
+    traffic = Workload(COUNT, PlanStyle.SHARDED_STAR)
     view = View(
         EntryIndex(COUNT),
         tuple(NODES),
@@ -74,7 +76,7 @@ def largest() -> list[ControlMessage]:
         previous=EntryId(b"p" * 16),
         state=StateDigest(b"s" * 16),
         result=ContentDigest(b"r" * 16),
-        outcome=Tally(COUNT, 1.0, COUNT),
+        outcome=MetricSums(COUNT, 1.0, COUNT),
         contributions=tuple(
             Contribution(ids[n % MEMBERS_MAX], COUNT, COUNT) for n in range(CONTRIBUTIONS_MAX)
         ),
@@ -88,7 +90,7 @@ def largest() -> list[ControlMessage]:
     )
     checkpoint = Checkpoint(entry, view, StateDigest(b"s" * 16), None)
     accepted = AcceptedConfig(EntryIndex(COUNT), BALLOT, CONFIG)
-    durable = Durable(LINEAGE, EntryIndex(COUNT), CONFIG, accepted, BALLOT)
+    durable = DurableState(LINEAGE, EntryIndex(COUNT), CONFIG, accepted, BALLOT)
     return [
         Entries((entry,), view),
         Entries((entry,) * ENTRIES_KEPT, None),

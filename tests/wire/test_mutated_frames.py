@@ -40,7 +40,7 @@ MUTANTS_OF_EACH: Final = 250
 MESSAGES_OF_EACH_KIND: Final = 4
 
 BODY: Final = b"\x00\x00\x80\x3f" * 25
-TELLING_BYTES: Final = b"\x00\x01\x7f\x80\x8f\x90\x9f\xc0\xc1\xc6\xc9\xca\xcb\xcf\xdb\xdd\xdf\xff"
+SPECIAL_BYTES: Final = b"\x00\x01\x7f\x80\x8f\x90\x9f\xc0\xc1\xc6\xc9\xca\xcb\xcf\xdb\xdd\xdf\xff"
 """Boundary values of integers, and msgpack type markers."""
 
 MEMORY_BYTES_MAX: Final = 256 * KIB
@@ -57,7 +57,7 @@ def altered(frame: bytes, rng: random.Random) -> bytes:
             case 0 if length:
                 data[at] ^= 1 << rng.randrange(8)
             case 1 if length:
-                data[at] = rng.choice(TELLING_BYTES)
+                data[at] = rng.choice(SPECIAL_BYTES)
             case 2:
                 data[at:at] = rng.randbytes(length)
             case 3:
@@ -123,7 +123,7 @@ def test_altered_frame_is_refused_or_decoded_in_bounded_memory(
     streams = [altered(whole, rng) for _ in range(MUTANTS_OF_EACH)]
     cuts = [rng.randrange(len(stream) + 1) for stream in streams]
 
-    def try_them() -> None:
+    def decode_all() -> None:
         for stream, cut in zip(streams, cuts, strict=True):
             try:
                 found = receive(stream, cut, kind)
@@ -131,4 +131,4 @@ def test_altered_frame_is_refused_or_decoded_in_bounded_memory(
                 continue
             assert all(pack(record) for record in found)
 
-    assert peak_of(try_them) < MEMORY_BYTES_MAX + 4 * len(whole)
+    assert peak_of(decode_all) < MEMORY_BYTES_MAX + 4 * len(whole)

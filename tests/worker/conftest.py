@@ -51,25 +51,25 @@ class Recorder:
 
     def __init__(self) -> None:
         self.reports: list[Report] = []
-        self.ends: list[tuple[SoloJobFinished, bytes]] = []
+        self.final_states: list[tuple[SoloJobFinished, bytes]] = []
         self.failures: list[str] = []
         self.losses: list[str] = []
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
 
     def on_report(self, report: Report) -> None:
         self.reports.append(report)
-        self._news.set()
+        self._changed.set()
 
     def on_final_state(self, report: SoloJobFinished, state: memoryview) -> None:
-        self.ends.append((report, bytes(state)))
-        self._news.set()
+        self.final_states.append((report, bytes(state)))
+        self._changed.set()
 
     def on_output(self, text: str) -> None:
         pass
 
     def on_exit(self, reason: str, *, has_raised: bool) -> None:
         (self.failures if has_raised else self.losses).append(reason)
-        self._news.set()
+        self._changed.set()
 
     def all(self, kind: type[ReportT]) -> list[ReportT]:
         return only(self.reports, kind)
@@ -85,8 +85,8 @@ class Recorder:
     async def until(self, condition: Callable[[], object]) -> None:
         async with asyncio.timeout(WAIT_S):
             while not condition():
-                self._news.clear()
-                await self._news.wait()
+                self._changed.clear()
+                await self._changed.wait()
 
 
 def only(reports: list[Report], kind: type[ReportT]) -> list[ReportT]:
@@ -96,11 +96,11 @@ def only(reports: list[Report], kind: type[ReportT]) -> list[ReportT]:
 def share(*runs: tuple[int, int], index: int = 7, round_number: int = 1, **changes: Any) -> Compute:
     """Return a request to compute the gradient of the given sample ranges."""
     ranges = tuple(UnitRun(*run) for run in runs)
-    asked = {"extends": False} | changes
-    return Compute(EntryIndex(index), BALLOT, round_number, ranges, **asked)
+    options = {"extends": False} | changes
+    return Compute(EntryIndex(index), BALLOT, round_number, ranges, **options)
 
 
-class Handled:
+class InProcessJob:
     """A job that runs in the test process and handles requests synchronously."""
 
     def __init__(self, spec: JobSpec) -> None:
@@ -109,12 +109,12 @@ class Handled:
         self._ours, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._ours.settimeout(0)
         self.runner = JobRunner(self._descriptor, self._theirs)
-        self.ask(OpenJob(spec, initialise=True))
+        self.send(OpenJob(spec, initialise=True))
         self.memory = SharedMemory(self._descriptor, layout_of(spec))
-        self._first = self.memory.states[0].copy()
-        (self._told,) = self.ask(DigestState())
+        self._initial_state = self.memory.states[0].copy()
+        (self._initial_digest,) = self.send(DigestState())
 
-    def ask(self, *requests: Request) -> list[Report]:
+    def send(self, *requests: Request) -> list[Report]:
         """Queue the requests, handle them in order, and return the reports."""
         for request in requests:
             self._ours.send(encode(request))
@@ -126,15 +126,15 @@ class Handled:
                 reports.append(decode_report(self._ours.recv(PACKET_BYTES_MAX)))
         return reports
 
-    def begin_anew(self) -> StateBytes:
+    def reset(self) -> StateBytes:
         """Reset the job to its initial state, in the first state copy, and return that state."""
-        self.memory.states[0][:] = self._first
+        self.memory.states[0][:] = self._initial_state
         self.memory.states[1][:] = 0
-        if self.ask(DigestState()) != [self._told]:
-            self.ask(Adopt())
+        if self.send(DigestState()) != [self._initial_digest]:
+            self.send(Adopt())
         for vector in (*self.memory.sums, *self.memory.results):
             vector[:] = np.nan if vector.dtype.kind == "f" else -1
-        return self._first.copy()
+        return self._initial_state.copy()
 
     def close(self) -> None:
         self._ours.close()
@@ -143,11 +143,11 @@ class Handled:
 
 
 @pytest.fixture(scope="module")
-def opened(spec: JobSpec) -> Iterator[Handled]:
+def opened(spec: JobSpec) -> Iterator[InProcessJob]:
     with threadpool_limits(1):  # the runner never restores the limit
-        handled = Handled(spec)
-        yield handled
-        handled.close()
+        job = InProcessJob(spec)
+        yield job
+        job.close()
 
 
 RunLoop = Callable[[Coroutine[Any, Any, None]], None]
@@ -191,12 +191,12 @@ def spec() -> JobSpec:
 
 @asynccontextmanager
 async def _running_worker(
-    threads: int = 1, equipment: WorkerResources | None = None
+    threads: int = 1, resources: WorkerResources | None = None
 ) -> AsyncGenerator[tuple[Worker, Recorder], None]:
     recorder = Recorder()
     memory = JobMemory()
     try:
-        worker = await Worker.start(JOB, recorder, memory, threads, equipment)
+        worker = await Worker.start(JOB, recorder, memory, threads, resources)
         try:
             yield worker, recorder
         finally:

@@ -27,7 +27,7 @@ from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.layout import BucketLayout
-from greedw_p2p.reduction.parts import Tally, UnitRun
+from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 FIRST = 1000
 """Position of the round's first sample."""
@@ -51,9 +51,9 @@ def opened(
     memory: JobMemory, start: int, units: int, *, block: int = 1, last: int = 1, grain: int = 1
 ) -> tuple[SharedMemoryShare, WorkerShare]:
     share = SharedMemoryShare(memory, next(TICKETS), FIRST, grain, [UnitRun(start, units)])
-    cut = ShareBlocks(share.ticket, block, last)
+    blocks = ShareBlocks(share.ticket, block, last)
     ranges = [UnitRun(FIRST + start, units)]
-    return share, WorkerShare(memory.board, memory.descriptor, cut, ranges)
+    return share, WorkerShare(memory.board, memory.descriptor, blocks, ranges)
 
 
 def samples_of(piece: Piece) -> range:
@@ -94,13 +94,13 @@ def test_each_sample_of_final_share_is_computed_exactly_once(
         assert (piece.samples.start - FIRST) % grain == 0
         computed += [sample - FIRST for sample in samples_of(piece)]
         if calls:
-            call, figure = calls.pop()
-            if call == "cede" and (found := share.cede(figure * grain)) is not None:
+            call, amount = calls.pop()
+            if call == "cede" and (found := share.cede(amount * grain)) is not None:
                 assert found.start % grain == 0
                 ceded += range(found.start, found.start + found.units)
             elif call == "hold":
                 assert share.hold() is not piece.is_last
-            elif call == "add" and share.add(UnitRun(added, figure * grain)):
+            elif call == "add" and share.add(UnitRun(added, amount * grain)):
                 added += 100 * grain
             elif call == "release":
                 share.release()
@@ -117,10 +117,10 @@ def test_each_sample_of_final_share_is_computed_exactly_once(
 def test_speculative_work_is_included_in_progress_immediately(memory: JobMemory) -> None:
     share = SharedMemoryShare(memory, next(TICKETS), FIRST, 1, [UnitRun(0, 40)])
     ranges = [UnitRun(FIRST + 10, 30)]
-    cut = ShareBlocks(share.ticket, 8, 8)
-    began_us = monotonic_us()
+    blocks = ShareBlocks(share.ticket, 8, 8)
+    started_us = monotonic_us()
     pieces = WorkerShare(
-        memory.board, memory.descriptor, cut, ranges, done=10, worked_ns=500_000_000
+        memory.board, memory.descriptor, blocks, ranges, done_units=10, worked_ns=500_000_000
     ).pieces()
     next(pieces)
     progress = share.progress()
@@ -130,7 +130,7 @@ def test_speculative_work_is_included_in_progress_immediately(memory: JobMemory)
     assert (
         500_000
         <= progress.block_started_us - progress.opened_us
-        < 500_000 + monotonic_us() - began_us
+        < 500_000 + monotonic_us() - started_us
     )
 
 
@@ -148,7 +148,7 @@ def test_exhausted_share_cedes_nothing_and_does_not_affect_next_share(
     assert new.cede(1) == UnitRun(11, 1)
 
 
-class Meddling:
+class InterceptingJob:
     """A job wrapper that runs one callback before each computation, to modify the share."""
 
     def __init__(self, job: Job, calls: list[Callable[[], object]]) -> None:
@@ -165,7 +165,7 @@ class Meddling:
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-    ) -> Tally:
+    ) -> MetricSums:
         if self._calls:
             self._calls.pop(0)()
         return self._job.compute(state, round_number, start, count, gradient=gradient, ready=ready)
@@ -197,14 +197,15 @@ def test_exact_sums_are_bit_identical_despite_work_stealing(
             share.release,
         ]
         opened = replace(
-            runner._require_share_work().opened, job=cast("Job", Meddling(job, list(calls)))
+            runner._require_share_computer().opened,
+            job=cast("Job", InterceptingJob(job, list(calls))),
         )
-        runner._share_work = ShareComputer(
+        runner._share_computer = ShareComputer(
             opened, memory.descriptor, runner._report, runner.inbox.has_cancellation
         )
-        cut = ShareBlocks(share.ticket, 16, 16)
+        blocks = ShareBlocks(share.ticket, 16, 16)
         ballot = Ballot(0, NodeId("0" * 32))
-        runner.handle(Compute(EntryIndex(1), ballot, 0, (UnitRun(0, 128),), False, cut))
+        runner.handle(Compute(EntryIndex(1), ballot, 0, (UnitRun(0, 128),), False, blocks))
         assert share.runs == [UnitRun(0, 80), UnitRun(176, 32)]
         expected = whole(0, 80) + whole(176, 32)
         assert (memory.sums[0].view(np.int64) == expected).all()

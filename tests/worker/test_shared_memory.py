@@ -146,9 +146,9 @@ def test_prefault_avoids_page_faults_on_first_use(
     SharedMemory.allocate(descriptor, layout)
     pages = layout.gradient.nbytes // REGION_ALIGNMENT
     faults: list[int] = []
-    for touches in (False, True):
+    for prefaults in (False, True):
         memory = SharedMemory(descriptor, layout)  # a new mapping, as in another process
-        if touches:
+        if prefaults:
             memory.prefault()
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
         memory.results[-1][:] = 1.0

@@ -39,11 +39,11 @@ def old_python(tmp_path: Path) -> dict[str, str]:
     (tmp_path / "sitecustomize.py").write_text(OLD_PYTHON)
     environment = {"PYTHONPATH": str(tmp_path)}
     code = "import os, fcntl; print(hasattr(os, 'memfd_create') or hasattr(fcntl, 'F_ADD_SEALS'))"
-    told = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-P", "-c", code],
         env=os.environ | environment, capture_output=True, text=True, check=True,
     )  # fmt: skip
-    assert told.stdout == "False\n", "the newer names were not removed"
+    assert process.stdout == "False\n", "the newer names were not removed"
     return environment
 
 

@@ -42,7 +42,7 @@ def test_kernels_use_configured_threads_and_libraries_are_single_threaded(
     spec: JobSpec, threads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OPENBLAS_NUM_THREADS", "3")  # the user's setting for other programs
-    told = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", POOLS, str(threads)],
         input=encode(OpenJob(spec, initialise=False)),
         env=worker_environment(1),
@@ -50,7 +50,7 @@ def test_kernels_use_configured_threads_and_libraries_are_single_threaded(
         check=True,
         timeout=60,
     )
-    when_loaded, with_a_job, own = json.loads(told.stdout)
+    when_loaded, with_a_job, own = json.loads(process.stdout)
     assert when_loaded
     assert {*when_loaded, *with_a_job} == {1}
     assert own == threads

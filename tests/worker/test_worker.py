@@ -31,9 +31,9 @@ from greedw_p2p.jobs.job import Gradient, Job, StateBytes
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.reduction.parts import Tally, UnitRun
+from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
-from .conftest import BALLOT, Handled, buckets_of, only, share
+from .conftest import BALLOT, InProcessJob, buckets_of, only, share
 
 if TYPE_CHECKING:
     from .conftest import StartWorker
@@ -52,7 +52,7 @@ def new_state(job: Job) -> StateBytes:
     return aligned_floats(job.layout.state_bytes // 4).view(np.uint8)
 
 
-def gradient_of(job: Job, state: StateBytes, *share: int) -> tuple[Gradient, Tally]:
+def gradient_of(job: Job, state: StateBytes, *share: int) -> tuple[Gradient, MetricSums]:
     gradient = aligned_floats(job.layout.gradient.elements)
     round_number, start, count = share
     partial = job.compute(
@@ -65,8 +65,8 @@ def digest_of(state: StateBytes | memoryview) -> bytes:
     return xxhash.xxh3_128(bytes(state)).digest()
 
 
-def tally_of(computed: Computed) -> Tally:
-    return Tally(computed.samples, computed.loss_sum, computed.correct)
+def tally_of(computed: Computed) -> MetricSums:
+    return MetricSums(computed.samples, computed.loss_sum, computed.correct)
 
 
 def sum_of(job: Job, state: StateBytes, ranges: list[tuple[int, int]]) -> Gradient:
@@ -81,10 +81,10 @@ def sum_of(job: Job, state: StateBytes, ranges: list[tuple[int, int]]) -> Gradie
 
 
 def test_gradient_in_shared_memory_matches_in_process_computation(
-    opened: Handled, job: Job
+    opened: InProcessJob, job: Job
 ) -> None:
-    state = opened.begin_anew()
-    reports = opened.ask(share((64, 40)))
+    state = opened.reset()
+    reports = opened.send(share((64, 40)))
     expected, partial = gradient_of(job, state, 1, 64, 40)
     assert opened.memory.sums[0].tobytes() == expected.tobytes()
     (computed,) = only(reports, Computed)
@@ -94,11 +94,11 @@ def test_gradient_in_shared_memory_matches_in_process_computation(
 
 
 def test_apply_time_is_reported_once_with_next_share(
-    opened: Handled,
+    opened: InProcessJob,
 ) -> None:
-    opened.begin_anew()
+    opened.reset()
     opened.memory.results[0][:] = 0
-    reports = opened.ask(
+    reports = opened.send(
         share((0, 8), round_number=0),
         Apply(FIRST, 0, 0),
         Flip(FIRST),
@@ -106,122 +106,124 @@ def test_apply_time_is_reported_once_with_next_share(
         share((64, 8)),
         share((72, 8), extends=True),
     )
-    told = [computed.apply_us > 0 for computed in only(reports, Computed)]
-    assert told == [False, False, True, False]
+    has_apply_time = [computed.apply_us > 0 for computed in only(reports, Computed)]
+    assert has_apply_time == [False, False, True, False]
 
 
 def test_share_of_several_ranges_is_summed_in_order_and_reports_each_bucket_once(
-    opened: Handled, job: Job
+    opened: InProcessJob, job: Job
 ) -> None:
     ranges = [(100, 5), (64, 20), (130, 1)]
-    state = opened.begin_anew()
-    reports = opened.ask(share(*ranges))
+    state = opened.reset()
+    reports = opened.send(share(*ranges))
     assert opened.memory.sums[0].tobytes() == sum_of(job, state, ranges).tobytes()
     assert only(reports, Computed)[0].samples == 26
     assert buckets_of(reports) == list(range(len(job.layout.gradient.buckets)))
 
 
 def test_extension_adds_to_existing_sum_and_reports_only_its_own_tally(
-    opened: Handled, job: Job
+    opened: InProcessJob, job: Job
 ) -> None:
     held, more = [(64, 20)], [(100, 5), (110, 2)]
-    state = opened.begin_anew()
-    opened.ask(share(*held))
-    reports = opened.ask(share(*more, extends=True))
+    state = opened.reset()
+    opened.send(share(*held))
+    reports = opened.send(share(*more, extends=True))
     assert opened.memory.sums[0].tobytes() == sum_of(job, state, held + more).tobytes()
     assert only(reports, Computed)[0].samples == 7
     assert buckets_of(reports) == list(range(len(job.layout.gradient.buckets)))
 
 
-def test_loss_is_nan_if_gradients_are_not_finite(opened: Handled) -> None:
-    opened.begin_anew()
-    (finite,) = only(opened.ask(share((64, 20))), Computed)
+def test_loss_is_nan_if_gradients_are_not_finite(opened: InProcessJob) -> None:
+    opened.reset()
+    (finite,) = only(opened.send(share((64, 20))), Computed)
     opened.memory.sums[0][5] = np.inf
-    (infinite,) = only(opened.ask(share((100, 5), extends=True)), Computed)
+    (infinite,) = only(opened.send(share((100, 5), extends=True)), Computed)
     assert math.isfinite(finite.loss_sum)
     assert math.isnan(infinite.loss_sum)
 
 
-def test_empty_share_gives_zeros_and_all_buckets(opened: Handled) -> None:
-    opened.begin_anew()
-    reports = opened.ask(share())
+def test_empty_share_gives_zeros_and_all_buckets(opened: InProcessJob) -> None:
+    opened.reset()
+    reports = opened.send(share())
     assert not opened.memory.sums[0].any()
-    assert tally_of(only(reports, Computed)[0]) == Tally(0, 0.0, 0)
+    assert tally_of(only(reports, Computed)[0]) == MetricSums(0, 0.0, 0)
     assert len(buckets_of(reports)) == len(opened.memory.layout.gradient.buckets)
 
 
-def test_evaluation_sums_held_out_tallies_and_reports_no_bucket(opened: Handled, job: Job) -> None:
-    state = opened.begin_anew()
+def test_evaluation_sums_held_out_tallies_and_reports_no_bucket(
+    opened: InProcessJob, job: Job
+) -> None:
+    state = opened.reset()
     runs = UnitRun(0, 30), UnitRun(50, 7)
-    reports = opened.ask(Evaluate(EntryIndex(2), BALLOT, runs))
+    reports = opened.send(Evaluate(EntryIndex(2), BALLOT, runs))
     first, second = (job.evaluate(state, run.start, run.units) for run in runs)
     assert tally_of(only(reports, Computed)[0]) == first.plus(second)
     assert buckets_of(reports) == []
 
 
 def test_state_after_two_applied_entries_matches_in_process_computation(
-    opened: Handled, job: Job
+    opened: InProcessJob, job: Job
 ) -> None:
-    state, memory = opened.begin_anew(), opened.memory
+    state, memory = opened.reset(), opened.memory
     for number, entry_id in enumerate((FIRST, SECOND)):
-        opened.ask(share((0, 64), round_number=number))
+        opened.send(share((0, 64), round_number=number))
         memory.results[0][:] = memory.sums[0] / 64
         before = digest_of(state)
-        applied, still = opened.ask(Apply(entry_id, 0, 0), DigestState())
+        applied, still = opened.send(Apply(entry_id, 0, 0), DigestState())
         gradient, _ = gradient_of(job, state, number, 0, 64)
         after = new_state(job)
         job.apply(state, 0, gradient / np.float32(64), after)
         assert applied == Applied(entry_id, digest_of(after))
         assert still == StateDigested(before), "nothing changes before the flip"
-        assert opened.ask(Flip(entry_id), DigestState()) == [StateDigested(digest_of(after))]
+        assert opened.send(Flip(entry_id), DigestState()) == [StateDigested(digest_of(after))]
         state = after
 
 
-def test_state_written_into_other_copy_is_adopted(opened: Handled, job: Job) -> None:
-    state = opened.begin_anew()
+def test_state_written_into_other_copy_is_adopted(opened: InProcessJob, job: Job) -> None:
+    state = opened.reset()
     state[:4] = 1
     opened.memory.states[1][:] = state
-    assert opened.ask(Adopt(), DigestState()) == [StateDigested(digest_of(state))]
+    assert opened.send(Adopt(), DigestState()) == [StateDigested(digest_of(state))]
     opened.memory.results[3][:] = 1
     after = new_state(job)
     job.apply(state, 0, opened.memory.results[3], after)
-    assert opened.ask(Apply(FIRST, 0, 3)) == [Applied(FIRST, digest_of(after))]
+    assert opened.send(Apply(FIRST, 0, 3)) == [Applied(FIRST, digest_of(after))]
 
 
-def test_flip_to_unapplied_or_already_flipped_entry_raises(opened: Handled) -> None:
-    opened.begin_anew()
+def test_flip_to_unapplied_or_already_flipped_entry_raises(opened: InProcessJob) -> None:
+    opened.reset()
     opened.memory.results[0][:] = 0
     with pytest.raises(RuntimeError, match="the other copy holds nothing"):
-        opened.ask(Flip(FIRST))
-    opened.ask(Apply(FIRST, 0, 0))
+        opened.send(Flip(FIRST))
+    opened.send(Apply(FIRST, 0, 0))
     with pytest.raises(RuntimeError, match=f"the other copy holds {FIRST.hex()}"):
-        opened.ask(Flip(SECOND))
-    opened.ask(Flip(FIRST))
+        opened.send(Flip(SECOND))
+    opened.send(Flip(FIRST))
     with pytest.raises(RuntimeError, match="the other copy holds nothing"):
-        opened.ask(Flip(FIRST))
+        opened.send(Flip(FIRST))
 
 
 def test_exact_shares_and_extensions_equal_round_sum_in_any_order(spec: JobSpec) -> None:
     exact = msgspec.structs.replace(spec, reduction=Reduction.EXACT, micro_batch_size=8)
     with threadpool_limits(1):
-        job, handled = open_job(exact), Handled(exact)
+        job, in_process = open_job(exact), InProcessJob(exact)
         state = new_state(job)
         job.initial_state(state)
-        assert handled.memory.states[0].tobytes() == state.tobytes()
-        reports = handled.ask(share((112, 16), (64, 8)), share((72, 40), extends=True))
+        assert in_process.memory.states[0].tobytes() == state.tobytes()
+        reports = in_process.send(share((112, 16), (64, 8)), share((72, 40), extends=True))
         expected, partial = gradient_of(job, state, 1, 64, 64)
-        assert handled.memory.sums[0].tobytes() == expected.tobytes()
+        assert in_process.memory.sums[0].tobytes() == expected.tobytes()
         first, second = only(reports, Computed)
         assert first.loss_sum + second.loss_sum == partial.loss_sum
-        handled.close()
+        in_process.close()
 
 
 def test_unstreamed_gradient_is_reported_once_when_complete(spec: JobSpec) -> None:
     with threadpool_limits(1):
-        handled = Handled(msgspec.structs.replace(spec, streams_buckets=False))
-        reports = handled.ask(share((0, 32), (32, 32)))
+        in_process = InProcessJob(msgspec.structs.replace(spec, streams_buckets=False))
+        reports = in_process.send(share((0, 32), (32, 32)))
         assert buckets_of(reports) == [len(layout_of(spec).gradient.buckets) - 1]
-        handled.close()
+        in_process.close()
 
 
 # -- opening a job ---------------------------------------------------------------------------------
@@ -279,12 +281,12 @@ def test_reply_matches_its_request_after_another_was_canceled(
 ) -> None:
     async def main() -> None:
         async with start_worker() as (worker, _), asyncio.timeout(60):
-            given_up = asyncio.ensure_future(worker.probe_data("mnist-2nn", "/nowhere"))
+            canceled = asyncio.ensure_future(worker.probe_data("mnist-2nn", "/nowhere"))
             kept = asyncio.ensure_future(worker.probe_data("mnist-2nn", ""))
             await asyncio.sleep(0)  # both requests are sent and unanswered
-            given_up.cancel()
+            canceled.cancel()
             assert await kept == open_data("mnist-2nn", "")
-            assert given_up.cancelled()
+            assert canceled.cancelled()
 
     uvloop.run(main())
 

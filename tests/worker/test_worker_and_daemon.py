@@ -25,7 +25,7 @@ from .conftest import compute, freeze
 if TYPE_CHECKING:
     from .conftest import RunLoop, StartWorker
 
-LOST_S = 2.0
+EXIT_TIMEOUT_S = 2.0
 """Time within which a worker must exit after its daemon was killed."""
 
 
@@ -40,16 +40,16 @@ async def lags_until(done: Callable[[], object], tick_s: float = 0.01) -> list[f
     lags: list[float] = []
     async with asyncio.timeout(60):
         while not done():
-            due = loop.time() + tick_s
+            scheduled = loop.time() + tick_s
             await asyncio.sleep(tick_s)
-            lags.append(loop.time() - due)
+            lags.append(loop.time() - scheduled)
     return lags
 
 
 # -- the daemon keeps running ----------------------------------------------------------------------
 
 
-def assert_heartbeats_went_on(lags: list[float], ticks_min: int) -> None:
+def assert_heartbeats_on_time(lags: list[float], ticks_min: int) -> None:
     late = sorted(lags)[int(0.95 * len(lags))]
     # Check the 95th percentile, not every tick: other processes compete for the CPU.
     assert len(lags) >= ticks_min
@@ -71,7 +71,7 @@ def test_heartbeats_continue_while_worker_holds_its_gil(
         async with start_worker() as (worker, recorder):
             await worker.prepare(spec, initialise=True)
             compute(worker)
-            assert_heartbeats_went_on(await lags_until(lambda: recorder.computed), 30)
+            assert_heartbeats_on_time(await lags_until(lambda: recorder.computed), 30)
             assert recorder.computed[0].compute_us >= 1_000_000
 
     run_loop(main())
@@ -87,10 +87,10 @@ def test_heartbeats_continue_while_worker_is_suspended_and_worker_resumes(
             await worker.prepare(spec, initialise=True)
             freeze(worker)
             compute(worker)
-            began = time.monotonic()
+            started = time.monotonic()
 
-            lags = await lags_until(lambda: time.monotonic() - began > 2.0)
-            assert_heartbeats_went_on(lags, 60)
+            lags = await lags_until(lambda: time.monotonic() - started > 2.0)
+            assert_heartbeats_on_time(lags, 60)
             assert recorder.computed == []
             os.kill(worker.pid, signal.SIGCONT)
             await recorder.until(lambda: recorder.computed)
@@ -109,7 +109,7 @@ def test_heartbeats_continue_while_worker_compiles(
     async def main() -> None:
         async with start_worker() as (worker, _):
             preparing = asyncio.ensure_future(worker.prepare(spec, initialise=True))
-            assert_heartbeats_went_on(await lags_until(preparing.done), 20)
+            assert_heartbeats_on_time(await lags_until(preparing.done), 20)
             assert preparing.result()
         assert kernels_are_kept(tmp_path)
 
@@ -200,6 +200,8 @@ def test_no_worker_outlives_a_killed_daemon(does: str, monkeypatch: pytest.Monke
             daemon.kill()
             poller = select.poll()
             poller.register(worker, select.POLLIN)
-            assert poller.poll(LOST_S * 1000), f"the worker outlived its daemon by {LOST_S} s"
+            assert poller.poll(EXIT_TIMEOUT_S * 1000), (
+                f"the worker outlived its daemon by {EXIT_TIMEOUT_S} s"
+            )
         finally:
             os.close(worker)

@@ -79,9 +79,9 @@ def test_garbage_decodes_or_raises_malformed_message_error(garbage: bytes) -> No
 
 @given(text=st.text(st.characters(), max_size=50), copies=st.integers(1, 200))
 def test_any_truncated_text_fits_into_failure_report(text: str, copies: int) -> None:
-    clipped = messages.truncate_text(text * copies)
-    assert len(clipped) <= TEXT_CHARS_MAX
-    report = messages.Failed(clipped, clipped)
+    truncated = messages.truncate_text(text * copies)
+    assert len(truncated) <= TEXT_CHARS_MAX
+    report = messages.Failed(truncated, truncated)
     assert messages.decode_report(messages.encode(report)) == report
 
 

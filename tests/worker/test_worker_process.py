@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from .conftest import Recorder, RunLoop, StartWorker
 
 
-ALONE = "GREEDW_TEST_ALONE"
+ISOLATED_VARIABLE = "GREEDW_TEST_ALONE"
 """Environment variable that marks a subprocess that runs a single test."""
 
 
@@ -218,14 +218,14 @@ def test_worker_that_stops_reading_requests_is_killed_and_reported(
 def test_descriptor_exhaustion_raises_worker_error_and_leaks_none(
     start_worker: "StartWorker",
 ) -> None:
-    if ALONE not in os.environ:
+    if ISOLATED_VARIABLE not in os.environ:
         # Use a new process: leftovers of earlier tests could free descriptors at any time.
         name = f"{__file__}::test_descriptor_exhaustion_raises_worker_error_and_leaks_none"
         ours = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
         command = [sys.executable, "-m", "pytest", "-q", "-n", "0", name]
         done = subprocess.run(
             command,
-            env=ours | {ALONE: "1"},
+            env=ours | {ISOLATED_VARIABLE: "1"},
             capture_output=True,
             text=True,
             timeout=120,
@@ -363,10 +363,10 @@ def test_stop_terminates_computing_worker_immediately(
             for _ in range(100):
                 worker.send(share((0, spec.samples)))
             await recorder.until(lambda: recorder.computed)
-            began = time.monotonic()
+            started = time.monotonic()
             await worker.stop()
             # Before SIGKILL would have been sent.
-            assert time.monotonic() - began < 1.0
+            assert time.monotonic() - started < 1.0
         assert len(recorder.computed) < 100
 
     uvloop.run(main())

@@ -49,7 +49,7 @@ LEAVE_S: Final = 60.0
 EVICT_S: Final = 60.0
 """Timeout of an eviction, which needs consensus among the other members."""
 
-ADMITTED_S: Final = 5.0
+ADMISSION_WAIT_S: Final = 5.0
 """Maximum time that a join waits for admission, which is quick unless a job is running."""
 
 _POLL_S: Final = 0.2
@@ -163,9 +163,9 @@ def join(
 def leave(context: typer.Context, *, state_dir: StateDir = None) -> None:
     """Remove this machine from its cluster after the current round."""
     client = connect(context, state_dir, LEAVE_S)
-    before = client.call("status")
+    prior_status = client.call("status")
     client.call("leave")
-    if before["state"] == NodeState.MEMBER and len(before["members"]) == 1:
+    if prior_status["state"] == NodeState.MEMBER and len(prior_status["members"]) == 1:
         print_line("This machine was the last member: the cluster no longer exists.")
     else:
         print_line("This machine left the cluster; the other members continue.")
@@ -214,8 +214,8 @@ def admission_lines(cluster: str, node: NodeStatus) -> tuple[str, str]:
 
 
 def _wait_admitted(client: ControlClient) -> NodeStatus:
-    """Return the node's status once it is a member, or after ``ADMITTED_S``."""
-    deadline_s = time.monotonic() + ADMITTED_S
+    """Return the node's status once it is a member, or after ``ADMISSION_WAIT_S``."""
+    deadline_s = time.monotonic() + ADMISSION_WAIT_S
     with reporting_wait(lambda: "the members must admit this machine"):
         while True:
             node = convert(client.call("status"), NodeStatus)
@@ -283,11 +283,16 @@ def set_program_permission(directory: Path, *, programs: bool, timeout_s: float)
 
 def warn_if_overruled(response: dict[str, Any], programs: bool | None) -> None:
     """Warn if a setting overrides the permission that the owner just gave."""
-    found = response.get("programs")
-    if programs is None or found is None or (found == ProgramPolicy.MEMBERS) == programs:
+    effective_policy = response.get("programs")
+    if (
+        programs is None
+        or effective_policy is None
+        or (effective_policy == ProgramPolicy.MEMBERS) == programs
+    ):
         return
     print_stderr(
-        f"warning: the setting programs = {found!r} takes precedence; greedw config show --origin "
+        f"warning: the setting programs = {effective_policy!r} takes precedence; greedw config "
+        "show --origin "
         "shows where it is set"
     )
 

@@ -92,10 +92,10 @@ def upgrade(
     """
     directory = chosen_state_dir(context, state_dir)
     client = WaitingClient(directory, TRIALS_S)
-    before = client.call("status")
-    if "build" not in before:
+    prior_status = client.call("status")
+    if "build" not in prior_status:
         raise DaemonError(
-            f"the local daemon runs greedw {before['version']}, which does not support a "
+            f"the local daemon runs greedw {prior_status['version']}, which does not support a "
             "coordinated restart",
             hint=(
                 "restart greedwd on one machine at a time: each waits for the rest, and the job "
@@ -120,16 +120,16 @@ def upgrade(
         print_stderr(f"All machines restart after entry {response.after:,} ...")
     started_s = time.monotonic()
     ready = {m.node for m in response.machines if m.readiness is Readiness.READY}
-    node = _wait_for_rejoin(directory, int(before["incarnation"]), ready)
-    took_s = time.monotonic() - started_s
+    node = _wait_for_rejoin(directory, int(prior_status["incarnation"]), ready)
+    elapsed_s = time.monotonic() - started_s
     if as_json:
-        print_json(_as_json(response, took_s))
+        print_json(_as_json(response, elapsed_s))
         return
     job = newest_job(node)
     job_suffix = "" if job is None or job.state != "running" else f"; {job.id} continues"
     print_line(
         f"greedw {response.target} runs on {formatting.plural(len(node.members), 'machine')} after "
-        f"{took_s:.1f} s{job_suffix}."
+        f"{elapsed_s:.1f} s{job_suffix}."
     )
 
 
@@ -169,8 +169,8 @@ def _state_of(machine: MemberBuild) -> str:
     return f"{text}: {_READINESS_LABELS[machine.readiness]}"
 
 
-def _as_json(response: _UpgradeResponse, took_s: float | None) -> dict[str, Any]:
-    return {"schema": SCHEMA, **msgspec.to_builtins(response), "seconds": took_s}
+def _as_json(response: _UpgradeResponse, elapsed_s: float | None) -> dict[str, Any]:
+    return {"schema": SCHEMA, **msgspec.to_builtins(response), "seconds": elapsed_s}
 
 
 def _wait_for_rejoin(

@@ -55,12 +55,12 @@ def bugreport(
     Invitations, keys and other secrets are redacted; machine names and addresses are not. Without a
     running daemon, the archive contains less.
     """
-    chosen = chosen_state_dir(context, state_dir)
+    directory = chosen_state_dir(context, state_dir)
     stamp = time.strftime("%Y%m%d-%H%M%S")
     path = output or Path(f"greedw-bugreport-{stamp}.zip")
     with _create(path) as file, zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive:
         print_stderr("Collecting diagnostics from this machine and its daemon ...")
-        parts = collect(chosen)
+        parts = collect(directory)
         for name, text in parts.items():
             # A log may contain a path that is not valid UTF-8.
             archive.writestr(name, text.encode(errors="backslashreplace"))
@@ -146,18 +146,18 @@ class Redactor:
 
         Unreadable files are skipped: this process cannot have obtained their secrets either.
         """
-        found: set[str] = set()
+        secrets: set[str] = set()
         for name in (CLUSTER, INVITES):
             try:
-                found |= set(_FIELD.findall((state_dir / name).read_text(encoding="utf-8")))
+                secrets |= set(_FIELD.findall((state_dir / name).read_text(encoding="utf-8")))
             except OSError:
                 continue
         with contextlib.suppress(OSError):
-            found |= set((state_dir / SECRET_FILE).read_text(encoding="ascii").split())
+            secrets |= set((state_dir / SECRET_FILE).read_text(encoding="ascii").split())
         for name in (NODE_KEY, AUTHORITY_KEY):
             with contextlib.suppress(OSError):
-                found |= set((state_dir / name).read_text(encoding="ascii").splitlines()[1:-1])
-        return cls(frozenset(found))
+                secrets |= set((state_dir / name).read_text(encoding="ascii").splitlines()[1:-1])
+        return cls(frozenset(secrets))
 
     def __call__(self, text: str) -> str:
         """Return the text with all secrets replaced."""

@@ -36,9 +36,9 @@ def doctor(
     Each check prints ok, warn or fail, with a suggested fix. Peers are asked to connect back. Also
     works without a running daemon. The exit code is 7 if any check fails.
     """
-    chosen = chosen_state_dir(context, state_dir)
+    directory = chosen_state_dir(context, state_dir)
     findings: list[Finding] = []
-    for finding in run_checks(chosen) if peer is None else peer_findings(chosen, peer):
+    for finding in run_checks(directory) if peer is None else peer_findings(directory, peer):
         findings.append(finding)
         if not as_json:
             for line in lines_of(finding):

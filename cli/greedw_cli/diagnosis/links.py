@@ -144,7 +144,9 @@ def port_finding(
         detail = f" from {formatting.listing(refused)}" if refused else f": {LOOPBACK_ONLY}"
         return fail("port", f"{address} is not reachable{detail}", LISTEN_HINT)
     if refused or not has_open_member:
-        return _closed_finding(address, port, refused, reached, has_open_member=has_open_member)
+        return _closed_port_finding(
+            address, port, refused, reached, has_open_member=has_open_member
+        )
     if reached:
         return ok("port", f"{address} is reachable from {formatting.listing(reached)}")
     if is_loopback(host):
@@ -153,25 +155,28 @@ def port_finding(
     return warn("port", f"no peer is available to test {address}", advice)
 
 
-def _closed_finding(
+def _closed_port_finding(
     address: str, port: int, refused: list[str], reached: list[str], *, has_open_member: bool
 ) -> Finding:
     """Return the finding for a port that peers cannot connect to, with its effect and fix."""
-    to_open = (
+    open_port_advice = (
         f"open TCP port {port} here (ufw allow {port}/tcp) and forward it to this machine in the "
         "router; or advertise another address: greedwd --advertise"
     )
     if not has_open_member:
         text = "no member accepts incoming connections, so members cannot connect to each other"
-        return fail("port", text, f"on at least one machine, {to_open}")
+        return fail("port", text, f"on at least one machine, {open_port_advice}")
     text = f"{address} is not reachable from {formatting.listing(refused)}"
     if reached:
-        advice = f"this machine connects to them instead. To accept their connections, {to_open}"
+        advice = (
+            "this machine connects to them instead. To accept their connections, "
+            f"{open_port_advice}"
+        )
         return warn("port", text, advice)
     text = f"outbound only: {text}"
     advice = (
         "It participates normally, and reaches other outbound-only members through machines that "
-        f"accept connections. To accept connections, {to_open}"
+        f"accept connections. To accept connections, {open_port_advice}"
     )
     return Finding(Verdict.OK, "port", text, advice)
 
@@ -201,8 +206,10 @@ def link_findings(
     """
     if not links:
         return
-    gone = unreachable or {}
-    silent = [link.name for link in links if link.answer.refusal is None and link.name not in gone]
+    outages = unreachable or {}
+    silent = [
+        link.name for link in links if link.answer.refusal is None and link.name not in outages
+    ]
     answered = [link for link in links if link.answer.refusal is not None]
     size = formatting.size(len(PADDING))
     if silent:
@@ -214,13 +221,17 @@ def link_findings(
             "(ip link set dev NAME mtu 1280)",
         )
     elif answered:
-        peers = formatting.listing([link.name for link in answered]) if gone else "every peer"
+        peers = formatting.listing([link.name for link in answered]) if outages else "every peer"
         yield ok("packets", f"a message of {size} reaches {peers} and returns")
     yield clock_finding(links)
     for link in links:
         if link.answer.refusal is None:
-            since = gone.get(link.name, "")
-            detail = f"unreachable{since}" if link.name in gone else "connected, but not responding"
+            outage_text = outages.get(link.name, "")
+            detail = (
+                f"unreachable{outage_text}"
+                if link.name in outages
+                else "connected, but not responding"
+            )
             yield warn(f"to {link.name}", detail, "on that machine: greedw doctor")
             continue
         rtt = "RTT unknown" if link.rtt_ms is None else f"{formatting.millis(link.rtt_ms)} RTT"
@@ -233,26 +244,28 @@ def link_findings(
 
 def clock_finding(links: Sequence[PeerLink]) -> Finding:
     """Compare this machine's clock with those of its peers."""
-    ahead = {link.name: link.answer.ahead_ms for link in links if link.answer.ahead_ms is not None}
-    wrong = [
+    offsets_ms = {
+        link.name: link.answer.ahead_ms for link in links if link.answer.ahead_ms is not None
+    }
+    offset_texts = [
         f"{name} is {formatting.age(abs(ms))} {'ahead' if ms > 0 else 'behind'}"
-        for name, ms in ahead.items()
+        for name, ms in offsets_ms.items()
         if abs(ms) > CLOCK_OFFSET_MS_MAX
     ]
-    if wrong:
+    if offset_texts:
         advice = "synchronize the clocks (timedatectl set-ntp true): tokens and logs depend on them"
-        return warn("clock", formatting.listing(wrong), advice)
-    if not ahead:
+        return warn("clock", formatting.listing(offset_texts), advice)
+    if not offsets_ms:
         return warn(
             "clock",
             "no peer has reported its clock",
             "greedw status shows which members are reachable",
         )
-    offset_ms = max(abs(ms) for ms in ahead.values())
+    offset_ms = max(abs(ms) for ms in offsets_ms.values())
     reference = (
         "every peer's clock"
-        if len(ahead) == len(links)
-        else f"the clocks of {formatting.listing([*ahead])}"
+        if len(offsets_ms) == len(links)
+        else f"the clocks of {formatting.listing([*offsets_ms])}"
     )
     return ok("clock", f"within {formatting.millis(offset_ms)} of {reference}")
 
@@ -268,15 +281,15 @@ def peer_findings(state_dir: Path, peer: str) -> Iterator[Finding]:
         return
     client = WaitingClient(state_dir, CALL_TIMEOUT_S)
     node = member_status(client)
-    found = [member for member in node.members if member.name == peer and not member.is_self]
-    if not found:
+    matches = [member for member in node.members if member.name == peer and not member.is_self]
+    if not matches:
         others = [member.name for member in node.members if not member.is_self]
         raise DaemonError(
             f"no other member is named {peer!r}",
             hint=f"specify one of {', '.join(others) or '(none)'}, or an address HOST:PORT",
             exit_code=Exit.WRONG_USAGE,
         )
-    yield dial_finding(Address(*parse_listen(found[0].address, "the address")))
+    yield dial_finding(Address(*parse_listen(matches[0].address, "the address")))
     links = convert(client.call("examine", node=peer), _ExamineResponse).peers
     if links:
         yield port_finding(node.address, links)
@@ -307,17 +320,17 @@ def dial_finding(address: Address) -> Finding:
 def service_finding(address: Address, latency_text: str) -> Finding:
     """Check that the service at an address is a greedw daemon."""
     try:
-        speaker = asyncio.run(detect_service(address))
+        service_kind = asyncio.run(detect_service(address))
     except PeerError as error:
         return fail("dial", f"{address} {latency_text}, then fails: {error}", "try again")
     owner_hint = (
         f"check on that machine which process owns the port: ss -ltnp 'sport = :{address.port}'"
     )
-    if speaker is ServiceKind.SILENT:
+    if service_kind is ServiceKind.SILENT:
         return fail("dial", f"{address} accepts connections, but sends nothing", owner_hint)
-    if speaker is ServiceKind.STRANGER:
+    if service_kind is ServiceKind.OTHER_PROGRAM:
         return fail("dial", f"{address} {latency_text}, but is not a greedw daemon", owner_hint)
-    if speaker is ServiceKind.HANGS_UP:
+    if service_kind is ServiceKind.HANGS_UP:
         advice = (
             "greedwd does this until it is in a cluster (run greedw join there); otherwise "
             f"{owner_hint}"
@@ -325,8 +338,8 @@ def service_finding(address: Address, latency_text: str) -> Finding:
         return warn(
             "dial", f"{address} accepts connections, but closes them without a response", advice
         )
-    how = "with TLS" if speaker is ServiceKind.SECURED else "without encryption"
-    return ok("dial", f"{address} {latency_text}, {how}")
+    encryption_text = "with TLS" if service_kind is ServiceKind.SECURED else "without encryption"
+    return ok("dial", f"{address} {latency_text}, {encryption_text}")
 
 
 def _bandwidth_text(rate: RateStatus | None) -> str:

@@ -64,7 +64,7 @@ def run_kernel_trial() -> KernelTrialResult:
     from greedw_p2p.kernels.simd import LANES  # noqa: PLC0415
 
     counts = count_kernels()
-    return KernelTrialResult(counts.compiled, counts.loaded, counts.folder, LANES, throughput)
+    return KernelTrialResult(counts.compiled, counts.loaded, counts.cache_dir, LANES, throughput)
 
 
 def kernel_findings(trial: Callable[[], KernelTrialResult] = run_kernel_trial) -> Iterator[Finding]:

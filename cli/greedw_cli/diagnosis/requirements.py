@@ -64,9 +64,9 @@ async def _open_job() -> int:
     try:
         worker = await Worker.start(_TRIAL_JOB, cast("WorkerListener", _NullListener()), memory)
         try:
-            facts = await worker.probe_data(MNIST_2NN, "")
+            data_info = await worker.probe_data(MNIST_2NN, "")
             await worker.prepare(
-                JobRequest(kind=MNIST_2NN).spec(_TRIAL_JOB, facts), initialise=True
+                JobRequest(kind=MNIST_2NN).spec(_TRIAL_JOB, data_info), initialise=True
             )
             return Regions.of(memory.layout).total
         finally:
@@ -88,10 +88,10 @@ def socket_finding(state_dir: Path) -> Finding:
 
 
 async def _serve_once(directory: Path) -> None:
-    async def answer(_name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    async def echo_arguments(_name: str, arguments: dict[str, Any]) -> dict[str, Any]:
         return arguments
 
-    server = ControlServer(directory, answer)
+    server = ControlServer(directory, echo_arguments)
     await server.open()
     try:
         await asyncio.to_thread(

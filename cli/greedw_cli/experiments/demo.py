@@ -178,7 +178,7 @@ def _watch(
     cluster: LocalCluster, job_id: str, speeds: SpeedEmulator, screen: DemoScreen
 ) -> DemoOutcome:
     """Display the job until it ends, then collect every daemon's replica digest."""
-    pace = ThroughputMeter()
+    meter = ThroughputMeter()
     # Kill the second daemon. The first is polled for status, and in a two-node cluster only the
     # first (the oldest member) can continue without the other.
     injector = OutageInjector(next(islice(cluster.daemons.values(), 1, None), None))
@@ -195,14 +195,14 @@ def _watch(
                 raise DaemonError(
                     f"job {job_id} is missing from the status of {cluster.first.name}"
                 )
-            record_progress(pace, job, now_s)
-            screen.show(node, job, pace, now_s)
+            record_progress(meter, job, now_s)
+            screen.show(node, job, meter, now_s)
             if job.state in ENDED and not job.handing_over:
                 break
             running_status = node
             if job.ways is not None:
                 estimates.append(job.ways)
-            remaining_s = pace.seconds_left(job.rounds - job.round)
+            remaining_s = meter.seconds_left(job.rounds - job.round)
             if message := injector.advance(node, job, remaining_s):
                 screen.print_line(message)
             if job.round > last_round:
@@ -219,10 +219,10 @@ def _watch(
         else None,
         outage=injector.outage,
         speeds=speeds_of(list(cluster.daemons)),
-        round_ms_median=pace.round_ms_median(),
+        round_ms_median=meter.round_ms_median(),
         running=running_status if running_status is not None else node,
         final=node,
-        digests=_replica_digests(cluster, job_id, injector.absent),
+        digests=_replica_digests(cluster, job_id, injector.offline_machine),
         audit=_audit(cluster, job_id),
     )
 

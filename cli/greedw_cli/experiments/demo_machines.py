@@ -91,7 +91,7 @@ class OutageInjector:
         self.outage: Outage | None = None
 
     @property
-    def absent(self) -> str | None:
+    def offline_machine(self) -> str | None:
         """The machine's name from the kill until it has rejoined, otherwise None."""
         outage = self.outage
         return None if outage is None or outage.back_s is not None else outage.name
@@ -128,7 +128,7 @@ class OutageInjector:
                 # tag.
                 daemon.start()
                 return f"Restarted {daemon.name}."
-        elif self.absent and any(
+        elif self.offline_machine and any(
             m.incarnation != self._killed_incarnation and m.can_compute for m in matches
         ):
             self.outage = replace(self.outage, back_s=now_s, back_round=job.round)

@@ -141,12 +141,14 @@ def change(
     if name not in lab.spec.names:
         raise typer.BadParameter(f"{node!r} is not one of {', '.join(lab.spec.names)}")
     before = lab.node(name)
-    both_up, both_down = (before.up_mbit, before.down_mbit) if rate is None else (rate, rate)
+    default_up_mbit, default_down_mbit = (
+        (before.up_mbit, before.down_mbit) if rate is None else (rate, rate)
+    )
     try:
         after = validate_conditions(
             NodeConditions(
-                up_mbit=both_up if up_rate is None else up_rate,
-                down_mbit=both_down if down_rate is None else down_rate,
+                up_mbit=default_up_mbit if up_rate is None else up_rate,
+                down_mbit=default_down_mbit if down_rate is None else down_rate,
                 slowdown=before.slowdown if slow is None else slow,
             )
         )

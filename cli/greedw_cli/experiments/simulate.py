@@ -155,12 +155,14 @@ class _Campaign:
         self._start_s = time.monotonic()
         self._totals = CampaignTotals()
         self._failures: list[Failure] = []
-        self._kills: dict[str, MutantResult] | None = None
+        self._mutant_results: dict[str, MutantResult] | None = None
 
     @property
     def has_failed(self) -> bool:
         """Whether a run failed or a mutant survived."""
-        survived = any(kill.seeds is None for kill in (self._kills or {}).values())
+        survived = any(
+            mutant_result.seeds is None for mutant_result in (self._mutant_results or {}).values()
+        )
         return survived or self._totals.violations + self._totals.stalls > 0
 
     def run(self, spec: CampaignSpec) -> None:
@@ -197,24 +199,26 @@ class _Campaign:
 
     def run_mutants(self, names: tuple[str, ...]) -> None:
         """Check whether the simulator detects each of the named mutants."""
-        self._kills = {}
+        self._mutant_results = {}
         with SimulationPool(self._jobs) as pool:
-            for kill in pool.map(_run_mutant, None, names):
-                self._kills[kill.mutant] = kill
-                for outcome in kill.runs:
+            for mutant_result in pool.map(_run_mutant, None, names):
+                self._mutant_results[mutant_result.mutant] = mutant_result
+                for outcome in mutant_result.runs:
                     self._totals.count(outcome)
                 if not self._as_json:
-                    print_line(_kill_line(kill))
+                    print_line(_mutant_line(mutant_result))
 
     def report(self) -> None:
         """Print the final report."""
         seconds = time.monotonic() - self._start_s
         if self._as_json:
             print_json(self._as_json_object(seconds))
-        elif self._kills is not None:
-            found = sum(kill.seeds is not None for kill in self._kills.values())
-            total = formatting.plural(len(self._kills), "mutant")
-            print_line(f"{found:,} of {total} detected in {formatting.duration(seconds)}")
+        elif self._mutant_results is not None:
+            detected = sum(
+                mutant_result.seeds is not None for mutant_result in self._mutant_results.values()
+            )
+            total = formatting.plural(len(self._mutant_results), "mutant")
+            print_line(f"{detected:,} of {total} detected in {formatting.duration(seconds)}")
         else:
             for line in summary_lines(self._totals, seconds):
                 print_line(line)
@@ -245,9 +249,11 @@ class _Campaign:
                 for failure in self._failures
             ],
         }
-        if self._kills is not None:
-            kills = sorted(self._kills.items())
-            result["mutants"] = {name: kill.seeds for name, kill in kills}
+        if self._mutant_results is not None:
+            mutant_results = sorted(self._mutant_results.items())
+            result["mutants"] = {
+                name: mutant_result.seeds for name, mutant_result in mutant_results
+            }
         return result
 
 
@@ -274,10 +280,13 @@ def _run_mutant(_campaign_spec: None, name: str) -> MutantResult:
     return find_named_mutant(name)
 
 
-def _kill_line(kill: MutantResult) -> str:
-    if kill.seeds is None:
-        return f"{kill.mutant}: SURVIVED"
-    return f"{kill.mutant}: detected after {formatting.plural(kill.seeds, 'seed')} ({kill.fault})"
+def _mutant_line(mutant_result: MutantResult) -> str:
+    if mutant_result.seeds is None:
+        return f"{mutant_result.mutant}: SURVIVED"
+    return (
+        f"{mutant_result.mutant}: detected after {formatting.plural(mutant_result.seeds, 'seed')} "
+        f"({mutant_result.fault})"
+    )
 
 
 def _failure_lines(failure: Failure) -> list[str]:

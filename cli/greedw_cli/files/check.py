@@ -110,23 +110,23 @@ def check(
         detected = kind or (kind_of(file) if texts is None else FileKind.VECTORS)
         if detected is FileKind.PROGRAM:
             program = PackedProgram.of(file, extra or (), arguments or (), variables or ())
-            use = ProgramOptions(seed, batch, micro_batch, precision)
+            options = ProgramOptions(seed, batch, micro_batch, precision)
             directory = chosen_state_dir(context, state_dir)
-            check_program(program, use, optimizer, directory, as_json=as_json)
+            check_program(program, options, optimizer, directory, as_json=as_json)
             return
         reject_program_options(path_text(file), with_=extra, arguments=arguments, env=variables)
         # Imported lazily: it loads numpy, which a program check needs only in its subprocess.
         from greedw_cli.files.file_summary import summarize_file  # noqa: PLC0415
 
-        facts = summarize_file(file, detected, texts)
+        summary = summarize_file(file, detected, texts)
     except (ConfigError, typer.BadParameter) as error:
         _report_invalid(error, as_json=as_json)
     if as_json:
-        about = {"schema": SCHEMA, "kind": detected.value, "digest": facts.digest}
-        print_json({**about, **facts.fields, "notes": list(facts.notes)})
+        header = {"schema": SCHEMA, "kind": detected.value, "digest": summary.digest}
+        print_json({**header, **summary.fields, "notes": list(summary.notes)})
         return
-    print_line(facts.line)
-    for note in facts.notes:
+    print_line(summary.line)
+    for note in summary.notes:
         print_line(f"note: {note}")
 
 

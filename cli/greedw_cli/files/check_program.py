@@ -47,12 +47,14 @@ class TrialResult(msgspec.Struct, frozen=True):
 
 
 def _run_trial(
-    program: PackedProgram, use: ProgramOptions, optimizer: OptimizerKind, state_dir: Path
+    program: PackedProgram, options: ProgramOptions, optimizer: OptimizerKind, state_dir: Path
 ) -> TrialResult:
     """Run a copy of the program in the daemon's environment, as a worker does."""
-    daemon = environment = daemon_environment(state_dir)
+    daemon_variables = environment = daemon_environment(state_dir)
     if environment is None:  # a daemon started later may lack this shell's variables
-        environment = {n: v for n, v in os.environ.items() if n not in program.launch.mentioned}
+        environment = {
+            n: v for n, v in os.environ.items() if n not in program.launch.referenced_variables
+        }
     with tempfile.TemporaryDirectory(
         prefix="greedw-check-", ignore_cleanup_errors=True
     ) as directory:
@@ -60,10 +62,13 @@ def _run_trial(
             path = write(unpack(program.packed), Path(directory, "program", "files").resolve())
         except OSError as error:
             raise DataSetError(f"the program cannot be copied to {directory}: {error}") from error
-        trial = RoundTrial(str(path), use, optimizer)
+        trial = RoundTrial(str(path), options, optimizer)
         module = "greedw_cli.files.check_round"
         response = run_isolated(module, trial, state_dir=state_dir, environment=environment)
-    result, note = msgspec.json.decode(response, type=TrialResult), program.shell_note(daemon)
+    result, note = (
+        msgspec.json.decode(response, type=TrialResult),
+        program.shell_note(daemon_variables),
+    )
     if result.error:
         raise DataSetError(result.error, hint="\n".join(filter(None, (result.hint, note))))
     return msgspec.structs.replace(result, notes=(*result.notes, note)) if note else result
@@ -71,7 +76,7 @@ def _run_trial(
 
 def check_program(
     program: PackedProgram,
-    use: ProgramOptions,
+    options: ProgramOptions,
     optimizer: OptimizerKind,
     state_dir: Path,
     *,
@@ -82,12 +87,15 @@ def check_program(
     Raises:
         DataSetError: the program cannot be trained.
     """
-    result, packages = _run_trial(program, use, optimizer, state_dir), packages_of(program.bundle)
+    result, packages = (
+        _run_trial(program, options, optimizer, state_dir),
+        packages_of(program.bundle),
+    )
     notes, files = list(result.notes), program.files
     if packages:
         notes.append(f"every member needs {formatting.listing([str(one) for one in packages])}")
     if as_json:
-        answer = {
+        fields = {
             name: getattr(result, name)
             for name in (
                 "digest",
@@ -98,8 +106,8 @@ def check_program(
                 "memory_bytes",
             )
         }
-        about: dict[str, Any] = {"schema": SCHEMA, "kind": "program"}
-        print_json(about | answer | {"batch_ms": result.batch_ms, "files": files, "notes": notes})
+        header: dict[str, Any] = {"schema": SCHEMA, "kind": "program"}
+        print_json(header | fields | {"batch_ms": result.batch_ms, "files": files, "notes": notes})
         return
     print_line(
         f"{formatting.plural(result.parameters, 'parameter')}, "
@@ -108,7 +116,7 @@ def check_program(
         "held out"
     )
     print_line(
-        f"{formatting.plural(min(use.batch, result.samples), 'sample')} take "
+        f"{formatting.plural(min(options.batch, result.samples), 'sample')} take "
         f"{formatting.millis(result.batch_ms)} here; the job needs "
         f"{formatting.size(result.memory_bytes)} "
         "of memory on each machine"

@@ -37,18 +37,18 @@ def main(request: bytes) -> TrialResult:
 
 
 def _run_trial(trial: RoundTrial) -> TrialResult:
-    PROGRAM_HOST.measure_headroom, use = memory_headroom, trial.use
-    facts = open_data(PROGRAM, trial.path, use)
+    PROGRAM_HOST.measure_headroom, options = memory_headroom, trial.use
+    facts = open_data(PROGRAM, trial.path, options)
     request = JobRequest(
         PROGRAM,
         data_dir=trial.path,
-        batch=min(use.batch, facts.samples),
-        seed=use.seed,
+        batch=min(options.batch, facts.samples),
+        seed=options.seed,
         optimizer=trial.optimizer,
         program="0" * 32,
         program_name=Path(trial.path).name,
-        micro_batch=use.micro_batch,
-        precision=use.precision,
+        micro_batch=options.micro_batch,
+        precision=options.precision,
     )
     spec = request.spec(JobId("check-1"), facts)
     # Imported lazily: they load numba, which would delay reporting a program's import error.
@@ -63,18 +63,18 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
     job.initial_state(state)
     start, stop = spec.batch_range(0)
 
-    def compute(positions: range, into: int) -> float:
+    def compute(positions: range, buffer_index: int) -> float:
         start_s = time.perf_counter()
-        tally = job.compute(
+        result = job.compute(
             state,
             0,
             positions.start,
             len(positions),
-            gradient=memory.sums[into],
+            gradient=memory.sums[buffer_index],
             ready=lambda _: None,
         )
-        if tally.fault:
-            raise GreedwError(tally.fault)
+        if result.fault:
+            raise GreedwError(result.fault)
         return time.perf_counter() - start_s
 
     first = range(start, min(start + spec.micro_batch_size, stop))

@@ -113,7 +113,7 @@ def _kind_of_lines(text: str) -> FileKind:
     """Distinguish edge lists, word vectors, node names and texts."""
     lines = [line for line in text.split("\n") if line.strip() and not _COMMENT.match(line)]
     is_graph = _GRAPH_HEAD.search(text) or is_unsupported_graph("\n".join(lines))
-    if is_graph or _most([bool(_ATTRIBUTES.search(line)) for line in lines]):
+    if is_graph or _are_mostly_true([bool(_ATTRIBUTES.search(line)) for line in lines]):
         return FileKind.GRAPH
     if (
         not lines
@@ -126,10 +126,10 @@ def _kind_of_lines(text: str) -> FileKind:
     body = rows[1:] or rows
     if len(first & _EDGE_COLUMNS) > 1 or 2 * sum(map(_is_edge, body)) > len(body):
         return FileKind.GRAPH
-    if all(map(_ARROW.search, lines)) and _most([len(row) == 2 for row in body]):
+    if all(map(_ARROW.search, lines)) and _are_mostly_true([len(row) == 2 for row in body]):
         return FileKind.GRAPH
     is_header = len(rows[0]) == 2 and all(map(_is_number, rows[0]))
-    if is_header or _most(list(map(_is_vector, body))):
+    if is_header or _are_mostly_true(list(map(_is_vector, body))):
         return FileKind.VECTORS
     return _kind_of_words(lines)
 
@@ -173,5 +173,5 @@ def _is_number(field: str) -> bool:
     return _NUMBER.fullmatch(field) is not None
 
 
-def _most(found: Sequence[bool]) -> bool:
-    return sum(found) > _MAJORITY_FRACTION * len(found)
+def _are_mostly_true(flags: Sequence[bool]) -> bool:
+    return sum(flags) > _MAJORITY_FRACTION * len(flags)

@@ -60,10 +60,10 @@ def _texts(file: Path) -> FileSummary:
     try:
         texts = load_texts(path_text(file.absolute()))
     except DataSetError:
-        new = None if file.is_dir() else _unlabeled_texts(file)
-        if new is None:
+        unlabeled = None if file.is_dir() else _unlabeled_texts(file)
+        if unlabeled is None:
             raise
-        return new
+        return unlabeled
     fields = {
         "classes": texts.texts_by_class(),
         "samples": len(texts.train),
@@ -118,7 +118,7 @@ def _vectors(file: Path, texts: Path | None) -> FileSummary:
     fields = {"words": vectors.words, "dimension": vectors.dimension}
     if texts is not None:
         line = f"{vectors.coverage_summary(vocabulary)}; the file has {line}"
-        fields |= {"found": vectors.found, "wanted": len(vocabulary)}
+        fields |= {"found": vectors.matched_words, "wanted": len(vocabulary)}
     return FileSummary(line, vectors.digest.hex(), fields, vectors.notes)
 
 

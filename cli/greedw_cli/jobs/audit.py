@@ -44,10 +44,10 @@ def audit(
     jobs = known_jobs(client)
     selected = _select_job(jobs, job)
     job_id = selected.id
-    answer = client.call("audit", job=job_id)
-    report = convert(answer, AuditResponse).audit
+    response = client.call("audit", job=job_id)
+    report = convert(response, AuditResponse).audit
     if as_json:
-        print_json({"schema": answer["schema"]} | answer["audit"])
+        print_json({"schema": response["schema"]} | response["audit"])
     else:
         for line in audit_lines(report, terms_of(selected.kind)):
             print_line(line)
@@ -77,20 +77,23 @@ def _other_member_hint(job: str) -> str:
     return f"run greedw jobs audit {job} on another member"
 
 
-def audit_lines(report: AuditReport, words: JobTerms = TRAINING) -> Iterator[str]:
-    """Yield the verdict, then the details. ``words`` holds the terms for the job's kind."""
-    yield f"audit       {_verdict(report, words.unit)}"
+def audit_lines(report: AuditReport, terms: JobTerms = TRAINING) -> Iterator[str]:
+    """Yield the verdict, then the details. ``terms`` holds the terms for the job's kind."""
+    yield f"audit       {_verdict(report, terms.unit)}"
     yield f"job         {report.job}, {report.state}, round {report.round:,} of {report.rounds:,}"
     if report.resumed_from is not None:
-        before = formatting.plural(report.first_round - 1, "round")
-        yield f"{_INDENT}resumed after {before} of {report.resumed_from}, which has its own audit"
+        earlier_rounds = formatting.plural(report.first_round - 1, "round")
+        yield (
+            f"{_INDENT}resumed after {earlier_rounds} of {report.resumed_from}, which has its own "
+            "audit"
+        )
     if not report.known:
         yield f"{_INDENT}{_other_member_hint(report.job)}"
         return
-    counted = f"{report.samples:,} of {formatting.plural(report.expected, words.unit)}"
-    yield f"{f'{words.unit}s':<11} {counted} counted"
+    counted = f"{report.samples:,} of {formatting.plural(report.expected, terms.unit)}"
+    yield f"{f'{terms.unit}s':<11} {counted} counted"
     if report.skipped:
-        skipped = formatting.plural(report.skipped, words.unit)
+        skipped = formatting.plural(report.skipped, terms.unit)
         yield f"missing     {skipped} in skipped local steps"
     if report.missing:
         yield f"missing     {_rounds(report.missing)}"
@@ -102,14 +105,14 @@ def audit_lines(report: AuditReport, words: JobTerms = TRAINING) -> Iterator[str
     if report.more_faults:
         yield f"{_INDENT}and {report.more_faults:,} more"
     for number, epochs in enumerate(report.epochs):
-        head = f"{f'{words.pass_name}s':<12}" if number == 0 else _INDENT
-        yield f"{head}{_epochs(epochs, words.unit)}"
+        head = f"{f'{terms.pass_name}s':<12}" if number == 0 else _INDENT
+        yield f"{head}{_epochs(epochs, terms.unit)}"
     computed = report.samples + report.skipped
     for number, node in enumerate(report.nodes):
         head = "nodes       " if number == 0 else _INDENT
         share = formatting.percent(node.samples / computed if computed else None)
-        yield f"{head}{node.name}: {formatting.plural(node.samples, words.unit)} ({share})"
-    yield f"witness     {_witness(report)}"
+        yield f"{head}{node.name}: {formatting.plural(node.samples, terms.unit)} ({share})"
+    yield f"witness     {_witness_text(report)}"
 
 
 def _verdict(report: AuditReport, unit: str) -> str:
@@ -128,14 +131,14 @@ def _rounds(spans: Sequence[RoundSpan]) -> str:
 
 
 def _epochs(epochs: EpochSamples, unit: str) -> str:
-    which, each = f"{epochs.first:,}", ""
+    epoch_range, each = f"{epochs.first:,}", ""
     if epochs.last > epochs.first:
-        which, each = f"{which} to {epochs.last:,}", " each"
+        epoch_range, each = f"{epoch_range} to {epochs.last:,}", " each"
     wrong = "" if epochs.samples == epochs.expected else "   <- differs"
-    return f"{which}: {epochs.samples:,} of {epochs.expected:,} {unit}s{each}{wrong}"
+    return f"{epoch_range}: {epochs.samples:,} of {epochs.expected:,} {unit}s{each}{wrong}"
 
 
-def _witness(report: AuditReport) -> str:
+def _witness_text(report: AuditReport) -> str:
     if not report.not_witnessed:
         return "this node saw every round committed"
     rounds = _rounds(report.not_witnessed)

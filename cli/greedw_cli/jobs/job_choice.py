@@ -35,16 +35,16 @@ def choose_job(jobs: Sequence[JobDetails], given: str | None) -> JobDetails:
         active = [job for job in jobs if job.state not in ENDED]
         if not active:
             raise DaemonError("no job is running", hint=_LIST_HINT)
-        return _only(active, "more than one job is running")
+        return _single_match(active, "more than one job is running")
     exact = [job for job in jobs if job.id == given]
-    found = exact or [job for job in jobs if given and job.id.startswith(given)]
-    if not found:
+    matches = exact or [job for job in jobs if given and job.id.startswith(given)]
+    if not matches:
         raise DaemonError(f"there is no job {given!r} here", hint=_LIST_HINT)
-    return _only(found, f"{given!r} matches more than one job id")
+    return _single_match(matches, f"{given!r} matches more than one job id")
 
 
-def _only(found: Sequence[JobDetails], ambiguity: str) -> JobDetails:
-    if len(found) > 1:
-        ids = ", ".join(job.id for job in found)
+def _single_match(matches: Sequence[JobDetails], ambiguity: str) -> JobDetails:
+    if len(matches) > 1:
+        ids = ", ".join(job.id for job in matches)
         raise DaemonError(ambiguity, hint=f"specify one of: {ids}", exit_code=Exit.WRONG_USAGE)
-    return found[0]
+    return matches[0]

@@ -56,7 +56,7 @@ class CurveReader:
             # Open the newest log first: if it is rotated between the two opens, both refer to the
             # same file.
             newest, old = (
-                _opened(stack, self._directory / f"{self.job}{suffix}")
+                _try_open(stack, self._directory / f"{self.job}{suffix}")
                 for suffix in (SUFFIX, OLD_SUFFIX)
             )
             heads = _head(newest), _head(old)
@@ -88,7 +88,7 @@ class CurveHistory:
         """Create the reader without reading any file."""
         self._state_dir = state_dir
         self._current = CurveReader(state_dir, job)
-        self._before: list[JobCurves] | None = None
+        self._earlier_curves: list[JobCurves] | None = None
 
     @property
     def job(self) -> str:
@@ -97,12 +97,16 @@ class CurveHistory:
 
     def update(self, jobs: Sequence[JobStatus]) -> list[JobCurves]:
         """Update and return the non-empty curves, oldest first; ``jobs`` is from the status."""
-        if self._before is None:
-            self._before = list(self._earlier(jobs))[::-1]
+        if self._earlier_curves is None:
+            self._earlier_curves = list(self._read_earlier_curves(jobs))[::-1]
         self._current.update()
-        return [curves for curves in (*self._before, self._current.curves) if curves.rounds.points]
+        return [
+            curves
+            for curves in (*self._earlier_curves, self._current.curves)
+            if curves.rounds.points
+        ]
 
-    def _earlier(self, jobs: Sequence[JobStatus]) -> Iterator[JobCurves]:
+    def _read_earlier_curves(self, jobs: Sequence[JobStatus]) -> Iterator[JobCurves]:
         known = {str(job.id): job for job in jobs}
         job = known.get(self.job)
         for _ in range(RESUMED_MAX):
@@ -128,51 +132,59 @@ def seconds_left(
     now_s = time.time() if now_s is None else now_s
     log = state_dir / DIRECTORY / f"{job.id}{SUFFIX}"
     with contextlib.ExitStack() as stack:
-        mapped = (_mapped(stack, path) for path in (log, log.with_name(f"{job.id}{OLD_SUFFIX}")))
+        mapped = (_try_map(stack, path) for path in (log, log.with_name(f"{job.id}{OLD_SUFFIX}")))
         logs = [data for data in mapped if data is not None]
         if not logs or (newest := _line_before(logs[0], len(logs[0]))) is None:
             return None
         first = _line_before(logs[-1], logs[-1].find(b"\n") + 1) or newest
         elapsed_s = newest.time - first.time
-        long, short = (
-            _throughput(logs, newest, newest.time - max(WINDOW_S_MIN, part * elapsed_s), first.time)
-            for part in (WINDOW_FRACTION, RECENT_FRACTION)
+        average_throughput, recent_throughput = (
+            _throughput(
+                logs, newest, newest.time - max(WINDOW_S_MIN, fraction * elapsed_s), first.time
+            )
+            for fraction in (WINDOW_FRACTION, RECENT_FRACTION)
         )
-    if long is None or short is None:
+    if average_throughput is None or recent_throughput is None:
         return None
-    throughput = long if 1 / CHANGE_FACTOR < short / long < CHANGE_FACTOR else short
+    throughput = (
+        average_throughput
+        if 1 / CHANGE_FACTOR < recent_throughput / average_throughput < CHANGE_FACTOR
+        else recent_throughput
+    )
     return max(0.0, (job.rounds - newest.round) / throughput - max(0.0, now_s - newest.time))
 
 
-class _Line(msgspec.Struct):
+class _LogLine(msgspec.Struct):
     """The fields of a log line that determine throughput."""
 
     time: float
     round: int
 
 
-_LINE: Final = msgspec.json.Decoder(_Line)
+_LINE_DECODER: Final = msgspec.json.Decoder(_LogLine)
 
 
 def _throughput(
-    logs: Sequence[mmap.mmap], newest: _Line, since_s: float, first_s: float
+    logs: Sequence[mmap.mmap], newest: _LogLine, since_s: float, first_s: float
 ) -> float | None:
     """Return rounds per second since ``since_s``, or since the first line if later.
 
     If ``since_s`` falls in a stall that lasted longer than the job has run after the stall, the
     stall is excluded.
     """
-    found = [_lines_around(data, max(since_s, first_s)) for data in logs]
-    since = next((before for before, _ in found if before), None)
-    after = next((after for _, after in reversed(found) if after), None)
-    if since and after and after.round < newest.round:
-        since = after if after.time - since.time > newest.time - after.time else since
-    if since is None or newest.time <= since.time or newest.round <= since.round:
+    neighbors = [_lines_around(data, max(since_s, first_s)) for data in logs]
+    start_line = next((before for before, _ in neighbors if before), None)
+    after = next((after for _, after in reversed(neighbors) if after), None)
+    if start_line and after and after.round < newest.round:
+        start_line = (
+            after if after.time - start_line.time > newest.time - after.time else start_line
+        )
+    if start_line is None or newest.time <= start_line.time or newest.round <= start_line.round:
         return None
-    return (newest.round - since.round) / (newest.time - since.time)
+    return (newest.round - start_line.round) / (newest.time - start_line.time)
 
 
-def _lines_around(data: mmap.mmap, time_s: float) -> tuple[_Line | None, _Line | None]:
+def _lines_around(data: mmap.mmap, time_s: float) -> tuple[_LogLine | None, _LogLine | None]:
     """Return the last line written at or before the given time, and the line after it."""
 
     def time_at(end: int) -> float:
@@ -184,24 +196,24 @@ def _lines_around(data: mmap.mmap, time_s: float) -> tuple[_Line | None, _Line |
     return _line_before(data, end - 1), _line_before(data, end) if end <= len(data) else None
 
 
-def _line_before(data: mmap.mmap, offset: int) -> _Line | None:
+def _line_before(data: mmap.mmap, offset: int) -> _LogLine | None:
     """Return the last line that ends before an offset; None if missing or corrupt."""
     end = data.rfind(b"\n", 0, max(0, offset))
     if end < 0:
         return None
     with contextlib.suppress(msgspec.MsgspecError):
-        return _LINE.decode(data[data.rfind(b"\n", 0, end) + 1 : end])
+        return _LINE_DECODER.decode(data[data.rfind(b"\n", 0, end) + 1 : end])
     return None
 
 
-def _mapped(stack: contextlib.ExitStack, path: Path) -> mmap.mmap | None:
+def _try_map(stack: contextlib.ExitStack, path: Path) -> mmap.mmap | None:
     with contextlib.suppress(OSError, ValueError):  # an empty file cannot be mapped
         file = stack.enter_context(path.open("rb"))
         return stack.enter_context(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
     return None
 
 
-def _opened(stack: contextlib.ExitStack, path: Path) -> BinaryIO | None:
+def _try_open(stack: contextlib.ExitStack, path: Path) -> BinaryIO | None:
     with contextlib.suppress(OSError):
         return stack.enter_context(path.open("rb"))
     return None

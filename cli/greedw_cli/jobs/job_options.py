@@ -39,7 +39,7 @@ class _Rule:
     """An option's type, its validity check, and the error message if the check fails."""
 
     type: type[str] | type[int] | type[float] | type[bool] | type[list[str]]
-    allows: Callable[[Any], bool]
+    is_valid: Callable[[Any], bool]
     message: str
     argument: str = ""
     """Name of the daemon's argument, if it differs from the option's name."""
@@ -151,19 +151,19 @@ def build_request(options: Mapping[str, Value | None], config: Path | None) -> d
     request: dict[str, Value] = {}
     for name, rule in _RULES.items():
         value = options.get(name)
-        where = "KIND" if name == "kind" else f"--{name}"
+        param_hint = "KIND" if name == "kind" else f"--{name}"
         if value is None and name in file_values:
-            value, where = file_values[name], f"{name} in {config}"
+            value, param_hint = file_values[name], f"{name} in {config}"
         if value is None:
             continue
-        checked = _checked(rule, value, where)
+        checked = _validate(rule, value, param_hint)
         from_file = options.get(name) is None and config is not None
         base_dir = config.parent if from_file and config else Path()
         if name == "kind" and str(checked).endswith(PROGRAM_SUFFIX):
             checked = os.path.abspath(base_dir / os.path.expanduser(str(checked)))
         if name in _PATHS:
             may_be_file = name != "data" or request.get("kind") == TEXT_CNN
-            checked = _path(str(checked), base_dir, where, may_be_file=may_be_file)
+            checked = _path(str(checked), base_dir, param_hint, may_be_file=may_be_file)
         request[rule.argument or name.replace("-", "_")] = checked
     if "kind" not in request:
         raise DaemonError(
@@ -184,7 +184,7 @@ def checked_learning_rate(value: float | None) -> float | None:
         typer.BadParameter: the value is out of bounds.
     """
     if value is not None:
-        _checked(_RULES["lr"], value, "--lr")
+        _validate(_RULES["lr"], value, "--lr")
     return value
 
 
@@ -196,10 +196,10 @@ def parse_resumed_steps(text: str) -> int:
     """
     message = f"must be a whole number from 1 to {LOCAL_STEPS_MAX:,}; only greedw train takes auto"
     rule = _Rule(int, lambda value: 1 <= value <= LOCAL_STEPS_MAX, message)
-    return cast("int", _checked(rule, text, "--local-steps"))
+    return cast("int", _validate(rule, text, "--local-steps"))
 
 
-def _checked(rule: _Rule, value: object, where: str) -> Value:
+def _validate(rule: _Rule, value: object, param_hint: str) -> Value:
     """Validate and convert a value; numbers may be quoted, and integers may end in .0."""
     if rule.type in {int, float} and isinstance(value, str) and _NUMBER.fullmatch(value.strip()):
         value = float(value) if rule.type is float or not value.strip().isdigit() else int(value)
@@ -211,9 +211,9 @@ def _checked(rule: _Rule, value: object, where: str) -> Value:
         value = _keyword_or_number(rule.keyword, value)
     # Not isinstance, which would accept a bool as an int.
     if type(value) is not rule.type and not (rule.type is str and isinstance(value, str)):
-        raise typer.BadParameter(rule.message, param_hint=where)
-    if not rule.allows(value):
-        raise typer.BadParameter(rule.message, param_hint=where)
+        raise typer.BadParameter(rule.message, param_hint=param_hint)
+    if not rule.is_valid(value):
+        raise typer.BadParameter(rule.message, param_hint=param_hint)
     return cast("Callable[[object], Value]", rule.type)(value)
 
 
@@ -228,7 +228,7 @@ def _keyword_or_number(keyword: tuple[str, int], value: object) -> object:
     )  # reject the number that only the keyword may select
 
 
-def _path(given: str, base_dir: Path, where: str, *, may_be_file: bool) -> str:
+def _path(given: str, base_dir: Path, param_hint: str, *, may_be_file: bool) -> str:
     """Return the absolute path for the daemon; a relative path starts at ``base_dir``.
 
     A leading ~ is expanded here, because no shell expands it in a config file or in ``--data=~/x``.
@@ -236,7 +236,7 @@ def _path(given: str, base_dir: Path, where: str, *, may_be_file: bool) -> str:
     path = absolute_text(os.path.expanduser(given), base_dir)
     if path_of(path).is_file() and not may_be_file:
         raise typer.BadParameter(
-            f"{path} is a file; specify the directory that contains it", param_hint=where
+            f"{path} is a file; specify the directory that contains it", param_hint=param_hint
         )
     return path
 

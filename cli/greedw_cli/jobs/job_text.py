@@ -69,12 +69,16 @@ def mode_text(estimates: ModeStatus, members: int) -> str:
             f"{members}"
         )
     if estimates.resting:
-        named = ", ".join(estimates.resting)
-        verb, them = ("is", "it") if len(estimates.resting) == 1 else ("are", "them")
-        without = (
-            f"Round time: {active_time} without {named if len(estimates.resting) == 1 else them}"
+        standby_names = ", ".join(estimates.resting)
+        verb, pronoun = ("is", "it") if len(estimates.resting) == 1 else ("are", "them")
+        active_text = (
+            f"Round time: {active_time} without "
+            f"{standby_names if len(estimates.resting) == 1 else pronoun}"
         )
-        return f"{named} {verb} on standby. {without}, {all_members_time} with {them}{fastest}"
+        return (
+            f"{standby_names} {verb} on standby. {active_text}, {all_members_time} with "
+            f"{pronoun}{fastest}"
+        )
     return f"Data-parallel mode. Round time: {active_time} on all {members}{fastest}"
 
 

@@ -172,19 +172,19 @@ def jobs(
     if follow_it:
         _reattach(client, choose_job(known_jobs(client), job), as_json=as_json)
         return
-    answer = fetch_status(client)
-    listed = convert(answer, JobList).jobs
+    response = fetch_status(client)
+    listed = convert(response, JobList).jobs
     if job is not None:
         chosen = choose_job(listed, job)
-        is_watched = follow_it is None and not as_json and sys.stdout.isatty()
-        if is_watched and chosen.state not in ENDED:
+        follows_by_default = follow_it is None and not as_json and sys.stdout.isatty()
+        if follows_by_default and chosen.state not in ENDED:
             _reattach(client, chosen, as_json=False)
             return
         listed = (chosen,)
     if as_json:
         ids = {entry.id for entry in listed}
-        found = [entry for entry in answer["jobs"] if entry["id"] in ids]
-        print_json({"schema": answer["schema"], "jobs": found})
+        entries = [entry for entry in response["jobs"] if entry["id"] in ids]
+        print_json({"schema": response["schema"], "jobs": entries})
     elif listed:
         for line in job_lines(listed):
             print_line(line)
@@ -244,9 +244,9 @@ class Submission:
         """Submit the job and, unless ``detach``, follow it until it ends."""
         start_s = time.monotonic()  # some rounds may run before the daemon responds
         try:
-            answer = self._send()
+            response = self._send()
             if detach:
-                _print_detached(answer, as_json=as_json)
+                _print_detached(response, as_json=as_json)
             else:
                 _follow_and_report(
                     self._client,
@@ -261,22 +261,24 @@ class Submission:
             raise typer.Exit(Exit.INTERRUPTED) from None
 
     def _send(self) -> dict[str, Any]:
-        answer = self._client.call(self._call, **self._request)
-        self._job = str(answer["job"])
-        for line in answer.pop("about", ()):
+        response = self._client.call(self._call, **self._request)
+        self._job = str(response["job"])
+        for line in response.pop("about", ()):
             print_stderr(line)
-        if "resumed_from" in answer:
+        if "resumed_from" in response:
+            age_s = max(0, int(time.time() - response["checkpoint_written"]))
             print_stderr(
-                f"{self._job} resumes {answer['resumed_from']} after round {answer['round']:,} of "
-                f"{answer['rounds']:,}, from a checkpoint written "
-                f"{formatting.ago(max(0, int(time.time() - answer['checkpoint_written'])) * 1000)}."
+                f"{self._job} resumes {response['resumed_from']} after round "
+                f"{response['round']:,} of "
+                f"{response['rounds']:,}, from a checkpoint written "
+                f"{formatting.ago(age_s * 1000)}."
             )
-        for warning in answer.get("warnings", ()):
+        for warning in response.get("warnings", ()):
             print_stderr(f"warning: {warning}")
-        if chosen := answer.get("local_steps"):
+        if chosen := response.get("local_steps"):
             for line in choice_lines(convert(chosen, ModeChoice)):
                 print_stderr(line)
-        if speedup := answer.pop("local_times", 0.0):
+        if speedup := response.pop("local_times", 0.0):
             print_stderr(
                 "This job is communication-bound: local SGD (--local-steps auto) would make it "
                 f"about {speedup:.0f} times as fast."
@@ -284,10 +286,12 @@ class Submission:
         with contextlib.suppress(DaemonError):  # the job is running even if this call fails
             started = [job for job in known_jobs(self._client) if job.id == self._job]
             for job in started:
-                later = {skip.text for skip in job.skips}  # printed while the job is followed
-                for warning in (text for text in job.warnings if text not in later):
+                skip_warnings = {
+                    skip.text for skip in job.skips
+                }  # printed while the job is followed
+                for warning in (text for text in job.warnings if text not in skip_warnings):
                     print_stderr(f"warning: {warning}")
-        return answer
+        return response
 
     def _report_interruption(self) -> None:
         """Print the state of the job after Ctrl-C has interrupted this command."""
@@ -303,12 +307,12 @@ def _print_still_running(job_id: str) -> None:
     print_stderr(f"To stop it: greedw stop {job_id}")
 
 
-def _print_detached(answer: dict[str, Any], *, as_json: bool) -> None:
+def _print_detached(response: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
-        print_json(answer)
+        print_json(response)
         return
-    print_stderr(f"The job is running; greedw jobs {answer['job']} shows its progress.")
-    print_line(str(answer["job"]))
+    print_stderr(f"The job is running; greedw jobs {response['job']} shows its progress.")
+    print_line(str(response["job"]))
 
 
 def _follow_and_report(
@@ -368,21 +372,26 @@ def _failure_hint(job: JobDetails) -> str:
     return f"{fix}; or if a machine was at fault, {resume_hint}"
 
 
-def choice_lines(chosen: ModeChoice) -> list[str]:
+def choice_lines(choice: ModeChoice) -> list[str]:
     """Describe the mode that ``--local-steps auto`` chose, with each mode's time per step."""
     names = {
         ModeName.LOCAL_SGD: "local SGD",
         ModeName.DATA_PARALLEL: "all-reduce every step",
-        ModeName.SOLO: f"{chosen.fastest} alone",
+        ModeName.SOLO: f"{choice.fastest} alone",
     }
-    step_times = sorted(chosen.takes_ms.items(), key=lambda mode: (mode[0] != chosen.best, mode[1]))
+    step_times = sorted(choice.takes_ms.items(), key=lambda mode: (mode[0] != choice.best, mode[1]))
     (best, best_ms), *others = step_times
     parts = [f"{names[best]}: {formatting.millis(best_ms)} per step"]
     lines = [", ".join(parts + [f"{names[mode]}: {formatting.millis(ms)}" for mode, ms in others])]
     if best is ModeName.LOCAL_SGD:
-        sending, step = formatting.millis(chosen.sending_ms), formatting.millis(chosen.step_ms)
-        steps = formatting.plural(chosen.steps, "step")
-        lines.append(f"An all-reduce takes {sending} and a step {step}: using {steps} per round.")
+        all_reduce_time, step = (
+            formatting.millis(choice.sending_ms),
+            formatting.millis(choice.step_ms),
+        )
+        steps = formatting.plural(choice.steps, "step")
+        lines.append(
+            f"An all-reduce takes {all_reduce_time} and a step {step}: using {steps} per round."
+        )
     return lines
 
 
@@ -401,8 +410,8 @@ def result_sentence(job: JobDetails, seconds: float, *, embedded: bool) -> str:
         samples = f"{job.held_out:,} held-out digits (not the official test set)"
     if job.held_out_skipped:
         # The accuracy counts all samples; only the loss omits some.
-        some = f"{job.held_out - job.held_out_skipped:,} of {samples}"
-        samples = some if reports_only_loss(job) else f"{samples} (loss on {some})"
+        loss_samples = f"{job.held_out - job.held_out_skipped:,} of {samples}"
+        samples = loss_samples if reports_only_loss(job) else f"{samples} (loss on {loss_samples})"
     rounds = formatting.plural(job.round - job.first_round, "round")
     if job.skipped_rounds:
         rounds = f"{rounds} ({job.skipped_rounds:,} skipped)"

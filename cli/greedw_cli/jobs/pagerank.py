@@ -143,11 +143,11 @@ def _results(
     stored, state = _last_checkpoint(store, job)
     entry_job = stored.checkpoint.entry.job
     assert entry_job is not None, "checkpoints are listed by job"
-    named = names_of(entry_job.spec, names)
-    rows = list(ranking_of(entry_job.spec, state).rows(named, top))
+    node_names = names_of(entry_job.spec, names)
+    rows = list(ranking_of(entry_job.spec, state).rows(node_names, top))
     fields: dict[str, Any] = {
         "top": [
-            {"node": node, "rank": rank} | ({"name": name} if named else {})
+            {"node": node, "rank": rank} | ({"name": name} if node_names else {})
             for node, rank, name in rows
         ]
     }
@@ -157,7 +157,7 @@ def _results(
     ]
     if output is not None:
         notes: Notes = []
-        export(stored, state, output, full_state=False, names=named, notes=notes)
+        export(stored, state, output, full_state=False, names=node_names, notes=notes)
         for note in notes:
             print_stderr(f"warning: {note}")
         fields["output"] = str(output)

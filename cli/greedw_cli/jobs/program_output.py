@@ -32,7 +32,7 @@ class ProgramOutput:
     def __init__(self, client: ControlClient, job_id: str) -> None:
         self._client = client
         self._job_id = job_id
-        self._newest = 0
+        self._last_line_number = 0
         self._is_supported = True
 
     def read_new(self) -> list[str]:
@@ -54,13 +54,13 @@ class ProgramOutput:
         if not self._is_supported:
             return [], True
         try:
-            answer = self._client.call("printed", job=self._job_id, after=self._newest)
+            response = self._client.call("printed", job=self._job_id, after=self._last_line_number)
         except DaemonError as error:
             # A daemon started before an upgrade may lack this call. Any other error is reported by
             # the next status call.
             self._is_supported = error.exit_code != Exit.INCOMPATIBLE
             return [], True
-        page = convert(answer, _Page)
-        self._newest = page.newest
+        page = convert(response, _Page)
+        self._last_line_number = page.newest
         gap = [f"({formatting.plural(page.dropped, 'older line')} omitted)"] if page.dropped else []
         return [*gap, *map(plain, page.lines)], page.ended

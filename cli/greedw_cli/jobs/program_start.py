@@ -90,24 +90,27 @@ class PackedProgram:
     @property
     def summary(self) -> str:
         """A one-line summary of the files."""
-        tops = Counter(name.partition("/")[0] for name in self.files)
+        top_level_counts = Counter(name.partition("/")[0] for name in self.files)
         shown: dict[str, None] = {}
         for name in self.files:
-            count = tops[top := name.partition("/")[0]]
+            count = top_level_counts[top := name.partition("/")[0]]
             shown[f"{top}/ ({count:,} files)" if count > _DIRECTORY_FILES_MAX else name] = None
         more = f" and {len(shown) - _NAMED_MAX:,} more" if len(shown) > _NAMED_MAX else ""
         return ", ".join(list(shown)[:_NAMED_MAX]) + more
 
-    def shell_note(self, daemon: Mapping[str, str] | None) -> str:
+    def shell_note(self, daemon_variables: Mapping[str, str] | None) -> str:
         """Return a note on shell variables that the program reads but will not inherit."""
-        referenced = self.launch.inherited(os.environ)
-        lost = [name for name in referenced if (daemon or {}).get(name) != os.environ[name]]
-        if not lost:
+        referenced = self.launch.inherited_variables(os.environ)
+        not_inherited = [
+            name for name in referenced if (daemon_variables or {}).get(name) != os.environ[name]
+        ]
+        if not not_inherited:
             return ""
         return (
-            f"{self.bundle.main} reads {format_names(lost)}, but a job does not inherit this "
+            f"{self.bundle.main} reads {format_names(not_inherited)}, but a job does not inherit "
+            "this "
             "shell's "
-            f"variables. To pass one: --env {lost[0]}"
+            f"variables. To pass one: --env {not_inherited[0]}"
         )
 
 

@@ -97,7 +97,7 @@ class Reporter:
         if console.is_terminal:
             self._live = Live(console=console, auto_refresh=False, transient=detail is not None)
         self._is_live = False
-        self._line_due_s = 0.0
+        self._next_line_s = 0.0
         self._last_shown = ("", "")
 
     def __enter__(self) -> Self:
@@ -114,26 +114,26 @@ class Reporter:
 
     def show(self, job: JobDetails, meter: ThroughputMeter, now_s: float) -> None:
         """Display the job's current state."""
-        left_s = meter.seconds_left(job.rounds - job.round)
+        remaining_s = meter.seconds_left(job.rounds - job.round)
         if job.saving or terms_of(job.kind).ends_on_convergence:
-            left_s = None
+            remaining_s = None
         if self._live is not None:
-            below = self._detail() if self._detail is not None else []
-            bar = round_bar(job, left_s, self._console.width - _MARGIN_COLUMNS)
-            self._live.update(Group(bar, *_reason(job), *below), refresh=self._is_live)
+            detail_rows = self._detail() if self._detail is not None else []
+            bar = round_bar(job, remaining_s, self._console.width - _MARGIN_COLUMNS)
+            self._live.update(Group(bar, *_reason(job), *detail_rows), refresh=self._is_live)
             if not self._is_live:  # started lazily: an empty display leaves a blank line
                 self._is_live = True
                 self._live.start(refresh=True)
             return
         # Ignore digits, so that "7 s ago" changing to "8 s ago" does not print a new line.
         shown = job.state, _DIGITS.sub("", _progress_reason(job))
-        if shown != self._last_shown or now_s >= self._line_due_s:
-            self._console.print(Text(round_text(job, left_s)), soft_wrap=True)
-            self._line_due_s = now_s + LINE_INTERVAL_S
+        if shown != self._last_shown or now_s >= self._next_line_s:
+            self._console.print(Text(round_text(job, remaining_s)), soft_wrap=True)
+            self._next_line_s = now_s + LINE_INTERVAL_S
             self._last_shown = shown
 
 
-def round_text(job: JobDetails, left_s: float | None) -> str:
+def round_text(job: JobDetails, remaining_s: float | None) -> str:
     """Return a job's progress as one line of plain text."""
     if job.state == "preparing":
         return "loading data and compiling kernels on every member"
@@ -144,8 +144,8 @@ def round_text(job: JobDetails, left_s: float | None) -> str:
         parts.append(score_text(job))
     reason = _progress_reason(job)
     if job.state == "running":
-        if left_s is not None:
-            parts.append(f"{formatting.duration(left_s)} left")
+        if remaining_s is not None:
+            parts.append(f"{formatting.duration(remaining_s)} left")
         if reason:
             parts.append(reason)
     else:
@@ -153,7 +153,7 @@ def round_text(job: JobDetails, left_s: float | None) -> str:
     return ", ".join(parts)
 
 
-def round_bar(job: JobDetails, left_s: float | None, width: int) -> RenderableType:
+def round_bar(job: JobDetails, remaining_s: float | None, width: int) -> RenderableType:
     """Return the progress line; the bar takes the columns that the text leaves free."""
     if job.state == "preparing":
         return Text("  loading data and compiling kernels on every member ...", no_wrap=True)
@@ -161,18 +161,20 @@ def round_bar(job: JobDetails, left_s: float | None, width: int) -> RenderableTy
     parts = [f"{terms_of(job.kind).loss} {short_loss(job)}"]
     if job.held_out:
         parts.append(score_text(job))
-    if left_s is not None and job.state not in ENDED:
-        parts.insert(0, f"{formatting.duration(left_s)} left")
+    if remaining_s is not None and job.state not in ENDED:
+        parts.insert(0, f"{formatting.duration(remaining_s)} left")
     # On a narrow terminal, drop whole metrics instead of truncating them.
-    while (room := width - len(prefix) - sum(len(text) + _GAP_COLUMNS for text in parts)) < 0:
+    while (
+        free_columns := width - len(prefix) - sum(len(text) + _GAP_COLUMNS for text in parts)
+    ) < 0:
         if len(parts) == 1:
             break
         del parts[0]
-    room -= _GAP_COLUMNS
+    free_columns -= _GAP_COLUMNS
     line = Table.grid(padding=(0, _GAP_COLUMNS))
     cells: list[RenderableType] = [prefix]
-    if room >= _BAR_COLUMNS_MIN:
-        bar_width = min(room, _BAR_COLUMNS_MAX)
+    if free_columns >= _BAR_COLUMNS_MIN:
+        bar_width = min(free_columns, _BAR_COLUMNS_MAX)
         cells.append(ProgressBar(total=max(1, job.rounds), completed=job.round, width=bar_width))
     for _ in (*cells, *parts):
         line.add_column(no_wrap=True)
@@ -194,7 +196,7 @@ def follow(
     output, warnings = ProgramOutput(client, job_id), SkipWarnings()
     while True:
         try:
-            answer = fetch_status(client)
+            response = fetch_status(client)
         except DaemonError as error:
             if error.exit_code != Exit.NOT_RUNNING or not has_live_peers:
                 raise
@@ -203,9 +205,9 @@ def follow(
                 hint="greedw status on one of them shows it; start greedwd here to rejoin",
                 exit_code=Exit.NOT_RUNNING,
             ) from error
-        members = convert(answer, _Members).members
+        members = convert(response, _Members).members
         has_live_peers = any(member.state == "alive" and not member.is_self for member in members)
-        job = _job_of(answer, job_id)
+        job = _job_of(response, job_id)
         now_s = time.monotonic()
         if job is None or job.state != "interrupted":
             interrupted_until_s = now_s + _INTERRUPTED_S_MAX
@@ -236,14 +238,14 @@ def follow(
         time.sleep(POLL_S)
 
 
-def _job_of(answer: dict[str, Any], job_id: str) -> JobDetails | None:
+def _job_of(response: dict[str, Any], job_id: str) -> JobDetails | None:
     """Return the job from a status response; None if the daemon does not list it.
 
     Raises:
         DaemonError: this machine has left the cluster.
     """
-    job = next((job for job in convert(answer, JobList).jobs if job.id == job_id), None)
-    has_left = not answer.get("prepared", True) or answer.get("state") == NodeState.LEFT
+    job = next((job for job in convert(response, JobList).jobs if job.id == job_id), None)
+    has_left = not response.get("prepared", True) or response.get("state") == NodeState.LEFT
     if has_left and (job is None or job.state not in ENDED or job.state == "interrupted"):
         raise DaemonError("this machine has left the cluster; the job continues without it")
     return job

@@ -30,7 +30,7 @@ from greedw_p2p.programs.bundle import digest_of
 from greedw_p2p.programs.settings import Precision
 
 _OPTIMIZER = "Optimizer"
-_RATE = "Learning rate"
+_LEARNING_RATE = "Learning rate"
 _ACCURACY = "Accuracy"
 _TEXT = "text-cnn"
 
@@ -237,13 +237,15 @@ def train(
     ] = None,
     lr: Annotated[
         float | None,
-        typer.Option("--lr", rich_help_panel=_RATE, help="Learning rate, above 0, at most 1e5."),
+        typer.Option(
+            "--lr", rich_help_panel=_LEARNING_RATE, help="Learning rate, above 0, at most 1e5."
+        ),
     ] = None,
     schedule: Annotated[
         ScheduleKind | None,
         typer.Option(
             show_default=False,
-            rich_help_panel=_RATE,
+            rich_help_panel=_LEARNING_RATE,
             help="Learning rate schedule. Default: constant.",
         ),
     ] = None,
@@ -251,7 +253,7 @@ def train(
         int | None,
         typer.Option(
             show_default=False,
-            rich_help_panel=_RATE,
+            rich_help_panel=_LEARNING_RATE,
             help="Rounds over which the learning rate grows to its full value. Default: 0.",
         ),
     ] = None,
@@ -259,7 +261,7 @@ def train(
         int | None,
         typer.Option(
             show_default=False,
-            rich_help_panel=_RATE,
+            rich_help_panel=_LEARNING_RATE,
             help=(
                 "With --schedule step: epochs between changes of the learning rate. Default: a "
                 "third of all epochs."
@@ -270,7 +272,7 @@ def train(
         float | None,
         typer.Option(
             show_default=False,
-            rich_help_panel=_RATE,
+            rich_help_panel=_LEARNING_RATE,
             help="With --schedule step: factor of each change. Default: 0.1.",
         ),
     ] = None,
@@ -345,22 +347,24 @@ def train(
     }
     options |= {"args": arguments or None, "env": variables or None}
     request = build_request(options, config)
-    start = [cast("list[str]", request.pop(name, [])) for name in ("args", "env")]
+    launch_lists = [cast("list[str]", request.pop(name, [])) for name in ("args", "env")]
     client = connect(context, state_dir, PREPARE_TIMEOUT_S)
-    is_digits = "data_dir" not in request and request["kind"] != TEXT_CNN
+    uses_embedded_digits = "data_dir" not in request and request["kind"] != TEXT_CNN
     directory = chosen_state_dir(context, state_dir)
     if str(request["kind"]).endswith(PROGRAM_SUFFIX):
-        program = PackedProgram.of(Path(str(request["kind"])), extra or (), *start)
+        program = PackedProgram.of(Path(str(request["kind"])), extra or (), *launch_lists)
         request |= upload_program(client, program)
         if note := program.shell_note(daemon_environment(directory)):
             print_stderr(f"note: {note}")
-        is_digits = False
+        uses_embedded_digits = False
     else:
-        reject_program_options(str(request["kind"]), with_=extra, arguments=start[0], env=start[1])
+        reject_program_options(
+            str(request["kind"]), with_=extra, arguments=launch_lists[0], env=launch_lists[1]
+        )
     if url := display_url(directory, is_private=sys.stderr.isatty()):
         print_stderr(f"Dashboard: {url}")
     submission = Submission(client, "train", request)
-    submission.run(detach=detach, as_json=as_json, embedded=is_digits)
+    submission.run(detach=detach, as_json=as_json, embedded=uses_embedded_digits)
 
 
 PART_BYTES: Final = 45_000

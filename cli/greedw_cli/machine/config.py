@@ -79,8 +79,8 @@ def check(
     unknown = unknown_variables(list(all_settings()), environment)
     for warning in (*unknown, *_warnings(settings)):
         print_stderr(f"warning: {warning}")
-    read = " and ".join(map(str, settings_files(environment))) or "no file, only the defaults"
-    print_line(f"The settings are valid: {read}.")
+    files_text = " and ".join(map(str, settings_files(environment))) or "no file, only the defaults"
+    print_line(f"The settings are valid: {files_text}.")
 
 
 def paths(context: typer.Context, *, as_json: AsJson = False, state_dir: StateDir = None) -> None:

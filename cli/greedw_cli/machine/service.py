@@ -37,7 +37,7 @@ _FIREWALLS: Final = (
 )
 """For each firewall: the profile's destination, its source file, and the command to enable it."""
 
-_HIDDEN: Final = tuple(map(Path, ("/home", "/root", "/run/user", "/tmp", "/var/tmp")))  # noqa: S108
+_HIDDEN_DIRECTORIES: Final = tuple(map(Path, ("/home", "/root", "/run/user", "/tmp", "/var/tmp")))  # noqa: S108
 """Directories that the system unit hides from greedwd through ProtectHome and PrivateTmp."""
 
 ForUser = Annotated[
@@ -51,11 +51,11 @@ DryRun = Annotated[
 ]
 
 
-WithPage = Annotated[
+WithDashboard = Annotated[
     bool,
     typer.Option("--web", help="Also install a service for the dashboard (greedw web)."),
 ]
-PageListen = Annotated[
+DashboardListen = Annotated[
     str | None,
     typer.Option(
         "--web-listen",
@@ -77,15 +77,17 @@ class ServiceFiles:
 def install(
     *,
     user: ForUser = False,
-    with_page: WithPage = False,
-    page_listen: PageListen = None,
+    with_dashboard: WithDashboard = False,
+    dashboard_listen: DashboardListen = None,
     dry_run: DryRun = False,
 ) -> None:
     """Write a systemd unit for greedwd and reload systemd. The service is not started."""
     program = _find_executable("greedwd")
     plan = plan_for_user(program) if user else plan_for_system(program)
-    if with_page or page_listen is not None:
-        plan = plan_with_page(plan, _find_executable("greedw"), user=user, listen=page_listen)
+    if with_dashboard or dashboard_listen is not None:
+        plan = plan_with_dashboard(
+            plan, _find_executable("greedw"), user=user, listen=dashboard_listen
+        )
     reload = _systemctl("daemon-reload", user=user)
     if dry_run:
         for path, text in plan.files.items():
@@ -114,16 +116,16 @@ def uninstall(*, user: ForUser = False, dry_run: DryRun = False) -> None:
     units = [path for path in (unit, unit.with_name(WEB_UNIT)) if path.exists()]
     stop = _systemctl("disable", "--now", *(path.name for path in units), user=user)
     reload = _systemctl("daemon-reload", user=user)
-    found = [*units, *(path for path in firewalls if path.exists())]
+    installed_files = [*units, *(path for path in firewalls if path.exists())]
     if dry_run:
-        for command in (stop, ("rm", *map(str, found)), reload):
+        for command in (stop, ("rm", *map(str, installed_files)), reload):
             print_line(shlex.join(command))
         return
     _require_privileges(user=user)
     failure = _try_run(stop)
     # Without a bus, systemctl does not remove the links that start the service at boot or login.
     links = (link for path in units for link in unit.parent.glob(f"*.wants/{path.name}"))
-    for path in (*found, *links):
+    for path in (*installed_files, *links):
         path.unlink()
         print_line(f"Removed {path}")
     failure = failure or _try_run(reload)
@@ -143,7 +145,7 @@ def plan_for_system(program: Path, settings: Path = SYSTEM_FILE) -> ServiceFiles
     unit = _unit(UNIT, program)
     if _device_in(settings).startswith("cuda"):
         unit = unit.replace("\nPrivateDevices=yes\n", "\nPrivateDevices=no\n")
-    written = {SYSTEM_UNITS / UNIT: unit}
+    contents = {SYSTEM_UNITS / UNIT: unit}
     steps = [f"set listen in {SYSTEM_FILE}, so that other machines can reach this one"]
     if SYSTEM_FILE.exists():
         steps.append(
@@ -151,13 +153,13 @@ def plan_for_system(program: Path, settings: Path = SYSTEM_FILE) -> ServiceFiles
             "there"
         )
     else:
-        written[SYSTEM_FILE] = _read_template("greedw.toml")
+        contents[SYSTEM_FILE] = _read_template("greedw.toml")
     for path, source, open_command in _FIREWALLS:
         if path.parent.is_dir():
-            written[path] = _read_template(source)
+            contents[path] = _read_template(source)
             steps.append(open_command)
     steps += ["systemctl enable --now greedwd", "greedw init, or greedw join TOKEN"]
-    return ServiceFiles(written, tuple(steps))
+    return ServiceFiles(contents, tuple(steps))
 
 
 def _device_in(settings: Path) -> str:
@@ -179,7 +181,7 @@ def plan_for_user(program: Path) -> ServiceFiles:
     return ServiceFiles({unit_path(user=True): _unit("greedwd-user.service", program)}, steps)
 
 
-def plan_with_page(
+def plan_with_dashboard(
     plan: ServiceFiles, program: Path, *, user: bool, listen: str | None
 ) -> ServiceFiles:
     """Add a unit that serves the dashboard to a plan; ``program`` is the greedw executable."""
@@ -200,7 +202,7 @@ def plan_with_page(
 def inaccessible_reason(path: Path) -> str:
     """Return why the system unit cannot read a file, or "" if the file is readable."""
     for place in (path.absolute(), path.resolve()):
-        for hidden in _HIDDEN:
+        for hidden in _HIDDEN_DIRECTORIES:
             if place.is_relative_to(hidden):
                 return f"is in {hidden}, which is hidden from the service"
         for directory in place.parents:

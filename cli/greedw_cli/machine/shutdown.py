@@ -31,7 +31,7 @@ def shutdown(context: typer.Context, *, state_dir: StateDir = None) -> None:
     instead of the daemon, use greedw stop.
     """
     directory = chosen_state_dir(context, state_dir)
-    before = _request_shutdown(directory)
+    prior_status = _request_shutdown(directory)
     try:
         with reporting_wait(lambda: _WAIT_REASON):
             _wait_for_exit(directory)
@@ -39,34 +39,39 @@ def shutdown(context: typer.Context, *, state_dir: StateDir = None) -> None:
         print_stderr("greedwd continues to shut down; greedw status shows when it has stopped.")
         raise typer.Exit(Exit.INTERRUPTED) from None
     print_line(f"The daemon of {directory} has stopped.")
-    for line in consequences(before):
+    for line in consequences(prior_status):
         print_stderr(line)
     print_stderr(f"To start it again: greedwd --state-dir {directory}, or systemctl start greedwd")
 
 
-def consequences(before: dict[str, Any]) -> list[str]:
+def consequences(prior_status: dict[str, Any]) -> list[str]:
     """Describe the effects of a shutdown, given the daemon's prior status."""
-    if before.get("state") not in {NodeState.MEMBER, NodeState.FROZEN}:
+    if prior_status.get("state") not in {NodeState.MEMBER, NodeState.FROZEN}:
         return []
     others = [
         member["name"]
-        for member in before["members"]
+        for member in prior_status["members"]
         if member["state"] == "alive" and not member["is_self"]
     ]
-    active_jobs = [job["id"] for job in before["jobs"] if job["state"] in {"running", "waiting"}]
-    if others and before["state"] == NodeState.FROZEN:
+    active_jobs = [
+        job["id"] for job in prior_status["jobs"] if job["state"] in {"running", "waiting"}
+    ]
+    if others and prior_status["state"] == NodeState.FROZEN:
         return [
-            f'"{before["cluster"]}" is still waiting for more members; this one is now missing too.'
+            (
+                f'"{prior_status["cluster"]}" is still waiting for more members; this one is now '
+                "missing too."
+            )
         ]
     if others:
         summary = (
             f"{'The job continues' if active_jobs else 'The other members continue'} without this "
             "machine"
         )
-        return [f'{summary}. It rejoins "{before["cluster"]}" when greedwd is started again.']
+        return [f'{summary}. It rejoins "{prior_status["cluster"]}" when greedwd is started again.']
     lines = [
         (
-            f'No member of "{before["cluster"]}" is still running; the cluster waits until '
+            f'No member of "{prior_status["cluster"]}" is still running; the cluster waits until '
             "greedwd is started again."
         )
     ]
@@ -81,17 +86,17 @@ def _request_shutdown(directory: Path) -> dict[str, Any]:
     Raises:
         DaemonError: no daemon is running, or it does not respond.
     """
-    before: dict[str, Any] = {}
+    prior_status: dict[str, Any] = {}
     # A daemon that is compiling its kernels has no status yet, but can still be stopped.
     with contextlib.suppress(DaemonError):
-        before = ControlClient(directory, _STATUS_S).call("status")
+        prior_status = ControlClient(directory, _STATUS_S).call("status")
     try:
         WaitingClient(directory, CALL_TIMEOUT_S).call("shutdown")
     except DaemonError as error:
         is_stopping = error.exit_code == Exit.NOT_RUNNING and is_starting(directory)
         if not is_stopping:
             raise
-    return before
+    return prior_status
 
 
 def _wait_for_exit(directory: Path) -> None:

@@ -35,7 +35,7 @@ def warm(context: typer.Context, *, as_json: AsJson = False) -> None:
                 "compiled": counts.compiled,
                 "loaded": counts.loaded,
                 "lanes": LANES,
-                "cache": counts.folder,
+                "cache": counts.cache_dir,
                 "seconds": seconds,
             }
         )
@@ -44,7 +44,7 @@ def warm(context: typer.Context, *, as_json: AsJson = False) -> None:
         f"{formatting.plural(counts.compiled, 'kernel')} compiled, {counts.loaded} loaded from the "
         f"cache, {seconds:.1f} s."
     )
-    if not counts.folder:
+    if not counts.cache_dir:
         print_stderr("The kernels cannot be cached: set NUMBA_CACHE_DIR to a writable directory.")
     if not LANES:
         print_stderr("This processor has no fused multiply-add: models use plain numpy instead.")

@@ -148,14 +148,17 @@ def _run_locally(
 def wait_until_measured(cluster: LocalCluster) -> None:
     """Wait up to ``LINKS_TIMEOUT_S`` until all links are measured and no entries commit."""
     now_s = time.monotonic()
-    deadline_s, last_change_s, newest = now_s + LINKS_TIMEOUT_S, now_s, -1
+    deadline_s, last_change_s, last_committed = now_s + LINKS_TIMEOUT_S, now_s, -1
     while now_s < min(deadline_s, last_change_s + SETTLE_S):
         node = cluster.wait_for(
             partial(node_status, cluster.first), CALL_S, "the link measurements"
         )
         now_s = time.monotonic()
-        if node.committed != newest or node.topology.links_known < node.topology.links_wanted:
-            newest, last_change_s = node.committed, now_s
+        if (
+            node.committed != last_committed
+            or node.topology.links_known < node.topology.links_wanted
+        ):
+            last_committed, last_change_s = node.committed, now_s
         cluster.pause(SETTLE_S / 10)
 
 
@@ -167,7 +170,7 @@ def _call_daemon(
 
 def _parse_sizes(given: Sequence[str]) -> list[int]:
     """Parse the sizes into bytes and remove duplicates."""
-    found: list[int] = []
+    payload_sizes: list[int] = []
     for text in given:
         try:
             nbytes = sizes.parse_size(text)
@@ -178,8 +181,8 @@ def _parse_sizes(given: Sequence[str]) -> list[int]:
                 f"{text}: the size must be at least {PAYLOAD_BYTES_MIN} bytes and less than 1 TiB",
                 param_hint="--bytes",
             )
-        found.append(nbytes)
-    return list(dict.fromkeys(found))
+        payload_sizes.append(nbytes)
+    return list(dict.fromkeys(payload_sizes))
 
 
 def _check_memory(count: int, nbytes: int) -> None:

@@ -108,18 +108,20 @@ def kernels(
     torch = torch_version()
     if torch is None:
         print_stderr("PyTorch is not installed, so only greedw is measured (pip install torch).")
-    counts = sorted({1, threads or default_threads()})
+    thread_counts = sorted({1, threads or default_threads()})
     results = [
-        _measure_model(kind, batch, steps, counts, with_torch=torch is not None)
+        _measure_model(kind, batch, steps, thread_counts, with_torch=torch is not None)
         for kind in training_kinds()
     ]
     machine = _machine_info(torch)
     if as_json:
         single_threaded, *multithreaded = (
-            [times[index] for times in results] for index in range(len(counts))
+            [times[index] for times in results] for index in range(len(thread_counts))
         )
         several = (
-            {"count": counts[-1], "steps": _as_json(multithreaded[0])} if multithreaded else None
+            {"count": thread_counts[-1], "steps": _as_json(multithreaded[0])}
+            if multithreaded
+            else None
         )
         output = {
             "schema": SCHEMA,
@@ -136,7 +138,12 @@ def kernels(
 
 
 def _measure_model(
-    kind: str, requested_batch: int | None, steps: int, counts: Sequence[int], *, with_torch: bool
+    kind: str,
+    requested_batch: int | None,
+    steps: int,
+    thread_counts: Sequence[int],
+    *,
+    with_torch: bool,
 ) -> list[StepTimes]:
     """Time one model with each thread count, interleaving all implementations."""
     batch = (
@@ -145,40 +152,40 @@ def _measure_model(
         else requested_batch or DEFAULT_BATCH
     )
     step_functions = [
-        _step_functions(kind, batch, threads, with_torch=with_torch) for threads in counts
+        _step_functions(kind, batch, threads, with_torch=with_torch) for threads in thread_counts
     ]
     medians = interleaved_medians([step for steps in step_functions for step in steps], steps)
     own, torch = (
         medians[:: len(step_functions[0])],
-        medians[1::2] if with_torch else [None] * len(counts),
+        medians[1::2] if with_torch else [None] * len(thread_counts),
     )
     return [
         StepTimes(kind, batch, threads, _MS_PER_S * ours, theirs and _MS_PER_S * theirs)
-        for threads, ours, theirs in zip(counts, own, torch, strict=True)
+        for threads, ours, theirs in zip(thread_counts, own, torch, strict=True)
     ]
 
 
-def _step_functions(kind: str, count: int, threads: int, *, with_torch: bool) -> list[Step]:
+def _step_functions(kind: str, batch_size: int, threads: int, *, with_torch: bool) -> list[Step]:
     """Return greedw's step function and optionally PyTorch's, using ``threads`` threads."""
     from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool  # noqa: PLC0415 - lazy import, see below
 
-    before, PROCESS_DEFAULTS.thread_pool = PROCESS_DEFAULTS.thread_pool, ThreadPool(threads)
+    previous_pool, PROCESS_DEFAULTS.thread_pool = PROCESS_DEFAULTS.thread_pool, ThreadPool(threads)
     try:
         if kind == TEXT_CNN:
             from greedw_cli.measuring.text_steps import text_steps  # noqa: PLC0415
 
-            return text_steps(count, TEXT_WORDS, with_torch=with_torch, threads=threads)
-        batches, defaults = _batches(count), DEFAULTS[kind]
+            return text_steps(batch_size, TEXT_WORDS, with_torch=with_torch, threads=threads)
+        batches, defaults = _batches(batch_size), DEFAULTS[kind]
         step_functions = [_greedw_step(kind, batches)]
         if with_torch:
-            rate, momentum = _learning_rate(kind, count), defaults.momentum
-            theirs = torch_step(
+            rate, momentum = _learning_rate(kind, batch_size), defaults.momentum
+            pytorch_step = torch_step(
                 kind, batches, learning_rate=rate, momentum=momentum, threads=threads
             )
-            step_functions.append(theirs)
+            step_functions.append(pytorch_step)
         return step_functions
     finally:
-        PROCESS_DEFAULTS.thread_pool = before
+        PROCESS_DEFAULTS.thread_pool = previous_pool
 
 
 def single_thread_throughput(kind: str, steps: int) -> float:
@@ -214,8 +221,8 @@ def _greedw_step(kind: str, batches: Sequence[Batch]) -> Step:
     # greedw sums the gradient over the batch and PyTorch averages it, so the learning rate is
     # divided by the batch size.
     optimizer = Optimizer(OptimizerSettings(), defaults.momentum)
-    count, batch_iterator = len(batches[0][1]), cycle(batches)
-    update_step = Step(1, _learning_rate(kind, count) / count)
+    batch_size, batch_iterator = len(batches[0][1]), cycle(batches)
+    update_step = Step(1, _learning_rate(kind, batch_size) / batch_size)
     elements = sum(model.buckets)
     gradient = aligned_floats(elements)
     states = [aligned_floats(optimizer.rows, elements) for _ in range(2)]
@@ -230,17 +237,17 @@ def _greedw_step(kind: str, batches: Sequence[Batch]) -> Step:
     return step
 
 
-def _learning_rate(kind: str, count: int) -> float:
+def _learning_rate(kind: str, batch_size: int) -> float:
     """Return a learning rate at which the model learns; dead ReLUs would speed up the steps."""
     defaults = DEFAULTS[kind]
-    return defaults.learning_rate * min(count / defaults.batch, 1)
+    return defaults.learning_rate * min(batch_size / defaults.batch, 1)
 
 
-def _batches(count: int) -> list[Batch]:
+def _batches(batch_size: int) -> list[Batch]:
     """Return one epoch of real digits, because a step's cost depends on the learned weights."""
     digits = load_digits("").train
     order = np.random.default_rng(1).permutation(len(digits.labels))
-    chosen = order[: len(order) // count * count].reshape(-1, count)
+    chosen = order[: len(order) // batch_size * batch_size].reshape(-1, batch_size)
     images = digits.images.astype(np.float32) / np.float32(255)
     return [(images[indexes], digits.labels[indexes]) for indexes in chosen]
 

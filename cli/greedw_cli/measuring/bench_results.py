@@ -112,13 +112,13 @@ def check_rounds(
                 hint="run greedw events to see what happened",
             )
         for name in names:
-            part = measured.nodes.get(name)
-            if part is None or not part.units:
+            node_result = measured.nodes.get(name)
+            if node_result is None or not node_result.units:
                 raise DaemonError(
                     f"{name} did not participate in {where} or did not verify its result",
                     hint=f"run greedw events here and on {name} to see what happened",
                 )
-            if part.correct != part.units:
+            if node_result.correct != node_result.units:
                 raise DaemonError(
                     f"the result of {where} is wrong on {name}: it is not the exact sum",
                     hint="this is a bug in greedw or faulty memory; please report it",
@@ -161,10 +161,12 @@ def table_lines(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[st
     ]
 
 
-def job_error(job: str, state: str, reason: str, done: int) -> DaemonError:
+def job_error(job: str, state: str, reason: str, completed_rounds: int) -> DaemonError:
     """Return the error for a job that ended without finishing."""
     suffix = f": {reason}" if reason else ""
-    return DaemonError(f"job {job} {state} after round {done:,}{suffix}", exit_code=Exit.FAILED)
+    return DaemonError(
+        f"job {job} {state} after round {completed_rounds:,}{suffix}", exit_code=Exit.FAILED
+    )
 
 
 def _as_run(result: SizeResult) -> dict[str, Any]:

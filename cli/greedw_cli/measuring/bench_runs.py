@@ -97,7 +97,7 @@ class AllReduceBench:
         self._call = call
         self._progress = progress
         self._pause = pause
-        self._is_starting = False
+        self._is_submitting = False
         self.job = ""
 
     def run(
@@ -119,7 +119,7 @@ class AllReduceBench:
 
     def stop(self) -> None:
         """Stop the job that is running, or was being submitted when the command was interrupted."""
-        if not self.job and self._is_starting:
+        if not self.job and self._is_submitting:
             running = [job for job in self._jobs() if job.state not in ENDED]
             self.job = next((job.id for job in running if job.kind == ALLREDUCE), "")
         if self.job:
@@ -130,7 +130,7 @@ class AllReduceBench:
         label = f"{plan.value}, {format_size(nbytes)}"
         total_rounds = WARM_UP_ROUNDS + rounds
         self._progress.show(f"{label}: members are preparing")
-        self._is_starting = True
+        self._is_submitting = True
         response = self._call(
             "allreduce",
             timeout_s=PREPARE_TIMEOUT_S,
@@ -139,11 +139,11 @@ class AllReduceBench:
             plan=plan.value,
         )
         started = convert(response, _AllReduceResponse)
-        self.job, self._is_starting = started.job, False
+        self.job, self._is_submitting = started.job, False
         measured = self._collect_rounds(started.job, label, total_rounds)
         check_rounds(started.job, started.nodes, measured, total_rounds)
         self.job = ""
-        counted = [found for found in measured if found.number >= WARM_UP_ROUNDS]
+        counted = [measurement for measurement in measured if measurement.number >= WARM_UP_ROUNDS]
         return PlanResult.of(counted), len(started.nodes)
 
     def _collect_rounds(self, job: str, label: str, total_rounds: int) -> list[RoundMeasurement]:
@@ -151,19 +151,21 @@ class AllReduceBench:
         rounds: list[RoundMeasurement] = []
         last_progress_s = time.monotonic()
         while True:
-            newest = rounds[-1].number if rounds else -1
-            response = self._call("measurements", timeout_s=CALL_TIMEOUT_S, job=job, after=newest)
-            found = convert(response, _MeasurementsResponse).rounds
-            rounds += found
-            if found:
+            last_round = rounds[-1].number if rounds else -1
+            response = self._call(
+                "measurements", timeout_s=CALL_TIMEOUT_S, job=job, after=last_round
+            )
+            new_rounds = convert(response, _MeasurementsResponse).rounds
+            rounds += new_rounds
+            if new_rounds:
                 last_progress_s = time.monotonic()
                 self._progress.show(f"{label}: round {rounds[-1].number + 1} of {total_rounds}")
             if len(rounds) == total_rounds:
                 return rounds
-            if not found and self._has_finished(job):
+            if not new_rounds and self._has_finished(job):
                 # Fetch the rounds that completed between the last poll and the job's end.
                 response = self._call(
-                    "measurements", timeout_s=CALL_TIMEOUT_S, job=job, after=newest
+                    "measurements", timeout_s=CALL_TIMEOUT_S, job=job, after=last_round
                 )
                 return rounds + list(convert(response, _MeasurementsResponse).rounds)
             if time.monotonic() - last_progress_s > STALL_TIMEOUT_S:

@@ -116,12 +116,14 @@ class TrainRun(msgspec.Struct, frozen=True):
 
 def idle_fractions(rounds: Sequence[RoundMeasurement]) -> dict[str, float]:
     """Return each node's mean idle time as a fraction of the busiest node's working time."""
-    found: dict[str, list[float]] = {}
+    fractions_by_node: dict[str, list[float]] = {}
     for measured in rounds:
         finish_s = max(node.busy_s for node in measured.nodes.values())
         for name, node in measured.nodes.items():
-            found.setdefault(name, []).append(1 - node.busy_s / finish_s if finish_s else 0.0)
-    return {name: mean(fractions) for name, fractions in sorted(found.items())}
+            fractions_by_node.setdefault(name, []).append(
+                1 - node.busy_s / finish_s if finish_s else 0.0
+            )
+    return {name: mean(fractions) for name, fractions in sorted(fractions_by_node.items())}
 
 
 class _StoredResults(msgspec.Struct, frozen=True):

@@ -137,12 +137,12 @@ class TrainBench:
         changes = LinkChanges(self._profile, self._conditions, last_progress_s)
         while True:
             state = self._state_of(job)
-            newest = rounds[-1].number if rounds else -1
-            response = self._call("measurements", job=job, after=newest)
-            found = convert(response, _MeasurementsResponse).rounds
-            rounds += found
+            last_round = rounds[-1].number if rounds else -1
+            response = self._call("measurements", job=job, after=last_round)
+            new_rounds = convert(response, _MeasurementsResponse).rounds
+            rounds += new_rounds
             now_s = time.monotonic()
-            if found:
+            if new_rounds:
                 last_progress_s = now_s
                 on_progress(len(rounds))
             if state.state in ENDED and not state.handing_over:
@@ -177,7 +177,7 @@ class TrainBench:
         decode = (_RANKING if job.startswith(PAGERANK) else _TRAINING).decode
         is_evaluated = self._state_of(job).accuracy_round >= rounds
 
-        def written() -> list[_Metrics] | None:
+        def read_if_complete() -> list[_Metrics] | None:
             lines = path.read_bytes().splitlines() if path.exists() else []
             records: list[_Metrics] = [decode(line) for line in lines]
             newest = [
@@ -187,7 +187,7 @@ class TrainBench:
             ]
             return records if is_evaluated in newest else None
 
-        return self._cluster.wait_for(written, METRICS_TIMEOUT_S, f"the metrics of {job}")
+        return self._cluster.wait_for(read_if_complete, METRICS_TIMEOUT_S, f"the metrics of {job}")
 
 
 def _has_reached(record: _Metrics, target: float | None) -> bool:
@@ -210,7 +210,7 @@ def _summary(
     start_s = metrics[0].time - times_s[0]
     counted = [one for one in metrics if one.round <= len(rounds)]
     evaluations = [one for one in counted if isinstance(one, EvaluationMetrics)]
-    reached = [one.time - start_s for one in metrics if _has_reached(one, target)]
+    target_times_s = [one.time - start_s for one in metrics if _has_reached(one, target)]
     sent = [sum(node.sent_bytes for node in one.nodes.values()) for one in rounds]
     return TrainRun(
         variant=variant,
@@ -223,5 +223,5 @@ def _summary(
             if not isinstance(one, EvaluationMetrics)
         ),
         accuracy=tuple((one.time - start_s, one.accuracy) for one in evaluations),
-        time_to_target_s=min(reached, default=None),
+        time_to_target_s=min(target_times_s, default=None),
     )

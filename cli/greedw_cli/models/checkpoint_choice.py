@@ -21,14 +21,14 @@ _CALL_TIMEOUT_S: Final = 2.0
 class LoadedCheckpoint:
     """A checkpoint in memory; a running job may remove its directory at any time.
 
-    ``legend`` holds a built-in model's labels and vocabulary; it is None for other jobs and for
-    older checkpoints.
+    ``model_labels`` holds a built-in model's labels and vocabulary; it is None for other jobs and
+    for older checkpoints.
     """
 
     stored: StoredCheckpoint
     job: JobState
     state: bytearray
-    legend: ModelLabels | None
+    model_labels: ModelLabels | None
 
 
 def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
@@ -62,8 +62,8 @@ def _load_newest(
         job = stored.checkpoint.entry.job
         assert job is not None, "a selected checkpoint has a job"
         try:
-            legend = store.read_labels(stored) if job.spec.kind in training_kinds() else None
-            return LoadedCheckpoint(stored, job, store.load(stored), legend)
+            model_labels = store.read_labels(stored) if job.spec.kind in training_kinds() else None
+            return LoadedCheckpoint(stored, job, store.load(stored), model_labels)
         except CheckpointError:
             if not stored.is_removed:
                 raise

@@ -72,7 +72,7 @@ def export(
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
     loaded = load_checkpoint(directory, job)
     state = loaded.job
-    named = names_of(state.spec, names)
+    node_names = names_of(state.spec, names)
     if state.spec.kind == PROGRAM:
         arrays = export_program(directory, loaded, output, with_optimizer_state=whole)
     else:
@@ -82,8 +82,8 @@ def export(
             loaded.state,
             output,
             full_state=whole,
-            names=named,
-            legend=_legend_of(loaded),
+            names=node_names,
+            model_labels=_model_labels_of(loaded),
             notes=notes,
         )
         for note in notes:
@@ -107,11 +107,11 @@ def export(
     )
 
 
-def _legend_of(loaded: LoadedCheckpoint) -> ModelLabels | None:
+def _model_labels_of(loaded: LoadedCheckpoint) -> ModelLabels | None:
     """Return a built-in model's labels and vocabulary; None if they are unavailable."""
-    legend, spec = loaded.legend, loaded.job.spec
-    if legend is not None or spec.kind not in training_kinds():
-        return legend
+    model_labels, spec = loaded.model_labels, loaded.job.spec
+    if model_labels is not None or spec.kind not in training_kinds():
+        return model_labels
     # Imported lazily: it loads numba, which would slow down other exports.
     from greedw_p2p.jobs.built_in.trained import DIGIT_LABELS, read_job_labels  # noqa: PLC0415
 

@@ -73,12 +73,18 @@ def _write_model(request: _ExportRequest) -> tuple[str, ...]:
     from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: PLC0415
 
     trained = trained_program_of(request)
-    spec, named, outside = trained.spec, trained.state_dict(), trained.external_parameters()
+    spec, arrays, external_parameters = (
+        trained.spec,
+        trained.state_dict(),
+        trained.external_parameters(),
+    )
     if request.whole:
-        named |= outside | dict(trained.file.optimizer_state(trained.rows, spec.optimizer.slots))
-    elif outside:
+        arrays |= external_parameters | dict(
+            trained.file.optimizer_state(trained.rows, spec.optimizer.slots)
+        )
+    elif external_parameters:
         PROGRAM_HOST.warn(
-            f"{format_names(list(outside))}: trained, but not part of the model;"
+            f"{format_names(list(external_parameters))}: trained, but not part of the model;"
             " --optimizer-state adds such parameters to the file"
         )
     if trained.file.is_torch:
@@ -86,34 +92,37 @@ def _write_model(request: _ExportRequest) -> tuple[str, ...]:
 
         if request.form is Format.PT:
             with open(request.descriptor, "wb") as file:
-                file_formats.save(named, file)
-            return tuple(named)
+                file_formats.save(arrays, file)
+            return tuple(arrays)
         is_numpy = request.form is Format.NPZ
-        kept = file_formats.arrays_of(named) if is_numpy else file_formats.tensors_of(named)
-        if lost := [name for name in named if name not in kept]:
+        supported = file_formats.arrays_of(arrays) if is_numpy else file_formats.tensors_of(arrays)
+        if unsupported := [name for name in arrays if name not in supported]:
             PROGRAM_HOST.warn(
-                f"a {request.form} file cannot hold {format_names(lost)}; a {Format.PT} file can"
+                f"a {request.form} file cannot hold {format_names(unsupported)}; a {Format.PT} "
+                "file can"
             )
-        named, save = kept, None if is_numpy else file_formats.safetensors_of
+        arrays, save = supported, None if is_numpy else file_formats.safetensors_of
     elif request.form is Format.PT:
         raise CheckpointError(f"only the model of a PyTorch program can be exported as {Format.PT}")
     else:
         save = None
     # Other tools check the "format" metadata before they load a file.
     form = "pt" if trained.file.is_torch else "np"
-    about = {"format": form, "job": spec.id, "round": str(trained.rounds)}
+    metadata = {"format": form, "job": spec.id, "round": str(trained.rounds)}
     # Record the array order, because safetensors sorts arrays by name. A .npz file keeps the order
     # and gets no extra entry, because other tools load all its entries.
-    layers = tuple((name,) for name in named)
-    about[DESCRIPTION_KEY] = ModelDescription(
+    layers = tuple((name,) for name in arrays)
+    metadata[DESCRIPTION_KEY] = ModelDescription(
         SCHEMA, spec.kind, spec.id, trained.rounds, layers
     ).to_json()
     content = (
-        save_safetensors(named, about, save) if save else encode_arrays(named, about, request.form)
+        save_safetensors(arrays, metadata, save)
+        if save
+        else encode_arrays(arrays, metadata, request.form)
     )
     with open(request.descriptor, "wb") as file:
         file.write(content)
-    return tuple(named)
+    return tuple(arrays)
 
 
 if __name__ == "__main__":

@@ -159,10 +159,10 @@ def _print_predictions(
 ) -> None:
     """Print a program's predictions, or the file that they were written to."""
     if as_json:
-        found: dict[str, Any] = {"accuracy": None, "predictions": predictions.entries}
+        fields: dict[str, Any] = {"accuracy": None, "predictions": predictions.entries}
         if output is not None:
-            found = {"output": str(output), "shape": predictions.shape}
-        print_json(json_header(state.spec.id, state.next_round) | found)
+            fields = {"output": str(output), "shape": predictions.shape}
+        print_json(json_header(state.spec.id, state.next_round) | fields)
     elif output is not None:
         shape = " x ".join(map(str, predictions.shape))
         print_line(

@@ -65,7 +65,7 @@ def checkpoint_source(
     def load() -> "TrainedModel":
         from greedw_p2p.jobs.built_in.trained import model_from_state  # noqa: PLC0415
 
-        return model_from_state(spec, loaded.state, loaded.legend, inputs.data)
+        return model_from_state(spec, loaded.state, loaded.model_labels, inputs.data)
 
     def with_hint(error: GreedwError) -> GreedwError:
         if not is_default_job:
@@ -91,16 +91,20 @@ def export_source(file: Path, inputs: PredictionInputs) -> ModelSource:
     """
     from greedw_daemon.checkpoints.exported import read_export  # noqa: PLC0415 - it imports numpy
 
-    found = read_export(file)
+    exported = read_export(file)
 
     def load() -> "TrainedModel":
         from greedw_p2p.jobs.built_in.trained import model_from_arrays, read_text_labels  # noqa: PLC0415
 
-        legend = read_text_labels(inputs.data) if inputs.data else found.legend
-        return model_from_arrays(found.kind, found.arrays, legend)
+        model_labels = read_text_labels(inputs.data) if inputs.data else exported.model_labels
+        return model_from_arrays(exported.kind, exported.arrays, model_labels)
 
-    name = path_text(file) if found.job is None else f"{found.job} after round {found.round:,}"
-    return ModelSource(name, found.kind, found.job, found.round, load, lambda error: error)
+    name = (
+        path_text(file)
+        if exported.job is None
+        else f"{exported.job} after round {exported.round:,}"
+    )
+    return ModelSource(name, exported.kind, exported.job, exported.round, load, lambda error: error)
 
 
 def predict_and_print(source: ModelSource, inputs: PredictionInputs, *, as_json: bool) -> None:
@@ -186,8 +190,8 @@ def _print(
     accuracy = sum(correct) / len(correct) if correct else None
     if as_json:
         entries = [_entry(prediction) for prediction in predictions]
-        found = {"accuracy": accuracy, "predictions": entries}
-        print_json(json_header(source.job, source.round) | found)
+        fields = {"accuracy": accuracy, "predictions": entries}
+        print_json(json_header(source.job, source.round) | fields)
         return
     for line in _preprocessing_lines(predictions):
         print_stderr(line)
@@ -222,7 +226,7 @@ def _preprocessing_lines(predictions: "Iterable[SamplePrediction]") -> list[str]
     total = counts.total()
     lines: list[str] = []
     for changes, count in counts.items():
-        what = ", ".join(changes) or "used unchanged"
+        preprocessing = ", ".join(changes) or "used unchanged"
         images = formatting.plural(total, "image")
-        lines.append(f"{images if count == total else f'{count:,} of {images}'}: {what}")
+        lines.append(f"{images if count == total else f'{count:,} of {images}'}: {preprocessing}")
     return lines

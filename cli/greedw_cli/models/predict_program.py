@@ -89,13 +89,13 @@ def _run_on_files(
                 paths.append(f"/dev/fd/{pass_fds[-1]}")
             else:
                 paths.append(absolute_text(file))
-        with open(request.files, "wb", closefd=False) as listed:
-            listed.write(msgspec.json.encode(paths))
+        with open(request.files, "wb", closefd=False) as path_list:
+            path_list.write(msgspec.json.encode(paths))
         if output is None:
             return _run(request, pass_fds)
-        with atomic_write(output) as written:
-            request = msgspec.structs.replace(request, output=written.fileno())
-            return _run(request, [*pass_fds, written.fileno()])
+        with atomic_write(output) as output_file:
+            request = msgspec.structs.replace(request, output=output_file.fileno())
+            return _run(request, [*pass_fds, output_file.fileno()])
     finally:
         for descriptor in pass_fds:
             os.close(descriptor)
@@ -117,15 +117,17 @@ def _predictions(request: _PredictRequest) -> Predictions:
     from greedw_p2p.programs.outputs import to_json_value  # noqa: PLC0415
 
     os.lseek(request.files, 0, os.SEEK_SET)
-    with open(request.files, "rb") as listed:
-        paths = msgspec.json.decode(listed.read(), type=tuple[str, ...])
+    with open(request.files, "rb") as path_list:
+        paths = msgspec.json.decode(path_list.read(), type=tuple[str, ...])
     files = [str(path_of(text)) for text in paths]
-    found = predict(
+    batches = predict(
         trained_program_of(request), files, str(path_of(request.program)) if request.program else ""
     )
     if request.output is None:
-        return Predictions(entries=tuple(to_json_value(entry) for part in found for entry in part))
-    return Predictions(shape=_write_array(list(found), request.output))
+        return Predictions(
+            entries=tuple(to_json_value(entry) for part in batches for entry in part)
+        )
+    return Predictions(shape=_write_array(list(batches), request.output))
 
 
 def _write_array(parts: list[Sequence[Any]], output: int) -> tuple[int, ...]:

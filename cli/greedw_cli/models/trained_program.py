@@ -47,7 +47,7 @@ class ProgramResponse(msgspec.Struct, frozen=True, kw_only=True):
     hint: str = ""
 
 
-AnswerT = TypeVar("AnswerT", bound=ProgramResponse)
+ResponseT = TypeVar("ResponseT", bound=ProgramResponse)
 
 
 @contextlib.contextmanager
@@ -62,8 +62,8 @@ def request_fields(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[
     with contextlib.suppress(
         DaemonError
     ):  # ask the daemon, whose command line may override the settings
-        answer = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0).call("consent")
-        allowed = answer["programs"] == ProgramPolicy.MEMBERS
+        response = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0).call("consent")
+        allowed = response["programs"] == ProgramPolicy.MEMBERS
     with contextlib.ExitStack() as stack:
         try:
             file = stack.enter_context(open(memfd_create("checkpoint", MFD_CLOEXEC), "wb", 0))
@@ -81,8 +81,8 @@ def request_fields(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[
 
 
 def run_request(
-    module: str, request: ProgramRequest, kind: type[AnswerT], pass_fds: Sequence[int]
-) -> AnswerT:
+    module: str, request: ProgramRequest, kind: type[ResponseT], pass_fds: Sequence[int]
+) -> ResponseT:
     """Run a module on a request, passing it file descriptors, and return its response.
 
     If the command runs as root, a stored program runs as the owner of the state directory. A
@@ -109,7 +109,7 @@ def run_request(
     return response
 
 
-def catch_errors(work: Callable[[], AnswerT], kind: type[AnswerT]) -> AnswerT:
+def catch_errors(work: Callable[[], ResponseT], kind: type[ResponseT]) -> ResponseT:
     """Return the result of ``work``, or a response that describes its error."""
     try:
         return work()

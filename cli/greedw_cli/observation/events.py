@@ -85,7 +85,7 @@ def events(
         while reader.print_next_batch():
             pass
         if isinstance(printer, _BriefPrinter):
-            printer.end()
+            printer.report_omitted()
     except KeyboardInterrupt:
         raise typer.Exit(Exit.INTERRUPTED) from None
     except BrokenPipeError:
@@ -121,7 +121,7 @@ class _BriefPrinter(_TextPrinter):
         else:
             print_line(event_text.format_line(event, event_text.brief_text))
 
-    def end(self) -> None:
+    def report_omitted(self) -> None:
         """Report how many events were omitted."""
         if self._omitted:
             details = formatting.plural(self._omitted, "low-level event")
@@ -155,7 +155,7 @@ class _FeedReader:
         self._client = client
         self._printer = printer
         self._feed = ""
-        self._since = 0
+        self._last_sequence = 0
         self._is_daemon_down = False
 
     def start(self, since: int | None, *, last: int | None) -> None:
@@ -171,12 +171,12 @@ class _FeedReader:
 
     def print_next_batch(self) -> bool:
         """Print the next batch of retained events, and return whether there were any."""
-        return bool(self._fetch_and_print({"since": self._since}).events)
+        return bool(self._fetch_and_print({"since": self._last_sequence}).events)
 
     def wait(self) -> None:
         """Wait for new events and print them. Report a daemon stop once and keep retrying."""
         try:
-            self._fetch_and_print({"since": self._since, "wait_s": WAIT_S})
+            self._fetch_and_print({"since": self._last_sequence, "wait_s": WAIT_S})
         except DaemonError as error:
             if error.exit_code != Exit.NOT_RUNNING:
                 raise
@@ -195,5 +195,5 @@ class _FeedReader:
             self._printer.gap(batch.dropped)
         for event in batch.events:
             self._printer.event(event)
-        self._since = batch.events[-1].sequence if batch.events else batch.newest
+        self._last_sequence = batch.events[-1].sequence if batch.events else batch.newest
         return batch

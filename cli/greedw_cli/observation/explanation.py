@@ -39,45 +39,51 @@ _SOURCES: Final = {
 }
 
 
-def print_explanation(answer: ExplanationStatus) -> None:
+def print_explanation(explanation: ExplanationStatus) -> None:
     """Print the plan, its link loads and the alternatives."""
-    for line in summary(answer):
+    for line in summary(explanation):
         print_line(line)
-    if answer.node is None:
+    if explanation.node is None:
         print_line("")
-        for line in draw_plan(answer.plan):
+        for line in draw_plan(explanation.plan):
             print_line(line)
-    stripes = len(answer.plan.stripes)
-    tables = [hop_table(answer.hops, stripes), load_table(answer.loads)]
-    if answer.places:
+    stripes = len(explanation.plan.stripes)
+    tables = [hop_table(explanation.hops, stripes), load_table(explanation.loads)]
+    if explanation.places:
         tables.append(
-            _alternative_table(f"{answer.node} moved", _best_positions(answer), answer.plan)
+            _alternative_table(
+                f"{explanation.node} moved", _best_positions(explanation), explanation.plan
+            )
         )
-    tables.append(_alternative_table("plan", answer.alternatives, answer.plan))
+    tables.append(_alternative_table("plan", explanation.alternatives, explanation.plan))
     for table in tables:
         if table.row_count:
             print_line("")
             make_console().print(table)
     print_line("")
-    for line in legend(answer):
+    for line in legend_lines(explanation):
         print_line(line)
 
 
-def summary(answer: ExplanationStatus) -> list[str]:
+def summary(explanation: ExplanationStatus) -> list[str]:
     """Return the opening lines: the plan, its predicted time, bottleneck and lower bound."""
-    plan = answer.plan
-    size = formatting.size(answer.nbytes)
-    payload = f"{size} (default size, no job is running)" if answer.is_idle else f"{size} per round"
+    plan = explanation.plan
+    size = formatting.size(explanation.nbytes)
+    payload = (
+        f"{size} (default size, no job is running)" if explanation.is_idle else f"{size} per round"
+    )
     kind = describe_shape(plan.form, len(plan.stripes))
     rooted = f", rooted at {plan.stripes[0].root}" if len(plan.stripes) == 1 else ""
     time = f"{formatting.millis(plan.predicted_ms)} for {payload}"
     ratio = ratio_to_bound(plan.predicted_ms, plan)
     lines = [f"Plan: {kind}{rooted}. Predicted all-reduce time: {time}, {ratio} the lower bound."]
-    if answer.node is not None:
+    if explanation.node is not None:
         lines.insert(
-            0, _tree_position(answer.node, plan) + _bandwidth_rank(answer.loads[0], answer.members)
+            0,
+            _tree_position(explanation.node, plan)
+            + _bandwidth_rank(explanation.loads[0], explanation.members),
         )
-    return [*lines, bottleneck_text(plan.limit), lower_bound_text(plan, answer.members)]
+    return [*lines, bottleneck_text(plan.limit), lower_bound_text(plan, explanation.members)]
 
 
 def _tree_position(node: str, plan: PlanStatus) -> str:
@@ -148,33 +154,35 @@ def load_table(loads: Sequence[LoadStatus]) -> Table:
     return table
 
 
-def legend(answer: ExplanationStatus) -> list[str]:
+def legend_lines(explanation: ExplanationStatus) -> list[str]:
     """Return the legend for the terms that occur in the tables."""
-    rates = [hop.rate for hop in answer.hops]
-    rates += [rate for load in answer.loads for rate in (load.up, load.down)]
+    rates = [hop.rate for hop in explanation.hops]
+    rates += [rate for load in explanation.loads for rate in (load.up, load.down)]
     used = {rate.source for rate in rates}
     lines = [f"{source}: {text}" for source, text in _SOURCES.items() if source in used]
     if any(rate.age_ms is not None for rate in rates):
         lines.append("age: time since this node measured the value or received it from a peer")
     lines.append("volume, sends, receives: data transferred, as a multiple of the payload")
     lines.append("busy: transfer time, relative to the bottleneck's")
-    return [*lines, *_faster_plan_note(answer)]
+    return [*lines, *_faster_plan_note(explanation)]
 
 
-def _faster_plan_note(answer: ExplanationStatus) -> list[str]:
+def _faster_plan_note(explanation: ExplanationStatus) -> list[str]:
     """Explain why a plan that is predicted to be faster is not in use, if there is one."""
-    fastest, current_ms = answer.alternatives[0], answer.plan.predicted_ms
+    fastest, current_ms = explanation.alternatives[0], explanation.plan.predicted_ms
     if fastest.is_in_force:
         return []
-    if answer.style is not PlanStyle.AUTO:
-        return [f"The job requests the {answer.style} plan; the others are shown for comparison."]
+    if explanation.style is not PlanStyle.AUTO:
+        return [
+            f"The job requests the {explanation.style} plan; the others are shown for comparison."
+        ]
     if current_ms - fastest.predicted_ms < current_ms * GAIN_PERCENT / 100:
         return [f"The plan changes only if another is at least {GAIN_PERCENT} % faster."]
     return []
 
 
-def _best_positions(answer: ExplanationStatus) -> tuple[AlternativeStatus, ...]:
-    return answer.places[:_POSITIONS_MAX]
+def _best_positions(explanation: ExplanationStatus) -> tuple[AlternativeStatus, ...]:
+    return explanation.places[:_POSITIONS_MAX]
 
 
 def _alternative_table(

@@ -54,55 +54,55 @@ def plan(
     """
     options = (("drop", without), ("add", add), ("rate", rate))
     changes = [f"{what}={value}" for what, values in options for value in values or ()]
-    answer = connect(context, state_dir, PLANNING_TIMEOUT_S).call("foresee", changes=changes)
+    response = connect(context, state_dir, PLANNING_TIMEOUT_S).call("foresee", changes=changes)
     if as_json:
-        print_json(answer)
+        print_json(response)
     else:
-        print_forecast(convert(answer, ForecastStatus))
+        print_forecast(convert(response, ForecastStatus))
 
 
-def print_forecast(answer: ForecastStatus) -> None:
+def print_forecast(forecast: ForecastStatus) -> None:
     """Print the predicted plan, or the current one if no changes were given."""
-    print_line(headline(answer))
+    print_line(headline(forecast))
     print_line("")
-    for line in draw_plan(answer.after):
+    for line in draw_plan(forecast.after):
         print_line(line)
     print_line("")
-    make_console().print(timing_table(answer))
+    make_console().print(timing_table(forecast))
     print_line("")
-    print_line(round_time_text(answer))
-    if len(answer.alone_ms) > 1:
-        print_line(solo_times_text(answer.alone_ms))
-    for line in edge_change_lines(answer):
+    print_line(round_time_text(forecast))
+    if len(forecast.alone_ms) > 1:
+        print_line(solo_times_text(forecast.alone_ms))
+    for line in edge_change_lines(forecast):
         print_line(line)
-    if answer.dialling_only:
-        print_line(outbound_only_note(answer.dialling_only))
+    if forecast.dialling_only:
+        print_line(outbound_only_note(forecast.dialling_only))
 
 
-def headline(answer: ForecastStatus) -> str:
+def headline(forecast: ForecastStatus) -> str:
     """Return one sentence with the hypothetical changes and the resulting plan."""
-    what = " and ".join(_change_text(change) for change in answer.changes)
-    kind = describe_shape(answer.after.form, len(answer.after.stripes))
-    if not answer.changes:
+    changes_text = " and ".join(_change_text(change) for change in forecast.changes)
+    kind = describe_shape(forecast.after.form, len(forecast.after.stripes))
+    if not forecast.changes:
         return f"The plan is {kind}:"
-    if answer.is_kept:
-        stay = f"If {what}, the plan would remain {kind}"
+    if forecast.is_kept:
+        stay = f"If {changes_text}, the plan would remain {kind}"
         return f"{stay}: no other plan would be {GAIN_PERCENT} % faster."
-    return f"If {what}, the plan would be {kind}:"
+    return f"If {changes_text}, the plan would be {kind}:"
 
 
-def timing_table(answer: ForecastStatus) -> Table:
+def timing_table(forecast: ForecastStatus) -> Table:
     """Return a table of the predicted times before and after the changes."""
-    before, after = answer.before, answer.after
+    before, after = forecast.before, forecast.after
     table = Table(box=None, pad_edge=False, header_style="bold")
     table.add_column("")
     for name in ("compute", "all-reduce", "lower bound"):
         table.add_column(name, justify="right")
     table.add_column("bottleneck")
     rows = [("now", before, before.predicted_ms, bottleneck_cell(before.limit))]
-    if answer.kept_ms is not None and not answer.is_kept:
-        rows.append(("after, same plan", after, answer.kept_ms, ""))
-    if answer.changes:
+    if forecast.kept_ms is not None and not forecast.is_kept:
+        rows.append(("after, same plan", after, forecast.kept_ms, ""))
+    if forecast.changes:
         rows.append(("after", after, after.predicted_ms, bottleneck_cell(after.limit)))
     for name, predicted, all_reduce_ms, limit in rows:
         computing = formatting.millis(predicted.compute_ms) if predicted.compute_ms else "-"
@@ -111,37 +111,37 @@ def timing_table(answer: ForecastStatus) -> Table:
     return table
 
 
-def round_time_text(answer: ForecastStatus) -> str:
+def round_time_text(forecast: ForecastStatus) -> str:
     """Describe the predicted round time, if the compute time is known."""
-    if not answer.before.compute_ms:
+    if not forecast.before.compute_ms:
         return "Compute time is known only while a job is running."
-    now, then = (formatting.millis(plan.round_ms) for plan in (answer.before, answer.after))
-    if not answer.changes:
+    now, then = (formatting.millis(plan.round_ms) for plan in (forecast.before, forecast.after))
+    if not forecast.changes:
         return f"Round time: at most {now}, less if compute and all-reduce overlap."
     return f"Round time: at most {then} (now {now}), less if compute and all-reduce overlap."
 
 
-def solo_times_text(alone_ms: Mapping[str, float]) -> str:
+def solo_times_text(solo_ms: Mapping[str, float]) -> str:
     """List the round times of the fastest members in single-node mode."""
-    fastest = sorted(alone_ms, key=lambda name: (alone_ms[name], name))[:_SOLO_MEMBERS_SHOWN]
-    times = (f"{formatting.millis(alone_ms[name])} on {name}" for name in fastest)
+    fastest = sorted(solo_ms, key=lambda name: (solo_ms[name], name))[:_SOLO_MEMBERS_SHOWN]
+    times = (f"{formatting.millis(solo_ms[name])} on {name}" for name in fastest)
     return f"Round time in single-node mode: {formatting.listing(list(times))}."
 
 
-def edge_change_lines(answer: ForecastStatus) -> list[str]:
+def edge_change_lines(forecast: ForecastStatus) -> list[str]:
     """List the edges that would be added and removed, and the payload size assumed."""
     lines = [
         f"{title:<8} {_format_pairs(pairs)}"
-        for title, pairs in (("added", answer.added), ("removed", answer.removed))
+        for title, pairs in (("added", forecast.added), ("removed", forecast.removed))
         if pairs
     ]
-    size = formatting.size(answer.nbytes)
+    size = formatting.size(forecast.nbytes)
     payload = (
         f"for the default payload of {size}"
-        if answer.is_idle
+        if forecast.is_idle
         else f"for a payload of {size} per round"
     )
-    if not answer.changes:
+    if not forecast.changes:
         return [f"All times are {payload}."]
     return [*(lines or ["No edge would change."]), f"All times are {payload}. Nothing was changed."]
 
@@ -155,10 +155,10 @@ def outbound_only_note(outbound_only: Sequence[str]) -> str:
 
 
 def _change_text(change: str) -> str:
-    what, _, rest = change.partition("=")
-    if what == "drop":
+    kind, _, rest = change.partition("=")
+    if kind == "drop":
         return f"{rest} left"
-    if what == "add":
+    if kind == "add":
         speed, _, mbit = rest.partition(":")
         return f"a machine with relative speed {speed} and {mbit} Mbit/s joined"
     node, _, mbit = rest.rpartition(":")

@@ -84,43 +84,45 @@ def status(
 ) -> None:
     """Show the state of the cluster as this machine sees it."""
     client = connect(context, state_dir)
-    answer = fetch_status(client)
-    if answer.get("prepared", True):
-        answer["burden"] = client.call("burden")["burden"]
+    response = fetch_status(client)
+    if response.get("prepared", True):
+        response["burden"] = client.call("burden")["burden"]
     directory = chosen_state_dir(context, state_dir)
-    verdict = _print_answer(directory, answer, as_json=as_json, verbose=verbose)
+    verdict = _print_status(directory, response, as_json=as_json, verbose=verbose)
     if check and verdict != HEALTHY:
         raise typer.Exit(Exit.DEGRADED)
 
 
-def _print_answer(state_dir: Path, answer: dict[str, Any], *, as_json: bool, verbose: bool) -> str:
-    if answer.get("insecure") and not as_json:
+def _print_status(
+    state_dir: Path, response: dict[str, Any], *, as_json: bool, verbose: bool
+) -> str:
+    if response.get("insecure") and not as_json:
         print_line(labelled("INSECURE", _INSECURE))
-    if answer.get("cut_off") and not as_json:
+    if response.get("cut_off") and not as_json:
         print_line(labelled("UNREACHABLE", _CUT_OFF))
-    if not answer.get("prepared", True):
+    if not response.get("prepared", True):
         if as_json:
-            print_json(answer)
+            print_json(response)
         else:
             print_line(
                 labelled(
                     "unprepared", "the daemon is running, but this node is not in a cluster yet"
                 )
             )
-            concerns = health_warnings_of(answer)
-            for label, text in _warning_lines(concerns):
+            warnings = health_warnings_of(response)
+            for label, text in _warning_lines(warnings):
                 print_line(labelled(label, text))
-            todo = [
-                *remedies(concerns),
+            next_steps = [
+                *remedies(warnings),
                 "greedw init creates a cluster, greedw join TOKEN joins one",
             ]
-            print_line(labelled("next", "\n".join(todo)))
+            print_line(labelled("next", "\n".join(next_steps)))
         return "unprepared"
-    node = convert(answer, NodeDetails)
-    bottleneck = msgspec.convert(answer["burden"], BottleneckStatus | None)
+    node = convert(response, NodeDetails)
+    bottleneck = msgspec.convert(response["burden"], BottleneckStatus | None)
     verdict = verdict_of(node)
     if as_json:
-        print_json(answer)
+        print_json(response)
     else:
         for label, text in status_lines(
             node, seconds_left(state_dir, newest_job(node)), bottleneck
@@ -140,9 +142,9 @@ def labelled(label: str, text: str) -> str:
     return "\n".join([f"{label:<11} {first}", *(f"{'':<11} {line}" for line in rest)])
 
 
-def health_warnings_of(answer: dict[str, Any]) -> tuple[HealthWarning, ...]:
+def health_warnings_of(response: dict[str, Any]) -> tuple[HealthWarning, ...]:
     """Return the health warnings in a status reply, with or without a cluster."""
-    return msgspec.convert(answer.get("concerns", ()), tuple[HealthWarning, ...])
+    return msgspec.convert(response.get("concerns", ()), tuple[HealthWarning, ...])
 
 
 def verdict_of(node: NodeStatus) -> str:
@@ -154,14 +156,14 @@ def verdict_of(node: NodeStatus) -> str:
     state = node.jobs[-1].state if node.jobs else ""
     if node.pause or state == "waiting":
         return "waiting"
-    failing = node.checkpoint is not None and bool(node.checkpoint.error)
+    is_checkpoint_failing = node.checkpoint is not None and bool(node.checkpoint.error)
     is_healthy = not (
         unavailable_members(node.members)
         or node.apart
         or node.catching_up
         or node.identity_conflict
         or node.concerns
-        or failing
+        or is_checkpoint_failing
     )
     if not is_healthy:
         return "degraded"
@@ -169,14 +171,14 @@ def verdict_of(node: NodeStatus) -> str:
 
 
 def status_lines(
-    node: NodeDetails, left_s: float | None, bottleneck: BottleneckStatus | None = None
+    node: NodeDetails, remaining_s: float | None, bottleneck: BottleneckStatus | None = None
 ) -> list[Line]:
     """Return the labeled status lines: verdict, members, job, balance, tree and advice.
 
-    ``left_s`` is the job's estimated remaining time, or None if it is unknown.
+    ``remaining_s`` is the job's estimated remaining time, or None if it is unknown.
     """
     verdict = verdict_of(node)
-    lines = [(verdict, _headline(node, verdict, left_s))]
+    lines = [(verdict, _headline(node, verdict, remaining_s))]
     if node.identity_conflict:
         lines.append(("refused", node.identity_conflict))
     if node.apart:
@@ -214,12 +216,16 @@ def status_lines(
         )
     elif verdict not in _NOT_A_MEMBER:
         lines.append(("next", advice(node, verdict)))
-    elif todo := list(dict.fromkeys([*filter(None, [node.advice]), *remedies(node.concerns)])):
-        lines.append(("next", "\n".join(todo)))  # otherwise the headline gives the reason to wait
+    elif next_steps := list(
+        dict.fromkeys([*filter(None, [node.advice]), *remedies(node.concerns)])
+    ):
+        lines.append(
+            ("next", "\n".join(next_steps))
+        )  # otherwise the headline gives the reason to wait
     return lines
 
 
-def _headline(node: NodeDetails, verdict: str, left_s: float | None) -> str:
+def _headline(node: NodeDetails, verdict: str, remaining_s: float | None) -> str:
     total = len(node.members)
     if verdict == "frozen":
         return _frozen_headline(node)
@@ -240,8 +246,13 @@ def _headline(node: NodeDetails, verdict: str, left_s: float | None) -> str:
         has_fixed_length = not terms_of(job.kind).ends_on_convergence
         if has_fixed_length:
             text += f" ({formatting.percent(job.round / job.rounds, 0)})"
-        if has_fixed_length and left_s is not None and job.state == "running" and not job.saving:
-            text += f", {formatting.duration(left_s)} left"
+        if (
+            has_fixed_length
+            and remaining_s is not None
+            and job.state == "running"
+            and not job.saving
+        ):
+            text += f", {formatting.duration(remaining_s)} left"
     reason = node.pause or (job.reason if job is not None and job.state == "waiting" else "")
     return f"{text}\n{reason}" if reason else text
 
@@ -470,9 +481,9 @@ def _tree_lines(current: TopologyStatus, jobs: Sequence[JobDetails]) -> list[Lin
     return [("tree", f"{text}\n{prediction_text(topology, is_idle=is_idle(jobs))}".strip())]
 
 
-def _warning_lines(concerns: Iterable[HealthWarning]) -> list[Line]:
+def _warning_lines(warnings: Iterable[HealthWarning]) -> list[Line]:
     """Format health warnings. Their advice goes in the final ``next`` line."""
-    return [(concern.subject, "\n".join(_wrapped(concern.text))) for concern in concerns]
+    return [(warning.subject, "\n".join(_wrapped(warning.text))) for warning in warnings]
 
 
 def _wrapped(text: str) -> list[str]:

@@ -35,11 +35,11 @@ def advice(node: NodeDetails, verdict: str) -> str:
     return "greedw train mnist-2nn"
 
 
-def remedies(concerns: Sequence[HealthWarning]) -> list[str]:
+def remedies(warnings: Sequence[HealthWarning]) -> list[str]:
     """Return each health warning's advice, prefixed by its subject if there are several."""
-    if len(concerns) == 1:
-        return [concerns[0].advice]
-    return [f"{concern.subject}: {concern.advice}" for concern in concerns]
+    if len(warnings) == 1:
+        return [warnings[0].advice]
+    return [f"{warning.subject}: {warning.advice}" for warning in warnings]
 
 
 def _unhealthy_advice(node: NodeDetails, verdict: str) -> str:

@@ -19,7 +19,7 @@ from greedw_p2p.plan.stripe_selection import IDLE_BYTES
 PLANNING_TIMEOUT_S: Final = 60.0
 """Timeout for calls in which the daemon computes many plans."""
 
-_RUNNING: Final = "running", "waiting"
+_ACTIVE_STATES: Final = "running", "waiting"
 """States of an active job, whether it is stalled or not."""
 
 
@@ -47,11 +47,11 @@ def topology(
         raise typer.BadParameter("requires --explain", param_hint="NODE")
     client = connect(context, state_dir, PLANNING_TIMEOUT_S if explain else CALL_TIMEOUT_S)
     if explain:
-        answer = client.call("explain", node=node)
+        response = client.call("explain", node=node)
         if as_json:
-            print_json(answer)
+            print_json(response)
         else:
-            print_explanation(convert(answer, ExplanationStatus))
+            print_explanation(convert(response, ExplanationStatus))
     elif as_json:
         print_json(client.call("topology"))
     else:
@@ -123,7 +123,7 @@ def _parents(root: str, edges: tuple[EdgeStatus, ...]) -> dict[str, str | None]:
 
 def is_idle(jobs: Iterable[JobStatus]) -> bool:
     """Return whether no job is active, in which case plans assume a default payload size."""
-    return not any(job.state in _RUNNING for job in jobs)
+    return not any(job.state in _ACTIVE_STATES for job in jobs)
 
 
 def prediction_text(tree: TopologyStatus, *, is_idle: bool = False) -> str:

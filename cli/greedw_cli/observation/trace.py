@@ -66,8 +66,8 @@ def trace(
     state_dir: StateDir = None,
 ) -> None:
     """Record a timeline of all nodes for https://ui.perfetto.dev or chrome://tracing."""
-    answer = connect(context, state_dir, _TRACE_TIMEOUT_S).call("trace", rounds=rounds)
-    nodes = msgspec.convert(answer["nodes"], tuple[NodeTrace, ...])
+    response = connect(context, state_dir, _TRACE_TIMEOUT_S).call("trace", rounds=rounds)
+    nodes = msgspec.convert(response["nodes"], tuple[NodeTrace, ...])
     output.write_text(json.dumps(chrome_trace(nodes)), encoding="utf-8")
     stats = summary(nodes)
     if as_json:
@@ -116,20 +116,20 @@ def summary(nodes: Sequence[NodeTrace]) -> dict[str, Any]:
     fraction of bytes that arrived while a node was still computing.
     """
     starts: dict[int, int] = {}
-    computed_until: dict[int, int] = {}
-    computed: Counter[tuple[int, str]] = Counter()
+    compute_end_us: dict[int, int] = {}
+    compute_us: Counter[tuple[int, str]] = Counter()
     for name, span in ((node.node, span) for node in nodes for span in node.spans):
         if span.kind is SpanKind.ROUND:
             starts[span.entry] = min(starts.get(span.entry, span.start_us), span.start_us)
         elif span.kind in {SpanKind.COMPUTE, SpanKind.COMPUTE_SPECULATIVE}:
             end_us = span.start_us + span.length_us
-            computed_until[span.entry] = max(computed_until.get(span.entry, 0), end_us)
-            computed[span.entry, name] += span.length_us
-    longest: dict[int, int] = {}
-    for (entry, _), length_us in computed.items():
-        longest[entry] = max(longest.get(entry, 0), length_us)
+            compute_end_us[span.entry] = max(compute_end_us.get(span.entry, 0), end_us)
+            compute_us[span.entry, name] += span.length_us
+    longest_compute_us: dict[int, int] = {}
+    for (entry, _), length_us in compute_us.items():
+        longest_compute_us[entry] = max(longest_compute_us.get(entry, 0), length_us)
     received = [
-        (span.nbytes, span.start_us + span.length_us < computed_until.get(span.entry, 0))
+        (span.nbytes, span.start_us + span.length_us < compute_end_us.get(span.entry, 0))
         for node in nodes
         for span in node.spans
         if span.kind in _RECEIVE_OF_SEND.values()
@@ -140,7 +140,7 @@ def summary(nodes: Sequence[NodeTrace]) -> dict[str, Any]:
     return {
         "rounds": len(starts),
         "round_ms": median(lengths) / 1000 if lengths else None,
-        "compute_ms": median(longest.values()) / 1000 if longest else None,
+        "compute_ms": median(longest_compute_us.values()) / 1000 if longest_compute_us else None,
         "early": sum(nbytes for nbytes, is_early in received if is_early) / total
         if total
         else None,
@@ -189,17 +189,17 @@ def _events_of(
 ) -> list[Event]:
     """Return one node's trace events, including the metadata that names its tracks."""
     threads: dict[str, int] = {}
-    free_us: dict[str, int] = {}
+    track_end_us: dict[str, int] = {}
     events: list[Event] = []
 
     def add_span(track: str, name: str, start_us: int, end_us: int, **args: int | str) -> None:
         # Spans on a track must not overlap, so each span starts no earlier than the previous one
         # ends.
-        begin_us = max(start_us, free_us.get(track, start_us))
-        free_us[track] = max(end_us, begin_us)
+        begin_us = max(start_us, track_end_us.get(track, start_us))
+        track_end_us[track] = max(end_us, begin_us)
         thread = threads.setdefault(track, len(threads) + 1)
         where = {"pid": process, "tid": thread, "ts": begin_us - first_us}
-        length = {"ph": "X", "dur": free_us[track] - begin_us}
+        length = {"ph": "X", "dur": track_end_us[track] - begin_us}
         events.append({"name": name, "cat": name, "args": args} | where | length)
 
     for span in sorted(node.spans, key=lambda span: (span.start_us, span.kind)):
@@ -212,8 +212,8 @@ def _events_of(
         }
         peer = names.get(span.peer, span.peer[:8])
         if span.kind in _WORKER_ACTIVITIES:
-            if free_us.get(_WORKER, span.start_us) < span.start_us:
-                add_span(_WORKER, "wait", free_us[_WORKER], span.start_us)
+            if track_end_us.get(_WORKER, span.start_us) < span.start_us:
+                add_span(_WORKER, "wait", track_end_us[_WORKER], span.start_us)
             rounds = {"rounds": span.part} if span.part else {}
             add_span(
                 _WORKER, _SPAN_NAMES[span.kind], span.start_us, end_us, entry=span.entry, **rounds

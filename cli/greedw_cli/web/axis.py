@@ -84,30 +84,32 @@ class Axis:
     def ticks(self) -> list[tuple[float, int]]:
         """Return (position, time) for ticks at multiples of the tick interval in local time."""
         step = self._step_s
-        found: list[tuple[float, int]] = []
+        visible_ticks: list[tuple[float, int]] = []
         for begin, end in self.pieces:
             utc_offset_s = time.localtime(begin).tm_gmtoff
             first = int((begin + utc_offset_s) // step + 1) * step - utc_offset_s
             for at in range(first, int(end) + 1, step):
                 position = self.position(at)
-                before = found[-1][0] if found else 0.0
+                before = visible_ticks[-1][0] if visible_ticks else 0.0
                 if before + EDGE_PERCENT < position < 100 - EDGE_PERCENT:
-                    found.append((position, at))
-        return found
+                    visible_ticks.append((position, at))
+        return visible_ticks
 
     def marks(self, events: Iterable[TimelineEvent]) -> list[Mark]:
         """Return markers for the events within the axis, merging those that are close."""
-        found: list[Mark] = []
-        for each in events:
-            if not any(begin <= each.at_s <= end for begin, end in self.pieces):
+        markers: list[Mark] = []
+        for event in events:
+            if not any(begin <= event.at_s <= end for begin, end in self.pieces):
                 continue
-            position = self.position(each.at_s)
-            if found and position - found[-1].place < MARK_PERCENT:
-                before = found.pop()
+            position = self.position(event.at_s)
+            if markers and position - markers[-1].place < MARK_PERCENT:
+                before = markers.pop()
                 text = (
-                    each.text if each.text == before.tooltip else f"{before.tooltip}; {each.text}"
+                    event.text
+                    if event.text == before.tooltip
+                    else f"{before.tooltip}; {event.text}"
                 )
-                found.append(Mark(before.place, text, before.is_loss or each.is_loss))
+                markers.append(Mark(before.place, text, before.is_loss or event.is_loss))
             else:
-                found.append(Mark(position, each.text, each.is_loss))
-        return found
+                markers.append(Mark(position, event.text, event.is_loss))
+        return markers

@@ -84,38 +84,42 @@ def line_chart(
 
 
 def throughput_chart(
-    title: str, jobs: Sequence[JobCurves], axis: Axis, unit: float
+    title: str, jobs: Sequence[JobCurves], axis: Axis, units_per_round: float
 ) -> Chart | None:
-    """Plot throughput, with ``unit`` work units per round. Idle periods show as 0.
+    """Plot throughput, with ``units_per_round`` work units per round. Idle periods show as 0.
 
     Throughput is derived from round numbers, because the log has no lines for rounds that this node
     missed. Evaluation time is excluded.
     """
-    places, rates = [0.0], [0.0]
+    positions, rates = [0.0], [0.0]
     for curves, (begin, end) in zip(jobs, axis.pieces, strict=True):
         points = curves.rounds.points
         times = [at for point in points for at in (point.begin_s, point.end_s)]
-        done = [number for point in points for number in (point.begun, point.round)]
-        measured = [took for point in points for took in (point.measured_s, point.measuring_s)]
+        rounds_done = [number for point in points for number in (point.begun, point.round)]
+        evaluation_totals_s = [
+            took for point in points for took in (point.measured_s, point.measuring_s)
+        ]
         bins = math.ceil(BINS * (end - begin) / axis.length_s)
         if len(points) < 2 or end <= begin:
             continue
         edges = np.linspace(begin, end, bins + 1)
-        rounds, evaluating = (np.diff(np.interp(edges, times, of)) for of in (done, measured))
-        trained = np.diff(edges) - evaluating
-        is_short = trained < TRAINING_FRACTION_MIN * np.diff(edges)
-        throughput = rounds * unit / np.where(is_short, 1, trained)
+        rounds, evaluation_s = (
+            np.diff(np.interp(edges, times, of)) for of in (rounds_done, evaluation_totals_s)
+        )
+        training_s = np.diff(edges) - evaluation_s
+        is_short = training_s < TRAINING_FRACTION_MIN * np.diff(edges)
+        throughput = rounds * units_per_round / np.where(is_short, 1, training_s)
         for number in np.flatnonzero(is_short):  # repeat the previous bin's value
             throughput[number] = throughput[number - 1] if number else 0.0
-        undisturbed = throughput[evaluating < EVALUATION_FRACTION_MAX * np.diff(edges)]
+        undisturbed = throughput[evaluation_s < EVALUATION_FRACTION_MAX * np.diff(edges)]
         if undisturbed.size:  # estimates from a few rounds next to an evaluation are noisy
             throughput = np.minimum(throughput, undisturbed.max())
-        places += [10 * axis.position(float(at)) for at in edges[1:]]
+        positions += [10 * axis.position(float(at)) for at in edges[1:]]
         rates += [max(0.0, float(rate)) for rate in throughput]
     if len(rates) < 3 or not any(rates):
         return None
     scale = Scale(0, 1.15 * max(rates))
-    steps = zip(places[1:], places, rates[1:], strict=False)
+    steps = zip(positions[1:], positions, rates[1:], strict=False)
     tops = (
         f"L{left:.1f} {(y := round(scale.position(r), 1))}L{at:.1f} {y}" for at, left, r in steps
     )

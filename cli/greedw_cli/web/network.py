@@ -73,14 +73,14 @@ class NetworkDiagram:
 
 def plan_links(plan: ExplanationStatus | None) -> dict[frozenset[str], LinkUsage]:
     """Return the links that the all-reduce plan uses."""
-    found: dict[frozenset[str], LinkUsage] = {}
+    links: dict[frozenset[str], LinkUsage] = {}
     for hop in () if plan is None else plan.hops:
         ends = frozenset((hop.sender, hop.receiver))
         mbit, busy = hop.rate.mbit, hop.percent / 100
-        if (before := found.get(ends)) is not None and before.mbit is not None:
+        if (before := links.get(ends)) is not None and before.mbit is not None:
             mbit, busy = min(mbit, before.mbit), max(busy, before.busy)
-        found[ends] = LinkUsage(mbit, busy)
-    return found
+        links[ends] = LinkUsage(mbit, busy)
+    return links
 
 
 def solo_links(
@@ -88,19 +88,21 @@ def solo_links(
 ) -> dict[frozenset[str], LinkUsage]:
     """Return the links over which the other members replicate the solo trainer's state."""
     loads = {load.node: load for load in plan.loads} if plan is not None else {}
-    found: dict[frozenset[str], LinkUsage] = {}
+    links: dict[frozenset[str], LinkUsage] = {}
     for name in others:
         is_known = solo_trainer in loads and name in loads
         mbit = min(loads[solo_trainer].up.mbit, loads[name].down.mbit) if is_known else None
-        found[frozenset((solo_trainer, name))] = LinkUsage(mbit, 0.2)
-    return found
+        links[frozenset((solo_trainer, name))] = LinkUsage(mbit, 0.2)
+    return links
 
 
-def draw(machines: Sequence[Machine], used: Mapping[frozenset[str], LinkUsage]) -> NetworkDiagram:
+def draw(
+    machines: Sequence[Machine], link_usage: Mapping[frozenset[str], LinkUsage]
+) -> NetworkDiagram:
     """Place the machines on an ellipse, the first at the top."""
     growth = max(1.0, len(machines) / MACHINES_AT_DEFAULT_SIZE)
     width, height = round(WIDTH * growth), round(HEIGHT * growth)
-    spots: dict[str, MachineMarker] = {}
+    markers: dict[str, MachineMarker] = {}
     for number, machine in enumerate(machines):
         angle = 2 * math.pi * number / len(machines)
         right, down = math.sin(angle), -math.cos(angle)
@@ -110,7 +112,7 @@ def draw(machines: Sequence[Machine], used: Mapping[frozenset[str], LinkUsage]) 
         anchor = "middle" if abs(right) < 0.2 else "start" if right > 0 else "end"
         label_distance = radius + 6
         name = machine.name
-        spots[name] = MachineMarker(
+        markers[name] = MachineMarker(
             name if len(name) <= NAME_CHARS else f"{name[: NAME_CHARS - 1]}…",
             machine.is_available,
             x=round(x),
@@ -120,13 +122,13 @@ def draw(machines: Sequence[Machine], used: Mapping[frozenset[str], LinkUsage]) 
             name_y=round(y + (label_distance + 5) * down + 4),
             anchor=anchor,
         )
-    has_labels = len(used) <= LABELS_MAX
+    has_labels = len(link_usage) <= LABELS_MAX
     links: list[Link] = []
-    for ends, link in used.items():
-        if ends <= spots.keys():
-            a, b = (spots[name] for name in sorted(ends))
+    for ends, link in link_usage.items():
+        if ends <= markers.keys():
+            a, b = (markers[name] for name in sorted(ends))
             links.append(_link(a, b, link, has_label=has_labels))
-    return NetworkDiagram(width, height, tuple(spots.values()), links)
+    return NetworkDiagram(width, height, tuple(markers.values()), links)
 
 
 def _link(a: MachineMarker, b: MachineMarker, link: LinkUsage, *, has_label: bool) -> Link:

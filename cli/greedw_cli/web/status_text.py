@@ -132,11 +132,11 @@ def _ended_text(job: JobDetails) -> str:
         score = loss_text(job) if job.accuracy is None else score_text(job)
         caveat = ", but the model did not learn" if job.lesson else ""
         return f"{display_name(job)} finished{caveat}: {score}."
-    after = f"{display_name(job)} {'is' if job.state == 'paused' else 'was'} {job.state}"
-    after = f"{display_name(job)} failed" if job.state == "failed" else after
+    outcome = f"{display_name(job)} {'is' if job.state == 'paused' else 'was'} {job.state}"
+    outcome = f"{display_name(job)} failed" if job.state == "failed" else outcome
     reason, _ = _split_reason(job)
     reason = f": {reason}" if reason and not _is_multiline(reason) else "."
-    return f"{after} after round {job.round:,}{reason}"
+    return f"{outcome} after round {job.round:,}{reason}"
 
 
 def _is_multiline(reason: str) -> bool:
@@ -148,22 +148,22 @@ def problems_of(node: NodeDetails, bottleneck: BottleneckStatus | None) -> list[
     """Return labeled descriptions of the current problems, followed by advice."""
     verdict = verdict_of(node)
     lines = status_lines(node, None, bottleneck)
-    found = [(word, text) for word, text in lines[1:] if word not in _ROUTINE_LABELS]
+    problems = [(word, text) for word, text in lines[1:] if word not in _ROUTINE_LABELS]
     job = newest_job(node)
     if job is not None and job.state in ENDED:
         reason, _ = _split_reason(job)
-        found += [("reason", reason)] if _is_multiline(reason) else []
-        found += [("result", job.lesson)] if job.lesson else []
+        problems += [("reason", reason)] if _is_multiline(reason) else []
+        problems += [("result", job.lesson)] if job.lesson else []
     if job is not None:
         # The dashboard shows a job's reason only after the job has ended.
         shown = job.reason if job.state in ENDED else ""
         causes = [skip.text for skip in job.skips if skip.cause not in shown]
-        found += [("warning", text) for text in (*causes, skipped_text(job)) if text]
+        problems += [("warning", text) for text in (*causes, skipped_text(job)) if text]
     if node.checkpoint is not None and node.checkpoint.error:
-        found.append(("checkpoint", f"write failed: {node.checkpoint.error}"))
+        problems.append(("checkpoint", f"write failed: {node.checkpoint.error}"))
     if verdict in {"degraded", "frozen", "waiting"}:
-        found += [(word, text) for word, text in lines if word == "next"]
-    return found
+        problems += [(word, text) for word, text in lines if word == "next"]
+    return problems
 
 
 def next_steps(node: NodeDetails, *, has_checkpoint: bool = True) -> list[NextStep]:
@@ -209,13 +209,13 @@ def display_name(job: JobDetails) -> str:
 
 def progress_details(job: JobDetails) -> list[str]:
     """Return the progress details: epoch, round and reduction."""
-    found: list[str] = []
+    details: list[str] = []
     has_fixed_length = not terms_of(job.kind).ends_on_convergence
     if has_fixed_length and job.epochs > 1:
         epoch = min(job.epochs, 1 + job.round * job.epochs // job.rounds)
-        found.append(f"epoch {epoch:,} of {job.epochs:,}")
-    found.append(f"round {job.round:,} of {'' if has_fixed_length else 'at most '}{job.rounds:,}")
-    return [*found, *filter(None, [_REDUCTION_TEXT[job.reduction]])]
+        details.append(f"epoch {epoch:,} of {job.epochs:,}")
+    details.append(f"round {job.round:,} of {'' if has_fixed_length else 'at most '}{job.rounds:,}")
+    return [*details, *filter(None, [_REDUCTION_TEXT[job.reduction]])]
 
 
 def format_duration(seconds: float) -> str:

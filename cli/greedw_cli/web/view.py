@@ -97,15 +97,15 @@ class DashboardView:
         )
 
     def _build_context(self) -> dict[str, Any]:
-        answer = fetch_status(self._client)
-        if not answer.get("prepared", True):
+        response = fetch_status(self._client)
+        if not response.get("prepared", True):
             steps = [
                 NextStep("Create a cluster", "greedw init"),
                 NextStep("Or join one, with a token from greedw invite", "greedw join TOKEN"),
             ]
             no_cluster = headline("new", "This node is not in a cluster yet.")
-            return {"headline": no_cluster, "steps": steps, "version": answer["version"]}
-        node = convert(answer, NodeDetails)
+            return {"headline": no_cluster, "steps": steps, "version": response["version"]}
+        node = convert(response, NodeDetails)
         job = newest_job(node)
         self._read_events()
         if time.monotonic() - self._refreshed_at_s >= EXPENSIVE_REFRESH_S:
@@ -120,7 +120,7 @@ class DashboardView:
             "members": self._members(node, job),
             "network": self._network(node, job),
             "events": [_event_row(event, node.name) for event in shown[: -EVENTS_SHOWN - 1 : -1]],
-            "version": answer["version"],
+            "version": response["version"],
         } | ({} if job is None else self._progress(node, job))
 
     def _has_checkpoint(self, job: JobDetails | None) -> bool:
@@ -130,14 +130,14 @@ class DashboardView:
         """Return the template context for the job's progress and charts."""
         if self._history.job != job.id:
             self._history = CurveHistory(self._state_dir, job.id)
-        jobs, left_s = self._history.update(node.jobs), seconds_left(self._state_dir, job)
+        jobs, remaining_s = self._history.update(node.jobs), seconds_left(self._state_dir, job)
         has_fixed_length = not terms_of(job.kind).ends_on_convergence
         context = {
             "job": job,
             "detail": status_text.progress_details(job),
             "done": job.round / job.rounds if has_fixed_length else None,
-            "left_s": left_s,
-            "ends_s": None if left_s is None else time.time() + left_s,
+            "left_s": remaining_s,
+            "ends_s": None if remaining_s is None else time.time() + remaining_s,
         }
         if not jobs:
             return context
@@ -165,8 +165,10 @@ class DashboardView:
 
     def _members(self, node: NodeDetails, job: JobDetails | None) -> list[dict[str, Any]]:
         """Return each member's share of the work and the breakdown of its round time."""
-        counted = {each.node: each.samples for each in self._audit.nodes} if self._audit else {}
-        total = sum(counted.values())
+        samples_by_node = (
+            {each.node: each.samples for each in self._audit.nodes} if self._audit else {}
+        )
+        total = sum(samples_by_node.values())
         shares = _shares(node, job)
         times = [
             m.compute_ms + m.transfer_ms for m in node.members if m.state in PARTICIPATING_STATES
@@ -180,7 +182,7 @@ class DashboardView:
                 if member.state in PARTICIPATING_STATES
                 else unavailable_text(member),
                 "share": shares[member.name],
-                "of_job": counted.get(member.id, 0) / total if total else None,
+                "of_job": samples_by_node.get(member.id, 0) / total if total else None,
                 "times": (
                     ("compute", member.compute_ms / longest),
                     # The reported transfer time includes the wait time.
@@ -246,14 +248,14 @@ def _shares(node: NodeDetails, job: JobDetails | None) -> Mapping[str, float]:
 
 
 def _charts(job: JobDetails, jobs: Sequence[JobCurves], axis: Axis) -> list[charts.Chart]:
-    words, losses = terms_of(job.kind), [each.rounds for each in jobs]
+    terms, losses = terms_of(job.kind), [each.rounds for each in jobs]
     mean = job.smoothed.mean if job.smoothed is not None else None
     held_out = [each.held_out for each in jobs]
     has_accuracy = any(point.total for each in jobs for point in each.accuracy.points)
     rounds = jobs[-1].rounds.points
     batch = sum(point.samples for point in rounds) / sum(point.count for point in rounds)
-    if words.ends_on_convergence:
-        drawn = [
+    if terms.ends_on_convergence:
+        candidates = [
             charts.line_chart("Rank change", losses, axis, formatting.loss, newest=job.loss),
             charts.throughput_chart("Rounds per second", jobs, axis, 1.0),
         ]
@@ -270,12 +272,12 @@ def _charts(job: JobDetails, jobs: Sequence[JobCurves], axis: Axis) -> list[char
             if has_accuracy
             else charts.line_chart("Held-out loss", held_out, axis, formatting.loss)
         )
-        drawn = [
+        candidates = [
             score,
             charts.line_chart("Loss", losses, axis, formatting.loss, newest=mean),
             charts.throughput_chart("Samples per second", jobs, axis, batch),
         ]
-    return [chart for chart in drawn if chart is not None]
+    return [chart for chart in candidates if chart is not None]
 
 
 def _slow_round_s(curves: JobCurves) -> float | None:

@@ -143,9 +143,9 @@ def from_safetensors(data: bytes, arrays: tuple[StateArray, ...], state_bytes: i
         raise CheckpointError("the arrays in the state file do not match the job's arrays")
     state = bytearray()
     for array in arrays:
-        found = array_entries[array.name]
-        start, stop = found.data_offsets
-        if found != _header_entry(array, start) or array.offset + array.nbytes > state_bytes:
+        header_entry = array_entries[array.name]
+        start, stop = header_entry.data_offsets
+        if header_entry != _header_entry(array, start) or array.offset + array.nbytes > state_bytes:
             raise CheckpointError(
                 f"the type or shape of the array {array.name} does not match the job"
             )

@@ -47,7 +47,7 @@ def export(
     *,
     full_state: bool,
     names: Sequence[str] = (),
-    legend: ModelLabels | None = None,
+    model_labels: ModelLabels | None = None,
     notes: Notes | None = None,
 ) -> tuple[str, ...]:
     """Write the parameters, the ranks or the full state to a file; return the array names.
@@ -60,7 +60,7 @@ def export(
         output: the output file; its extension selects the format.
         full_state: whether to include the optimizer state.
         names: names of the graph's nodes for a table of ranks; empty if the nodes are unnamed.
-        legend: the model's labels and vocabulary; None if unknown.
+        model_labels: the model's labels and vocabulary; None if unknown.
         notes: receives warnings about the file.
 
     Raises:
@@ -82,11 +82,11 @@ def export(
         ranking = None
         arrays = state_arrays(job.spec) if full_state else parameter_arrays(job.spec)
         named = named_arrays(memoryview(state), arrays)
-        description = ModelDescription.of(job, legend).to_json()
+        description = ModelDescription.of(job, model_labels).to_json()
     if not file_format.is_table:
-        about = {"format": "greedw", "job": job.spec.id, "kind": job.spec.kind}
+        metadata = {"format": "greedw", "job": job.spec.id, "kind": job.spec.kind}
         content = encode_arrays(
-            named, about | {"round": str(job.next_round)}, file_format, description
+            named, metadata | {"round": str(job.next_round)}, file_format, description
         )
     elif ranking is None:
         raise CheckpointError(

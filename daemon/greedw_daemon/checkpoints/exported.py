@@ -52,8 +52,8 @@ class ModelDescription(msgspec.Struct, frozen=True, omit_defaults=True):
     pattern: str = ""
 
     @classmethod
-    def of(cls, job: JobState, legend: ModelLabels | None) -> Self:
-        """Describe a job's model; ``legend`` is None if labels and vocabulary are unknown."""
+    def of(cls, job: JobState, model_labels: ModelLabels | None) -> Self:
+        """Describe a job's model; ``model_labels`` is None if labels and vocabulary are unknown."""
         names = [array.name for array in parameter_arrays(job.spec)]
         # The arrays are stored in backward-pass order: each layer's weights, then its bias.
         layers = [tuple(names[first : first + 2]) for first in range(0, len(names), 2)][::-1]
@@ -61,19 +61,19 @@ class ModelDescription(msgspec.Struct, frozen=True, omit_defaults=True):
             layers[1:-1] = layers[-2:0:-1]
         description = cls(SCHEMA, job.spec.kind, job.spec.id, job.next_round, tuple(layers))
         if job.spec.kind != TEXT_CNN:
-            labels = () if legend is None else legend.labels
+            labels = () if model_labels is None else model_labels.labels
             return msgspec.structs.replace(description, labels=labels, scale=PIXEL_SCALE)
-        if legend is None:
+        if model_labels is None:
             return description
         return msgspec.structs.replace(
             description,
-            labels=legend.labels,
-            words=(PADDING_WORD, UNKNOWN_WORD, *legend.words),
+            labels=model_labels.labels,
+            words=(PADDING_WORD, UNKNOWN_WORD, *model_labels.words),
             pattern=TOKEN.pattern,
         )
 
     @property
-    def legend(self) -> ModelLabels | None:
+    def model_labels(self) -> ModelLabels | None:
         """The labels and vocabulary, or None if the description has no labels."""
         return ModelLabels(self.labels, self.words[FIRST_WORD:]) if self.labels else None
 
@@ -90,7 +90,7 @@ class ExportedModel:
     kind: str
     job: str | None
     round: int | None
-    legend: ModelLabels | None
+    model_labels: ModelLabels | None
 
 
 def read_export(path: Path) -> ExportedModel:
@@ -102,8 +102,14 @@ def read_export(path: Path) -> ExportedModel:
     try:
         arrays, metadata = _read_file(path)
         if DESCRIPTION_KEY in metadata:
-            about = msgspec.json.decode(metadata[DESCRIPTION_KEY], type=ModelDescription)
-            return ExportedModel(arrays, about.kind, about.job, about.round, about.legend)
+            description = msgspec.json.decode(metadata[DESCRIPTION_KEY], type=ModelDescription)
+            return ExportedModel(
+                arrays,
+                description.kind,
+                description.job,
+                description.round,
+                description.model_labels,
+            )
     except OSError as error:
         raise DataSetError(
             f"{path_text(path)} cannot be read: {error.strerror or error}",

@@ -168,8 +168,8 @@ class _Numbered(msgspec.Struct, frozen=True):
 def _with_checksum(manifest: Manifest) -> Manifest:
     """Return the manifest with its ``sha256`` field filled in."""
     without_checksum = msgspec.structs.replace(manifest, sha256="")
-    check = hashlib.sha256(msgspec.json.encode(without_checksum)).hexdigest()
-    return msgspec.structs.replace(manifest, sha256=check)
+    checksum = hashlib.sha256(msgspec.json.encode(without_checksum)).hexdigest()
+    return msgspec.structs.replace(manifest, sha256=checksum)
 
 
 def _job(checkpoint: Checkpoint) -> JobDescription | None:
@@ -203,27 +203,27 @@ def _job(checkpoint: Checkpoint) -> JobDescription | None:
 
 def _options(spec: JobSpec) -> dict[str, dict[str, str | int | float]] | None:
     groups = {"optimizer": spec.optimizer, "schedule": spec.schedule}
-    chosen = {
+    options = {
         name: msgspec.structs.asdict(group)
         for name, group in groups.items()
         if group != type(group)()
     }
     if spec.text is not None:
-        chosen["text"] = msgspec.structs.asdict(spec.text)
+        options["text"] = msgspec.structs.asdict(spec.text)
     if (spec.evaluate_every, spec.evaluate_rounds, spec.target_accuracy) != (1, 0, 0):
-        chosen["evaluation"] = {
+        options["evaluation"] = {
             "every_rounds": spec.rounds_between_evaluations,
             "target_accuracy": spec.target_accuracy,
         }
     if spec.reduction is not Reduction.FLOAT32:
-        chosen["reduction"] = {"kind": spec.reduction, "micro_batch": spec.micro_batch_size}
+        options["reduction"] = {"kind": spec.reduction, "micro_batch": spec.micro_batch_size}
     if spec.local is not None:
-        own = spec.local.optimizer.kind, spec.local.momentum
-        chosen["local_steps"] = {
+        local_optimizer = spec.local.optimizer.kind, spec.local.momentum
+        options["local_steps"] = {
             "batch": spec.micro_batch_size,
-            "optimizer": own[0],
-            "momentum": own[1],
+            "optimizer": local_optimizer[0],
+            "momentum": local_optimizer[1],
         }
     if is_pagerank(spec.kind):
-        chosen["pagerank"] = {"damping": spec.damping, "tolerance": spec.target_loss}
-    return chosen or None
+        options["pagerank"] = {"damping": spec.damping, "tolerance": spec.target_loss}
+    return options or None

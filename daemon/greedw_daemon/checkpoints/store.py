@@ -156,12 +156,12 @@ class CheckpointStore:
         checkpoint: Checkpoint,
         state: bytes | memoryview,
         keep: int = CHECKPOINTS_KEPT,
-        legend: str = "",
+        model_labels: str = "",
     ) -> Path:
         """Write a checkpoint durably, then remove all but the job's newest ``keep``.
 
-        An intact existing copy is not rewritten. ``legend`` is the job's serialized labels and
-        vocabulary (``greedw_p2p.jobs.model_labels``); if empty, it is copied from the job's
+        An intact existing copy is not rewritten. ``model_labels`` is the job's serialized labels
+        and vocabulary (``greedw_p2p.jobs.model_labels``); if empty, it is copied from the job's
         previous checkpoint.
 
         Raises:
@@ -169,13 +169,13 @@ class CheckpointStore:
         """
         directory = self.root / _job_of(checkpoint)
         with self._write_lock:
-            target = self._add(directory, checkpoint, memoryview(state), legend)
+            target = self._add(directory, checkpoint, memoryview(state), model_labels)
             with self._wrap_removal_errors():
                 self._prune(directory, max(keep, 1), target, checkpoint)
         return target
 
     def write_provisional(
-        self, checkpoint: Checkpoint, state: memoryview, legend: str = ""
+        self, checkpoint: Checkpoint, state: memoryview, model_labels: str = ""
     ) -> None:
         """Write a provisional result without pruning, unless the job's final state is stored.
 
@@ -186,7 +186,7 @@ class CheckpointStore:
         directory = self.root / _job_of(checkpoint)
         with self._write_lock:
             if not any(_is_final(stored.checkpoint) for stored in _readable(directory)):
-                self._add(directory, checkpoint, state, legend)
+                self._add(directory, checkpoint, state, model_labels)
 
     def drop_provisional(self, job: JobId) -> None:
         """Remove the provisional result of a job.
@@ -230,10 +230,10 @@ class CheckpointStore:
 
     def find(self, state: StateDigest) -> StoredCheckpoint | None:
         """Return a verified checkpoint whose state has this digest, or None."""
-        of_state = (
+        candidates = (
             stored for stored in self.list_checkpoints() if stored.checkpoint.state == state
         )
-        return next((stored for stored in of_state if self._verifies(stored)), None)
+        return next((stored for stored in candidates if self._verifies(stored)), None)
 
     def state_of(self, state: StateDigest) -> bytearray | None:
         """Return the bytes of the state with this digest, or None if no checkpoint has it."""
@@ -333,13 +333,15 @@ class CheckpointStore:
                 return read_metadata(stored.path / STATE).get(_LABELS_KEY, "")
         return ""
 
-    def _add(self, directory: Path, checkpoint: Checkpoint, state: memoryview, legend: str) -> Path:
+    def _add(
+        self, directory: Path, checkpoint: Checkpoint, state: memoryview, model_labels: str
+    ) -> Path:
         target = directory / _name_of(checkpoint)
         try:
             if not self._is_intact(target):
                 make_parents(directory)
-                legend = legend or self._previous_labels(directory)
-                self._write(directory, target, checkpoint, state, legend)
+                model_labels = model_labels or self._previous_labels(directory)
+                self._write(directory, target, checkpoint, state, model_labels)
         except OSError as error:
             raise _write_error(target, error) from error
         except JobError as error:
@@ -360,7 +362,7 @@ class CheckpointStore:
         target: Path,
         checkpoint: Checkpoint,
         state: memoryview,
-        legend: str,
+        model_labels: str,
     ) -> None:
         if state_digest(state) != checkpoint.state:
             raise CheckpointError("the state to be written does not match the checkpoint's digest")
@@ -368,7 +370,9 @@ class CheckpointStore:
         arrays = () if job is None or not state else self._arrays_of(job.spec)
         metadata = {"job": job.spec.id, "round": str(job.next_round)} if job is not None else {}
         # Two million words fit in the header, unless the text contains embedded files.
-        metadata |= {_LABELS_KEY: legend} if legend and fits_header(legend) else {}
+        metadata |= (
+            {_LABELS_KEY: model_labels} if model_labels and fits_header(model_labels) else {}
+        )
         pieces = to_safetensors(state, arrays, {"format": "greedw"} | metadata)
         sha256 = hashlib.sha256()
         for piece in pieces:
@@ -397,14 +401,14 @@ class CheckpointStore:
         manifests = (p / MANIFEST for job in self._directories() for p in _children(job))
         return max(GLOBAL_NUMBER_MIN, 1 + max(map(read_sequence_number, manifests), default=0))
 
-    def _prune(self, directory: Path, keep: int, written: Path, checkpoint: Checkpoint) -> None:
+    def _prune(self, directory: Path, keep: int, new_path: Path, checkpoint: Checkpoint) -> None:
         """Remove old and damaged checkpoints. Call only after a new one is durable."""
         found = _readable(directory)
-        agreed = [stored.path for stored in found if not stored.is_provisional]
+        committed = [stored.path for stored in found if not stored.is_provisional]
         provisional = [
             stored.path for stored in found if stored.is_provisional and not _is_final(checkpoint)
         ]
-        kept = {written, *agreed[:keep], *provisional}
+        kept = {new_path, *committed[:keep], *provisional}
         for path in _children(directory):
             if path not in kept and not path.name.startswith((_TEMPORARY, _REMOVED)):
                 self._remove(path)

@@ -32,7 +32,7 @@ class _WriteRequest:
     checkpoint: Checkpoint
     state: bytes | memoryview
     keep: int
-    legend: str
+    model_labels: str
     replaces: tuple[EntryIndex, ...]
 
     @property
@@ -48,9 +48,11 @@ class CheckpointWriter:
     def __init__(self, store: CheckpointStore, notify: Callable[[CheckpointEnded], None]) -> None:
         self._store = store
         self._notify = notify
-        self._copying: deque[tuple[asyncio.Future[memoryview], Checkpoint, int, str]] = deque()
-        self._waiting: deque[_WriteRequest] = deque()
-        self._failed: _WriteRequest | None = None
+        self._pending_copies: deque[tuple[asyncio.Future[memoryview], Checkpoint, int, str]] = (
+            deque()
+        )
+        self._queue: deque[_WriteRequest] = deque()
+        self._failed_request: _WriteRequest | None = None
         """The most recent final checkpoint whose write failed."""
 
         self._retry_timer: asyncio.TimerHandle | None = None
@@ -59,7 +61,7 @@ class CheckpointWriter:
         self._idle.set()
 
     def write(
-        self, checkpoint: Checkpoint, state: bytes | memoryview, keep: int, legend: str = ""
+        self, checkpoint: Checkpoint, state: bytes | memoryview, keep: int, model_labels: str = ""
     ) -> None:
         """Start writing a checkpoint, or queue it behind the write in progress.
 
@@ -67,10 +69,10 @@ class CheckpointWriter:
         checkpoint.
         """
         replaces: tuple[EntryIndex, ...] = ()
-        if self._waiting and not self._waiting[-1].is_final:
-            replaced = self._waiting.pop()
+        if self._queue and not self._queue[-1].is_final:
+            replaced = self._queue.pop()
             replaces = (*replaced.replaces, replaced.checkpoint.index)
-        self._waiting.append(_WriteRequest(checkpoint, state, keep, legend, replaces))
+        self._queue.append(_WriteRequest(checkpoint, state, keep, model_labels, replaces))
         self._idle.clear()
         if not self._is_writing:
             self._write_next()
@@ -80,20 +82,20 @@ class CheckpointWriter:
         checkpoint: Checkpoint,
         copying: "asyncio.Future[memoryview]",
         keep: int,
-        legend: str = "",
+        model_labels: str = "",
     ) -> None:
         """Write a checkpoint as soon as its state has been copied.
 
-        ``legend`` is the job's serialized labels and vocabulary (``greedw_p2p.jobs.model_labels``),
-        if this node has the job's data.
+        ``model_labels`` is the job's serialized labels and vocabulary
+        (``greedw_p2p.jobs.model_labels``), if this node has the job's data.
         """
-        self._copying.append((copying, checkpoint, keep, legend))
+        self._pending_copies.append((copying, checkpoint, keep, model_labels))
         copying.add_done_callback(lambda _: self._write_copied())
 
     async def finish(self) -> None:
         """Wait until every write has succeeded or failed; the thread cannot be canceled."""
-        if self._copying:
-            await asyncio.wait([copy for copy, *_ in self._copying])
+        if self._pending_copies:
+            await asyncio.wait([copy for copy, *_ in self._pending_copies])
         await self._idle.wait()
         self._retry()
         await self._idle.wait()
@@ -106,19 +108,24 @@ class CheckpointWriter:
 
     def _write_copied(self) -> None:
         """Queue finished copies in request order: the checkpoint written last counts as newest."""
-        while self._copying and self._copying[0][0].done():
-            copy, checkpoint, keep, legend = self._copying.popleft()
+        while self._pending_copies and self._pending_copies[0][0].done():
+            copy, checkpoint, keep, model_labels = self._pending_copies.popleft()
             if not copy.cancelled():
-                self.write(checkpoint, copy.result(), keep, legend)
+                self.write(checkpoint, copy.result(), keep, model_labels)
 
     def _write_next(self) -> None:
-        request = self._waiting.popleft() if self._waiting else None
+        request = self._queue.popleft() if self._queue else None
         self._is_writing = request is not None
         if request is None:
             self._idle.set()
             return
         writing = asyncio.get_running_loop().run_in_executor(
-            None, self._store.write, request.checkpoint, request.state, request.keep, request.legend
+            None,
+            self._store.write,
+            request.checkpoint,
+            request.state,
+            request.keep,
+            request.model_labels,
         )
         writing.add_done_callback(lambda done: self._on_written(request, done.exception()))
 
@@ -132,7 +139,7 @@ class CheckpointWriter:
         for index in (*request.replaces, request.checkpoint.index):
             self._notify(CheckpointEnded(index, reason))
         if isinstance(error, CheckpointError) and request.is_final:
-            self._failed = request
+            self._failed_request = request
             if self._retry_timer is not None:
                 self._retry_timer.cancel()
             self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self._retry)
@@ -140,11 +147,11 @@ class CheckpointWriter:
 
     def _retry(self) -> None:
         """Retry the failed final checkpoint, or postpone the retry if a write is in progress."""
-        request, self._failed = self._failed, None
+        request, self._failed_request = self._failed_request, None
         if request is None:
             return
         if self._is_writing:
-            self._failed = request
+            self._failed_request = request
             self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self._retry)
             return
-        self.write(request.checkpoint, request.state, request.keep, request.legend)
+        self.write(request.checkpoint, request.state, request.keep, request.model_labels)

@@ -5,7 +5,7 @@ from greedw_daemon.cluster.state_dir import ClusterRecord, StateDir
 from greedw_p2p.config import Config, Member
 from greedw_p2p.ids import EntryIndex
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 from greedw_p2p.node.context import Boot
 
 
@@ -43,7 +43,7 @@ def read_boot(
         StateDirError: the directory is unreadable or damaged.
     """
     config = Config((me,)) if record.founder else None
-    durable = directory.consensus_state() or Durable(record.lineage, EntryIndex(0), config)
+    durable = directory.consensus_state() or DurableState(record.lineage, EntryIndex(0), config)
     known = () if durable.config is None else durable.config.members
     if durable.accepted is not None:
         known += durable.accepted.config.members

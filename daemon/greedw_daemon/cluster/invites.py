@@ -82,8 +82,8 @@ class InviteStore:
         self.now_s = clock
         now_s = self.now_s()
         self._invites = {i.token_id: _cap_expiry(i, now_s) for i in directory.invites()}
-        self._unknown_s: deque[float] = deque(maxlen=UNKNOWN_MAX)
-        self._redeemed_s = -math.inf
+        self._unknown_request_times_s: deque[float] = deque(maxlen=UNKNOWN_MAX)
+        self._last_redeemed_s = -math.inf
 
     def issue(
         self, cluster: ClusterId, address: Address, *, ttl_s: int, uses: int
@@ -142,7 +142,7 @@ class InviteStore:
             return Refused(RefusalCode.BUSY, "too many invalid invitations; try again in a minute")
         invite = self._invites.get(token_id.hex())
         if invite is None:
-            self._unknown_s.append(now_s)
+            self._unknown_request_times_s.append(now_s)
             reason = (
                 "has expired, was revoked, had too many wrong guesses, or was issued by another "
                 "machine"
@@ -155,7 +155,7 @@ class InviteStore:
         is_repeated = node in invite.redeemed_by
         if invite.uses_left < 1 and not is_repeated:
             return _refused(f"the invitation is used up; {_NEW_INVITE_HINT}")
-        self._redeemed_s = now_s
+        self._last_redeemed_s = now_s
         if not is_repeated:
             self._save(
                 msgspec.structs.replace(
@@ -171,7 +171,7 @@ class InviteStore:
         now_s = self.now_s()
         return any(
             invite.expires_s > now_s
-            and (invite.uses_left or now_s < self._redeemed_s + RETRY_WINDOW_S)
+            and (invite.uses_left or now_s < self._last_redeemed_s + RETRY_WINDOW_S)
             for invite in self._invites.values()
         )
 
@@ -199,15 +199,15 @@ class InviteStore:
         Raises:
             DaemonError: the prefix matches no invitation, or more than one.
         """
-        found = [
+        matches = [
             token_id for token_id in self._invites if id_prefix and token_id.startswith(id_prefix)
         ]
-        if len(found) != 1:
+        if len(matches) != 1:
             raise DaemonError(
-                f"{len(found) or 'no'} invitations of this node begin with {id_prefix!r}",
+                f"{len(matches) or 'no'} invitations of this node begin with {id_prefix!r}",
                 hint="greedw invites lists the valid invitations",
             )
-        revoked = self._invites.pop(found[0])
+        revoked = self._invites.pop(matches[0])
         self._write()
         return revoked.redeemed_by
 
@@ -221,7 +221,11 @@ class InviteStore:
         return _refused(f"the invitation's secret is wrong; {_NEW_INVITE_HINT}")
 
     def _is_rate_limited(self, now_s: float) -> bool:
-        oldest = self._unknown_s[0] if len(self._unknown_s) == UNKNOWN_MAX else None
+        oldest = (
+            self._unknown_request_times_s[0]
+            if len(self._unknown_request_times_s) == UNKNOWN_MAX
+            else None
+        )
         return oldest is not None and now_s - oldest < UNKNOWN_WINDOW_S
 
     def _drop_expired(self, now_s: float) -> None:

@@ -168,11 +168,11 @@ async def _request_join(
 
 async def _read_response(stream: HandshakeStream, expected_type: type[ResponseT]) -> ResponseT:
     frame = await stream.read(JOIN_ANSWER_LIMITS)
-    answer = decode(frame.kind, frame.header, (expected_type, Refused))
-    if isinstance(answer, Refused):
-        raise RefusedError(answer.code, answer.reason)
-    assert isinstance(answer, expected_type)
-    return answer
+    response = decode(frame.kind, frame.header, (expected_type, Refused))
+    if isinstance(response, Refused):
+        raise RefusedError(response.code, response.reason)
+    assert isinstance(response, expected_type)
+    return response
 
 
 def _refused(address: Address, error: RefusedError) -> DaemonError:

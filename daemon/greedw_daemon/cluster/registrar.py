@@ -39,7 +39,7 @@ class Registrar:
         self,
         hello: Hello,
         stream: HandshakeStream,
-        accepted: Callable[[Credentials | None], JoinAccepted],
+        build_response: Callable[[Credentials | None], JoinAccepted],
     ) -> None:
         """Challenge a joining node to prove its invitation, then accept or refuse it.
 
@@ -53,7 +53,7 @@ class Registrar:
         try:
             refused = self._verify_request(hello, request, challenge, is_secured=stream.is_secured)
             is_private = stream.is_secured or stream.is_local
-            response = refused or accepted(self._certify(request) if is_private else None)
+            response = refused or build_response(self._certify(request) if is_private else None)
         except StateDirError as error:
             self._feed.record(Severity.ERROR, "invitation could not be used up", reason=str(error))
             response = Refused(RefusalCode.BUSY, "it cannot write its state directory")

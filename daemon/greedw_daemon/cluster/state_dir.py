@@ -60,7 +60,7 @@ from greedw_p2p.ids import (
     NodeIdField,
 )
 from greedw_p2p.limits import NAME_CHARS_MAX
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 from greedw_p2p.log.history import JobHistory
 from greedw_p2p.record import DIGEST_BYTES, Record, RecordT, pack, unpack
 from greedw_p2p.wire.messages import Credentials
@@ -208,12 +208,12 @@ class StateDir:
     def write_cluster(self, record: ClusterRecord, credentials: Credentials | None) -> None:
         """Store the cluster record and credentials, replacing those of any previous cluster."""
         self._remove(CONSENSUS_STATE)
-        written = {
+        credential_files = {
             CERTIFICATE: credentials and credentials.certificate,
             AUTHORITY: credentials and credentials.authority,
             AUTHORITY_KEY: credentials and credentials.authority_key,
         }
-        for name, data in written.items():
+        for name, data in credential_files.items():
             if data:
                 self._write(name, data)
             else:
@@ -256,11 +256,11 @@ class StateDir:
             if key is not None and not key.rstrip().endswith(_KEY_END):
                 raise damaged_file_error(self.path / name, _NO_KEY)
 
-    def consensus_state(self) -> Durable | None:
+    def consensus_state(self) -> DurableState | None:
         """Return the durable consensus state, or None if none was persisted."""
-        return self._read_record(CONSENSUS_STATE, _CONSENSUS_MAGIC, Durable)
+        return self._read_record(CONSENSUS_STATE, _CONSENSUS_MAGIC, DurableState)
 
-    def write_consensus_state(self, durable: Durable) -> None:
+    def write_consensus_state(self, durable: DurableState) -> None:
         """Durably write the consensus state, using the reserve if the disk is full."""
         data = _encode_record(_CONSENSUS_MAGIC, durable)
         self._reserve.write_file(self.path / CONSENSUS_STATE, data)
@@ -360,13 +360,13 @@ def _prepare_directory(path: Path) -> None:
             f"cannot create the state directory {path}: {error.strerror}",
             hint="choose one that you can write to: --state-dir DIR or GREEDW_STATE_DIR",
         ) from error
-    found = path.stat()
-    if found.st_uid != os.geteuid() and os.geteuid() != 0:
+    path_stat = path.stat()
+    if path_stat.st_uid != os.geteuid() and os.geteuid() != 0:
         raise StateDirError(
-            f"the state directory {path} belongs to another user (uid {found.st_uid})",
+            f"the state directory {path} belongs to another user (uid {path_stat.st_uid})",
             hint="run as that user, or choose another directory: --state-dir DIR",
         )
-    if found.st_mode & stat.S_ISVTX:
+    if path_stat.st_mode & stat.S_ISVTX:
         raise StateDirError(
             f"{path} is shared with other users (sticky bit), but a state directory contains "
             "secrets",
@@ -383,7 +383,7 @@ def _prepare_directory(path: Path) -> None:
             f"{path} is not empty and is not a node's state directory",
             hint=f"choose a new or an empty directory: --state-dir {path / 'greedw'}",
         )
-    if stat.S_IMODE(found.st_mode) != 0o700:
+    if stat.S_IMODE(path_stat.st_mode) != 0o700:
         try:
             path.chmod(0o700)
         except OSError as error:

@@ -13,5 +13,5 @@ class DataLimits:
     free_bytes: int
     """Disk space that must stay free."""
 
-    kept_s: int
+    retention_s: int
     """Retention time for data that no job uses."""

@@ -43,16 +43,16 @@ def read_last_start(
     Raises:
         ConfigError: the address file is needed and is damaged.
     """
-    found = _stored_name(directory) if "name" not in raw_settings else {}
+    stored_settings = _stored_name(directory) if "name" not in raw_settings else {}
     listen = raw_settings.get("listen")
     if listen is not None and not _is_from_standard_file(listen, environment):
-        return found  # the stored advertised address belongs to the old listen address
+        return stored_settings  # the stored advertised address belongs to the old listen address
     last = _last_address(directory)
     for name, text in (("listen", last.listen), ("advertise", last.advertise)):
         if text is not None and name not in raw_settings:
             origin = str(directory / ADDRESS)
-            found[name] = RawSetting(text, origin, f"{origin}: {name}")
-    return found
+            stored_settings[name] = RawSetting(text, origin, f"{origin}: {name}")
+    return stored_settings
 
 
 def save_last_start(
@@ -68,8 +68,8 @@ def save_last_start(
     address = LastAddress(SCHEMA, *texts)
     path, data = directory / ADDRESS, msgspec.json.encode(address) + b"\n"
     try:
-        before = read_file(path)
-        if before != data and (before is not None or address != _EMPTY):
+        stored_data = read_file(path)
+        if stored_data != data and (stored_data is not None or address != _EMPTY):
             write_file(path, data)
     except StateDirError as error:  # a failed write must not keep a member out of its cluster
         log.warning("address not remembered for the next start", reason=str(error), hint=error.hint)

@@ -28,7 +28,7 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.reduction.content import ContentHash
-from greedw_p2p.reduction.parts import Contribution, Part, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums, SumMetadata
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import BulkMessage, StreamOpen
 
@@ -40,7 +40,7 @@ class AllReduce:
         self,
         spec: AttemptSpec,
         regions: AttemptMemory,
-        pieces: AttemptChunks,
+        chunks: AttemptChunks,
         slots: ReceiveSlots,
         *,
         recorder: SpanRecorder,
@@ -62,20 +62,22 @@ class AllReduce:
         self._on_finished = on_finished
         self._on_fault = on_fault
         own_bytes, result_bytes = bytes_of(own), bytes_of(result)
-        self._hash = ContentHash(result_bytes, pieces.parts)
-        arrivals = None if on_bucket is None else BucketTracker(spec.layout, on_bucket)
+        self._hash = ContentHash(result_bytes, chunks.parts)
+        bucket_tracker = None if on_bucket is None else BucketTracker(spec.layout, on_bucket)
         memories = [
-            StripeMemory(own, own_bytes, result, result_bytes, waiting, digest, arrivals)
-            for waiting, digest in zip(slots.of(spec, pieces), self._hash.stripes, strict=True)
+            StripeMemory(own, own_bytes, result, result_bytes, stripe_slots, digest, bucket_tracker)
+            for stripe_slots, digest in zip(slots.of(spec, chunks), self._hash.stripes, strict=True)
         ]
         # A separate class avoids a per-chunk check while tracing is off.
         make = partial(TracedStripe, recorder=recorder) if recorder.is_recording else StripeReduce
         self._stripes: list[StripeReduce] = [
-            make(spec, stripe, cut, memory, self)
-            for stripe, cut, memory in zip(spec.stripes, pieces.stripes, memories, strict=True)
+            make(spec, stripe, stripe_chunks, memory, self)
+            for stripe, stripe_chunks, memory in zip(
+                spec.stripes, chunks.stripes, memories, strict=True
+            )
         ]
         self._by_number = {stripe.spec.number: stripe for stripe in self._stripes}
-        self._running = len(self._stripes)
+        self._running_stripes = len(self._stripes)
         self._own_finished_us: int | None = None
         self._finished_us: int | None = None
 
@@ -124,7 +126,7 @@ class AllReduce:
     def own_finished(
         self,
         contributions: tuple[Contribution, ...],
-        outcome: Tally,
+        metrics: MetricSums,
         report: RoundReport,
         links: Sequence[LinkCell],
     ) -> None:
@@ -132,10 +134,10 @@ class AllReduce:
         assert contributions, "a participant without units contributes an empty run"
         self._own_finished_us = monotonic_us()
         self._stripes[0].frames.add_reports((report,), links)
-        part = Part(contributions, outcome)
+        metadata = SumMetadata(contributions, metrics)
         for stripe in self._stripes:
             if not self.has_ended:
-                stripe.own_finished(part)
+                stripe.own_finished(metadata)
 
     # -- links ----------------------------------------------------------------------------------
 
@@ -147,8 +149,8 @@ class AllReduce:
         """Release a lost link and return whether the attempt can continue without it."""
         return self._by_number[link.stripe].release(link)
 
-    def announced(self, link: BulkLink, message: BulkMessage, body_bytes: int) -> memoryview:
-        """Validate a frame other than an expected chunk; ``received`` then processes it.
+    def validate_frame(self, link: BulkLink, message: BulkMessage, body_bytes: int) -> memoryview:
+        """Validate a frame other than an expected chunk; ``handle_frame`` then processes it.
 
         Raises:
             PeerError: the plan does not allow this frame on this link.
@@ -164,11 +166,11 @@ class AllReduce:
                 # Most likely the peer has a different plan, which is not a protocol violation.
                 self._stripes[0].frames.check_opening(message, self.name_of(link.peer))
             raise MalformedMessageError(f"stripe {link.stripe} has no streams in this attempt")
-        return stripe.announced(link, message, body_bytes)
+        return stripe.validate_frame(link, message, body_bytes)
 
-    def received(self, link: BulkLink) -> None:
+    def handle_frame(self, link: BulkLink) -> None:
         """Process the frame that was last announced on this link."""
-        self._by_number[link.stripe].received(link)
+        self._by_number[link.stripe].handle_frame(link)
 
     # -- callbacks from stripes -----------------------------------------------------------------
 
@@ -179,17 +181,17 @@ class AllReduce:
     def stripe_finished(self, stripe: StripeReduce) -> None:
         """Count a finished stripe, and report the complete result after the last one."""
         del stripe
-        self._running -= 1
-        if self._running:
+        self._running_stripes -= 1
+        if self._running_stripes:
             return
         self._finished_us = monotonic_us()
         first = self._stripes[0]
-        assert first.finished is not None
-        metrics, part = first.finished
+        assert first.final_metrics is not None
+        metrics, metadata = first.final_metrics
         index, ballot = self.key
         finished = AttemptFinished(index, ballot, self._hash.digest(), metrics)
-        if part is not None:
-            summary = first.frames.part_summary(part)
+        if metadata is not None:
+            summary = first.frames.part_summary(metadata)
             finished = AttemptFinished(
                 index,
                 ballot,

@@ -32,21 +32,21 @@ class ChunkHeads:
     def __init__(self, spans: Sequence[ChunkSpan]) -> None:
         self._ends = [_encode(span.bucket) + _encode(span.number) for span in spans]
         self._nbytes = [span.nbytes for span in spans]
-        self._around: dict[tuple[int, int], list[tuple[bytes, bytes]]] = {}
+        self._affixes: dict[tuple[int, int], list[tuple[bytes, bytes]]] = {}
         """The bytes before and after ``start`` in each head, by frame kind and length of ``start``.
         """
 
     def of(self, kind: int, start: bytes) -> list[bytes]:
         """Return each chunk's head; ``start`` is the header without its last two fields."""
         key = kind, len(start)
-        around = self._around.get(key)
-        if around is None:
+        affixes = self._affixes.get(key)
+        if affixes is None:
             # The header occasionally grows by a byte as the entry index increases.
             sizes = [len(start) + len(end) for end in self._ends]
             pairs = zip(sizes, self._nbytes, strict=True)
             prefixes = [pack_prefix(kind, size, nbytes) for size, nbytes in pairs]
-            around = self._around[key] = list(zip(prefixes, self._ends, strict=True))
-        return list(map(start.join, around))
+            affixes = self._affixes[key] = list(zip(prefixes, self._ends, strict=True))
+        return list(map(start.join, affixes))
 
 
 Vector: TypeAlias = NDArray[np.float32]
@@ -157,23 +157,23 @@ class AttemptMemory(msgspec.Struct, frozen=True):
 class StripeChunks(msgspec.Struct, frozen=True):
     """The chunks of one stripe.
 
-    ``ready[b]`` is the number of chunks that can be sent once bucket ``b`` is final. ``longest`` is
-    the number of elements in the largest chunk.
+    ``ready_chunks[b]`` is the number of chunks that can be sent once bucket ``b`` is final.
+    ``chunk_elements_max`` is the number of elements in the largest chunk.
     """
 
     spans: tuple[ChunkSpan, ...]
     heads: ChunkHeads
-    ready: tuple[int, ...]
-    longest: int
+    ready_chunks: tuple[int, ...]
+    chunk_elements_max: int
 
     @classmethod
     def of(cls, layout: BucketLayout, part: StripePart, chunk_bytes: int) -> "StripeChunks":
         """Split a stripe's part of the gradient into chunks."""
         spans, places = part.chunks(chunk_bytes), layout.send_positions
         send_positions = [places[span.bucket] for span in spans]
-        ready = tuple(bisect_right(send_positions, place) for place in places)
-        longest = max((span.stop - span.start for span in spans), default=0)
-        return cls(spans, ChunkHeads(spans), ready, longest)
+        ready_chunks = tuple(bisect_right(send_positions, place) for place in places)
+        chunk_elements_max = max((span.stop - span.start for span in spans), default=0)
+        return cls(spans, ChunkHeads(spans), ready_chunks, chunk_elements_max)
 
 
 class AttemptChunks(msgspec.Struct, frozen=True):
@@ -213,24 +213,29 @@ class ReceiveSlots:
         """Number of bytes allocated."""
         return self._memory.nbytes
 
-    def of(self, spec: AttemptSpec, pieces: AttemptChunks) -> tuple[NDArray[np.float32], ...]:
+    def of(self, spec: AttemptSpec, chunks: AttemptChunks) -> tuple[NDArray[np.float32], ...]:
         """Return an array of shape (children, slots, chunk elements) for each stripe."""
-        longest = [stripe.longest for stripe in pieces.stripes]
+        longest = [stripe.chunk_elements_max for stripe in chunks.stripes]
         children = [len(stripe.up_children) for stripe in spec.stripes]
-        one_each = sum(n * size for n, size in zip(children, longest, strict=True))
-        fitting = RECEIVE_SLOTS_BYTES_MAX // (max(one_each, 1) * ELEMENT_BYTES)
-        cached = CHILD_SLOTS_BYTES_MAX // (max(1, *longest) * ELEMENT_BYTES)
-        count = max(min(fitting, cached, RECEIVE_SLOTS), RECEIVE_SLOTS_MIN)
-        if self._memory.size < one_each * count:
+        elements_per_slot_set = sum(n * size for n, size in zip(children, longest, strict=True))
+        slots_within_total_limit = RECEIVE_SLOTS_BYTES_MAX // (
+            max(elements_per_slot_set, 1) * ELEMENT_BYTES
+        )
+        slots_within_child_limit = CHILD_SLOTS_BYTES_MAX // (max(1, *longest) * ELEMENT_BYTES)
+        count = max(
+            min(slots_within_total_limit, slots_within_child_limit, RECEIVE_SLOTS),
+            RECEIVE_SLOTS_MIN,
+        )
+        if self._memory.size < elements_per_slot_set * count:
             self._memory = np.empty(0, np.float32)  # free before allocating more
-            self._memory = aligned_floats(one_each * count)
-        found: list[NDArray[np.float32]] = []
+            self._memory = aligned_floats(elements_per_slot_set * count)
+        stripe_slots: list[NDArray[np.float32]] = []
         start = 0
         for number, size in zip(children, longest, strict=True):
             stop = start + number * count * size
-            found.append(self._memory[start:stop].reshape(number, count, size))
+            stripe_slots.append(self._memory[start:stop].reshape(number, count, size))
             start = stop
-        return tuple(found)
+        return tuple(stripe_slots)
 
 
 def checked_vector(vector: Vector, elements: int) -> Vector:

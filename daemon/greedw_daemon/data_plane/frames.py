@@ -9,7 +9,7 @@ from greedw_p2p.errors import ViewMismatchError
 from greedw_p2p.ids import ContentDigest, NodeId, short
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.record import pack
-from greedw_p2p.reduction.parts import Part, Tally
+from greedw_p2p.reduction.parts import MetricSums, SumMetadata
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.codec import KIND_OF, encode
 from greedw_p2p.wire.messages import PartChunk, PartSummary, ResultChunk, ResultSummary, StreamOpen
@@ -35,10 +35,10 @@ class StripeFrames:
         # Only the last two fields differ between chunks. Zeros take a byte each in msgpack.
         first = PartChunk(spec.lineage, spec.index, spec.ballot, stripe.number, 0, 0)
         header = pack(first)[:-2]
-        self.sums: Final = heads.of(_SUM, header)
+        self.sum_heads: Final = heads.of(_SUM, header)
         """The head (frame prefix and header) of each partial-sum chunk, sent up the tree."""
 
-        self.results: Final = heads.of(_RESULT, header)
+        self.result_heads: Final = heads.of(_RESULT, header)
         """The head of each result chunk, sent down the tree."""
 
         self._reports: dict[NodeId, RoundReport] = {}
@@ -71,7 +71,7 @@ class StripeFrames:
         )
         return encode(message)
 
-    def part_summary(self, part: Part) -> PartSummary:
+    def part_summary(self, metadata: SumMetadata) -> PartSummary:
         """Return the summary that ends the reduce phase."""
         spec = self._spec
         return PartSummary(
@@ -79,13 +79,13 @@ class StripeFrames:
             spec.index,
             spec.ballot,
             self._stripe,
-            part.contributions,
-            part.metrics,
+            metadata.contributions,
+            metadata.metrics,
             tuple(self._reports[node] for node in sorted(self._reports)),
             tuple(sorted(self._cells)[:LINK_CELLS_MAX]),
         )
 
-    def result_summary(self, metrics: Tally, digest: ContentDigest) -> bytes:
+    def result_summary(self, metrics: MetricSums, digest: ContentDigest) -> bytes:
         """Return the summary frame that ends the broadcast phase."""
         spec = self._spec
         message = ResultSummary(

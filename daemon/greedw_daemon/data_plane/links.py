@@ -158,11 +158,11 @@ class BulkLink(asyncio.BufferedProtocol):
         sock = _socket_of(transport)
         if sock is None:
             return False
-        waiting = (
+        pending_bytes = (
             self._unsent_bytes + transport.get_write_buffer_size() + _unacknowledged_bytes(sock)
         )
-        delivered = self.sent_bytes - waiting
-        if not waiting or self._delivered_us is None or delivered != self._delivered_bytes:
+        delivered = self.sent_bytes - pending_bytes
+        if not pending_bytes or self._delivered_us is None or delivered != self._delivered_bytes:
             self._delivered_bytes, self._delivered_us = delivered, now_us
         return now_us - self._delivered_us < STALL_TIMEOUT_US
 

@@ -42,7 +42,7 @@ class NeighborStream:
     is_receiving_result: bool = False
     """Whether the chunk being received is a result chunk rather than a partial sum."""
 
-    arriving: StreamOpen | PartSummary | ResultSummary | None = None
+    incoming_message: StreamOpen | PartSummary | ResultSummary | None = None
     """The frame being received, or None for a chunk."""
 
 

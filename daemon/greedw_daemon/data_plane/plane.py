@@ -47,7 +47,7 @@ from greedw_p2p.limits import TICK_US
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.node.events import AttemptBroken, AttemptFinished
 from greedw_p2p.node.peers.probing import STALL_THRESHOLD_US
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.codec import BULK_TYPES, decode
 from greedw_p2p.wire.messages import BulkMessage, StreamOpen
@@ -106,11 +106,11 @@ class DataPlane:
         self._is_closing = False
         self._sent_by_lost_links = 0
         self._received_by_lost_links = 0
-        self._sent_before = 0
+        self._sent_bytes_at_last_finish = 0
         self._last_sent_bytes = 0
         self._last_transfer_us = 0
         self._last_wait_us = 0
-        self._ticked_s: float | None = None
+        self._last_tick_s: float | None = None
 
     # -- attempts -------------------------------------------------------------------------------
 
@@ -147,8 +147,8 @@ class DataPlane:
             recorder=self.recorder,
             name_of=self._name_of,
             is_awake=self._is_awake,
-            on_finished=self._finished,
-            on_fault=self._faulted,
+            on_finished=self._handle_finished,
+            on_fault=self._handle_fault,
             on_bucket=on_bucket,
         )
         self._find_links(self._running)
@@ -165,14 +165,14 @@ class DataPlane:
         index: EntryIndex,
         ballot: Ballot,
         contributions: tuple[Contribution, ...],
-        outcome: Tally,
+        metrics: MetricSums,
         report: RoundReport,
         links: Sequence[LinkCell],
     ) -> None:
         """Add the local metrics after the last bucket, if that attempt is running."""
         running = self._running_attempt(index, ballot)
         if running is not None and not self._was_suspended():
-            running.own_finished(contributions, outcome, report, links)
+            running.own_finished(contributions, metrics, report, links)
 
     def cancel(self, index: EntryIndex, ballot: Ballot) -> None:
         """End the attempt if it is running, notifying no one; later frames are discarded."""
@@ -198,7 +198,7 @@ class DataPlane:
     def tick(self, now_us: int) -> None:
         """Check for stalled connections and drop those that no attempt needs."""
         self._is_awake()
-        self._ticked_s = boot_time_s()
+        self._last_tick_s = boot_time_s()
         for link in self._all_links:
             run_isolated("checking a connection", partial(self._drop_if_stalled, link, now_us))
 
@@ -302,7 +302,7 @@ class DataPlane:
             # The result would have to use this stalled link. The peer redials and loses nothing.
             raise PeerError("data sent to it earlier is not being acknowledged")
         try:
-            return running.announced(link, message, body_bytes)
+            return running.validate_frame(link, message, body_bytes)
         except ViewMismatchError as error:
             # The peer follows the protocol and may be right, so break only the attempt.
             self._break(running, link.peer, str(error))
@@ -312,7 +312,7 @@ class DataPlane:
         """Pass the completed frame to the running attempt."""
         assert self._running is not None, "the frame was to be skipped when the attempt ended"
         if self._is_awake():
-            self._running.received(link)
+            self._running.handle_frame(link)
 
     def link_lost(self, link: BulkLink, reason: str) -> None:
         """Remove a lost link; redial or break the attempt if it depends on the link."""
@@ -366,7 +366,7 @@ class DataPlane:
         running = self._running
         return running if running is not None and running.key == (index, ballot) else None
 
-    def _finished(self, running: AllReduce, finished: AttemptFinished) -> None:
+    def _handle_finished(self, running: AllReduce, finished: AttemptFinished) -> None:
         """Record the attempt's timing and traffic, and report its completion."""
         if running is not self._running:
             return
@@ -374,10 +374,13 @@ class DataPlane:
         self._last_transfer_us = running.transfer_us
         self._last_wait_us = running.wait_us
         sent = self._sent_bytes()
-        self._last_sent_bytes, self._sent_before = sent - self._sent_before, sent
+        self._last_sent_bytes, self._sent_bytes_at_last_finish = (
+            sent - self._sent_bytes_at_last_finish,
+            sent,
+        )
         self._on_finished(finished)
 
-    def _faulted(
+    def _handle_fault(
         self, running: AllReduce, stripe: StripeReduce, link: BulkLink | None, error: PeerError
     ) -> None:
         """End an attempt in which a peer violated the plan."""
@@ -385,8 +388,8 @@ class DataPlane:
             return
         if isinstance(error, ContributionError):
             children = stripe.spec.up_children
-            blamed = self._me.node if error.child is None else children[error.child]
-            self._break(running, blamed, str(error))
+            faulty_peer = self._me.node if error.child is None else children[error.child]
+            self._break(running, faulty_peer, str(error))
         else:
             assert link is not None, f"no link to attribute the error to: {error}"
             link.drop(error)
@@ -411,7 +414,10 @@ class DataPlane:
 
     def _was_suspended(self) -> bool:
         """Return whether the tick is so late that the peers have continued without this node."""
-        return self._ticked_s is not None and boot_time_s() - self._ticked_s > SUSPEND_THRESHOLD_S
+        return (
+            self._last_tick_s is not None
+            and boot_time_s() - self._last_tick_s > SUSPEND_THRESHOLD_S
+        )
 
     def _is_awake(self) -> bool:
         """Return whether the process ran continuously; if not, abort before anything is sent."""
@@ -481,8 +487,8 @@ class DataPlane:
                 self._dialer.stop(key)
                 running.use_link(link)
             else:
-                found = partial(self._dial_succeeded, running, key)
-                self._dialer.start(key, found, partial(self._dial_failed, running, key))
+                on_connected = partial(self._dial_succeeded, running, key)
+                self._dialer.start(key, on_connected, partial(self._dial_failed, running, key))
 
     def _dial_succeeded(
         self, running: AllReduce, key: LinkKey, transport: asyncio.Transport

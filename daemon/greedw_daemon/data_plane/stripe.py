@@ -45,7 +45,7 @@ from greedw_p2p.reduction import attempt
 from greedw_p2p.reduction.attempt import AttemptPhase, StripeAttempt, StripeShape
 from greedw_p2p.reduction.content import StripeHash
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout, ChunkSpan, ElementKind
-from greedw_p2p.reduction.parts import Part, Tally
+from greedw_p2p.reduction.parts import MetricSums, SumMetadata
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import (
     BulkMessage,
@@ -65,13 +65,13 @@ class BucketTracker:
     """
 
     def __init__(self, layout: BucketLayout, on_bucket: Callable[[int], None]) -> None:
-        self._missing = list(layout.buckets)
+        self._missing_elements = list(layout.buckets)
         self._on_bucket: Final = on_bucket
 
     def record_chunk(self, chunk: ChunkSpan) -> None:
         """Count a complete result chunk from any stripe."""
-        self._missing[chunk.bucket] -= chunk.stop - chunk.start
-        if not self._missing[chunk.bucket]:
+        self._missing_elements[chunk.bucket] -= chunk.stop - chunk.start
+        if not self._missing_elements[chunk.bucket]:
             self._on_bucket(chunk.bucket)
 
 
@@ -110,8 +110,8 @@ class StripeMemory(msgspec.Struct, frozen=True):
     """A stripe's buffers: the local gradients, the result, and the receive slots.
 
     ``slots`` has the shape (children, slots, elements). ``digest`` hashes the stripe's part of the
-    result. ``arrivals`` is shared by all stripes, and is None unless the caller requested bucket
-    notifications.
+    result. ``bucket_tracker`` is shared by all stripes, and is None unless the caller requested
+    bucket notifications.
     """
 
     own: Vector
@@ -120,7 +120,7 @@ class StripeMemory(msgspec.Struct, frozen=True):
     result_bytes: memoryview
     slots: NDArray[np.float32]
     digest: StripeHash
-    arrivals: BucketTracker | None
+    bucket_tracker: BucketTracker | None
 
 
 class StripeReduce:
@@ -136,7 +136,7 @@ class StripeReduce:
     ) -> None:
         self.spec: Final = stripe
         self.frames: Final = StripeFrames(spec, stripe, chunks.heads)
-        self.finished: tuple[Tally, Part | None] | None = None
+        self.final_metrics: tuple[MetricSums, SumMetadata | None] | None = None
         """The round's metrics and, at the root, its contributions; set when the result is complete.
         """
 
@@ -154,12 +154,12 @@ class StripeReduce:
         )
         self._divisor: Final = np.float32(spec.divisor if stripe.is_root else 1)
         self._send_buffer_bytes: Final = spec.send_buffer_bytes
-        self._ready: Final = chunks.ready
+        self._ready_chunks: Final = chunks.ready_chunks
         self._own = memory.own
         self._result = memory.result
         self._slots = memory.slots
         self._digest = memory.digest
-        self._bucket_tracker: Final = memory.arrivals
+        self._bucket_tracker: Final = memory.bucket_tracker
         self._result_bytes = memory.result_bytes
         self._up_bytes = self._result_bytes if self._is_sum else memory.own_bytes
         self._slots_bytes = bytes_of(memory.slots.reshape(-1))
@@ -175,10 +175,12 @@ class StripeReduce:
                 receive_slots=memory.slots.shape[1],
             )
         )
-        self._arrived = [attempt.ChildChunkArrived(n) for n in range(len(stripe.up_children))]
+        self._child_chunk_events = [
+            attempt.ChildChunkArrived(n) for n in range(len(stripe.up_children))
+        ]
         self._events: deque[tuple[attempt.Event, BulkLink | None]] = deque()
         self._is_draining = False
-        self._resumed: list[BulkLink] = []
+        self._links_to_resume: list[BulkLink] = []
         self._is_resuming = False
         self._streams: dict[BulkLink, NeighborStream] = {}
         self._link_to: dict[NodeId, BulkLink] = {}
@@ -192,7 +194,7 @@ class StripeReduce:
     @property
     def is_done(self) -> bool:
         """Whether the result is complete and has been sent to all broadcast children."""
-        return self.finished is not None and self._is_down_linked
+        return self.final_metrics is not None and self._is_down_linked
 
     def missing_peers(self) -> tuple[NodeId, ...]:
         """Return the neighbors to which this node must open a stream but has no link yet."""
@@ -200,7 +202,7 @@ class StripeReduce:
 
     def is_using(self, link: BulkLink) -> bool:
         """Return whether the stripe depends on this link; false once the result is complete."""
-        return self.finished is None and link in self._streams
+        return self.final_metrics is None and link in self._streams
 
     def has_used(self, link: BulkLink) -> bool:
         """Return whether this link has carried any frame of the stripe."""
@@ -222,8 +224,8 @@ class StripeReduce:
             case AttemptPhase.COMPUTE:
                 return f"compute: waiting for {expected} of this node"
             case AttemptPhase.REDUCE:
-                behind = [self.spec.up_children[place] for place in waiting.children]
-                return f"reduce: waiting for {expected} of {self._names(behind)}"
+                pending_children = [self.spec.up_children[place] for place in waiting.children]
+                return f"reduce: waiting for {expected} of {self._names(pending_children)}"
             case AttemptPhase.BROADCAST:
                 parent = self.spec.down_parent
                 return (
@@ -235,11 +237,11 @@ class StripeReduce:
 
     def own_bucket_ready(self, bucket: int) -> None:
         """Release the chunks of ``bucket`` and of all buckets that are sent before it."""
-        self._feed(attempt.OwnChunksReady(self._ready[bucket]))
+        self._feed(attempt.OwnChunksReady(self._ready_chunks[bucket]))
 
-    def own_finished(self, part: Part) -> None:
+    def own_finished(self, metadata: SumMetadata) -> None:
         """Add the local metrics, after all buckets are ready."""
-        self._feed(attempt.OwnFinished(part))
+        self._feed(attempt.OwnFinished(metadata))
 
     # -- links ----------------------------------------------------------------------------------
 
@@ -249,7 +251,7 @@ class StripeReduce:
         self._open_stream(link)
         if link.peer == self.spec.up_parent:
             for span in self._spans[: self._machine.sent_up]:
-                link.send(self.frames.sums[span.index], chunk_view(self._up_bytes, span))
+                link.send(self.frames.sum_heads[span.index], chunk_view(self._up_bytes, span))
             if self._up_summary:
                 link.send(self._up_summary)
 
@@ -261,7 +263,7 @@ class StripeReduce:
         still in place and can be resent on another link.
         """
         stream = self._streams.pop(link, None)
-        if stream is None or self.finished is not None:
+        if stream is None or self.final_metrics is not None:
             return True
         if not stream.is_opened_here or stream.is_open:
             return False
@@ -326,10 +328,10 @@ class StripeReduce:
             assert stream.child is not None
             stream.sums_received += 1
             self._expect_chunks(link, stream)
-            self._feed(self._arrived[stream.child], link)
+            self._feed(self._child_chunk_events[stream.child], link)
 
-    def announced(self, link: BulkLink, message: BulkMessage, body_bytes: int) -> memoryview:
-        """Validate a frame other than an expected chunk; ``received`` then processes it.
+    def validate_frame(self, link: BulkLink, message: BulkMessage, body_bytes: int) -> memoryview:
+        """Validate a frame other than an expected chunk; ``handle_frame`` then processes it.
 
         Raises:
             PeerError: the plan does not allow this frame on this link.
@@ -346,13 +348,13 @@ class StripeReduce:
             if error is not None:
                 raise error
         assert stream is not None
-        stream.arriving = message
+        stream.incoming_message = message
         return _NO_BODY
 
-    def received(self, link: BulkLink) -> None:
+    def handle_frame(self, link: BulkLink) -> None:
         """Process the frame that was last announced on this link."""
         stream = self._streams[link]
-        message, stream.arriving = stream.arriving, None
+        message, stream.incoming_message = stream.incoming_message, None
         match message:
             case None:
                 raise AssertionError("chunks are handled by ``chunk_ended``")
@@ -365,8 +367,8 @@ class StripeReduce:
                 assert stream.child is not None
                 stream.is_up_closed = True
                 self.frames.add_reports(message.reports, message.links)
-                part = Part(message.contributions, message.outcome)
-                self._feed(attempt.ChildFinished(stream.child, part), link)
+                metadata = SumMetadata(message.contributions, message.outcome)
+                self._feed(attempt.ChildFinished(stream.child, metadata), link)
             case ResultSummary():
                 stream.is_down_closed = True
                 self._handle_result_summary(link, message)
@@ -376,20 +378,20 @@ class StripeReduce:
         chunks = len(self._spans)
         expected: tuple[bytes, ...] = ()
         if stream.child is not None and stream.sums_received < chunks:
-            expected = (self.frames.sums[stream.sums_received],)
+            expected = (self.frames.sum_heads[stream.sums_received],)
         stream.result_head = None
         if stream.is_down_parent and stream.results_received < chunks:
-            stream.result_head = self.frames.results[stream.results_received]
+            stream.result_head = self.frames.result_heads[stream.results_received]
             expected += (stream.result_head,)
         link.expect(self, expected)
 
     def _handle_result_summary(self, link: BulkLink, message: ResultSummary) -> None:
         """Finish the stripe if the received bytes match the root's digest, else fail it."""
-        mine = self._digest.digest()
-        if message.digest != mine:
+        local_digest = self._digest.digest()
+        if message.digest != local_digest:
             error = PeerError(
                 f"the result over the link from {self._owner.name_of(link.peer)} has digest "
-                f"{mine.hex()}, the root computed {message.digest.hex()}"
+                f"{local_digest.hex()}, the root computed {message.digest.hex()}"
             )
             self._owner.stripe_failed(self, link, error)
             return
@@ -443,15 +445,15 @@ class StripeReduce:
             owner.stripe_failed(self, source, error)
         finally:
             self._is_draining = False
-        if self._resumed and not self._is_resuming:
+        if self._links_to_resume and not self._is_resuming:
             self._resume()
 
     def _resume(self) -> None:
         """Resume the held children in a loop; recursion overflows the stack in a large star."""
         self._is_resuming = True
         try:
-            while self._resumed and not self._owner.has_ended:
-                self._resumed.pop().retry()
+            while self._links_to_resume and not self._owner.has_ended:
+                self._links_to_resume.pop().retry()
         finally:
             self._is_resuming = False
 
@@ -466,17 +468,17 @@ class StripeReduce:
             case attempt.ResumeChild(child):
                 link = self._link_to.get(self.spec.up_children[child])
                 if link is not None:
-                    self._resumed.append(link)
-            case attempt.SendPartSummary(part):
-                self._up_summary = encode(self.frames.part_summary(part))
+                    self._links_to_resume.append(link)
+            case attempt.SendPartSummary(metadata):
+                self._up_summary = encode(self.frames.part_summary(metadata))
                 if self._up_link is not None:
                     self._up_link.send(self._up_summary)
             case attempt.SendResultSummary(metrics):
                 self._down_summary = self.frames.result_summary(metrics, self._digest.digest())
                 for link in self._down_links:
                     link.send(self._down_summary)
-            case attempt.Finish(metrics, part):
-                self.finished = metrics, part
+            case attempt.Finish(metrics, metadata):
+                self.final_metrics = metrics, metadata
                 self._notify_if_done()
 
     def _reduce(self, span: ChunkSpan) -> None:
@@ -492,7 +494,7 @@ class StripeReduce:
             self._record_result_chunk(span)
             self._send_result(span)
         elif self._up_link is not None:
-            self._up_link.send(self.frames.sums[span.index], chunk_view(self._up_bytes, span))
+            self._up_link.send(self.frames.sum_heads[span.index], chunk_view(self._up_bytes, span))
 
     def _record_result_chunk(self, span: ChunkSpan) -> None:
         """Record a result chunk that is complete and in place."""
@@ -526,7 +528,7 @@ class StripeReduce:
         if not stream.is_down_child:
             return
         for span in self._spans[: self._machine.next_result]:
-            link.send(self.frames.results[span.index], chunk_view(self._result_bytes, span))
+            link.send(self.frames.result_heads[span.index], chunk_view(self._result_bytes, span))
         if self._down_summary:
             link.send(self._down_summary)
         self._notify_if_done()
@@ -534,7 +536,7 @@ class StripeReduce:
     def _send_result(self, span: ChunkSpan) -> None:
         """Send a result chunk to every connected child. Each link has its own queue."""
         for link in self._down_links:
-            link.send(self.frames.results[span.index], chunk_view(self._result_bytes, span))
+            link.send(self.frames.result_heads[span.index], chunk_view(self._result_bytes, span))
 
     def _names(self, nodes: Sequence[NodeId]) -> str:
         """Return the nodes' names as a human-readable list."""

@@ -35,9 +35,9 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.node.effects import FetchData
 from greedw_p2p.node.events import (
-    DataComing,
     DataMissing,
     DataNotFetched,
+    DataProgress,
     DataSettled,
     Event,
 )
@@ -151,10 +151,10 @@ class DataSetResolver:
         """
 
         async def probe_local() -> DataSetInfo:
-            found = await probe(self.localize_spec(spec).data_dir)
-            if found.digest != spec.data_digest:
-                check_data(spec, found)
-            return found
+            data_info = await probe(self.localize_spec(spec).data_dir)
+            if data_info.digest != spec.data_digest:
+                check_data(spec, data_info)
+            return data_info
 
         return await self.open_with_data(spec, holder, probe_local)
 
@@ -222,8 +222,10 @@ class DataSetResolver:
                 ) from first_error
             try:
                 self._copy_paths[job] = await self._fetch_files(spec, request.holder)
-            except DataSetError as refused:
-                raise DataSetError(f"{first_error}; and {refused}", hint=refused.hint) from refused
+            except DataSetError as store_error:
+                raise DataSetError(
+                    f"{first_error}; and {store_error}", hint=store_error.hint
+                ) from store_error
             except PeerError as failure:
                 self._post(DataNotFetched(job, request.holder, str(failure), is_wrong=False))
             else:
@@ -240,9 +242,9 @@ class DataSetResolver:
         packed_listing = bytearray(LISTING_BYTES)
         await self._fetch(holder, listing_key(data), memoryview(packed_listing), was_available=True)
         listing = unpack_listing(spec.kind, bytes(packed_listing))
-        used = tuple(self._digests.values())
-        stored_bytes = await asyncio.to_thread(self._store.begin, data, listing, used)
-        self._post(DataComing(spec.id, sum(stored_bytes.values()), listing.nbytes))
+        digests_in_use = tuple(self._digests.values())
+        stored_bytes = await asyncio.to_thread(self._store.begin, data, listing, digests_in_use)
+        self._post(DataProgress(spec.id, sum(stored_bytes.values()), listing.nbytes))
         window = FetchWindow()
         for file in listing.files:
             while stored_bytes[file] < file.nbytes:
@@ -251,7 +253,7 @@ class DataSetResolver:
                 stored_bytes[file] += await self._fetch_part(
                     data, file, stored_bytes[file], holder, window
                 )
-                self._post(DataComing(spec.id, sum(stored_bytes.values()), listing.nbytes))
+                self._post(DataProgress(spec.id, sum(stored_bytes.values()), listing.nbytes))
                 if is_throttled and sum(stored_bytes.values()) < listing.nbytes:
                     elapsed_s = (monotonic_us() - started_us) / 1e6
                     await asyncio.sleep(min(PAUSE_FACTOR * elapsed_s, PAUSE_S_MAX))

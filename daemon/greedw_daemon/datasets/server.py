@@ -156,5 +156,5 @@ def _read_pieces(file: _File | None, requests: Sequence[GetBytes]) -> list[tuple
     return [(file.signature[0], content[offset : offset + length]) for offset, length in ranges]
 
 
-def _signature(found: os.stat_result) -> Signature:
-    return found.st_size, found.st_mtime_ns, found.st_ino
+def _signature(file_stat: os.stat_result) -> Signature:
+    return file_stat.st_size, file_stat.st_mtime_ns, file_stat.st_ino

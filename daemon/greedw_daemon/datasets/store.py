@@ -76,10 +76,12 @@ class DataStore:
                     (directory / _FILES).mkdir(parents=True)
                     (directory / _LISTING).write_bytes(packed_listing)
                 (directory / _COMPLETE).unlink(missing_ok=True)
-                found = {file: _size_of(directory / _FILES / file.name) for file in listing.files}
+                file_sizes = {
+                    file: _size_of(directory / _FILES / file.name) for file in listing.files
+                }
             except OSError as error:
                 raise self._write_error(error) from error
-            stored_bytes = {file: min(size, file.nbytes) for file, size in found.items()}
+            stored_bytes = {file: min(size, file.nbytes) for file, size in file_sizes.items()}
             self._make_room(listing.nbytes - sum(stored_bytes.values()), (*needed, data))
             return stored_bytes
 
@@ -125,7 +127,7 @@ class DataStore:
     def clean(self, needed: Collection[ContentDigest]) -> None:
         """Delete the data sets unused for the retention period, except those in ``needed``."""
         with self._lock:
-            oldest_s = time.time() - self._limits().kept_s
+            oldest_s = time.time() - self._limits().retention_s
             for used_s, directory in self._unused(needed):
                 if used_s < oldest_s:
                     self._remove(directory)
@@ -176,10 +178,10 @@ class DataStore:
     def _unused(self, needed: Collection[ContentDigest]) -> list[tuple[float, Path]]:
         """Return the directories that no job uses, least recently used first."""
         names = {data.hex() for data in needed}
-        folders = list(self._directory.iterdir()) if self._directory.is_dir() else []
+        directories = list(self._directory.iterdir()) if self._directory.is_dir() else []
         return sorted(
             (_last_used_s(directory), directory)
-            for directory in folders
+            for directory in directories
             if directory.name not in names
         )
 

@@ -60,8 +60,8 @@ class _Field(IntEnum):
     UP = 8
     DOWN = 9
     SLOWDOWN = 10
-    UP_FULL = 11
-    DOWN_FULL = 12
+    UP_BUCKET_FULL_NS = 11
+    DOWN_BUCKET_FULL_NS = 12
     JOB = 13
     SAMPLE_NS = 14
     FIXED_NS = 15
@@ -109,7 +109,7 @@ class Conditions:
             self._memory[start : start + _NAME_BYTES].rstrip(b"\0").decode()
             for start in range(0, size, _WORDS * 8)
         ]
-        self._numbers = {name: number for number, name in enumerate(names)}
+        self._node_indices = {name: number for number, name in enumerate(names)}
 
     @classmethod
     def create(cls, path: Path, nodes: Mapping[str, NodeConditions]) -> Self:
@@ -124,7 +124,7 @@ class Conditions:
     @property
     def names(self) -> tuple[str, ...]:
         """The node names, in file order."""
-        return tuple(self._numbers)
+        return tuple(self._node_indices)
 
     def of(self, name: str) -> NodeConditions:
         """Return a node's current conditions."""
@@ -152,12 +152,12 @@ class Conditions:
         All nodes run on the same host, so a higher measurement is due to interference.
         """
         fields = _Field.SAMPLE_NS, _Field.FIXED_NS, _Field.APPLY_NS
-        found = [
+        measurements = [
             [self._word(name, field) for field in fields]
-            for name in self._numbers
+            for name in self._node_indices
             if self._word(name, _Field.JOB) == job and self._word(name, _Field.SAMPLE_NS)
         ]
-        return JobCost(*map(min, zip(*found, strict=True)))
+        return JobCost(*map(min, zip(*measurements, strict=True)))
 
     def round_ns(self, name: str, job: int, measured_ns: int) -> int:
         """Return a job's round time as measured by the first node that called this method.
@@ -165,7 +165,7 @@ class Conditions:
         With per-node measurements, identical machines would appear to differ as the host's load
         changes.
         """
-        for other in self._numbers:
+        for other in self._node_indices:
             if self._word(other, _Field.ROUND_JOB) == job:
                 return self._word(other, _Field.ROUND_NS)
         self._set_word(name, _Field.ROUND_NS, measured_ns)
@@ -189,8 +189,8 @@ class Conditions:
             return None
         try:
             return max(
-                self._take(source, _Field.UP, _Field.UP_FULL, nbytes, now_ns),
-                self._take(target, _Field.DOWN, _Field.DOWN_FULL, nbytes, now_ns),
+                self._take(source, _Field.UP, _Field.UP_BUCKET_FULL_NS, nbytes, now_ns),
+                self._take(target, _Field.DOWN, _Field.DOWN_BUCKET_FULL_NS, nbytes, now_ns),
             )
         finally:
             fcntl.flock(self._file, fcntl.LOCK_UN)
@@ -201,8 +201,8 @@ class Conditions:
 
         This ``lockf`` lock is independent of the ``flock`` lock that guards the token buckets.
         """
-        until = time.monotonic() + MEASUREMENT_LOCK_TIMEOUT_S
-        while not self._try_lock() and time.monotonic() < until:
+        deadline_s = time.monotonic() + MEASUREMENT_LOCK_TIMEOUT_S
+        while not self._try_lock() and time.monotonic() < deadline_s:
             time.sleep(MEASUREMENT_LOCK_POLL_S)
         try:
             yield
@@ -222,15 +222,15 @@ class Conditions:
             return now_ns
         # The bandwidth may have been lowered since the piece's size was chosen.
         burst = max(BURST_PIECES * _piece_bytes(bytes_per_s), nbytes)
-        taken = _bucket(bytes_per_s, burst).take(self._word(name, state), nbytes, now_ns)
-        self._set_word(name, state, taken.full_ns)
-        return taken.due_ns
+        reservation = _bucket(bytes_per_s, burst).take(self._word(name, state), nbytes, now_ns)
+        self._set_word(name, state, reservation.full_ns)
+        return reservation.send_at_ns
 
     def _word(self, name: str, field: _Field) -> int:
-        return self._words[_WORDS * self._numbers[name] + field]
+        return self._words[_WORDS * self._node_indices[name] + field]
 
     def _set_word(self, name: str, field: _Field, value: int) -> None:
-        self._words[_WORDS * self._numbers[name] + field] = value
+        self._words[_WORDS * self._node_indices[name] + field] = value
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from greedw_p2p.jobs.cost import JobCost
 SLEEP_NS_MIN: Final = 500_000
 """Shorter sleeps are accumulated, because each sleep overshoots by about 60 us."""
 
-LATE_NS_MAX: Final = 100_000
+OVERSLEEP_NS_MAX: Final = 100_000
 """Maximum oversleep that is credited to the next piece of work.
 
 Otherwise, after a sleep that ended 3 ms late on a busy host, a machine would appear three times as
@@ -36,10 +36,10 @@ class CpuSlowdown:
         self._lab_node = lab_node
         self._job = 0
         self._last_cpu_ns = time.thread_time_ns()
-        self._owed_ns = 0.0
+        self._sleep_debt_ns = 0.0
         self._expected_ns = 0.0
-        self._charged_ns = 0.0
-        self._samples_ns = 0
+        self._delayed_work_ns = 0.0
+        self._samples_cpu_ns = 0
         self._overrun_ratio = 1.0
         """The ratio of actual to expected CPU time of the last samples, at least 1."""
 
@@ -57,43 +57,46 @@ class CpuSlowdown:
 
     def begin(self) -> None:
         """Start a piece of work; the thread's earlier CPU time is not counted."""
-        self._owed_ns = max(self._owed_ns, -LATE_NS_MAX)
+        self._sleep_debt_ns = max(self._sleep_debt_ns, -OVERSLEEP_NS_MAX)
         self._last_cpu_ns = time.thread_time_ns()
 
     def begin_samples(self, samples: int) -> None:
         """Start computing ``samples`` samples; call ``end_samples`` at the end unless canceled."""
         cost = self._cost()
         self._expected_ns = cost.duration_ns(samples) if cost.sample_ns else 0
-        self._charged_ns, self._samples_ns = 0.0, 0
+        self._delayed_work_ns, self._samples_cpu_ns = 0.0, 0
         self.begin()
 
     def delay(self) -> None:
         """Sleep for the extra time that the slower machine needs for the latest work."""
         self._sleep_for_work(self._take_cpu_ns())
 
-    def delay_apply(self, part: float) -> None:
+    def delay_apply(self, fraction: float) -> None:
         """Sleep after applying the given fraction (0 to 1) of a result."""
         worked_ns = self._take_cpu_ns()
         apply_ns = self._cost().apply_ns
-        self._sleep_for_work(part * apply_ns if apply_ns else worked_ns)
+        self._sleep_for_work(fraction * apply_ns if apply_ns else worked_ns)
 
     def delay_compute(self) -> None:
         """Sleep for the work done so far in the current computation of samples."""
-        self._samples_ns += self._take_cpu_ns()
-        self._charge_until(self._samples_ns / self._overrun_ratio)
+        self._samples_cpu_ns += self._take_cpu_ns()
+        self._delay_work_until(self._samples_cpu_ns / self._overrun_ratio)
 
     def end_samples(self) -> None:
         """Sleep for the remaining cost at the end of a computation of samples."""
-        self._samples_ns += self._take_cpu_ns()
+        self._samples_cpu_ns += self._take_cpu_ns()
         if self._expected_ns:
-            self._overrun_ratio = max(self._samples_ns / self._expected_ns, 1.0)
-        self._charge_until(self._expected_ns or self._samples_ns)
+            self._overrun_ratio = max(self._samples_cpu_ns / self._expected_ns, 1.0)
+        self._delay_work_until(self._expected_ns or self._samples_cpu_ns)
 
-    def _charge_until(self, until_ns: float) -> None:
+    def _delay_work_until(self, until_ns: float) -> None:
         """Sleep for the part of the first ``until_ns`` of work that has not been delayed yet."""
         until_ns = min(until_ns, self._expected_ns or until_ns)
-        charged_ns, self._charged_ns = self._charged_ns, max(until_ns, self._charged_ns)
-        self._sleep_for_work(self._charged_ns - charged_ns)
+        previously_delayed_ns, self._delayed_work_ns = (
+            self._delayed_work_ns,
+            max(until_ns, self._delayed_work_ns),
+        )
+        self._sleep_for_work(self._delayed_work_ns - previously_delayed_ns)
 
     def _take_cpu_ns(self) -> int:
         now_ns = time.thread_time_ns()
@@ -102,10 +105,10 @@ class CpuSlowdown:
 
     def _sleep_for_work(self, work_ns: float) -> None:
         """Sleep for the extra time that ``work_ns`` of work takes on the slower machine."""
-        self._owed_ns += work_ns * (self._lab_node.slowdown - 1)
-        if self._owed_ns >= SLEEP_NS_MIN:
+        self._sleep_debt_ns += work_ns * (self._lab_node.slowdown - 1)
+        if self._sleep_debt_ns >= SLEEP_NS_MIN:
             started_ns = time.monotonic_ns()
-            time.sleep(self._owed_ns / 1e9)
+            time.sleep(self._sleep_debt_ns / 1e9)
             # Oversleep is subtracted from the next sleep.
-            self._owed_ns -= time.monotonic_ns() - started_ns
+            self._sleep_debt_ns -= time.monotonic_ns() - started_ns
         self._last_cpu_ns = time.thread_time_ns()

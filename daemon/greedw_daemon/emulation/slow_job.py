@@ -11,7 +11,7 @@ from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, SpeculativeJob, StateBytes, TrajectoryJob
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 EVALUATION_BATCH_SIZE: Final = 64
 """Number of held-out samples evaluated between two sleeps.
@@ -68,14 +68,14 @@ class SlowJob:
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-    ) -> Tally:
+    ) -> MetricSums:
         """Compute a share; report each bucket as ready when the slower machine would."""
         self._slowdown.begin_samples(count)
-        tally = self._job.compute(
+        metrics = self._job.compute(
             state, round_number, start, count, gradient=gradient, ready=self._delayed(ready)
         )
         self._slowdown.end_samples()
-        return tally
+        return metrics
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
@@ -85,14 +85,14 @@ class SlowJob:
         self._job.apply(state, round_number, result, new_state)
         self._slowdown.delay_apply(1.0)
 
-    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples in small batches."""
         self._slowdown.begin()
-        tally = Tally(0, 0.0, 0)
+        metrics = MetricSums(0, 0.0, 0)
         for first, size in self._evaluation_batches(start, count):
-            tally = tally.plus(self._job.evaluate(state, first, size))
+            metrics = metrics.plus(self._job.evaluate(state, first, size))
             self._slowdown.delay()
-        return tally
+        return metrics
 
     def _evaluation_batches(self, start: int, count: int) -> Iterator[tuple[int, int]]:
         stop = start + count
@@ -145,10 +145,10 @@ class SlowSpeculativeJob(SlowJob):
         gradient: Gradient,
         ready: Callable[[int], None],
         needs: Callable[[int], None] = _no_wait,
-    ) -> Tally:
+    ) -> MetricSums:
         """Compute a share; request each state bucket only when the slower machine would."""
         self._slowdown.begin_samples(count)
-        tally = self._speculative_job.compute(
+        metrics = self._speculative_job.compute(
             state,
             round_number,
             start,
@@ -158,7 +158,7 @@ class SlowSpeculativeJob(SlowJob):
             needs=self._delayed(needs),
         )
         self._slowdown.end_samples()
-        return tally
+        return metrics
 
 
 class SlowLocalSgdJob(SlowJob):

@@ -21,7 +21,7 @@ class TokenReservation(NamedTuple):
     full_ns: int
     """The time at which the bucket will be full again: its new state."""
 
-    due_ns: int
+    send_at_ns: int
     """The time at which the bytes may be sent; never before the request."""
 
 

@@ -25,7 +25,7 @@ RETRY_DELAY_S: Final = 0.001
 This is the resolution of the event loop's timers.
 """
 
-LATE_NS_MAX: Final = 200_000_000
+CATCH_UP_NS_MAX: Final = 200_000_000
 """Maximum time for which the emulated link keeps sending while this process is descheduled.
 
 Pieces that were scheduled in that time are sent immediately afterward. Otherwise the links of a
@@ -56,10 +56,10 @@ class SlowTransport(asyncio.Transport):
         self._queue: deque[memoryview] = deque()
         self._queued_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._reserved: tuple[memoryview, int] | None = None
+        self._reservation: tuple[memoryview, int] | None = None
         """The piece whose tokens are reserved, and the time at which it may be sent."""
 
-        self._next_ns: int | None = None
+        self._next_request_ns: int | None = None
         """The earliest time at which the next piece could have requested tokens; None if idle."""
 
         self._is_closing = False
@@ -108,20 +108,20 @@ class SlowTransport(asyncio.Transport):
             if self._inner.get_write_buffer_size():
                 # The receiver is not reading, so this wait does not count as link busy time.
                 self._link_stats.mark_idle(now_ns)
-                self._next_ns = None
+                self._next_request_ns = None
                 self._timer = self._loop.call_later(RETRY_DELAY_S, self._flush)
                 return
-            reserved = self._reserved = self._reserved or self._take_piece(now_ns)
-            if reserved is None or reserved[1] > now_ns:
+            reservation = self._reservation = self._reservation or self._take_piece(now_ns)
+            if reservation is None or reservation[1] > now_ns:
                 self._link_stats.mark_busy(now_ns)
-                wait_ms = 1 if reserved is None else -((now_ns - reserved[1]) // _MS_NS)
+                wait_ms = 1 if reservation is None else -((now_ns - reservation[1]) // _MS_NS)
                 self._timer = self._loop.call_later(wait_ms / 1000, self._flush)
                 return
-            self._send_piece(*reserved)
+            self._send_piece(*reservation)
         # This process may be late; a network card would have finished at the last piece's scheduled
         # time.
-        self._link_stats.mark_idle(self._next_ns or time.monotonic_ns())
-        self._next_ns = None
+        self._link_stats.mark_idle(self._next_request_ns or time.monotonic_ns())
+        self._next_request_ns = None
         if self._inner.is_closing():
             self._drop_queue()
         self._finish_if_empty()
@@ -130,24 +130,26 @@ class SlowTransport(asyncio.Transport):
         """Reserve tokens for the next piece; return None if the caller must retry."""
         size = self._conditions.piece_bytes(*self._path)
         piece = self._queue[0][: size or None]
-        requested_ns = max(self._next_ns or now_ns, now_ns - LATE_NS_MAX)
-        due_ns = self._conditions.take(*self._path, len(piece), requested_ns) if size else now_ns
-        return None if due_ns is None else (piece, due_ns)
+        requested_ns = max(self._next_request_ns or now_ns, now_ns - CATCH_UP_NS_MAX)
+        send_at_ns = (
+            self._conditions.take(*self._path, len(piece), requested_ns) if size else now_ns
+        )
+        return None if send_at_ns is None else (piece, send_at_ns)
 
-    def _send_piece(self, piece: memoryview, due_ns: int) -> None:
-        self._reserved = None
-        self._next_ns = due_ns
+    def _send_piece(self, piece: memoryview, send_at_ns: int) -> None:
+        self._reservation = None
+        self._next_request_ns = send_at_ns
         whole = self._queue.popleft()
         if len(piece) < len(whole):
             self._queue.appendleft(whole[len(piece) :])
         self._queued_bytes -= len(piece)
-        self._link_stats.record_sent(len(piece), due_ns)
+        self._link_stats.record_sent(len(piece), send_at_ns)
         self._inner.write(piece)
 
     def _drop_queue(self) -> None:
         self._queue.clear()
         self._queued_bytes = 0
-        self._reserved = None
+        self._reservation = None
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -201,7 +203,7 @@ class SlowTransport(asyncio.Transport):
         """Return ``tcp_info`` adjusted for the emulated link; other values are unchanged."""
         if name != "tcp_info":
             return self._inner.get_extra_info(name, default)
-        if self._reserved is not None and self._reserved[1] <= time.monotonic_ns():
+        if self._reservation is not None and self._reservation[1] <= time.monotonic_ns():
             # The timer is late because this process was descheduled; catch up with the link.
             if self._timer is not None:
                 self._timer.cancel()
@@ -221,25 +223,25 @@ class _EmulatedLinkStats:
         self._busy_since_ns: int | None = None
         """The time since which bytes have been waiting for the link; None if it is idle."""
 
-        self._first_ns = 0
-        self._last_ns = 0
+        self._first_send_ns = 0
+        self._last_send_ns = 0
         self._sent_bytes = 0
         """Bytes sent after the first piece of the latest busy period."""
 
     def mark_busy(self, now_ns: int) -> None:
         """Record that bytes are waiting for the link."""
         if self._busy_since_ns is None:
-            self._busy_since_ns, self._first_ns, self._sent_bytes = now_ns, 0, 0
+            self._busy_since_ns, self._first_send_ns, self._sent_bytes = now_ns, 0, 0
 
     def record_sent(self, nbytes: int, now_ns: int) -> None:
         """Count sent bytes. Bytes sent while the link is idle are a burst, and are ignored."""
         if self._busy_since_ns is None:
             return
-        if not self._first_ns:
-            self._first_ns, self._sent_bytes = now_ns, 0
+        if not self._first_send_ns:
+            self._first_send_ns, self._sent_bytes = now_ns, 0
         else:
             self._sent_bytes += nbytes
-        self._last_ns = now_ns
+        self._last_send_ns = now_ns
 
     def mark_idle(self, now_ns: int) -> None:
         """Record that no more bytes are waiting for the link."""
@@ -250,7 +252,7 @@ class _EmulatedLinkStats:
     def adjust_tcp_info(self, info: TcpInfo, now_ns: int) -> TcpInfo:
         """Return the kernel's statistics with the emulated busy time and delivery rate."""
         waiting_ns = 0 if self._busy_since_ns is None else now_ns - self._busy_since_ns
-        elapsed_ns = self._last_ns - self._first_ns if self._sent_bytes else 0
+        elapsed_ns = self._last_send_ns - self._first_send_ns if self._sent_bytes else 0
         rate = self._sent_bytes * SECOND_NS // elapsed_ns if elapsed_ns else 0
         busy_us = info.busy_us + (self._busy_ns + waiting_ns) // _US_NS
         return info._replace(busy_us=busy_us, delivery_rate=rate)

@@ -50,9 +50,9 @@ class EventFile:
         self._is_failing = False
         self._thread = ThreadPoolExecutor(1, "write events")
 
-    def read(self, newest: int) -> Sequence[RecordedEvent]:
-        """Return the last ``newest`` events, skipping corrupt lines."""
-        lines: deque[bytes] = deque(maxlen=newest)
+    def read(self, count: int) -> Sequence[RecordedEvent]:
+        """Return the last ``count`` events, skipping corrupt lines."""
+        lines: deque[bytes] = deque(maxlen=count)
         for path in (self._path.with_name(OLD_FILE), self._path):
             with contextlib.suppress(OSError), path.open("rb") as file:
                 lines.extend(file)

@@ -73,26 +73,28 @@ class EventFeed:
         self._wall_s = wall_s
         self._events: deque[FeedEvent] = deque(maxlen=keep)
         self._file = None if state_dir is None else EventFile(state_dir, waiting_max=keep)
-        self._newest = 0
+        self._newest_sequence = 0
         if self._file is not None:
             self._restore(self._file.read(keep))
-        self.start_sequence: Final = self._newest
-        self._waiting: set[asyncio.Future[None]] = set()
+        self.start_sequence: Final = self._newest_sequence
+        self._waiters: set[asyncio.Future[None]] = set()
 
     def record(self, severity: Severity, event: str, /, **fields: Field) -> None:
         """Log an event; unless it is debug-level, also store it and wake waiting clients."""
         log.log(int(severity), event, **fields)
         if severity < Severity.INFO:
             return
-        self._newest += 1
+        self._newest_sequence += 1
         name = severity.name.lower()
-        feed_event = FeedEvent(self._newest, self._wall_s(), name, event, fields, boot_time_s())
+        feed_event = FeedEvent(
+            self._newest_sequence, self._wall_s(), name, event, fields, boot_time_s()
+        )
         self._events.append(feed_event)
         if self._file is not None:
             self._file.write(
                 RecordedEvent(feed_event.sequence, feed_event.time_s, name, event, fields)
             )
-        for waiter in self._waiting:
+        for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
@@ -107,34 +109,34 @@ class EventFeed:
 
     def after(self, sequence: int, limit: int = RESPONSE_EVENTS_MAX) -> EventPage:
         """Return the events after ``sequence``, oldest first."""
-        oldest = self._newest - len(self._events) + 1
+        oldest = self._newest_sequence - len(self._events) + 1
         first = max(sequence + 1, oldest)
         start = first - oldest
         events = [self._events[i] for i in range(start, min(start + limit, len(self._events)))]
         dropped = max(0, oldest - (sequence + 1))
-        return EventPage(self.id, self._newest, dropped, tuple(events))
+        return EventPage(self.id, self._newest_sequence, dropped, tuple(events))
 
     async def wait_after(self, sequence: int, limit_s: float) -> EventPage:
         """Return the events after ``sequence``, waiting up to ``limit_s`` for the first one."""
-        if self._newest <= sequence and limit_s > 0:
+        if self._newest_sequence <= sequence and limit_s > 0:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiting.add(waiter)
+            self._waiters.add(waiter)
             try:
                 await asyncio.wait((waiter,), timeout=limit_s)
             finally:
-                self._waiting.discard(waiter)
+                self._waiters.discard(waiter)
         return self.after(sequence)
 
-    def _restore(self, before: Sequence[RecordedEvent]) -> None:
+    def _restore(self, recorded_events: Sequence[RecordedEvent]) -> None:
         """Load the events of earlier processes, renumbered so that there are no gaps."""
-        if not before:
+        if not recorded_events:
             return
-        self._newest = max(before[-1].sequence, len(before))
+        self._newest_sequence = max(recorded_events[-1].sequence, len(recorded_events))
         clock_offset_s = boot_time_s() - self._wall_s()
-        first = self._newest - len(before) + 1
+        first = self._newest_sequence - len(recorded_events) + 1
         self._events.extend(
             FeedEvent(
                 n, each.time, each.severity, each.event, each.fields, each.time + clock_offset_s
             )
-            for n, each in enumerate(before, first)
+            for n, each in enumerate(recorded_events, first)
         )

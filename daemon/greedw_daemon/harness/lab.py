@@ -81,12 +81,12 @@ class KernelLab(NamespaceNetwork):
         Raises:
             DaemonError: the machine lacks support or the user lacks permission.
         """
-        self._groups: dict[str, CpuGroup] = {}
+        self._cgroups: dict[str, CpuGroup] = {}
         self._nodes: dict[str, NodeConditions] = {}
         super().__init__(nodes)
-        self._groups |= {name: CpuGroup(f"{self.tag}-{name}") for name in nodes}
+        self._cgroups |= {name: CpuGroup(f"{self.tag}-{name}") for name in nodes}
         try:
-            for group in self._groups.values():
+            for group in self._cgroups.values():
                 group.create()
             self.apply(nodes)
         except BaseException:
@@ -96,18 +96,18 @@ class KernelLab(NamespaceNetwork):
     def before_start(self, daemon: DaemonProcess) -> None:
         """Configure a daemon to start in its namespace and cgroup."""
         super().before_start(daemon)
-        daemon.prefix = [*self._groups[daemon.name].command_prefix(), *daemon.prefix]
+        daemon.prefix = [*self._cgroups[daemon.name].command_prefix(), *daemon.prefix]
 
     def apply(self, nodes: Mapping[str, NodeConditions]) -> None:
         """Apply the conditions, skipping nodes whose conditions are unchanged."""
         for name, node in nodes.items():
             if node != self._nodes.get(name):
                 self.limit_bandwidth(name, node.up_mbit, node.down_mbit)
-                self._groups[name].limit(1 / node.slowdown)
+                self._cgroups[name].limit(1 / node.slowdown)
                 self._nodes[name] = node
 
     def close(self) -> None:
         """Kill the remaining processes and remove the cgroups and namespaces."""
-        for group in self._groups.values():
+        for group in self._cgroups.values():
             group.remove()
         super().close()

@@ -102,9 +102,11 @@ class JobHistoryStore:
                 f"this node does not know the job {job!r}",
                 hint="greedw jobs lists the jobs known to this node; or try another member",
             )
-        before = self._records.get(JobId(job))
+        stored_record = self._records.get(JobId(job))
         report: dict[str, Any] = msgspec.to_builtins(
-            audit(found if before is None else _prefer_complete(before, found), name_of)
+            audit(
+                found if stored_record is None else _prefer_complete(stored_record, found), name_of
+            )
         )
         return report
 

@@ -53,7 +53,7 @@ class RoundMetrics(msgspec.Struct, frozen=True, omit_defaults=True, tag="round",
 
     ``round`` counts from 1, ``epoch`` is the fractional number of completed epochs, and ``time`` is
     Unix time in seconds on this node's clock. ``weight`` and ``skipped`` are defined as in
-    ``Tally`` and are omitted if they are 0.
+    ``MetricSums`` and are omitted if they are 0.
     """
 
     time: float
@@ -270,7 +270,7 @@ def _segment_lines(
 
 def _evaluation_line(evaluation: Evaluation, spec: JobSpec, time_s: float) -> EvaluationMetrics:
     """Return the metrics line for an evaluation."""
-    rounds_done, metrics = evaluation.rounds_done, evaluation.tally
+    rounds_done, metrics = evaluation.rounds_done, evaluation.metrics
     epoch, counts = rounds_done / spec.rounds_per_epoch, (metrics.weight or None, metrics.skipped)
     score = metrics.mean_loss, metrics.correct / max(metrics.samples, 1)
     return EvaluationMetrics(time_s, rounds_done, epoch, metrics.samples, *score, *counts)

@@ -123,13 +123,15 @@ class LossWindow:
         if count < TREND_ROUNDS_MIN:
             return ""
         mean, middle = sum(self._losses) / count, (count - 1) / 2
-        squares = count * (count * count - 1) / 12
-        slope = sum((x - middle) * y for x, y in enumerate(self._losses)) / squares
-        spread = sum(
+        x_squares = count * (count * count - 1) / 12
+        slope = sum((x - middle) * y for x, y in enumerate(self._losses)) / x_squares
+        y_squares = sum(
             (y - mean) * (y - mean) for y in self._losses
         )  # ** raises on overflow; * gives inf
-        error = sqrt(max(0.0, spread - slope * slope * squares) / (count - 2) / squares)
-        if abs(slope) <= TREND_STANDARD_ERRORS * error or abs(
+        standard_error = sqrt(
+            max(0.0, y_squares - slope * slope * x_squares) / (count - 2) / x_squares
+        )
+        if abs(slope) <= TREND_STANDARD_ERRORS * standard_error or abs(
             slope
         ) * count <= LEVEL_FRACTION * abs(mean):
             return "level"

@@ -100,10 +100,10 @@ class ActiveJob:
         """A state waiting to be copied into shared memory, and the future that signals completion.
         """
 
-        self._preloading: asyncio.Task[None] | None = None
-        self._installing: asyncio.Task[None] | None = None
-        self._writing: asyncio.Task[None] | None = None
-        self._fetching: asyncio.Task[None] | None = None
+        self._preload_task: asyncio.Task[None] | None = None
+        self._install_task: asyncio.Task[None] | None = None
+        self._write_task: asyncio.Task[None] | None = None
+        self._fetch_task: asyncio.Task[None] | None = None
         self._tasks = TaskSet()
 
     @property
@@ -147,7 +147,7 @@ class ActiveJob:
             with suppress(DataSetError, WorkerError):
                 (await self.start(kind)).send(Preload(kind))
 
-        self._preloading = self._tasks.start(start_worker(), f"prestart {self.id}")
+        self._preload_task = self._tasks.start(start_worker(), f"prestart {self.id}")
 
     async def probe_data(
         self, kind: str, data_dir: str, use: DataOptions | None = None
@@ -209,8 +209,8 @@ class ActiveJob:
                 self.lacks_program = True
                 await self._context.programs.ensure_stored(spec, request.holder)
                 self.lacks_program = False
-            if self._preloading is not None:
-                await self._preloading
+            if self._preload_task is not None:
+                await self._preload_task
             await self.start(spec.kind)
             local_state = await self._open(
                 spec, request.holder, initialise=can_initialize_locally(request)
@@ -224,8 +224,8 @@ class ActiveJob:
         except (DataSetError, WorkerError, PeerError) as error:
             refusal = refusal_reason(error)
             if self.lacks_program and isinstance(error, DataSetError):
-                unchecked = f"{error}, so packages and data were not checked yet"
-                refusal = refusal_reason(DataSetError(unchecked, hint=error.hint))
+                message = f"{error}, so packages and data were not checked yet"
+                refusal = refusal_reason(DataSetError(message, hint=error.hint))
         else:
             if request.state in {NO_STATE, local_state}:
                 self.dispatch(ev.Loaded(request.state))
@@ -322,7 +322,7 @@ class ActiveJob:
             case ev.AddOwnMetrics(attempt=attempt):
                 me, cost = self._context.me, self._require_memory().fixed_cost
                 report = build_round_report(self._context, effect, cost)
-                contributions, metrics = contributions_of(me, effect), effect.metrics.tally
+                contributions, metrics = contributions_of(me, effect), effect.metrics.metric_sums
                 plane.own_finished(
                     attempt.index, attempt.ballot, contributions, metrics, report, attempt.links
                 )
@@ -337,9 +337,9 @@ class ActiveJob:
             case ev.CloseShare():
                 self._close_share()
             case ev.FetchInto():
-                self._fetching = self._replace_task(self._fetching, self._fetch_result(effect))
+                self._fetch_task = self._replace_task(self._fetch_task, self._fetch_result(effect))
             case ev.WriteCopy():
-                self._writing = self._replace_task(self._writing, self._write_copy(effect))
+                self._write_task = self._replace_task(self._write_task, self._write_copy(effect))
             case ev.Installed():
                 if self._pending_state is not None and not self._pending_state[1].done():
                     self._pending_state[1].set_result(None)
@@ -418,7 +418,7 @@ class ActiveJob:
 
     def install(self, request: InstallState) -> None:
         """Install a state as the committed copy and notify the node. Cancels an earlier install."""
-        self._installing = self._replace_task(self._installing, self._install(request))
+        self._install_task = self._replace_task(self._install_task, self._install(request))
 
     def cache_state(self) -> None:
         """Cache a copy of the committed state for peers."""
@@ -507,7 +507,7 @@ class ActiveJob:
         assert self._worker is not None, "the worker was started"
         self.spec = spec
         state = await self._worker.prepare(await self._localize_spec(spec), initialise=initialise)
-        self._machine_warning = self._worker.note
+        self._machine_warning = self._worker.warning
         if self._machine_warning:
             log.warning("this machine differs", job=self.id, text=self._machine_warning)
         self._context.data_sets.offer(spec)

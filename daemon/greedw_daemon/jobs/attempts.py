@@ -40,11 +40,11 @@ def build_round_report(
     estimates the overhead of a computation that does not depend on the size of the share.
     """
     plane, share = context.data_plane, finished.metrics
-    metrics, attempt = share.tally, finished.attempt
+    metrics, attempt = share.metric_sums, finished.attempt
     units = sum(run.units for run in finished.runs)
     run_queue_us = fixed_us = apply_us = 0
     if attempt.kind.trains:
-        run_queue_us = min(share.waited_us, max(share.compute_us - 1, 0))
+        run_queue_us = min(share.run_queue_us, max(share.compute_us - 1, 0))
         cpu_time_us = share.compute_us - run_queue_us
         if share.is_representative:
             cost.record_share(units, cpu_time_us)
@@ -58,7 +58,7 @@ def build_round_report(
         compute_us=share.compute_us,
         fixed_us=fixed_us,
         apply_us=apply_us,
-        waited_us=run_queue_us,
+        run_queue_us=run_queue_us,
         wait_us=plane.last_wait_us(),
         transfer_us=plane.last_transfer_us(),
         sent_bytes=plane.sent_bytes,
@@ -79,13 +79,13 @@ def segment_finished_event(
     this node's throughput.
     """
     attempt, segment_report = ended.attempt, ended.report
-    rounds, metrics = max(segment_report.rounds, 1), segment_report.tally
+    rounds, metrics = max(segment_report.rounds, 1), segment_report.metric_sums
     units = metrics.samples // rounds or attempt.stop - attempt.start
     mean = ShareMetrics(
         replace(metrics, samples=units),
         segment_report.compute_us // rounds,
         apply_us=0,
-        waited_us=segment_report.waited_us // rounds,
+        run_queue_us=segment_report.run_queue_us // rounds,
         computations=1,
         is_representative=segment_report.rounds > 0,
     )

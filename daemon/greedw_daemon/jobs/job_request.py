@@ -232,7 +232,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def data_use(self) -> TextUse | ProgramOptions | None:
         """Return the options needed to examine a text data set or a program."""
         if self.kind == PROGRAM:
-            given = {
+            is_option_given = {
                 "lr": self.learning_rate is not None,
                 "weight-decay": self.weight_decay is not None,
                 "target-accuracy": self.target_accuracy is not None,
@@ -245,7 +245,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 _or_default(self.batch, self._default_batch),
                 self.micro_batch,
                 self.precision or Precision.FLOAT32,
-                tuple(option for option, is_given in given.items() if is_given),
+                tuple(option for option, is_given in is_option_given.items() if is_given),
             )
         if self.kind != TEXT_CNN:
             return None
@@ -258,7 +258,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             self.static,
         )
 
-    def spec(self, job: JobId, facts: DataSetInfo) -> JobSpec:
+    def spec(self, job: JobId, data_info: DataSetInfo) -> JobSpec:
         """Return the job's complete spec for a data set.
 
         Raises:
@@ -266,21 +266,21 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 least as long as the job (exit 2).
         """
         defaults = defaults_of(self.kind)
-        if self.batch is not None and self.batch > facts.samples:
+        if self.batch is not None and self.batch > data_info.samples:
             raise DaemonError(
                 f"a round of {self.batch:,} samples is too large: the data set has "
-                f"{facts.samples:,}",
-                hint=f"--batch {facts.samples} uses all samples in every round",
+                f"{data_info.samples:,}",
+                hint=f"--batch {data_info.samples} uses all samples in every round",
                 exit_code=Exit.WRONG_USAGE,
             )
-        batch = _or_default(self.batch, min(self._default_batch, facts.samples))
+        batch = _or_default(self.batch, min(self._default_batch, data_info.samples))
         spec = JobSpec(
             id=job,
             kind=self.kind,
             data_dir=self.data_dir,
-            data_digest=facts.digest,
-            samples=facts.samples,
-            held_out=facts.held_out,
+            data_digest=data_info.digest,
+            samples=data_info.samples,
+            held_out=data_info.held_out,
             epochs=_or_default(self.epochs, defaults.epochs),
             batch=batch,
             learning_rate=_or_default(
@@ -299,21 +299,21 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             evaluate_rounds=self.evaluate_rounds,
             target_accuracy=_or_default(self.target_accuracy, 0.0),
             reduction=self.reduction,
-            micro_batch_size=self._micro_batch_size(batch, facts.findings),
-            payload_bytes=facts.payload_bytes if self.program else 0,
-            program=self._program_settings(facts.findings),
+            micro_batch_size=self._micro_batch_size(batch, data_info.findings),
+            payload_bytes=data_info.payload_bytes if self.program else 0,
+            program=self._program_settings(data_info.findings),
             plan=self.plan,
             shares=self.shares,
             streams_buckets=self.divides,
-            text=facts.text,
+            text=data_info.text,
             stealing=bool(self.stealing),
             solo_enabled=not self.together,
             max_share_percent=self.max_share_percent,
             excluded_nodes=tuple(NodeId(node) for node in self.without),
         )
         if self.local_steps is not None:
-            steps, steals = max(self.local_steps, 1), self.stealing is not False
-            spec = with_local_steps(spec, steps, self.members, stealing=steals)
+            steps, stealing = max(self.local_steps, 1), self.stealing is not False
+            spec = with_local_steps(spec, steps, self.members, stealing=stealing)
         if self.warmup_rounds >= spec.rounds:
             raise DaemonError(
                 f"a warm-up of {self.warmup_rounds:,} rounds is too long: the job has only "
@@ -450,21 +450,21 @@ class PageRankRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the options for reading the edges."""
         return GraphOptions(self.undirected)
 
-    def spec(self, job: JobId, facts: DataSetInfo) -> JobSpec:
+    def spec(self, job: JobId, data_info: DataSetInfo) -> JobSpec:
         """Return the job's complete spec for a graph. Every round processes all edges."""
         return JobSpec(
             id=job,
             kind=self.kind,
             data_dir=self.data_dir,
-            data_digest=facts.digest,
-            samples=facts.samples,
-            held_out=facts.held_out,
+            data_digest=data_info.digest,
+            samples=data_info.samples,
+            held_out=data_info.held_out,
             epochs=self.rounds,
-            batch=facts.samples,
+            batch=data_info.samples,
             learning_rate=1.0,
             momentum=0.0,
             seed=0,
-            payload_bytes=facts.payload_bytes,
+            payload_bytes=data_info.payload_bytes,
             target_loss=self.tolerance,
             damping=self.damping,
             stealing=self.stealing,
@@ -494,7 +494,9 @@ def _or_default(value: NumberT | None, default: NumberT) -> NumberT:
     return default if value is None else value
 
 
-def _convert_arguments(call: str, arguments: dict[str, Any], kind: type[RequestT]) -> RequestT:
+def _convert_arguments(
+    call: str, arguments: dict[str, Any], request_type: type[RequestT]
+) -> RequestT:
     try:
         msgspec.json.encode(arguments)
     except UnicodeEncodeError as error:
@@ -505,6 +507,6 @@ def _convert_arguments(call: str, arguments: dict[str, Any], kind: type[RequestT
             exit_code=Exit.WRONG_USAGE,
         ) from error
     try:
-        return msgspec.convert(arguments, kind)
+        return msgspec.convert(arguments, request_type)
     except msgspec.ValidationError as error:
         raise DaemonError(f"{call}: {error}", exit_code=Exit.WRONG_USAGE) from error

@@ -68,12 +68,12 @@ class JobTable:
         self._context = context
         self._jobs: dict[JobId, ActiveJob] = {}
         self._kinds: dict[JobId, str] = {}
-        self._loading: dict[JobId, asyncio.Task[None]] = {}
-        self._preparing: dict[JobId, tuple[asyncio.Timeout, asyncio.Event]] = {}
+        self._load_tasks: dict[JobId, asyncio.Task[None]] = {}
+        self._preparations: dict[JobId, tuple[asyncio.Timeout, asyncio.Event]] = {}
         """Jobs that a user's command is preparing, each with a timeout that cancels the preparation
         and an event that is set when the preparation has ended."""
 
-        self._ending: set[JobId] = set()
+        self._ending_jobs: set[JobId] = set()
         self._recheck_tasks: dict[JobId, asyncio.Task[None]] = {}
         """Recheck tasks of running jobs that this node refused because the program or the
         permission to run it was missing. Both can still arrive while the job runs."""
@@ -95,7 +95,7 @@ class JobTable:
         """Majority-class baselines of ended jobs, where known."""
 
         self._past_progress = 0
-        self._running_id: JobId | None = None
+        self._running_job_id: JobId | None = None
         self._state_cache = StateCache(context.load_state)
         self._output = OutputBuffer()
         self._prestarted = PrestartedJob()
@@ -106,16 +106,17 @@ class JobTable:
     async def prepare(
         self,
         request: JobRequest | PageRankRequest,
-        choose: Callable[[JobRequest, JobSpec, int], Awaitable[JobRequest]] | None = None,
-        fit: Callable[[JobSpec], JobSpec] = lambda spec: spec,
+        choose_mode: Callable[[JobRequest, JobSpec, int], Awaitable[JobRequest]] | None = None,
+        fit_to_memory: Callable[[JobSpec], JobSpec] = lambda spec: spec,
     ) -> tuple[JobSpec, StateDigest]:
         """Prepare a job submitted on this node: its worker, data, code and initial state.
 
         Args:
             request: the user's job request.
-            choose: selects the number of local steps per round, or none. It receives the request, a
-                spec with one local step per round, and the duration of a step in nanoseconds.
-            fit: adapts the spec to the members' memory.
+            choose_mode: selects the number of local steps per round, or none. It receives the
+                request, a spec with one local step per round, and the duration of a step in
+                nanoseconds.
+            fit_to_memory: adapts the spec to the members' memory.
 
         Raises:
             DaemonError: preparation failed; the job has been discarded.
@@ -128,10 +129,14 @@ class JobTable:
             data_info = await active_job.probe_data(request.kind, data_dir, request.data_use())
             self.data_description = data_info.description
             spec = request.spec(job, data_info)
-            if isinstance(request, JobRequest) and request.local_steps == 0 and choose is not None:
-                chosen = await choose(request, spec, await active_job.time_step(spec))
+            if (
+                isinstance(request, JobRequest)
+                and request.local_steps == 0
+                and choose_mode is not None
+            ):
+                chosen = await choose_mode(request, spec, await active_job.time_step(spec))
                 spec = chosen.spec(job, data_info)
-            spec = fit(spec)
+            spec = fit_to_memory(spec)
             return spec, await active_job.initialise(spec)
 
     async def prepare_all_reduce(
@@ -167,8 +172,8 @@ class JobTable:
                 use = TextUse(spec.epochs, spec.batch, spec.seed, is_static=is_static)
                 worker, me = await active_job.start(spec.kind), self._context.me.node
                 probe = partial(worker.probe_data, spec.kind, use=use)
-                probed = (await self._context.data_sets.probe_data(spec, me, probe)).text
-                touched = 0 if probed is None else probed.touched
+                probed_text = (await self._context.data_sets.probe_data(spec, me, probe)).text
+                touched = 0 if probed_text is None else probed_text.touched
                 text = msgspec.structs.replace(text, touched=touched)
                 spec = msgspec.structs.replace(spec, text=text)
             await active_job.restore(spec, digest, memoryview(state))
@@ -176,9 +181,9 @@ class JobTable:
 
     async def stop_preparing(self, job: JobId) -> bool:
         """Cancel a job that is still being prepared; return False if there is no such job."""
-        if job not in self._preparing:
+        if job not in self._preparations:
             return False
-        timeout, ended = self._preparing[job]
+        timeout, ended = self._preparations[job]
         if timeout.when() is None:
             timeout.reschedule(0)
         await ended.wait()
@@ -192,14 +197,16 @@ class JobTable:
     def free_mib(self) -> int:
         """Return the memory available to a new job, including what current jobs will free."""
         memories = (active_job.memory for active_job in self._jobs.values())
-        held = sum(Regions.of(m.layout).total for m in memories if m is not None and m.is_mapped)
-        return (available_bytes() + held) // MIB
+        held_bytes = sum(
+            Regions.of(m.layout).total for m in memories if m is not None and m.is_mapped
+        )
+        return (available_bytes() + held_bytes) // MIB
 
     def prestart(self, message: JobExpected) -> None:
         """Prestart a worker for a job that another node is about to submit, or cancel it."""
         if not message.kind:
             self._prestarted.discard(message.job)
-        elif self._jobs.keys() <= self._ending:
+        elif self._jobs.keys() <= self._ending_jobs:
             self._prestarted.prestart(self._create_job(message.job), message.kind)
 
     def end_segment(self, request: EndSegment) -> None:
@@ -211,7 +218,7 @@ class JobTable:
         """Load a job submitted on another node. A loaded job reports its readiness again."""
         job = request.spec.id
         self._cancel_recheck(job)
-        if job in self._ending:
+        if job in self._ending_jobs:
             self._deferred_loads[job] = (
                 request  # the node would not repeat the request for a long time
             )
@@ -226,7 +233,7 @@ class JobTable:
         active_job = self._jobs[job] = self._prestarted.take(
             job, request.spec.kind
         ) or self._create_job(job)
-        self._loading[job] = self._tasks.start(self._load(active_job, request), f"load {job}")
+        self._load_tasks[job] = self._tasks.start(self._load(active_job, request), f"load {job}")
 
     def unload(self, job: JobId) -> None:
         """Stop a job's worker in the background, and cancel any fetch of its final state."""
@@ -234,14 +241,14 @@ class JobTable:
         if self._final_state_fetch is not None and self._final_state_fetch[0] == job:
             self._final_state_fetch[1].cancel()
         self._cancel_recheck(job)
-        if job in self._jobs and job not in self._ending:
-            self._ending.add(job)
+        if job in self._jobs and job not in self._ending_jobs:
+            self._ending_jobs.add(job)
             self._tasks.start(self.discard(job), f"unload {job}")
 
     async def discard(self, job: JobId) -> None:
         """Stop a job's worker and wait until it has exited."""
-        self._ending.add(job)
-        loading = self._loading.pop(job, None)
+        self._ending_jobs.add(job)
+        loading = self._load_tasks.pop(job, None)
         if loading is not None:
             loading.cancel()
             await asyncio.wait((loading,))
@@ -257,7 +264,7 @@ class JobTable:
             self._past_progress += active_job.progress
         if self._kinds.pop(job, None) is not None:
             self._context.announce(JobExpected(job, ""), ())
-        self._ending.discard(job)
+        self._ending_jobs.discard(job)
         deferred = self._deferred_loads.pop(job, None)
         if deferred is not None:
             self.load(deferred)
@@ -300,7 +307,7 @@ class JobTable:
         """Fetch the bytes of a result for the running job."""
         mapped = [active_job for active_job in self._jobs.values() if active_job.is_mapped]
         active_job = next(
-            (active_job for active_job in mapped if active_job.id == self._running_id), None
+            (active_job for active_job in mapped if active_job.id == self._running_job_id), None
         )
         if active_job is None and mapped:
             active_job = mapped[-1]
@@ -343,7 +350,7 @@ class JobTable:
             fields = (request.spec.id, request.state, request.holder)
             self._context.post(StateNotInstalled(*fields, "the job is not loaded here"))
             return
-        self._running_id = request.spec.id
+        self._running_job_id = request.spec.id
         active_job.install(request)
 
     def cache_state(self, digest: StateDigest) -> None:
@@ -425,11 +432,11 @@ class JobTable:
         timeout, ended = asyncio.timeout(None), asyncio.Event()
         try:
             async with timeout:
-                self._preparing[job] = timeout, ended
+                self._preparations[job] = timeout, ended
                 try:
                     yield active_job
                 finally:
-                    del self._preparing[job]
+                    del self._preparations[job]
                 if timeout.when() is not None:
                     raise TimeoutError  # noqa: TRY301 - stopped just as preparation ended
         except BaseException as error:
@@ -464,7 +471,7 @@ class JobTable:
 
     async def _load(self, active_job: ActiveJob, request: LoadJob) -> None:
         refusal = await active_job.load(request)
-        self._loading.pop(active_job.id, None)
+        self._load_tasks.pop(active_job.id, None)
         if not refusal:
             return
         self._jobs.pop(active_job.id, None)
@@ -522,7 +529,7 @@ class JobTable:
             log.error("job has no worker here", job=job)
             self._context.post(WorkerFailed(job, "its worker was ended before the job began"))
         else:
-            self._running_id = job
+            self._running_job_id = job
         return active_job
 
 

@@ -18,7 +18,7 @@ from greedw_p2p.node.state_sync.final_state import SaveStatus
 SAVE_TIMEOUT_S: Final = 55.0
 """Timeout for calls that wait for the last checkpoint. ``greedw stop`` waits 60 s for the reply."""
 
-_DELAYED: Final = frozenset({JobPhase.FINISHED.value, JobPhase.STOPPED.value})
+_DELAYED_STATES: Final = frozenset({JobPhase.FINISHED.value, JobPhase.STOPPED.value})
 
 
 class LastCheckpoint:
@@ -32,7 +32,7 @@ class LastCheckpoint:
         """Add ``saving`` and ``save_error`` to a job's status; it shows as running until saved."""
         status = self.status(job["id"])
         job = job | {"saving": False, "save_error": status.error}
-        if status.pending and job["state"] in _DELAYED:
+        if status.pending and job["state"] in _DELAYED_STATES:
             reason = f"it is {job['state']}; {status.pending}"
             job |= {"state": JobPhase.RUNNING.value, "reason": reason, "saving": True}
         return job

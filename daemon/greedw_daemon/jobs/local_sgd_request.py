@@ -141,9 +141,15 @@ class ModeChoice(msgspec.Struct, frozen=True):
     @property
     def local_sgd_speedup(self) -> float:
         """Speedup of local SGD over the best other mode, or 0 if too small to recommend."""
-        plain = min(ms for name, ms in self.takes_ms.items() if name is not ModeName.LOCAL_SGD)
-        local = self.takes_ms[ModeName.LOCAL_SGD]
-        return plain / local if plain > RECOMMENDED_SPEEDUP_MIN * local else 0.0
+        best_other_ms = min(
+            ms for name, ms in self.takes_ms.items() if name is not ModeName.LOCAL_SGD
+        )
+        local_sgd_ms = self.takes_ms[ModeName.LOCAL_SGD]
+        return (
+            best_other_ms / local_sgd_ms
+            if best_other_ms > RECOMMENDED_SPEEDUP_MIN * local_sgd_ms
+            else 0.0
+        )
 
 
 def compare_modes(
@@ -170,19 +176,21 @@ def compare_modes(
     """
     members, fastest = len(speeds), max(speeds, key=lambda name: (speeds[name], name))
     compute_ns = int(step_ns / sum(speeds.values()))
-    chosen = choose_local_steps(
+    steps_choice = choose_local_steps(
         spec, members, all_reduce_ns=all_reduce_ns, step_ns=compute_ns * members
     )
     local, solo = Mode(is_local_sgd=True), Mode(solo=NodeId(fastest))
     costs = {Mode(): compute_ns + all_reduce_ns * spec.micro_batch_size // batch}
     if allow_solo:
         costs[solo] = int(step_ns / speeds[fastest])
-    plain = select(None, costs)
-    costs[local] = compute_ns + all_reduce_ns // (members * chosen.steps)
+    best_other_mode = select(None, costs)
+    costs[local] = compute_ns + all_reduce_ns // (members * steps_choice.steps)
     mode_names = {local: ModeName.LOCAL_SGD, Mode(): ModeName.DATA_PARALLEL, solo: ModeName.SOLO}
     takes_ms = {name: costs[mode] / 1e6 for mode, name in mode_names.items() if mode in costs}
-    best = mode_names[select(plain, costs)]
-    return ModeChoice(best, chosen.steps, chosen.sending_ms, chosen.step_ms, takes_ms, fastest)
+    best = mode_names[select(best_other_mode, costs)]
+    return ModeChoice(
+        best, steps_choice.steps, steps_choice.sending_ms, steps_choice.step_ms, takes_ms, fastest
+    )
 
 
 def with_resized_rounds(spec: JobSpec, steps: int, members: int) -> JobSpec:

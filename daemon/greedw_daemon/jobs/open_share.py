@@ -61,8 +61,8 @@ class SharedMemoryShare:
                 left=units_left(board),
                 done=int(board[BoardField.DONE]),
                 block=int(board[BoardField.BLOCK]),
-                opened_us=int(board[BoardField.OPENED_US]),
-                block_started_us=int(board[BoardField.BEGAN_US]),
+                opened_us=int(board[BoardField.SHARE_STARTED_US]),
+                block_started_us=int(board[BoardField.BLOCK_STARTED_US]),
                 unit_ns=int(board[BoardField.UNIT_NS]),
             )
 

@@ -25,7 +25,7 @@ from greedw_p2p.ids import ContentDigest, NodeId
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.bundle import PACKED_BYTES_MAX, digest_of
 
-RECENT_MAX: Final = 4
+CACHED_PROGRAMS_MAX: Final = 4
 """Number of programs cached in memory for peers; equal to the maximum number of workers."""
 
 FETCH_TIMEOUT_S: Final = 20.0
@@ -68,7 +68,9 @@ class ProgramDistributor:
         self._fetch = fetch
         self._peers = peers
         self._uploads: dict[str, bytearray] = {}
-        self._recent: deque[tuple[ContentDigest, bytes]] = deque(maxlen=RECENT_MAX)
+        self._recent_programs: deque[tuple[ContentDigest, bytes]] = deque(
+            maxlen=CACHED_PROGRAMS_MAX
+        )
         self._write_lock = asyncio.Lock()
 
     # -- local submission -----------------------------------------------------------------------
@@ -85,7 +87,7 @@ class ProgramDistributor:
             raise DaemonError("program: a part is missing", hint="start the job again")
         received += part.data
         if len(received) < part.nbytes:
-            while len(self._uploads) >= RECENT_MAX:
+            while len(self._uploads) >= CACHED_PROGRAMS_MAX:
                 del self._uploads[next(iter(self._uploads))]
             self._uploads[part.digest] = received
             return
@@ -136,7 +138,14 @@ class ProgramDistributor:
 
     def content(self, digest: bytes) -> memoryview | None:
         """Return a cached packed program to serve to a member, or None."""
-        return next((memoryview(packed) for one, packed in self._recent if one == digest), None)
+        return next(
+            (
+                memoryview(packed)
+                for cached_digest, packed in self._recent_programs
+                if cached_digest == digest
+            ),
+            None,
+        )
 
     # -- internals ------------------------------------------------------------------------------
 
@@ -145,12 +154,12 @@ class ProgramDistributor:
         async with self._write_lock:
             packed, main = await asyncio.to_thread(self._files.extract, digest)
         if self.content(digest) is None:
-            self._recent.append((digest, packed))
+            self._recent_programs.append((digest, packed))
         return packed, main
 
     async def _make_room(self, incoming: ContentDigest) -> None:
         """Delete unused programs, except recent ones, whose jobs may have no checkpoint yet."""
-        needed = incoming, *(digest for digest, _ in self._recent)
+        needed = incoming, *(digest for digest, _ in self._recent_programs)
         async with self._write_lock:
             await asyncio.to_thread(self._files.remove_unneeded, needed)
 

@@ -69,23 +69,23 @@ class ProvisionalResults:
         self._node = node
         self._store = store
         self._history = history
-        self._metrics = metrics
+        self._metrics_log = metrics
         self._feed = feed
-        self._published: dict[JobId, tuple[JobState, StateDigest]] = {}
-        self._newest: JobId | None = None
+        self._published_results: dict[JobId, tuple[JobState, StateDigest]] = {}
+        self._newest_job: JobId | None = None
         """Job of the newest checkpoint, whether provisional or committed."""
 
         for stored in reversed(list(store.list_checkpoints(on_damaged=lambda _path, _error: None))):
             job = stored.checkpoint.entry.job
-            self._newest = None if job is None else job.spec.id
+            self._newest_job = None if job is None else job.spec.id
             if job is not None and stored.is_provisional:
-                self._published[job.spec.id] = job, stored.checkpoint.state
+                self._published_results[job.spec.id] = job, stored.checkpoint.state
                 metrics.complete_jobs.add(job.spec.id)
-        self._accepted = set(self._published)
+        self._accepted_jobs = set(self._published_results)
         """Jobs with an accepted result. If this node trains a job's last rounds more than once,
         only the first result counts."""
 
-        self._on_disk = set(self._published)
+        self._jobs_on_disk = set(self._published_results)
         """Jobs with a provisional checkpoint, which stays on disk until the committed one is
         written."""
 
@@ -94,23 +94,27 @@ class ProvisionalResults:
     def on_solo_job_finished(self, report: SoloJobFinished, state: memoryview, labels: str) -> None:
         """Save a job's final state from its worker, unless this node alone is a quorum."""
         ledger, me, job = self._node.ledger, self._node.me, report.job.spec.id
-        if ledger is not None and not ledger.config.is_quorum((me,)) and job not in self._accepted:
-            self._accepted.add(job)
+        if (
+            ledger is not None
+            and not ledger.config.is_quorum((me,))
+            and job not in self._accepted_jobs
+        ):
+            self._accepted_jobs.add(job)
             self._tasks.start(self._save(report, state, labels), "save a provisional result")
 
     def is_on_disk(self, job: JobId) -> bool:
         """Return whether a provisional checkpoint was written for a job."""
-        return job in self._on_disk
+        return job in self._jobs_on_disk
 
     def on_checkpoint_written(self, checkpoint: Checkpoint) -> None:
         """Record a committed checkpoint; warn if it replaces a different provisional result."""
         job = checkpoint.entry.job
         if job is None:
             return
-        self._newest = job.spec.id
+        self._newest_job = job.spec.id
         if job.phase is JobPhase.FINISHED:
-            self._accepted.discard(job.spec.id)
-            published = self._published.pop(job.spec.id, None)
+            self._accepted_jobs.discard(job.spec.id)
+            published = self._published_results.pop(job.spec.id, None)
             if published is not None and published[1] != checkpoint.state:
                 self._feed.record(Severity.WARNING, "result replaced", job=job.spec.id)
 
@@ -119,10 +123,15 @@ class ProvisionalResults:
 
         ``name`` is the name of this node.
         """
-        if self._newest in self._published:  # version 0.2 could finish a job outside the log
-            jobs = sorted(jobs, key=lambda j: (j["state"] in BUSY_STATES, j["id"] == self._newest))
+        if (
+            self._newest_job in self._published_results
+        ):  # version 0.2 could finish a job outside the log
+            jobs = sorted(
+                jobs, key=lambda j: (j["state"] in BUSY_STATES, j["id"] == self._newest_job)
+            )
         return [
-            self._provisional_status(j, name) if j["id"] in self._published else j for j in jobs
+            self._provisional_status(j, name) if j["id"] in self._published_results else j
+            for j in jobs
         ]
 
     async def wait_for_commit(self) -> None:
@@ -133,7 +142,7 @@ class ProvisionalResults:
         """
 
         def is_settled() -> bool:
-            is_busy = any(self._state_of(job) in BUSY_STATES for job in self._published)
+            is_busy = any(self._state_of(job) in BUSY_STATES for job in self._published_results)
             return not is_busy or bool(self._node.standstill(monotonic_us()))
 
         await _wait_until(is_settled, monotonic_us() + STATE_TRANSFER_TIMEOUT_S * 1_000_000)
@@ -144,9 +153,9 @@ class ProvisionalResults:
         Raises:
             DaemonError: the log did not mark the job as finished.
         """
-        if job in self._published and self._state_of(job) in BUSY_STATES:
+        if job in self._published_results and self._state_of(job) in BUSY_STATES:
             await self.wait_for_commit()
-        if job in self._published and self._state_of(job) != FINISHED:
+        if job in self._published_results and self._state_of(job) != FINISHED:
             raise DaemonError(
                 f"job {job} is finished only on this machine: the members have not committed its "
                 "last rounds",
@@ -158,7 +167,7 @@ class ProvisionalResults:
         await self._tasks.close()
 
     def _provisional_status(self, job: dict[str, Any], name: str) -> dict[str, Any]:
-        finished, state = self._published[job["id"]]
+        finished, state = self._published_results[job["id"]]
         if job["state"] == FINISHED:
             differs = any(digest != state.hex() for digest in job["digests"].values())
             return job | {"reason": _RESULT_DIFFERS_REASON} if differs else job
@@ -193,8 +202,8 @@ class ProvisionalResults:
             checkpoint = Checkpoint(entry, view, digest, None)
             await asyncio.to_thread(self._store.write_provisional, checkpoint, state, labels)
             if self._state_of(spec.id) in BUSY_STATES:
-                committed = self._history.completed_rounds(spec.id, self._node.records())
-                await self._metrics.write_provisional(report, committed)
+                committed_rounds = self._history.completed_rounds(spec.id, self._node.records())
+                await self._metrics_log.write_provisional(report, committed_rounds)
             if self._state_of(spec.id) not in {*BUSY_STATES, FINISHED}:
                 await asyncio.to_thread(self._store.drop_provisional, spec.id)
                 return
@@ -207,8 +216,8 @@ class ProvisionalResults:
             self._publish(report.job, digest)
 
     def _publish(self, job: JobState, state: StateDigest) -> None:
-        self._published[job.spec.id], self._newest = (job, state), job.spec.id
-        self._on_disk.add(job.spec.id)
+        self._published_results[job.spec.id], self._newest_job = (job, state), job.spec.id
+        self._jobs_on_disk.add(job.spec.id)
         # Record the job in the history so that it survives a crash. The committed outcome replaces
         # this record.
         reason = f"{_LOCAL_ONLY_REASON}: the daemon exited before the other machines received it"

@@ -109,11 +109,14 @@ def resumed_spec(stored: StoredCheckpoint, request: ResumeRequest) -> JobSpec:
         raise DaemonError(f"a {spec.kind} job has no learning rate", exit_code=Exit.WRONG_USAGE)
     epochs = spec.epochs if request.epochs is None else request.epochs
     if epochs * spec.rounds_per_epoch < job.next_round or _is_done(job, epochs):
-        done = -(-job.next_round // spec.rounds_per_epoch)
+        current_epoch = -(-job.next_round // spec.rounds_per_epoch)
         raise DaemonError(
             f"nothing is left to do: the job {spec.id} has completed round {job.next_round} in "
-            f"epoch {done}, and {epochs} epochs were requested",
-            hint=f"to train further: greedw resume {spec.id} --epochs N, with N above {done}",
+            f"epoch {current_epoch}, and {epochs} epochs were requested",
+            hint=(
+                f"to train further: greedw resume {spec.id} --epochs N, with N above "
+                f"{current_epoch}"
+            ),
             exit_code=Exit.WRONG_USAGE,
         )
     program = spec.program
@@ -176,8 +179,8 @@ def resume_warnings(
 
 def new_job_id(name: str) -> JobId:
     """Return a new job id: the job kind or program name with a random suffix."""
-    plain = re.sub(r"[^0-9a-z]+", "-", name.lower()).strip("-")[:_NAME_CHARS_MAX].strip("-")
-    return JobId(f"{plain or PROGRAM}-{os.urandom(3).hex()}")
+    prefix = re.sub(r"[^0-9a-z]+", "-", name.lower()).strip("-")[:_NAME_CHARS_MAX].strip("-")
+    return JobId(f"{prefix or PROGRAM}-{os.urandom(3).hex()}")
 
 
 def _read_named_checkpoint(store: CheckpointStore, request: ResumeRequest) -> StoredCheckpoint:
@@ -191,9 +194,9 @@ def _read_named_checkpoint(store: CheckpointStore, request: ResumeRequest) -> St
         ) from error
     job = stored.checkpoint.entry.job
     if job is None or not job.spec.id.startswith(request.job):
-        found = "no job" if job is None else f"the job {job.spec.id}"
+        job_text = "no job" if job is None else f"the job {job.spec.id}"
         raise DaemonError(
-            f"{stored.path} is a checkpoint of {found}, not of {request.job or 'a job'}",
+            f"{stored.path} is a checkpoint of {job_text}, not of {request.job or 'a job'}",
             exit_code=Exit.WRONG_USAGE,
         )
     return stored
@@ -204,18 +207,18 @@ def _resolve_job_id(store: CheckpointStore, given: str) -> JobId:
     known = store.jobs()
     if given in known:
         return JobId(given)
-    found = [job for job in known if job.startswith(given)]
-    if not found:
+    matches = [job for job in known if job.startswith(given)]
+    if not matches:
         raise DaemonError(
             f"there is no checkpoint of a job {given!r} in {store.root}", hint=_NO_CHECKPOINT_HINT
         )
-    if len(found) > 1:
+    if len(matches) > 1:
         raise DaemonError(
             f"{given!r} matches more than one job id",
-            hint=f"give one of: {', '.join(found)}",
+            hint=f"give one of: {', '.join(matches)}",
             exit_code=Exit.WRONG_USAGE,
         )
-    return found[0]
+    return matches[0]
 
 
 def _newest(

@@ -44,8 +44,8 @@ PinState = Callable[[], tuple[memoryview, Callable[[], None]]]
 @dataclass(slots=True)
 class _CachedState:
     view: memoryview
-    used_s: float
-    copying: "asyncio.Task[None] | None" = None
+    last_used_s: float
+    copy_task: "asyncio.Task[None] | None" = None
     """Task that makes the copy. Until it finishes, ``view`` is the pinned original."""
 
 
@@ -69,8 +69,8 @@ class StateCache:
         if entry is None:
             view, unpin = pin()
             entry = self._insert(digest, view)
-            entry.copying = self._tasks.start(self._replace_with_copy(entry, unpin), "copy state")
-        entry.used_s = time.monotonic()
+            entry.copy_task = self._tasks.start(self._replace_with_copy(entry, unpin), "copy state")
+        entry.last_used_s = time.monotonic()
         return entry.view
 
     def add_from_checkpoint(self, digest: StateDigest) -> None:
@@ -91,7 +91,7 @@ class StateCache:
         entry = self._entries.get(digest)
         if entry is None:
             return None
-        entry.used_s = time.monotonic()
+        entry.last_used_s = time.monotonic()
         return entry.view
 
     async def load(self, digest: StateDigest) -> memoryview | None:
@@ -99,8 +99,8 @@ class StateCache:
         entry = self._entries.get(digest)
         if entry is None:
             return await self._load(digest)
-        if entry.copying is not None:
-            await asyncio.wait((entry.copying,))
+        if entry.copy_task is not None:
+            await asyncio.wait((entry.copy_task,))
         return entry.view
 
     def copy(self, pin: PinState) -> "asyncio.Future[memoryview]":
@@ -113,7 +113,7 @@ class StateCache:
     def expire(self) -> None:
         """Discard the copies that have not been requested for ``IDLE_S`` seconds."""
         oldest_s = time.monotonic() - IDLE_S
-        for digest in [d for d, entry in self._entries.items() if entry.used_s < oldest_s]:
+        for digest in [d for d, entry in self._entries.items() if entry.last_used_s < oldest_s]:
             del self._entries[digest]
 
     async def close(self) -> None:
@@ -123,7 +123,7 @@ class StateCache:
 
     def _insert(self, digest: bytes, view: memoryview) -> _CachedState:
         while len(self._entries) >= COPIES_MAX:
-            del self._entries[min(self._entries, key=lambda d: self._entries[d].used_s)]
+            del self._entries[min(self._entries, key=lambda d: self._entries[d].last_used_s)]
         entry = self._entries[digest] = _CachedState(view, time.monotonic())
         return entry
 
@@ -189,14 +189,14 @@ async def sliced_content_digest(source: memoryview) -> ContentDigest:
 
 
 async def obtain_state(
-    context: JobContext, copies: StateCache, digest: StateDigest, holder: NodeId, size: int
+    context: JobContext, cache: StateCache, digest: StateDigest, holder: NodeId, size: int
 ) -> tuple[memoryview, int]:
     """Return a verified state and its transfer time in microseconds (0 if it was local).
 
     Raises:
         PeerError: the state cannot be fetched, or its digest does not match.
     """
-    local = await copies.load(digest)
+    local = await cache.load(digest)
     if local is not None and len(local) == size:
         return local, 0
     if holder == context.me.node:

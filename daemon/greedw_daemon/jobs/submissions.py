@@ -391,7 +391,7 @@ def resolve_excluded_nodes(
         nodes = [node for node in names if name in (node, names[node])]
         if len(nodes) != 1:
             raise DaemonError(
-                f"no member is called {name!r}",
+                f"no member is named {name!r}",
                 hint=f"the members are {', '.join(names.values())}",
                 exit_code=Exit.WRONG_USAGE,
             )

@@ -113,8 +113,10 @@ def missing_address(listen: tuple[str, int], advertise: str | None) -> str:
     if host.is_loopback or (host.version == 6 and not supports_ipv6()):
         return ""
     if host.is_unspecified:
-        has_one = advertise is not None or bool(addresses_for_peers(host.version))
-        return "" if has_one else f"no interface has an IPv{host.version} address for peers"
+        has_peer_address = advertise is not None or bool(addresses_for_peers(host.version))
+        return (
+            "" if has_peer_address else f"no interface has an IPv{host.version} address for peers"
+        )
     return "" if is_local_address(str(host)) else f"no interface has the address {host}"
 
 

@@ -88,7 +88,7 @@ class FetchWindow:
         self._min_latency_us: int | None = None
         self._is_slow_start = True
 
-    def arrived(self, nbytes: int, latency_us: int) -> None:
+    def record_piece(self, nbytes: int, latency_us: int) -> None:
         """Update the window for a piece that arrived ``latency_us`` after its request."""
         self._min_latency_us = (
             latency_us if self._min_latency_us is None else min(self._min_latency_us, latency_us)
@@ -138,7 +138,7 @@ class _Fetch:
     ) -> None:
         self.holder: Final = holder
         self.digest: Final = digest
-        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.completion: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.replies = 0
         self.received_bytes = 0
         self._target = target
@@ -148,7 +148,7 @@ class _Fetch:
         self._total: Final = part.total
         self._in_flight: dict[int, _PendingRequest] = {}
         self._bytes_in_flight = 0
-        self._next = part.start
+        self._next_offset = part.start
         self._refusals = 0
         self._refusals_max: Final = refusals_max
         self._retry: asyncio.TimerHandle | None = None
@@ -157,13 +157,13 @@ class _Fetch:
         """Request the first piece."""
         self._request_next()
 
-    def arrived(self, piece: Bytes, body: bytes) -> None:
+    def handle_piece(self, piece: Bytes, body: bytes) -> None:
         """Handle a reply, dropping pieces that were not requested."""
         pending = self._in_flight.get(piece.offset)
-        if self.ended.done() or pending is None:
+        if self.completion.done() or pending is None:
             return
         if piece.total == 0:
-            self._refused()
+            self._handle_refusal()
         elif piece.total != self._total:
             self.fail(f"the peer has {piece.total} bytes, {self._total} were expected")
         elif len(body) == pending.size:  # otherwise it is a reply to an earlier fetch
@@ -177,30 +177,30 @@ class _Fetch:
 
     def fail(self, reason: str) -> None:
         """Fail the fetch with a ``PeerError``."""
-        if not self.ended.done():
-            what = f"cannot fetch content {short(self.digest)}"
-            self.ended.set_exception(PeerError(f"{what}: {reason}"))
+        if not self.completion.done():
+            problem = f"cannot fetch content {short(self.digest)}"
+            self.completion.set_exception(PeerError(f"{problem}: {reason}"))
 
     def close(self) -> None:
         """Cancel the fetch and any pending retry."""
-        self.ended.cancel()
+        self.completion.cancel()
         if self._retry is not None:
             self._retry.cancel()
 
     def _store_piece(self, offset: int, body: bytes) -> None:
         pending = self._in_flight.pop(offset)
-        place = offset - self._start
-        self._target[place : place + pending.size] = body
+        target_offset = offset - self._start
+        self._target[target_offset : target_offset + pending.size] = body
         self.replies += 1
         self.received_bytes += pending.size
         self._bytes_in_flight -= pending.size
-        self._window.arrived(pending.size, monotonic_us() - pending.sent_us)
+        self._window.record_piece(pending.size, monotonic_us() - pending.sent_us)
         while self._unrequested_bytes and self._bytes_in_flight < self._window.size:
             self._request_next()
         if not self._in_flight:
-            self.ended.set_result(None)
+            self.completion.set_result(None)
 
-    def _refused(self) -> None:
+    def _handle_refusal(self) -> None:
         self.replies += 1
         self._refusals += 1
         if self.received_bytes:
@@ -214,14 +214,14 @@ class _Fetch:
 
     @property
     def _unrequested_bytes(self) -> int:
-        return self._start + len(self._target) - self._next
+        return self._start + len(self._target) - self._next_offset
 
     def _request_next(self) -> None:
         size = min(self._window.piece_bytes, self._unrequested_bytes)
-        self._in_flight[self._next] = _PendingRequest(size, 0)
+        self._in_flight[self._next_offset] = _PendingRequest(size, 0)
         self._bytes_in_flight += size
-        self._request(self._next)
-        self._next += size
+        self._request(self._next_offset)
+        self._next_offset += size
 
     def _request(self, offset: int) -> None:
         pending = self._in_flight[offset]
@@ -279,11 +279,11 @@ class ContentClient:
             self._past_fetch_bytes += fetch.received_bytes
             fetch.close()
 
-    def arrived(self, peer: MemberId, piece: Bytes, body: bytes) -> None:
+    def handle_piece(self, peer: MemberId, piece: Bytes, body: bytes) -> None:
         """Pass a piece to the fetches that are waiting for it, if any."""
         for fetch in self._fetches:
             if (fetch.holder, fetch.digest) == (peer, piece.digest):
-                fetch.arrived(piece, body)
+                fetch.handle_piece(piece, body)
 
     def peer_lost(self, peer: MemberId, reason: str) -> None:
         """Fail all fetches from a disconnected peer."""
@@ -297,9 +297,9 @@ async def _wait_for_fetch(fetch: _Fetch) -> None:
     timeouts = 0
     while True:
         replies = fetch.replies
-        ended, _ = await asyncio.wait((fetch.ended,), timeout=REPLY_TIMEOUT_S)
+        ended, _ = await asyncio.wait((fetch.completion,), timeout=REPLY_TIMEOUT_S)
         if ended:
-            fetch.ended.result()
+            fetch.completion.result()
             return
         timeouts = timeouts + 1 if fetch.replies == replies else 0
         if timeouts >= TIMEOUTS_MAX:

@@ -34,8 +34,8 @@ class ControlConnection(asyncio.Protocol):
         *,
         dialled_by: NodeId,
         decode: Callable[[Frame], tuple[LineageId, AnyMessage]],
-        received: "Callable[[ControlConnection, LineageId, AnyMessage, bytes], None]",
-        ended: "Callable[[ControlConnection, str], None]",
+        on_message: "Callable[[ControlConnection, LineageId, AnyMessage, bytes], None]",
+        on_closed: "Callable[[ControlConnection, str], None]",
     ) -> None:
         self.member = member
         self.process = process
@@ -49,8 +49,8 @@ class ControlConnection(asyncio.Protocol):
         self._transport = transport
         self._decoder = FrameDecoder(CONTROL_LIMITS)
         self._decode = decode
-        self._received = received
-        self._ended = ended
+        self._on_message = on_message
+        self._on_closed = on_closed
         self._retirement: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -78,7 +78,7 @@ class ControlConnection(asyncio.Protocol):
                 if not self.is_open:
                     return
                 lineage, message = self._decode(frame)
-                self._received(self, lineage, message, frame.body)
+                self._on_message(self, lineage, message, frame.body)
         except PeerError as error:
             self.abort(str(error))
 
@@ -128,4 +128,4 @@ class ControlConnection(asyncio.Protocol):
     def _end(self, reason: str) -> None:
         if self.is_open:
             self.is_open = False
-            self._ended(self, reason)
+            self._on_closed(self, reason)

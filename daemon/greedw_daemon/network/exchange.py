@@ -63,21 +63,21 @@ class PeerExchange:
         self._member_of = member_of
         self._name_of = name_of
 
-    def received(self, sender: MemberId, message: ExchangeMessage, body: bytes) -> None:
+    def handle_message(self, sender: MemberId, message: ExchangeMessage, body: bytes) -> None:
         """Dispatch a request or a reply to its handler."""
         match message:
             case GetBytes():
                 self._server.handle_request(sender, message)
             case Bytes():
-                self.client.arrived(sender, message, body)
+                self.client.handle_piece(sender, message, body)
             case DialBackRequest() | DialBackResult():
-                self.link_checker.received(self._member_of(sender.node), message)
+                self.link_checker.handle_message(self._member_of(sender.node), message)
             case Evicted():
-                self._evictor.received(message)
+                self._evictor.handle_message(message)
             case UpgradeCheck() | UpgradeCheckResult() | RestartAfter():
                 self.upgrader.on_message(self._member_of(sender.node), message)
             case _:
-                self.tracer.received(sender, message)
+                self.tracer.handle_message(sender, message)
 
     async def fetch(
         self,

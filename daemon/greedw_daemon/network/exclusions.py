@@ -70,17 +70,17 @@ class Evictor:
         exclusions: Exclusions,
         mesh: Mesh,
         send: Callable[[MemberId, Evicted], None],
-        lost: Callable[[NodeId, str], None],
+        on_evicted: Callable[[NodeId, str], None],
         alarm: IdentityAlarm,
     ) -> None:
-        """Set up the evictor. ``lost`` is called to end all other work with an evicted node.
+        """Set up the evictor. ``on_evicted`` is called to end all other work with an evicted node.
 
         ``alarm`` is raised if this node itself is evicted.
         """
         self._exclusions = exclusions
         self._mesh = mesh
         self._send = send
-        self._lost = lost
+        self._on_evicted = on_evicted
         self._alarm = alarm
 
     def evict(self, nodes: Collection[NodeId]) -> None:
@@ -97,18 +97,18 @@ class Evictor:
             member = self._mesh.member_of(node)
             if member is not None:
                 self._mesh.disconnect(member.id, "it was evicted")
-            self._lost(node, "it was evicted")
+            self._on_evicted(node, "it was evicted")
 
-    def connected(self, peer: MemberId) -> None:
+    def peer_connected(self, peer: MemberId) -> None:
         """Send all known evictions to a newly connected peer."""
         known = tuple(self._exclusions)
         if known:
             self._send(peer, Evicted(known))
 
-    def received(self, message: Evicted) -> None:
+    def handle_message(self, message: Evicted) -> None:
         """Apply the evictions that a peer announces."""
         if self._mesh.me.node in message.nodes:
-            self._alarm.conflict("the cluster", EVICTED, is_mine=True)
+            self._alarm.report_conflict("the cluster", EVICTED, is_mine=True)
         try:
             self.evict(message.nodes)
         except StateDirError as error:

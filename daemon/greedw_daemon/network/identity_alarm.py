@@ -19,7 +19,7 @@ class IdentityAlarm:
         self._own_conflict = ""
         self._own_conflict_s = 0.0
 
-    def conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
+    def report_conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
         """Report a conflict detected at ``peer``.
 
         ``is_mine`` means that it is over this node's id.

@@ -124,8 +124,8 @@ class LinkChecker:
         self._next_check_s = now_s + UNREACHABLE_CHECK_INTERVAL_S
         self._check_count += 1
         first = self._check_count * PEERS_PER_CHECK % len(peers)
-        asked = [*peers[first:], *peers[:first]][:PEERS_PER_CHECK]
-        self._tasks.start(self._periodic_check(asked), "check inbound reachability")
+        selected_peers = [*peers[first:], *peers[:first]][:PEERS_PER_CHECK]
+        self._tasks.start(self._periodic_check(selected_peers), "check inbound reachability")
 
     async def _periodic_check(self, peers: Sequence[Member]) -> None:
         try:
@@ -159,7 +159,9 @@ class LinkChecker:
             for (peer, _), answer in waiting.items()
         }
 
-    def received(self, peer: Member | None, message: DialBackRequest | DialBackResult) -> None:
+    def handle_message(
+        self, peer: Member | None, message: DialBackRequest | DialBackResult
+    ) -> None:
         """Handle a request or a reply. ``peer`` is None if the sender has disconnected."""
         if peer is None:
             return

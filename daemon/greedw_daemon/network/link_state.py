@@ -33,24 +33,26 @@ def link_warnings(
     has_unreachable = any(m["state"] not in _REACHABLE_STATES for m in members if not m["is_self"])
     if not has_unreachable or ipaddress.ip_address(host).is_loopback:
         return
-    found = _interface_of(host)
-    if found:
-        problem = _link_problem(interfaces / found)
+    interface_name = _interface_of(host)
+    if interface_name:
+        problem = _link_problem(interfaces / interface_name)
         if problem:
             description, advice = problem
             yield HealthWarning(
-                SUBJECT, f"{found}, which has the address {host}, {description}", advice
+                SUBJECT, f"{interface_name}, which has the address {host}, {description}", advice
             )
         return
-    lost = f"no interface of this machine has the address {host} any more"
+    lost_address_text = f"no interface of this machine has the address {host} any more"
     for interface in sorted(interfaces.glob("*")):
         # Interfaces without a device (bridges, tunnels) depend on the physical ones.
         problem = _link_problem(interface) if (interface / "device").exists() else None
         if problem:
             description, advice = problem
-            yield HealthWarning(SUBJECT, f"{lost}, and {interface.name} {description}", advice)
+            yield HealthWarning(
+                SUBJECT, f"{lost_address_text}, and {interface.name} {description}", advice
+            )
             return
-    yield HealthWarning(SUBJECT, lost, f"see ip -brief address; {_RESUME_HINT}")
+    yield HealthWarning(SUBJECT, lost_address_text, f"see ip -brief address; {_RESUME_HINT}")
 
 
 def _link_problem(interface: Path) -> tuple[str, str] | None:

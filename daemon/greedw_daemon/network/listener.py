@@ -131,9 +131,9 @@ class Listener:
 
     def _start_handshake(self, accepted: socket.socket, name: tuple[str, int], source: str) -> None:
         """Start a handshake, cancelling another one if the limit is reached."""
-        evicted = self._limiter.make_room(source, asyncio.get_running_loop().time())
-        if evicted is not None:
-            evicted.cancel()
+        dropped_handshake = self._limiter.make_room(source, asyncio.get_running_loop().time())
+        if dropped_handshake is not None:
+            dropped_handshake.cancel()
         waiting = [accepted]
         task = self._tasks.start(self._run_handshake(waiting, name), "handshake")
         self._limiter.add(task, source)

@@ -137,7 +137,7 @@ class Mesh:
         self._retired: set[ControlConnection] = set()
         self._dialling: set[NodeId] = set()
         self._dials = asyncio.Semaphore(DIALS_MAX)
-        self._changed = asyncio.Condition()
+        self._peers_changed = asyncio.Condition()
         self._tasks = TaskSet()
         self._is_closed = False
         self._last_frame: tuple[AnyMessage, LineageId, int, bytes] | None = None
@@ -196,15 +196,15 @@ class Mesh:
             return
         if isinstance(message, ProbeChunk):
             body = _PADDING[: message.size]
-        connection.send(self._encoded(lineage, message, len(body)), body)
+        connection.send(self._encode_cached(lineage, message, len(body)), body)
 
-    def _encoded(self, lineage: LineageId, message: AnyMessage, body_bytes: int) -> bytes:
+    def _encode_cached(self, lineage: LineageId, message: AnyMessage, body_bytes: int) -> bytes:
         """Encode a frame, caching the last one so that a broadcast is encoded only once."""
-        newest = self._last_frame
-        if newest is None or newest[0] is not message or newest[1:3] != (lineage, body_bytes):
+        cached = self._last_frame
+        if cached is None or cached[0] is not message or cached[1:3] != (lineage, body_bytes):
             frame = encode_control(lineage, message, body_bytes)
-            newest = self._last_frame = (message, lineage, body_bytes, frame)
-        return newest[3]
+            cached = self._last_frame = (message, lineage, body_bytes, frame)
+        return cached[3]
 
     def disconnect(self, peer: MemberId, reason: str) -> None:
         """Drop the connection to an incarnation that has ended."""
@@ -212,7 +212,7 @@ class Mesh:
         if connection is not None and connection.member.id == peer:
             connection.abort(reason)
 
-    async def dial_bulk(self, node: NodeId, tree: int) -> asyncio.Transport:
+    async def dial_bulk(self, node: NodeId, stripe: int) -> asyncio.Transport:
         """Open a bulk connection to a connected peer. Reading is paused on return.
 
         Raises:
@@ -222,7 +222,7 @@ class Mesh:
         if connection is None:
             raise HandshakeError("there is no control connection to it")
         member = connection.member
-        stream, welcome = await self._greet(member.address, self._hello(Channel.BULK, tree))
+        stream, welcome = await self._greet(member.address, self._hello(Channel.BULK, stripe))
         if welcome.member.id != member.id:
             stream.close()
             raise HandshakeError(f"{member.address} answers as another node or incarnation")
@@ -298,8 +298,8 @@ class Mesh:
             return self._identities.is_connected(member, hello.process)
 
         try:
-            async with asyncio.timeout(BULK_WAIT_S), self._changed:
-                await self._changed.wait_for(is_connected)
+            async with asyncio.timeout(BULK_WAIT_S), self._peers_changed:
+                await self._peers_changed.wait_for(is_connected)
         except TimeoutError:
             await stream.finish(
                 Refused(RefusalCode.IDENTITY, "there is no control connection to this incarnation")
@@ -310,8 +310,8 @@ class Mesh:
 
     # -- internals ---------------------------------------------------------------------------
 
-    def _hello(self, channel: Channel, tree: int = 0) -> Hello:
-        return Hello(PROTOCOL_VERSION, channel, self._cluster, self.me, tree, self._process)
+    def _hello(self, channel: Channel, stripe: int = 0) -> Hello:
+        return Hello(PROTOCOL_VERSION, channel, self._cluster, self.me, stripe, self._process)
 
     async def _dial(self, node: NodeId, address: Address) -> None:
         try:
@@ -361,8 +361,8 @@ class Mesh:
             stream.detach(member.name),
             dialled_by=dialled_by,
             decode=self._decode,
-            received=self._received,
-            ended=self._ended,
+            on_message=self._handle_message,
+            on_closed=self._handle_closed,
         )
 
     def _register(self, new: ControlConnection) -> None:
@@ -390,8 +390,8 @@ class Mesh:
         log.debug("second connection retired", peer=new.member.name)
 
     async def _notify_waiters(self) -> None:
-        async with self._changed:
-            self._changed.notify_all()
+        async with self._peers_changed:
+            self._peers_changed.notify_all()
 
     def _decode(self, frame: Frame) -> tuple[LineageId, AnyMessage]:
         """Decode a message. The expected Commit, a round's largest, is matched by its bytes."""
@@ -401,7 +401,7 @@ class Mesh:
             return lineage_of(frame), expected[1]
         return decode_control(frame)
 
-    def _received(
+    def _handle_message(
         self,
         connection: ControlConnection,
         lineage: LineageId,
@@ -420,7 +420,7 @@ class Mesh:
             self._expected_commit = pack(commit), commit
         self._listener.message_received(sender, lineage, message)
 
-    def _ended(self, connection: ControlConnection, reason: str) -> None:
+    def _handle_closed(self, connection: ControlConnection, reason: str) -> None:
         self._retired.discard(connection)
         node = connection.member.node
         if self._peers.get(node) is connection:

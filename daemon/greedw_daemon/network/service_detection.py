@@ -38,7 +38,7 @@ class ServiceKind(Enum):
     """A service that closes without a reply, such as a TLS daemon that is not in a cluster."""
 
     SILENT = auto()
-    STRANGER = auto()
+    OTHER_PROGRAM = auto()
     """Another program."""
 
 
@@ -81,7 +81,7 @@ async def _probe_plain(stream: HandshakeStream) -> ServiceKind:
     except HandshakeError:
         return ServiceKind.HANGS_UP
     except PeerError:
-        return ServiceKind.STRANGER
+        return ServiceKind.OTHER_PROGRAM
     finally:
         stream.close()
 
@@ -98,7 +98,9 @@ async def _probe_tls(address: Address) -> ServiceKind | None:
         return None
     try:
         return (
-            ServiceKind.SECURED if is_node_certificate(stream.certificate) else ServiceKind.STRANGER
+            ServiceKind.SECURED
+            if is_node_certificate(stream.certificate)
+            else ServiceKind.OTHER_PROGRAM
         )
     finally:
         stream.close()

@@ -59,16 +59,16 @@ class _Peer:
 
     def __init__(self, member: Member) -> None:
         self.member: Final = member
-        self.ahead_us = 0
-        self.exact_us: int | None = None
+        self.clock_offset_us = 0
+        self.clock_error_us: int | None = None
         self.result: asyncio.Future[TraceResponse] = asyncio.get_running_loop().create_future()
 
     def handle_reply(self, answer: TraceResponse, now_us: int) -> None:
         """Handle a reply, keeping the clock offset from the reply with the shortest round trip."""
-        exact_us = (now_us - answer.sent_us + 1) // 2
-        if self.exact_us is None or exact_us < self.exact_us:
-            self.exact_us = exact_us
-            self.ahead_us = answer.clock_us - (answer.sent_us + now_us) // 2
+        clock_error_us = (now_us - answer.sent_us + 1) // 2
+        if self.clock_error_us is None or clock_error_us < self.clock_error_us:
+            self.clock_error_us = clock_error_us
+            self.clock_offset_us = answer.clock_us - (answer.sent_us + now_us) // 2
         if answer.digest and not self.result.done():
             self.result.set_result(answer)
 
@@ -88,10 +88,10 @@ class PeerTracer:
         self._send = send
         self._fetch = fetch
         self._clock_us = clock_us
-        self._number = 0
+        self._request_number = 0
         self._peers: dict[MemberId, _Peer] = {}
         self._request_id: tuple[MemberId, int] | None = None
-        self._packed: dict[bytes, bytes] = {}
+        self._serialized_traces: dict[bytes, bytes] = {}
 
     # -- requests from a local command ------------------------------------------------------------
 
@@ -113,7 +113,7 @@ class PeerTracer:
         """
         if self._peers or self._recorder.is_recording:
             raise DaemonError("a trace is already in progress", exit_code=Exit.REFUSED)
-        self._number = self._clock_us()
+        self._request_number = self._clock_us()
         self._peers = {member.id: _Peer(member) for member in members}
         try:
             await self._sample_clocks()
@@ -137,13 +137,13 @@ class PeerTracer:
 
     async def _wait_for_rounds(self, rounds: int, is_busy: Callable[[], bool]) -> None:
         """Poll the peers' clocks until all rounds are recorded locally or the node is idle."""
-        seen, since_us = 0, self._clock_us()
+        rounds_seen, last_progress_us = 0, self._clock_us()
         while self._recorder.is_recording:
             self._send_requests(rounds, collect=False)
             await asyncio.sleep(POLL_INTERVAL_S)
-            if self._recorder.rounds != seen or is_busy():
-                seen, since_us = self._recorder.rounds, self._clock_us()
-            elif self._clock_us() - since_us > IDLE_TIMEOUT_S * 1e6:
+            if self._recorder.rounds != rounds_seen or is_busy():
+                rounds_seen, last_progress_us = self._recorder.rounds, self._clock_us()
+            elif self._clock_us() - last_progress_us > IDLE_TIMEOUT_S * 1e6:
                 return
 
     async def _sample_clocks(self) -> None:
@@ -154,7 +154,9 @@ class PeerTracer:
 
     def _send_requests(self, rounds: int, *, collect: bool) -> None:
         for peer in self._peers:
-            self._send(peer, TraceRequest(self._number, self._clock_us(), rounds, collect), b"")
+            self._send(
+                peer, TraceRequest(self._request_number, self._clock_us(), rounds, collect), b""
+            )
 
     async def _collect(self, peer: _Peer) -> NodeTrace:
         """Fetch a peer's spans and convert them to this node's clock."""
@@ -166,10 +168,12 @@ class PeerTracer:
         except (TimeoutError, PeerError, msgspec.DecodeError) as error:
             return NodeTrace(node, name, 0, 0, 0, (), str(error) or "it does not answer")
         spans = tuple(
-            msgspec.structs.replace(span, start_us=span.start_us - peer.ahead_us)
+            msgspec.structs.replace(span, start_us=span.start_us - peer.clock_offset_us)
             for span in recording.spans
         )
-        return NodeTrace(node, name, peer.ahead_us, peer.exact_us or 0, recording.dropped, spans)
+        return NodeTrace(
+            node, name, peer.clock_offset_us, peer.clock_error_us or 0, recording.dropped, spans
+        )
 
     async def _fetch_spans(self, node: NodeId, answer: TraceResponse) -> RecordedSpans:
         if answer.size > SPANS_BYTES_MAX:
@@ -182,12 +186,12 @@ class PeerTracer:
 
     # -- requests from peers ----------------------------------------------------------------------
 
-    def received(self, sender: MemberId, message: TraceRequest | TraceResponse) -> None:
+    def handle_message(self, sender: MemberId, message: TraceRequest | TraceResponse) -> None:
         """Handle a peer's trace request and reply with the local time, or handle its reply."""
         now_us = self._clock_us()
         if isinstance(message, TraceResponse):
             peer = self._peers.get(sender)
-            if peer is not None and message.number == self._number:
+            if peer is not None and message.number == self._request_number:
                 peer.handle_reply(message, now_us)
             return
         request_id = (sender, message.number)
@@ -198,14 +202,14 @@ class PeerTracer:
         if request_id == self._request_id and message.collect:
             packed = self._recorder.take()
             digest, size = digest_of(packed), len(packed)
-            self._packed = {digest: packed}
+            self._serialized_traces = {digest: packed}
         rounds = self._recorder.rounds if request_id == self._request_id else 0
         answer = TraceResponse(message.number, message.sent_us, now_us, rounds, digest, size)
         self._send(sender, answer, b"")
 
     def content(self, digest: bytes) -> memoryview | None:
         """Return the latest trace recorded for a peer if it has this digest, else None."""
-        packed = self._packed.get(digest)
+        packed = self._serialized_traces.get(digest)
         return None if packed is None else memoryview(packed)
 
 

@@ -31,7 +31,7 @@ class Kernels:
     def __init__(self, state_dir: Path) -> None:
         """Store the state directory, which is the fallback cache location."""
         self._state_dir = state_dir
-        self._number = 0
+        self._kernels_started = 0
         self._is_compiling = False
         self._is_done = False
 
@@ -63,17 +63,17 @@ class Kernels:
             return ""
         if self._is_compiling:
             message = "greedwd is compiling its kernels, the first time only"
-            return f"{message}: {self._number} of {KERNEL_COUNT}"
+            return f"{message}: {self._kernels_started} of {KERNEL_COUNT}"
         return "greedwd is starting"
 
     async def handle_starting(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Handle the ``starting`` call, which does not wait until the daemon is ready."""
         del arguments
-        compiling = self._number if self._is_compiling and not self._is_done else 0
+        compiling = self._kernels_started if self._is_compiling and not self._is_done else 0
         return {"text": self.progress_text(), "compiling": compiling, "kernels": KERNEL_COUNT}
 
     def _on_kernel(self, is_cached: bool) -> None:  # noqa: FBT001 - positional callback
-        self._number += 1
+        self._kernels_started += 1
         if not is_cached and not self._is_compiling:
             self._is_compiling = True
             log.info("compiling kernels", reason="first start, or greedw has changed")

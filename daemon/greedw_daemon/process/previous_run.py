@@ -14,8 +14,8 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.config import Address
 from greedw_p2p.errors import ConfigError, DaemonError
 
-STARTED: Final = "daemon started"
-RESTARTS: Final = "daemon restarts"
+STARTED_EVENT: Final = "daemon started"
+RESTART_EVENT: Final = "daemon restarts"
 
 _PORT_MAX: Final = 65_535
 
@@ -37,13 +37,15 @@ def previous_run(feed: EventFeed, directory: StateDir) -> PreviousRun:
     Raises:
         StateDirError: the directory cannot be read, or is damaged.
     """
-    marks = [event for event in feed.newest_first() if event.event in {STARTED, RESTARTS}]
-    with_ports = [event.fields for event in marks if "listening" in event.fields]
+    lifecycle_events = [
+        event for event in feed.newest_first() if event.event in {STARTED_EVENT, RESTART_EVENT}
+    ]
+    with_ports = [event.fields for event in lifecycle_events if "listening" in event.fields]
     fields = with_ports[0] if with_ports else {}
     return PreviousRun(
         port=_port_in(fields.get("listening")) or _port_in_config(directory),
         metrics_port=_port_in(fields.get("metrics")),
-        ended_for_upgrade=bool(marks) and marks[0].event == RESTARTS,
+        ended_for_upgrade=bool(lifecycle_events) and lifecycle_events[0].event == RESTART_EVENT,
     )
 
 

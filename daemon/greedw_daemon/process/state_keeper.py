@@ -76,7 +76,7 @@ class StateKeeper:
         self._writers = writers
         self._copies: dict[str, tuple[Version, bytes]] = {}
         self._change_lock = asyncio.Lock()
-        self._existed: set[str] = set()
+        self._known_to_exist: set[str] = set()
         """Uncached files and directories that are known to have existed. On a full disk, a file may
         never have been created; it is then written as soon as possible and not reported as deleted.
         """
@@ -84,7 +84,7 @@ class StateKeeper:
         self._restored_s: dict[str, float] = {}
         """The time at which each deleted file was restored."""
 
-        self._missing: dict[str, str] = {}
+        self._missing_reasons: dict[str, str] = {}
         """The reason why each missing file cannot be restored."""
 
         self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -107,8 +107,8 @@ class StateKeeper:
                 yield
             finally:
                 self._copies.clear()
-                self._existed.clear()
-                self._missing.clear()
+                self._known_to_exist.clear()
+                self._missing_reasons.clear()
                 self._refresh_copies()
 
     def periodic_check(self) -> None:
@@ -120,7 +120,7 @@ class StateKeeper:
         """Restore missing files and refresh the cached copies of changed ones."""
         if not self._is_in_place():
             return  # the whole directory was removed or replaced: do not write to it
-        before, self._missing = self._missing, {}
+        previously_missing, self._missing_reasons = self._missing_reasons, {}
         restored = [name for name in self._missing_names() if self._restore(name)]
         if restored:
             where, files = str(self._path), ", ".join(restored)
@@ -128,19 +128,19 @@ class StateKeeper:
                 Severity.ERROR, "state files lost, written back", files=files, at=where
             )
             self._restored_s |= dict.fromkeys(restored, time.monotonic())
-        for name, reason in self._missing.items():
-            if name not in before:
+        for name, reason in self._missing_reasons.items():
+            if name not in previously_missing:
                 self._feed.record(Severity.ERROR, "state file lost", file=name, reason=reason)
         self._refresh_copies()
 
     def health_warnings(self) -> Iterator[HealthWarning]:
         """Yield health warnings about lost files or an unwritable directory, with advice."""
-        if self._missing:
-            reasons = "; ".join(dict.fromkeys(self._missing.values()))
+        if self._missing_reasons:
+            reasons = "; ".join(dict.fromkeys(self._missing_reasons.values()))
             yield HealthWarning(
                 SUBJECT,
                 f"files are missing from the state directory {self._path}:"
-                f" {', '.join(self._missing)}; they cannot be written back: {reasons}",
+                f" {', '.join(self._missing_reasons)}; they cannot be written back: {reasons}",
                 "give greedwd write access there, and do not restart it until then: it would "
                 "start as a new node",
             )
@@ -176,7 +176,7 @@ class StateKeeper:
         for name in (LOCK, *self._copies, *self._writers):
             if not self._exists(name):
                 yield name
-        if CHECKPOINTS in self._existed and not self._exists(CHECKPOINTS):
+        if CHECKPOINTS in self._known_to_exist and not self._exists(CHECKPOINTS):
             yield CHECKPOINTS
 
     def _restore(self, name: str) -> bool:
@@ -186,12 +186,12 @@ class StateKeeper:
             elif name == CHECKPOINTS:
                 (self._path / name).mkdir(mode=0o700)  # for future checkpoints
             elif name in self._writers:
-                return self._writers[name]() and name in self._existed
+                return self._writers[name]() and name in self._known_to_exist
             else:
                 write_file(self._path / name, self._copies[name][1])
         except (OSError, StateDirError) as error:
-            self._missing[name] = str(error)
-        return name not in self._missing
+            self._missing_reasons[name] = str(error)
+        return name not in self._missing_reasons
 
     def _relock(self) -> None:
         """Recreate and lock the lock file, because the one this process locked was deleted."""
@@ -207,7 +207,7 @@ class StateKeeper:
         self._lock = lock
 
     def _refresh_copies(self) -> None:
-        self._existed.update(filter(self._exists, (*self._writers, CHECKPOINTS)))
+        self._known_to_exist.update(filter(self._exists, (*self._writers, CHECKPOINTS)))
         for name in CACHED_FILES:
             with contextlib.suppress(OSError, StateDirError):  # on error, keep the old copy
                 self._copy(name)

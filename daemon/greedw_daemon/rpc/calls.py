@@ -63,9 +63,11 @@ class NodeCalls:
         response |= {"warnings": list(submissions.warnings)} if submissions.warnings else {}
         if submissions.local_sgd_speedup:
             response["local_times"] = submissions.local_sgd_speedup
-        chosen = submissions.mode_choice
+        mode_choice = submissions.mode_choice
         return (
-            response if chosen is None else response | {"local_steps": msgspec.to_builtins(chosen)}
+            response
+            if mode_choice is None
+            else response | {"local_steps": msgspec.to_builtins(mode_choice)}
         )
 
     async def _program(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -101,26 +103,30 @@ class NodeCalls:
         snapshot = self._require_runtime().cluster_snapshot()
         # Use a thread: computing all plans of a large cluster is slow and must not delay
         # heartbeats.
-        found = await asyncio.to_thread(explain, snapshot, None if node is None else str(node))
-        response: dict[str, Any] = await asyncio.to_thread(msgspec.to_builtins, found)
+        explanation = await asyncio.to_thread(
+            explain, snapshot, None if node is None else str(node)
+        )
+        response: dict[str, Any] = await asyncio.to_thread(msgspec.to_builtins, explanation)
         return response
 
     async def _forecast(self, arguments: dict[str, Any]) -> dict[str, Any]:
         changes = string_list_argument(arguments, "changes")
         snapshot = self._require_runtime().cluster_snapshot()
-        found = await asyncio.to_thread(forecast, snapshot, changes)
-        response: dict[str, Any] = await asyncio.to_thread(msgspec.to_builtins, found)
+        prediction = await asyncio.to_thread(forecast, snapshot, changes)
+        response: dict[str, Any] = await asyncio.to_thread(msgspec.to_builtins, prediction)
         return response
 
     async def _examine(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Test the links to all connected peers, or only to the named peer."""
-        runtime, only = self._require_runtime(), arguments.get("node")
+        runtime, requested_node = self._require_runtime(), arguments.get("node")
         # Use the status's names, which add an id prefix when two machines have the same name.
         status_names = {member["id"]: str(member["name"]) for member in runtime.status()["members"]}
         names = {
             peer.node: status_names.get(peer.node, peer.name) for peer in runtime.mesh.members()
         }
-        peers = [m for m in runtime.mesh.members() if only in {None, names[m.node], m.node}]
+        peers = [
+            m for m in runtime.mesh.members() if requested_node in {None, names[m.node], m.node}
+        ]
         answers = await runtime.exchange.link_checker.check_links(peers)
         bandwidths = {}
         with contextlib.suppress(DaemonError):  # not a member yet: no view to plan from
@@ -130,9 +136,9 @@ class NodeCalls:
         for peer in peers:
             info = runtime.mesh.tcp_info(peer.node)
             rtt_ms = info.min_rtt_us / 1000 if info and info.min_rtt_us else None
-            both = bandwidths.get(peer.node, (None, None))
+            bandwidth_pair = bandwidths.get(peer.node, (None, None))
             name, response = names[peer.node], answers[peer.node]
-            links.append(PeerLink(name, str(peer.address), response, rtt_ms, *both))
+            links.append(PeerLink(name, str(peer.address), response, rtt_ms, *bandwidth_pair))
         return {"peers": msgspec.to_builtins(links)}
 
     async def _trace(self, arguments: dict[str, Any]) -> dict[str, Any]:

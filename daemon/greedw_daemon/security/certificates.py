@@ -111,10 +111,10 @@ def check_cluster(certificate: bytes, cluster: ClusterId) -> None:
         HandshakeError: the certificate is not signed by that CA.
     """
     try:
-        found = _cluster_of(certificate)
+        signer_cluster = _cluster_of(certificate)
     except (IndexError, ValueError, TypeError, InvalidSignature):
         raise HandshakeError("its certificate does not belong to the token's cluster") from None
-    if found != cluster:
+    if signer_cluster != cluster:
         raise HandshakeError("it belongs to another cluster than the token's")
 
 
@@ -129,11 +129,11 @@ def is_node_certificate(certificate: bytes) -> bool:
 
 def _cluster_of(certificate: bytes) -> ClusterId:
     """Verify a certificate with the key in its issuer name, and return the cluster id."""
-    found = x509.load_der_x509_certificate(certificate)
-    name = found.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value
+    parsed = x509.load_der_x509_certificate(certificate)
+    name = parsed.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value
     public_key = base64.urlsafe_b64decode(name)
     authority = ec.EllipticCurvePublicKey.from_encoded_point(_CURVE, public_key)
-    authority.verify(found.signature, found.tbs_certificate_bytes, ec.ECDSA(SHA256()))
+    authority.verify(parsed.signature, parsed.tbs_certificate_bytes, ec.ECDSA(SHA256()))
     return ClusterId(id_of_key(public_key))
 
 

@@ -129,9 +129,9 @@ def check_readiness(status: UpgradeStatus, config: Config, *, leave_out: bool) -
         )
     ready = {machine.node for machine in status.with_readiness(Readiness.READY)}
     if not config.is_quorum(member.id for member in config.members if member.node in ready):
-        named = ", ".join(m.name for m in status.machines if m.node not in ready)
+        unready_names = ", ".join(m.name for m in status.machines if m.node not in ready)
         raise DaemonError(
-            f"the machines that are ready would have no quorum without: {named}",
+            f"the machines that are ready would have no quorum without: {unready_names}",
             hint=(
                 "greedw needs more than half of the members: upgrade more machines first, and "
                 "check that they are up (greedw status)"
@@ -182,8 +182,8 @@ class ClusterUpgrade:
         if not leave_out:
             self._check_all_responded(status)
         check_readiness(status, config, leave_out=leave_out)
-        ahead = await self._entries_ahead()
-        after = EntryIndex(self._ledger().index + ahead)
+        lead_entries = await self._entries_ahead()
+        after = EntryIndex(self._ledger().index + lead_entries)
         ready = {machine.node for machine in status.with_readiness(Readiness.READY)} - {
             self._me.node
         }
@@ -194,11 +194,14 @@ class ClusterUpgrade:
     def _check_all_responded(self, status: UpgradeStatus) -> None:
         """Refuse to leave out a member that is alive but unreachable from this machine."""
         members = self._node.status(monotonic_us()).members
-        up = {member.id for member in members if member.state == "alive"}
-        named = ", ".join(m.name for m in status.with_readiness(Readiness.SILENT) if m.node in up)
-        if named:
+        alive_nodes = {member.id for member in members if member.state == "alive"}
+        silent_names = ", ".join(
+            m.name for m in status.with_readiness(Readiness.SILENT) if m.node in alive_nodes
+        )
+        if silent_names:
             raise DaemonError(
-                f"{named}: up, but no response reached this machine, so nothing was restarted",
+                f"{silent_names}: up, but no response reached this machine, so nothing was "
+                "restarted",
                 hint=(
                     "run greedw upgrade on a machine that all others can connect to, or continue "
                     "without those machines: greedw upgrade --leave-out"

@@ -112,20 +112,20 @@ def _package_dir(package: str) -> Path | None:
 
 def _files(directories: tuple[Path, ...]) -> list[tuple[str, os.DirEntry[str]]]:
     """Return the packages' source files with their relative paths, sorted by path."""
-    found: list[tuple[str, os.DirEntry[str]]] = []
-    waiting = [(directory.name, str(directory)) for directory in directories]
-    while waiting:
-        name, directory = waiting.pop()
+    files: list[tuple[str, os.DirEntry[str]]] = []
+    pending_directories = [(directory.name, str(directory)) for directory in directories]
+    while pending_directories:
+        name, directory = pending_directories.pop()
         try:
             entries = list(os.scandir(directory))
         except FileNotFoundError:  # the directory is being replaced
             continue
         for entry in entries:
             if entry.name.endswith(".py"):
-                found.append((f"{name}/{entry.name}", entry))
+                files.append((f"{name}/{entry.name}", entry))
             elif entry.is_dir() and entry.name != "__pycache__":
-                waiting.append((f"{name}/{entry.name}", entry.path))
-    return sorted(found, key=lambda item: item[0])
+                pending_directories.append((f"{name}/{entry.name}", entry.path))
+    return sorted(files, key=lambda item: item[0])
 
 
 def _stamp(directories: tuple[Path, ...]) -> int:

@@ -76,8 +76,8 @@ class Upgrader:
         self._kinds = kinds
         self._response_s = response_s
         self._request_number = 0
-        self._waiting: dict[tuple[MemberId, int], asyncio.Future[Trial]] = {}
-        self._answering: set[tuple[MemberId, int]] = set()
+        self._pending_trials: dict[tuple[MemberId, int], asyncio.Future[Trial]] = {}
+        self._requests_in_progress: set[tuple[MemberId, int]] = set()
         self._trial: asyncio.Task[Trial] | None = None
         self._passed_builds: set[str] = set()
         """Builds that passed a trial on this machine and need no further one."""
@@ -91,7 +91,7 @@ class Upgrader:
         self._request_number += 1
         loop, number = asyncio.get_running_loop(), self._request_number
         waiting = {(peer.id, number): loop.create_future() for peer in peers}
-        self._waiting |= waiting
+        self._pending_trials |= waiting
         deadline_s = loop.time() + self._response_s
         try:
             while pending := [key for key, answer in waiting.items() if not answer.done()]:
@@ -104,7 +104,7 @@ class Upgrader:
                 await asyncio.wait(answers, timeout=min(left_s, RESEND_S))
         finally:
             for key in waiting:
-                del self._waiting[key]
+                del self._pending_trials[key]
         return {
             peer.node: answer.result() if answer.done() else None
             for (peer, _), answer in waiting.items()
@@ -142,11 +142,11 @@ class Upgrader:
             return
         match message:
             case UpgradeCheck(number):
-                if (sender.id, number) not in self._answering:
-                    self._answering.add((sender.id, number))
+                if (sender.id, number) not in self._requests_in_progress:
+                    self._requests_in_progress.add((sender.id, number))
                     self._tasks.start(self._respond(sender.id, number), f"trial for {sender.name}")
             case UpgradeCheckResult():
-                waiting = self._waiting.get((sender.id, message.number))
+                waiting = self._pending_trials.get((sender.id, message.number))
                 if waiting is not None and not waiting.done():
                     trial = Trial(message.running, message.installed, message.failure)
                     waiting.set_result(trial)
@@ -165,7 +165,7 @@ class Upgrader:
         try:
             trial = await self.local_trial()
         finally:
-            self._answering.discard((to, number))
+            self._requests_in_progress.discard((to, number))
         self._send(
             to, UpgradeCheckResult(number, trial.running, trial.installed, trial.failure), b""
         )

@@ -139,11 +139,11 @@ def calibrate_job(
     memory: SharedMemory,
     spec: JobSpec,
     now_ns: Callable[[], int],
-    waited_ns: Callable[[], int] = lambda: 0,
+    run_queue_ns: Callable[[], int] = lambda: 0,
 ) -> JobCost:
     """Time a loaded and compiled job on a state prepared by ``fill_for_timing``.
 
-    ``now_ns`` is the clock. ``waited_ns`` returns this thread's total run-queue wait, which is
+    ``now_ns`` is the clock. ``run_queue_ns`` returns this thread's total run-queue wait, which is
     subtracted. For a program with a non-finite loss the cost is reported as unknown, because the
     program has not yet shown that it works on this machine.
     """
@@ -154,14 +154,14 @@ def calibrate_job(
 
     def timed(work: Callable[[], object]) -> int:
         # This order ensures that the measured wait lies within the elapsed time.
-        started, before = now_ns(), waited_ns()
+        started, before = now_ns(), run_queue_ns()
         work()
-        waited = waited_ns() - before
-        return now_ns() - started - waited
+        wait_ns = run_queue_ns() - before
+        return now_ns() - started - wait_ns
 
     def compute(count: int) -> None:
-        tally = job.compute(state, 0, 0, count, gradient=gradient, ready=lambda _bucket: None)
-        losses.append(tally.loss_sum)
+        metrics = job.compute(state, 0, 0, count, gradient=gradient, ready=lambda _bucket: None)
+        losses.append(metrics.loss_sum)
 
     def time_of(count: int) -> int:
         return timed(lambda: compute(count))
@@ -189,8 +189,10 @@ def fit_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int 
     """
     largest = min(samples, SAMPLES_MAX)
     # Skip size 1: a matrix-vector product may take a different code path than a batch.
-    parts = {largest // divisor // micro_batch_size * micro_batch_size for divisor in (8, 4, 2, 1)}
-    sizes = sorted(size for size in parts if size > 1)
+    candidate_sizes = {
+        largest // divisor // micro_batch_size * micro_batch_size for divisor in (8, 4, 2, 1)
+    }
+    sizes = sorted(size for size in candidate_sizes if size > 1)
     if len(sizes) < 2:
         return JobCost()
     passes = _timed_passes(time_of, sizes)
@@ -218,12 +220,12 @@ def measure_apply_ns(time_of: Callable[[], int]) -> int:
 
 def _min_time(time_of: Callable[[], int], passes: int, budget_ns: int) -> int:
     """Return the minimum time of several passes, stopping early when the budget is spent."""
-    fastest = spent = time_of()
+    fastest = spent_ns = time_of()
     for _ in range(passes - 1):
-        if spent >= budget_ns:
+        if spent_ns >= budget_ns:
             break
         elapsed = time_of()
-        spent += elapsed
+        spent_ns += elapsed
         fastest = min(fastest, elapsed)
     return fastest
 
@@ -236,20 +238,20 @@ def _timed_passes(
     Beyond the two smallest, sizes that are too slow to repeat within the budget are dropped. A
     large size that is timed only once or twice reflects the host's load more than the job.
     """
-    first: list[tuple[int, int]] = []
-    spent = 0
+    first_pass: list[tuple[int, int]] = []
+    spent_ns = 0
     for size in sizes:
-        if len(first) >= 2 and spent >= BUDGET_NS:
+        if len(first_pass) >= 2 and spent_ns >= BUDGET_NS:
             break
         elapsed = time_of(size)
-        spent += elapsed
-        if len(first) >= 2 and elapsed * PASSES_MAX > BUDGET_NS // 2:
+        spent_ns += elapsed
+        if len(first_pass) >= 2 and elapsed * PASSES_MAX > BUDGET_NS // 2:
             break
-        first.append((size, elapsed))
-    passes = [first]
-    while len(passes) < PASSES_MAX and spent < BUDGET_NS:
-        passes.append([(size, time_of(size)) for size, _ in first])
-        spent += sum(elapsed for _, elapsed in passes[-1])
+        first_pass.append((size, elapsed))
+    passes = [first_pass]
+    while len(passes) < PASSES_MAX and spent_ns < BUDGET_NS:
+        passes.append([(size, time_of(size)) for size, _ in first_pass])
+        spent_ns += sum(elapsed for _, elapsed in passes[-1])
     return passes
 
 

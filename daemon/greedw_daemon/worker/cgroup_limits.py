@@ -17,21 +17,23 @@ DEFAULT_THREADS_MAX: Final = 16
 """Maximum default thread count. More threads barely shorten a round, because its phases take only a
 few milliseconds."""
 
-CORES_TO_SPARE_ONE: Final = 4
+SPARE_CORE_THRESHOLD: Final = 4
 """Minimum number of cores at which one is left free for the daemon and other users of the machine.
 """
 
 
-def processors(groups: Path = _CGROUP_ROOT, own: Path = _OWN_CGROUPS) -> int:
+def processors(cgroup_root: Path = _CGROUP_ROOT, own_cgroups_file: Path = _OWN_CGROUPS) -> int:
     """Return how many processors this process may keep busy."""
     allowed = len(os.sched_getaffinity(0))
-    for group in _groups(groups, own):
-        allowed = min(allowed, _quota(group) or allowed)
+    for cgroup in _cgroups(cgroup_root, own_cgroups_file):
+        allowed = min(allowed, _quota(cgroup) or allowed)
     return allowed
 
 
 def default_threads(
-    groups: Path = _CGROUP_ROOT, own: Path = _OWN_CGROUPS, topology: Path = _TOPOLOGY
+    cgroup_root: Path = _CGROUP_ROOT,
+    own_cgroups_file: Path = _OWN_CGROUPS,
+    topology: Path = _TOPOLOGY,
 ) -> int:
     """Return the default number of compute threads, which the machine's owner may override.
 
@@ -40,8 +42,8 @@ def default_threads(
     of every 100 ms.
     """
     cores = {_core_of(processor, topology) for processor in os.sched_getaffinity(0)}
-    threads = min(len(cores), processors(groups, own))
-    return min(threads - (threads >= CORES_TO_SPARE_ONE), DEFAULT_THREADS_MAX)
+    threads = min(len(cores), processors(cgroup_root, own_cgroups_file))
+    return min(threads - (threads >= SPARE_CORE_THRESHOLD), DEFAULT_THREADS_MAX)
 
 
 def _core_of(processor: int, topology: Path) -> str:
@@ -53,43 +55,45 @@ def _core_of(processor: int, topology: Path) -> str:
         return str(processor)
 
 
-def _quota(group: Path) -> int | None:
+def _quota(cgroup: Path) -> int | None:
     """Return a cgroup's CPU quota in processors, at least 1; None if it is unlimited."""
     with suppress(OSError, ValueError):  # "max" means unlimited
-        quota, period = map(int, (group / "cpu.max").read_text(encoding="ascii").split())
+        quota, period = map(int, (cgroup / "cpu.max").read_text(encoding="ascii").split())
         return max(quota // period, 1)
     with suppress(OSError, ValueError):
-        files = (group / f"cpu.cfs_{name}_us" for name in ("quota", "period"))
+        files = (cgroup / f"cpu.cfs_{name}_us" for name in ("quota", "period"))
         quota, period = (int(file.read_text(encoding="ascii")) for file in files)
         return max(quota // period, 1) if quota > 0 else None  # -1 means unlimited
     return None
 
 
-def free_bytes(groups: Path = _CGROUP_ROOT, own: Path = _OWN_CGROUPS) -> int | None:
+def free_bytes(
+    cgroup_root: Path = _CGROUP_ROOT, own_cgroups_file: Path = _OWN_CGROUPS
+) -> int | None:
     """Return the memory that is left within this process's cgroup limits; None if unlimited."""
     left: list[int] = []
-    for group in _groups(groups, own):
+    for cgroup in _cgroups(cgroup_root, own_cgroups_file):
         with suppress(OSError, ValueError):
-            limit = int((group / "memory.max").read_text(encoding="ascii"))
-            used = int((group / "memory.current").read_text(encoding="ascii"))
-            left.append(max(limit - used + _cached_bytes(group), 0))
+            limit = int((cgroup / "memory.max").read_text(encoding="ascii"))
+            used = int((cgroup / "memory.current").read_text(encoding="ascii"))
+            left.append(max(limit - used + _cached_bytes(cgroup), 0))
     return min(left, default=None)
 
 
-def _cached_bytes(group: Path) -> int:
+def _cached_bytes(cgroup: Path) -> int:
     """Return the part of a cgroup's memory usage that is reclaimable page cache."""
-    lines = (group / "memory.stat").read_text(encoding="ascii").splitlines()
+    lines = (cgroup / "memory.stat").read_text(encoding="ascii").splitlines()
     return next((int(line.split()[1]) for line in lines if line.startswith("inactive_file ")), 0)
 
 
-def _groups(groups: Path, own: Path) -> Iterator[Path]:
+def _cgroups(cgroup_root: Path, own_cgroups_file: Path) -> Iterator[Path]:
     """Yield this process's cgroups and their ancestors."""
     with suppress(OSError):
-        for line in own.read_text(encoding="utf-8").splitlines():
+        for line in own_cgroups_file.read_text(encoding="utf-8").splitlines():
             number, controllers, name = line.split(":", 2)
             if number != "0" and "cpu" not in controllers.split(","):
                 continue
-            root = groups / "cpu" if number != "0" else groups
+            root = cgroup_root / "cpu" if number != "0" else cgroup_root
             path = root / name.lstrip("/")
             yield path
             yield from (ancestor for ancestor in path.parents if ancestor.is_relative_to(root))

@@ -30,7 +30,7 @@ class WorkerThrottle:
         self._report = report
         self._is_aborted = is_aborted
         self._allowed_percent = FULL_SPEED_PERCENT
-        self._worked_since_ns = self._reported_ns = self._counted_ns = 0
+        self._work_start_ns = self._last_report_ns = self._recorded_work_ns = 0
 
     def sleep(self) -> None:
         """Sleep as long as the duty cycle requires, sending periodic keepalive reports."""
@@ -41,8 +41,8 @@ class WorkerThrottle:
     def begin(self, allowed_percent: int) -> None:
         """Start a share under a CPU limit of ``allowed_percent``."""
         self._allowed_percent = allowed_percent
-        self._worked_since_ns = self._reported_ns = time.perf_counter_ns()
-        self._counted_ns = self.slept_ns = 0
+        self._work_start_ns = self._last_report_ns = time.perf_counter_ns()
+        self._recorded_work_ns = self.slept_ns = 0
 
     def step_done(self) -> None:
         """Check for an abort, send a keepalive, and sleep as needed between two steps.
@@ -53,26 +53,26 @@ class WorkerThrottle:
         if self._is_aborted():
             raise ShareAbortedError
         now_ns = time.perf_counter_ns()
-        if now_ns - self._reported_ns >= 1000 * KEEPALIVE_US:
+        if now_ns - self._last_report_ns >= 1000 * KEEPALIVE_US:
             self._send_keepalive(Stage.COMPUTING)
         if self._allowed_percent < FULL_SPEED_PERCENT:
-            worked_ns = now_ns - self._worked_since_ns
-            self._counted_ns += worked_ns
+            worked_ns = now_ns - self._work_start_ns
+            self._recorded_work_ns += worked_ns
             self._duty_cycle.record_work(now_ns // 1000, worked_ns // 1000, self._allowed_percent)
             self.sleep()
-            self._worked_since_ns = time.perf_counter_ns()
-            self.slept_ns += self._worked_since_ns - now_ns
+            self._work_start_ns = time.perf_counter_ns()
+            self.slept_ns += self._work_start_ns - now_ns
 
     def end(self, worked_ns: int) -> None:
         """End a share. ``worked_ns`` includes the time to apply the previous result."""
-        now_us, uncounted_us = (
+        now_us, unrecorded_work_us = (
             time.perf_counter_ns() // 1000,
-            (worked_ns - self._counted_ns) // 1000,
+            (worked_ns - self._recorded_work_ns) // 1000,
         )
-        self._duty_cycle.record_work(now_us, uncounted_us, self._allowed_percent)
+        self._duty_cycle.record_work(now_us, unrecorded_work_us, self._allowed_percent)
 
     def _send_keepalive(self, stage: Stage) -> None:
-        self._reported_ns = time.perf_counter_ns()
+        self._last_report_ns = time.perf_counter_ns()
         self._report(StageReached(stage))
 
 
@@ -96,8 +96,8 @@ class DutyCycle:
     """Tracks the sleep time that a throttled host owes for its computations."""
 
     def __init__(self) -> None:
-        self._owed_us = 0
-        self._counted_us = 0
+        self._sleep_debt_us = 0
+        self._updated_at_us = 0
         self._is_sleeping = False
 
     def record_work(self, now_us: int, compute_us: int, percent: int) -> None:
@@ -105,17 +105,17 @@ class DutyCycle:
 
         ``compute_us`` includes the time to apply the previous round's result.
         """
-        self._idle_until(now_us - compute_us)
+        self._credit_idle_time(now_us - compute_us)
         allowed = max(percent, PAUSED_PERCENT)
-        owed_us = self._owed_us + compute_us * (100 - allowed) // allowed
-        self._owed_us, self._counted_us = min(owed_us, SLEEP_US_MAX), now_us
+        sleep_debt_us = self._sleep_debt_us + compute_us * (100 - allowed) // allowed
+        self._sleep_debt_us, self._updated_at_us = min(sleep_debt_us, SLEEP_US_MAX), now_us
 
     def required_sleep_us(self, now_us: int) -> int:
         """Return the time to sleep before the next computation."""
-        self._idle_until(now_us)
-        self._is_sleeping = self._owed_us > (0 if self._is_sleeping else TOLERATED_DEBT_US)
-        return self._owed_us if self._is_sleeping else 0
+        self._credit_idle_time(now_us)
+        self._is_sleeping = self._sleep_debt_us > (0 if self._is_sleeping else TOLERATED_DEBT_US)
+        return self._sleep_debt_us if self._is_sleeping else 0
 
-    def _idle_until(self, now_us: int) -> None:
-        self._owed_us = max(self._owed_us - max(now_us - self._counted_us, 0), 0)
-        self._counted_us = max(now_us, self._counted_us)
+    def _credit_idle_time(self, now_us: int) -> None:
+        self._sleep_debt_us = max(self._sleep_debt_us - max(now_us - self._updated_at_us, 0), 0)
+        self._updated_at_us = max(now_us, self._updated_at_us)

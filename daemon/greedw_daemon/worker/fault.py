@@ -23,7 +23,7 @@ class WorkerFault:
 
     kind: str
     argument: float
-    hung: bool = field(default=False)
+    has_hung: bool = field(default=False)
 
     @classmethod
     def from_environment(cls) -> Self:
@@ -39,7 +39,7 @@ class WorkerFault:
             sys.stderr.write(f"{FAULT_VARIABLE} asked for an exit in round {round_number}\n")
             sys.stderr.flush()
             os._exit(FAULT_EXIT_CODE)
-        if self.kind == "hang" and not self.hung:
-            self.hung = True
+        if self.kind == "hang" and not self.has_hung:
+            self.has_hung = True
             # PyDLL holds the GIL during the call, as badly behaved C code does.
             ctypes.PyDLL(None).usleep(int(self.argument * 1_000_000))

@@ -43,19 +43,22 @@ def fit_spec_to_memory(spec: JobSpec, free_mib: Mapping[str, int]) -> tuple[JobS
 
     ``free_mib`` is keyed by member name.
     """
-    tight, roomy = (
-        msgspec.structs.replace(spec, reserves_state_results=has) for has in (False, True)
+    spec_without_solo, spec_with_solo = (
+        msgspec.structs.replace(spec, reserves_state_results=reserves) for reserves in (False, True)
     )
-    if allows_solo(tight) == allows_solo(roomy):
-        return tight, ""
-    needed_mib = footprint_bytes(roomy) * (100 + SPARE_PERCENT) // 100 // MIB
-    short = [f"{name} has {mib:,}" for name, mib in sorted(free_mib.items()) if mib < needed_mib]
-    if not short:
-        return roomy, ""
+    if allows_solo(spec_without_solo) == allows_solo(spec_with_solo):
+        return spec_without_solo, ""
+    needed_mib = footprint_bytes(spec_with_solo) * (100 + SPARE_PERCENT) // 100 // MIB
+    shortages = [
+        f"{name} has {mib:,}" for name, mib in sorted(free_mib.items()) if mib < needed_mib
+    ]
+    if not shortages:
+        return spec_with_solo, ""
     if len(free_mib) == 1:
-        return tight, ""  # a single member trains on its own anyway
-    return tight, (
+        return spec_without_solo, ""  # a single member trains on its own anyway
+    return spec_without_solo, (
         "single-node mode is disabled, even if it would be faster: each member needs "
-        f"{needed_mib:,} MiB of free memory for it, and {', '.join(short)}. --without excludes a "
+        f"{needed_mib:,} MiB of free memory for it, and {', '.join(shortages)}. --without "
+        "excludes a "
         "member"
     )

@@ -55,14 +55,14 @@ class OpenedJob:
     """A job that is ready to compute, with its memory and kernels.
 
     ``add`` writes the sum of a local vector and a list of other vectors. ``is_finite`` returns
-    whether all values of a vector are finite. ``waits`` measures the run-queue wait of the compute
-    threads. ``begin_share`` is set only for a ``TrajectoryJob``.
+    whether all values of a vector are finite. ``run_queue`` measures the run-queue wait of the
+    compute threads. ``begin_share`` is set only for a ``TrajectoryJob``.
     """
 
     spec: JobSpec
     job: Job
     memory: SharedMemory
-    waits: RunQueueWait
+    run_queue: RunQueueWait
     add: AddSums
     is_finite: IsFinite
     begin_share: BeginShare | None
@@ -120,8 +120,8 @@ def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> 
     state = aligned_floats(job.layout.state_bytes // ELEMENT_BYTES).view(np.uint8)
     fill_for_timing(job, spec, state)
     gradient = aligned_floats(job.layout.gradient.elements)
-    place = current_lab_node()
-    now_ns = time.perf_counter_ns if place is None else time.thread_time_ns
+    lab_node = current_lab_node()
+    now_ns = time.perf_counter_ns if lab_node is None else time.thread_time_ns
 
     def time_of(count: int) -> int:
         started = now_ns()
@@ -129,7 +129,7 @@ def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> 
         return now_ns() - started
 
     size = min(spec.micro_batch_size, spec.samples)
-    sample_ns = measure_sample_ns(time_of, size) * (1.0 if place is None else place.slowdown)
+    sample_ns = measure_sample_ns(time_of, size) * (1.0 if lab_node is None else lab_node.slowdown)
     cache_inner_job(spec, job)
     return int(size * sample_ns)
 
@@ -150,13 +150,13 @@ def open_job(
             requirement on this machine, or does not fit into memory.
     """
     spec = request.spec
-    is_program, notes = spec.kind == kinds.PROGRAM, list[str]()
+    is_program, warnings = spec.kind == kinds.PROGRAM, list[str]()
     if is_program:
         from greedw_p2p.programs.packages import check_installed  # noqa: PLC0415 - takes 0.1 s
 
         check_vectors(spec)
-        notes.append(check_installed(Path(spec.data_dir).parent))
-        PROGRAM_HOST.warn = notes.append
+        warnings.append(check_installed(Path(spec.data_dir).parent))
+        PROGRAM_HOST.warn = warnings.append
     if request.initialise and spec.local is None:
         from greedw_p2p.jobs.wrappers.local_sgd import clear_cached_jobs  # noqa: PLC0415 - imports numba
 
@@ -176,11 +176,11 @@ def open_job(
     if request.initialise:
         job.initial_state(memory.states[0])
         digest = state_digest(memory.states[0].data)
-    emulated, waits = _emulate_machine(job, spec, cost)
-    note = "; ".join(filter(None, notes))[:TEXT_CHARS_MAX]
-    opened_report = _opened_report(job, digest, cost, note, _round_us(cost, spec))
+    emulated, run_queue = _emulate_machine(job, spec, cost)
+    warning = "; ".join(filter(None, warnings))[:TEXT_CHARS_MAX]
+    opened_report = _opened_report(job, digest, cost, warning, _round_us(cost, spec))
     begin_share = emulated.begin_share if isinstance(emulated, TrajectoryJob) else None
-    return OpenedJob(spec, emulated, memory, waits, add, is_finite, begin_share), opened_report
+    return OpenedJob(spec, emulated, memory, run_queue, add, is_finite, begin_share), opened_report
 
 
 def reopen_job(
@@ -196,9 +196,9 @@ def reopen_job(
         descriptor, replace(job.layout, reserves_state_results=spec.reserves_state_results)
     )
     add, is_finite = _compile(job, spec.kind, report)
-    emulated, waits = _emulate_machine(job, spec, None)
+    emulated, run_queue = _emulate_machine(job, spec, None)
     begin_share = emulated.begin_share if isinstance(emulated, TrajectoryJob) else None
-    opened = OpenedJob(spec, emulated, memory, waits, add, is_finite, begin_share)
+    opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, begin_share)
     return opened, _opened_report(job, NO_STATE, JobCost())
 
 
@@ -237,40 +237,40 @@ def _calibrate(job: Job, memory: SharedMemory, spec: JobSpec) -> JobCost:
 
     Lab nodes also take turns, because they all load a job simultaneously.
     """
-    place = current_lab_node()
-    if place is None:
+    lab_node = current_lab_node()
+    if lab_node is None:
         return calibrate_job(job, memory, spec, time.perf_counter_ns, _run_queue_wait().total_ns)
-    with place.conditions.measurement_lock():
+    with lab_node.conditions.measurement_lock():
         return calibrate_job(job, memory, spec, time.thread_time_ns)
 
 
 def _emulate_machine(job: Job, spec: JobSpec, cost: JobCost | None) -> tuple[Job, RunQueueWait]:
     """Return the job and its run-queue wait counter, adapted to a lab's emulated machine."""
-    place = current_lab_node()
-    if place is None:
+    lab_node = current_lab_node()
+    if lab_node is None:
         return job, _run_queue_wait()
-    return with_slowdown(job, spec, place, cost), RunQueueWait(is_counted=False)
+    return with_slowdown(job, spec, lab_node, cost), RunQueueWait(is_counted=False)
 
 
 def _run_queue_wait() -> RunQueueWait:
     """Start measuring the run-queue wait of this thread and its thread pool."""
-    return RunQueueWait(PROCESS_DEFAULTS.thread_pool.waited_ns)
+    return RunQueueWait(PROCESS_DEFAULTS.thread_pool.run_queue_ns)
 
 
 def _round_us(cost: JobCost, spec: JobSpec) -> int:
     """Return the time of a whole round on this machine, or 0 if the job was not timed."""
     if not cost.sample_ns:
         return 0
-    place = current_lab_node()
+    lab_node = current_lab_node()
     measured_ns = int(cost.duration_ns(min(spec.batch, spec.samples)) + cost.apply_ns)
-    if place is None:
+    if lab_node is None:
         return measured_ns // 1_000
-    common_ns = place.conditions.round_ns(place.node, job_hash(spec.id), measured_ns)
-    return int(place.slowdown * common_ns / 1_000)
+    common_ns = lab_node.conditions.round_ns(lab_node.node, job_hash(spec.id), measured_ns)
+    return int(lab_node.slowdown * common_ns / 1_000)
 
 
 def _opened_report(
-    job: Job, digest: StateDigest, cost: JobCost, note: str = "", round_us: int = 0
+    job: Job, digest: StateDigest, cost: JobCost, warning: str = "", round_us: int = 0
 ) -> JobOpened:
     gradient, state_bytes = job.layout.gradient, job.layout.state_bytes
     sizes, can_speculate = (
@@ -278,4 +278,4 @@ def _opened_report(
         isinstance(job, SpeculativeJob),
     )
     costs = cost.fixed_units, cost.apply_units
-    return JobOpened(*sizes, digest, *costs, can_speculate, gradient.order, note, round_us)
+    return JobOpened(*sizes, digest, *costs, can_speculate, gradient.order, warning, round_us)

@@ -198,8 +198,8 @@ class JobRunner:
 
     - A job is opened once. All requests except preloading, probing and step timing need an open
       job.
-    - Of the two copies of the state, ``_current`` is the committed one and is read-only. The other
-      holds the state after the entry ``_applied``, if any.
+    - Of the two copies of the state, ``_committed_copy`` is the committed one and is read-only. The
+      other holds the state after the entry ``_applied_entry``, if any.
     - ``Flip`` names that entry and swaps the copies. With any other entry it fails and changes
       nothing, so no entry is applied twice or partially.
     - Everything that must survive this process is in shared memory, from which a replacement worker
@@ -211,10 +211,10 @@ class JobRunner:
         self._memory_descriptor = memory_descriptor
         self._threads = threads
         self._channel = channel
-        self._share_work: ShareComputer | None = None
-        self._current = 0
-        self._applied: EntryId | None = None
-        self._applied_ns = 0
+        self._share_computer: ShareComputer | None = None
+        self._committed_copy = 0
+        self._applied_entry: EntryId | None = None
+        self._apply_ns = 0
         self._speculative: SpeculativeRoundRun | None = None
         self._solo: SoloTrainer | None = None
 
@@ -252,7 +252,7 @@ class JobRunner:
                 self._flip(entry_id)
             case Adopt():
                 self._end_speculation(is_kept=False)
-                self._current, self._applied = 1 - self._current, None
+                self._committed_copy, self._applied_entry = 1 - self._committed_copy, None
             case BeginSpeculation():
                 self._speculate(request)
             case TrainSegment():
@@ -278,7 +278,7 @@ class JobRunner:
     def _start_segment(self, request: TrainSegment) -> None:
         self._end_speculation(is_kept=False)
         if self._solo is None or not self._solo.can_continue(request):
-            opened, state = self._require_share_work().opened, self._states()[0]
+            opened, state = self._require_share_computer().opened, self._states()[0]
             self._solo = SoloTrainer(
                 opened, self._report, self._report_job_end, state, request.round_number
             )
@@ -314,18 +314,18 @@ class JobRunner:
         self._report(StepTimed(step_ns))
 
     def _open(self, request: OpenJob | ReopenJob) -> None:
-        assert self._share_work is None
+        assert self._share_computer is None
         args = self._memory_descriptor, self._threads, self._report
         try:
             if isinstance(request, OpenJob):
                 opened, info = open_job(request, *args)
             else:
                 opened, info = reopen_job(request, *args)
-                self._current = request.current
+                self._committed_copy = request.current
         except DataSetError as error:
             self._refuse(error)
             return
-        self._share_work = ShareComputer(
+        self._share_computer = ShareComputer(
             opened, self._memory_descriptor, self._report, self.inbox.has_cancellation
         )
         self._report(StageReached(Stage.READY))
@@ -341,23 +341,23 @@ class JobRunner:
             else None
         )
         self._end_speculation(is_kept=speculative is not None)
-        applied_ns, self._applied_ns = self._applied_ns, 0
-        self._require_share_work().compute(request, self._states()[0], speculative, applied_ns)
+        apply_ns, self._apply_ns = self._apply_ns, 0
+        self._require_share_computer().compute(request, self._states()[0], speculative, apply_ns)
 
     def _evaluate(self, request: Evaluate) -> None:
-        opened = self._require_share_work().opened
-        started_ns = opened.waits.begin()
+        opened = self._require_share_computer().opened
+        started_ns = opened.run_queue.begin()
         state = self._states()[0]
         partials = [opened.job.evaluate(state, run.start, run.units) for run in request.ranges]
         self._report(share_report(opened, request, partials, started_ns, 0))
 
     def _apply(self, request: Apply) -> None:
-        opened = self._require_share_work().opened
+        opened = self._require_share_computer().opened
         state, new_state = self._states()
-        self._applied = None
-        started_ns = opened.waits.begin()
+        self._applied_entry = None
+        started_ns = opened.run_queue.begin()
         if self._speculative is not None and self._speculative.has_applied(request):
-            started_ns -= self._speculative.applied_ns
+            started_ns -= self._speculative.apply_ns
         elif request.is_state:
             self._end_speculation(is_kept=False)
             new_state[:] = opened.memory.state_results[request.result]
@@ -365,35 +365,40 @@ class JobRunner:
             self._end_speculation(is_kept=False)
             result = opened.memory.results[request.result]
             opened.job.apply(state, request.round_number, result, new_state)
-        self._applied = request.entry_id
+        self._applied_entry = request.entry_id
         digest = state_digest(new_state.data)
-        self._applied_ns = opened.waits.worked_ns(started_ns)
+        self._apply_ns = opened.run_queue.worked_ns(started_ns)
         self._report(Applied(request.entry_id, digest))
 
     def _flip(self, entry_id: EntryId) -> None:
-        if entry_id != self._applied:
+        if entry_id != self._applied_entry:
             raise RuntimeError(
                 f"cannot flip to the state after entry {entry_id.hex()}, the other copy holds"
-                f" {'nothing' if self._applied is None else self._applied.hex()}"
+                f" {'nothing' if self._applied_entry is None else self._applied_entry.hex()}"
             )
-        self._current = 1 - self._current
-        self._applied = None
+        self._committed_copy = 1 - self._committed_copy
+        self._applied_entry = None
         if self._speculative is not None:
             self._speculative.is_committed = True
 
     def _speculate(self, request: BeginSpeculation) -> None:
         """Start the next round speculatively, and finish it if a matching request arrives."""
         self._end_speculation(is_kept=False)
-        shares = self._require_share_work()
-        job, memory = shares.opened.job, shares.opened.memory
+        share_computer = self._require_share_computer()
+        job, memory = share_computer.opened.job, share_computer.opened.memory
         assert isinstance(job, SpeculativeJob)
-        assert self._applied is None, "the spare copy still holds an applied state"
+        assert self._applied_entry is None, "the spare copy still holds an applied state"
         state, new_state = self._states()
-        regions = SpeculativeBuffers(
+        buffers = SpeculativeBuffers(
             state, memory.results[request.result], new_state, memory.sums[request.own_vector]
         )
         speculative = self._speculative = SpeculativeRoundRun(
-            request, job, regions, self.inbox, serve=self.handle, finish=shares.finish_bucket
+            request,
+            job,
+            buffers,
+            self.inbox,
+            serve=self.handle,
+            finish=share_computer.finish_bucket,
         )
         try:
             speculative.run()
@@ -409,15 +414,15 @@ class JobRunner:
         if speculative is not None:
             self._report(SpeculationReport(tuple(speculative.work_intervals), is_kept))
 
-    def _require_share_work(self) -> ShareComputer:
-        if self._share_work is None:
+    def _require_share_computer(self) -> ShareComputer:
+        if self._share_computer is None:
             raise RuntimeError("no job is open")
-        return self._share_work
+        return self._share_computer
 
     def _states(self) -> tuple[StateBytes, StateBytes]:
         """Return the committed copy of the state and the spare copy."""
-        states = self._require_share_work().opened.memory.states
-        return states[self._current], states[1 - self._current]
+        states = self._require_share_computer().opened.memory.states
+        return states[self._committed_copy], states[1 - self._committed_copy]
 
     def _report(self, report: Report) -> None:
         # Backpressure: this blocks while the daemon is not reading, which bounds memory and pauses

@@ -50,10 +50,10 @@ class WorkerShare:
         self,
         board: Board,
         descriptor: int,
-        cut: ShareBlocks,
+        blocks: ShareBlocks,
         ranges: Sequence[UnitRun],
         *,
-        done: int = 0,
+        done_units: int = 0,
         worked_ns: int = 0,
     ) -> None:
         """Write a share to the board, replacing the previous one.
@@ -61,24 +61,27 @@ class WorkerShare:
         Args:
             board: the job's share board.
             descriptor: descriptor of the job's shared memory.
-            cut: the share's block sizes and ticket.
+            blocks: the share's block sizes and ticket.
             ranges: the share's remaining units.
-            done: number of the share's samples that are already computed.
+            done_units: number of the share's samples that are already computed.
             worked_ns: compute time of those samples, which reveals a straggler immediately.
         """
         assert 0 < len(ranges) < RUNS_MAX
         self._board = board
         self._descriptor = descriptor
-        self._cut = cut
-        self.waited_ns = 0
+        self._blocks = blocks
+        self.idle_ns = 0
         """Time that the worker was idle while the share was held open for stolen units."""
 
         with self._locked():
             board[:] = 0
-            board[BoardField.TICKET] = cut.ticket
+            board[BoardField.TICKET] = blocks.ticket
             board[BoardField.RUNS] = len(ranges)
-            board[BoardField.OPENED_US] = _now_us() - worked_ns // 1000
-            board[BoardField.DONE], board[BoardField.UNIT_NS] = done, worked_ns // max(done, 1)
+            board[BoardField.SHARE_STARTED_US] = _now_us() - worked_ns // 1000
+            board[BoardField.DONE], board[BoardField.UNIT_NS] = (
+                done_units,
+                worked_ns // max(done_units, 1),
+            )
             for number, samples in enumerate(ranges):
                 offset = FIRST_RUN + 2 * number
                 board[offset], board[offset + 1] = samples.start, samples.units
@@ -93,24 +96,26 @@ class WorkerShare:
             elif not self._board[BoardField.IS_CLOSED]:
                 started = time.monotonic_ns()
                 time.sleep(HELD_SLEEP_S)
-                self.waited_ns += time.monotonic_ns() - started
+                self.idle_ns += time.monotonic_ns() - started
 
     def _next(self) -> Piece | None:
         """Start the next block. Return None if there is none; ``IS_CLOSED`` makes that final."""
-        board, cut = self._board, self._cut
+        board, blocks = self._board, self._blocks
         self._finish_block()
-        left, is_held = units_left(board), bool(board[BoardField.IS_HELD])
-        if not left:
+        remaining_units, is_held = units_left(board), bool(board[BoardField.IS_HELD])
+        if not remaining_units:
             board[BoardField.IS_CLOSED] = not is_held
             return None
         while not board[FIRST_RUN + 2 * board[BoardField.RUN] + 1]:
             board[BoardField.RUN] += 1
         offset = FIRST_RUN + 2 * int(board[BoardField.RUN])
         start, count = int(board[offset]), int(board[offset + 1])
-        is_last = not is_held and count == left < cut.block_units + cut.last_block_units
-        size = count if is_last else min(cut.block_units, count)
+        is_last = (
+            not is_held and count == remaining_units < blocks.block_units + blocks.last_block_units
+        )
+        size = count if is_last else min(blocks.block_units, count)
         board[offset], board[offset + 1] = start + size, count - size
-        board[BoardField.BLOCK], board[BoardField.BEGAN_US] = size, _now_us()
+        board[BoardField.BLOCK], board[BoardField.BLOCK_STARTED_US] = size, _now_us()
         board[BoardField.IS_CLOSED] = is_last
         return Piece(UnitRun(start, size), is_last)
 
@@ -118,7 +123,9 @@ class WorkerShare:
         board = self._board
         size = int(board[BoardField.BLOCK])
         if size:
-            board[BoardField.UNIT_NS] = (_now_us() - board[BoardField.BEGAN_US]) * 1000 // size
+            board[BoardField.UNIT_NS] = (
+                (_now_us() - board[BoardField.BLOCK_STARTED_US]) * 1000 // size
+            )
             board[BoardField.DONE] += size
             board[BoardField.BLOCK] = 0
 

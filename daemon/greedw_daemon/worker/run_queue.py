@@ -23,16 +23,16 @@ class RunQueueWait:
     other threads take over the work of a waiting one.
     """
 
-    def __init__(self, others_ns: Sequence[int] = (0,), *, is_counted: bool = True) -> None:
+    def __init__(self, pool_waits_ns: Sequence[int] = (0,), *, is_counted: bool = True) -> None:
         """Start counting. If ``is_counted`` is false, the wait is always 0.
 
         A lab disables counting: it extends each computation to a slower machine's duration, which
-        already includes the run-queue wait. ``others_ns`` holds each pool thread's total wait, with
-        0 for this thread.
+        already includes the run-queue wait. ``pool_waits_ns`` holds each pool thread's total wait,
+        with 0 for this thread.
         """
-        self._others_ns = others_ns
+        self._pool_waits_ns = pool_waits_ns
         self._schedstat = -1
-        self._before_ns = 0
+        self._total_at_begin_ns = 0
         if is_counted:
             with suppress(OSError):
                 self._schedstat = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
@@ -42,25 +42,25 @@ class RunQueueWait:
         # The thread may be preempted between the two reads. Reading the clock first at the start
         # and last at the end ensures that the measured wait lies within the elapsed time.
         started_ns = time.perf_counter_ns()
-        self._before_ns = self.total_ns()
+        self._total_at_begin_ns = self.total_ns()
         return started_ns
 
     def worked_ns(self, started_ns: int) -> int:
         """Return the time since ``started_ns``, excluding the run-queue wait."""
-        waited_ns = self.since_ns()
-        return time.perf_counter_ns() - started_ns - waited_ns
+        run_queue_ns = self.wait_since_begin_ns()
+        return time.perf_counter_ns() - started_ns - run_queue_ns
 
-    def since_ns(self) -> int:
+    def wait_since_begin_ns(self) -> int:
         """Return the run-queue wait since the last ``begin``."""
-        return self.total_ns() - self._before_ns
+        return self.total_ns() - self._total_at_begin_ns
 
     def total_ns(self) -> int:
         """Return the thread's total run-queue wait, or 0 if the kernel does not report it."""
         if self._schedstat < 0:
             return 0
         # Reusing the open file takes 1 µs per read, compared with 2 ms for a round.
-        _, waited_ns, _ = os.pread(self._schedstat, 100, 0).split()
-        return (int(waited_ns) + sum(self._others_ns)) // len(self._others_ns)
+        _, run_queue_ns, _ = os.pread(self._schedstat, 100, 0).split()
+        return (int(run_queue_ns) + sum(self._pool_waits_ns)) // len(self._pool_waits_ns)
 
 
 class CpuContention:
@@ -73,15 +73,15 @@ class CpuContention:
     def __init__(self, pid: int, slowdown: Callable[[], float] = lambda: 1.0) -> None:
         self._slowdown = slowdown
         self._schedstat = Path(f"/proc/{pid}/schedstat")
-        self._ran_ns = 0
-        self._waited_ns = 0
+        self._cpu_ns = 0
+        self._run_queue_ns = 0
 
     def is_contended(self) -> bool:
         """Return whether there was contention since the last call; False if unknown."""
         try:
-            ran_ns, waited_ns, _ = map(int, self._schedstat.read_text(encoding="ascii").split())
+            cpu_ns, run_queue_ns, _ = map(int, self._schedstat.read_text(encoding="ascii").split())
         except (OSError, ValueError):
             return False
-        ran, waited = ran_ns - self._ran_ns, waited_ns - self._waited_ns
-        self._ran_ns, self._waited_ns = ran_ns, waited_ns
-        return 100 * waited > CONTENTION_PERCENT * ran * self._slowdown()
+        cpu_delta_ns, wait_delta_ns = cpu_ns - self._cpu_ns, run_queue_ns - self._run_queue_ns
+        self._cpu_ns, self._run_queue_ns = cpu_ns, run_queue_ns
+        return 100 * wait_delta_ns > CONTENTION_PERCENT * cpu_delta_ns * self._slowdown()

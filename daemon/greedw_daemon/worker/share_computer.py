@@ -15,7 +15,7 @@ from greedw_daemon.worker.messages import BucketReady, Compute, Computed, Evalua
 from greedw_daemon.worker.pieces import Piece, WorkerShare, whole_pieces
 from greedw_daemon.worker.speculation import SpeculativeRoundRun
 from greedw_p2p.jobs.job import StateBytes
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 
 class ShareComputer:
@@ -43,11 +43,11 @@ class ShareComputer:
         request: Compute,
         state: StateBytes,
         speculative: SpeculativeRoundRun | None,
-        applied_ns: int,
+        apply_ns: int,
     ) -> None:
         """Compute a share. If it is aborted, send a placeholder report that the daemon ignores."""
         try:
-            self._compute(request, state, speculative, applied_ns)
+            self._compute(request, state, speculative, apply_ns)
         except ShareAbortedError:
             self._report(Computed(request.index, request.ballot, 0, math.nan, 0, 0))
 
@@ -56,7 +56,7 @@ class ShareComputer:
         request: Compute,
         state: StateBytes,
         speculative: SpeculativeRoundRun | None,
-        applied_ns: int,
+        apply_ns: int,
     ) -> None:
         """Compute a share piece by piece. If it extends an earlier share, add to that partial sum.
 
@@ -67,43 +67,45 @@ class ShareComputer:
             request: the share.
             state: the state to compute on.
             speculative: the speculative round that computed the share's first samples, if any.
-            applied_ns: time that applying the previous round's result took.
+            apply_ns: time that applying the previous round's result took.
         """
         opened = self.opened
-        ranges, partials, reported, worked_ns = request.ranges, list[Tally](), 0, 0
+        ranges, partials, reported_buckets, worked_ns = request.ranges, list[MetricSums](), 0, 0
         if speculative is None:
             self._throttle.sleep()
         else:
-            ranges, reported, worked_ns = (
+            ranges, reported_buckets, worked_ns = (
                 speculative.rest_of(request),
                 speculative.reported_buckets,
                 speculative.worked_ns,
             )
-            assert speculative.partial is not None, "the speculative round has finished"
-            partials.append(_mark_non_finite(speculative.partial, is_finite=speculative.is_finite))
+            assert speculative.metrics is not None, "the speculative round has finished"
+            partials.append(_mark_non_finite(speculative.metrics, is_finite=speculative.is_finite))
         self._begin_share(request)
-        started = opened.waits.begin() - worked_ns
+        started_ns = opened.run_queue.begin() - worked_ns
         share: WorkerShare | None = None
         pieces = whole_pieces(ranges)
         if partials and not ranges:
             pieces = iter(())
         elif request.blocks is not None:
-            done = sum(partial.samples for partial in partials)
+            done_units = sum(partial.samples for partial in partials)
             location = opened.memory.board, self._descriptor
-            share = WorkerShare(*location, request.blocks, ranges, done=done, worked_ns=worked_ns)
+            share = WorkerShare(
+                *location, request.blocks, ranges, done_units=done_units, worked_ns=worked_ns
+            )
             pieces = share.pieces()
-        is_whole = False
+        has_computed_last_piece = False
         for piece in pieces:
-            adds = request.extends or bool(partials)
-            partials.append(self._compute_piece(request, state, piece, adds=adds))
-            is_whole = piece.is_last
-        if not is_whole:  # the rest was stolen, or was computed speculatively
-            unreported = opened.memory.layout.gradient.send_order[reported:]
+            accumulate = request.extends or bool(partials)
+            partials.append(self._compute_piece(request, state, piece, accumulate=accumulate))
+            has_computed_last_piece = piece.is_last
+        if not has_computed_last_piece:  # the rest was stolen, or was computed speculatively
+            unreported = opened.memory.layout.gradient.send_order[reported_buckets:]
             finite = [self.finish_bucket(request, bucket) for bucket in unreported]
             partials[-1] = _mark_non_finite(partials[-1], is_finite=all(finite))
-        started += self._throttle.slept_ns + (share.waited_ns if share else 0)
-        self._report(share_report(opened, request, partials, started, applied_ns))
-        self._throttle.end(time.perf_counter_ns() - started + applied_ns)
+        started_ns += self._throttle.slept_ns + (share.idle_ns if share else 0)
+        self._report(share_report(opened, request, partials, started_ns, apply_ns))
+        self._throttle.end(time.perf_counter_ns() - started_ns + apply_ns)
 
     def finish_bucket(self, request: Compute, bucket: int) -> bool:
         """Report a bucket as final, then check during its transfer whether it is finite."""
@@ -127,8 +129,8 @@ class ShareComputer:
             begin(sum(run.units for run in request.ranges), self._throttle.step_done)
 
     def _compute_piece(
-        self, request: Compute, state: StateBytes, piece: Piece, *, adds: bool
-    ) -> Tally:
+        self, request: Compute, state: StateBytes, piece: Piece, *, accumulate: bool
+    ) -> MetricSums:
         opened, memory = self.opened, self.opened.memory
         own, addend = memory.sums[request.own_vector], memory.sums[1 - request.own_vector]
         is_finite = True
@@ -136,7 +138,7 @@ class ShareComputer:
         def ready(bucket: int) -> None:
             nonlocal is_finite
             location = memory.layout.gradient.slice_of(bucket)
-            if adds:
+            if accumulate:
                 opened.add(own[location], own[location], [addend[location]])
             if piece.is_last:
                 is_finite = self.finish_bucket(request, bucket) and is_finite
@@ -146,7 +148,7 @@ class ShareComputer:
             request.round_number,
             piece.samples.start,
             piece.samples.units,
-            gradient=addend if adds else own,
+            gradient=addend if accumulate else own,
             ready=ready,
         )
         return _mark_non_finite(metrics, is_finite=is_finite)
@@ -155,22 +157,22 @@ class ShareComputer:
 def share_report(
     opened: OpenedJob,
     request: Compute | Evaluate,
-    partials: Sequence[Tally],
+    partials: Sequence[MetricSums],
     started_ns: int,
-    applied_ns: int,
+    apply_ns: int,
 ) -> Computed:
     """Return the report for a share that started at ``started_ns``, summing its partial metrics."""
-    waited_us = opened.waits.since_ns() // 1000
+    waited_us = opened.run_queue.wait_since_begin_ns() // 1000
     compute_us = (time.perf_counter_ns() - started_ns) // 1000
     # Sum from left to right, so that floats are added in a fixed order.
-    total = reduce(Tally.plus, partials, Tally(0, 0.0, 0)).with_truncated_fault()
-    times_us = compute_us, applied_ns // 1000, waited_us
+    total = reduce(MetricSums.plus, partials, MetricSums(0, 0.0, 0)).with_truncated_fault()
+    times_us = compute_us, apply_ns // 1000, waited_us
     sums = total.samples, total.loss_sum, total.correct
     rest = total.weight, total.skipped, total.fault
     return Computed(request.index, request.ballot, *sums, *times_us, *rest)
 
 
-def _mark_non_finite(partial: Tally, *, is_finite: bool) -> Tally:
+def _mark_non_finite(partial: MetricSums, *, is_finite: bool) -> MetricSums:
     """Return the metrics, with a NaN loss if a gradient is not finite.
 
     The decision to skip a round depends only on the loss.

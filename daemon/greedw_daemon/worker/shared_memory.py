@@ -225,11 +225,11 @@ class BoardField(IntEnum):
 
     DONE = auto()
     BLOCK = auto()
-    """Units in the current block. ``DONE`` counts the units before it. ``OPENED_US`` and
-    ``BEGAN_US`` are the start times of the share and of the block."""
+    """Units in the current block. ``DONE`` counts the units before it. ``SHARE_STARTED_US`` and
+    ``BLOCK_STARTED_US`` are the start times of the share and of the block."""
 
-    OPENED_US = auto()
-    BEGAN_US = auto()
+    SHARE_STARTED_US = auto()
+    BLOCK_STARTED_US = auto()
     UNIT_NS = auto()
 
 

@@ -41,9 +41,9 @@ from greedw_p2p.log.entry import EVALUATIONS_MAX
 from greedw_p2p.log.entry import SEGMENT_ROUNDS_MAX as ROUNDS_MAX
 from greedw_p2p.reduction.content import content_digest
 from greedw_p2p.reduction.layout import ElementKind
-from greedw_p2p.reduction.parts import Evaluation, Tally
+from greedw_p2p.reduction.parts import Evaluation, MetricSums
 
-EMPTY_TALLY: Final = Tally(0, 0.0, 0)
+EMPTY_METRICS: Final = MetricSums(0, 0.0, 0)
 SLEEP_US_MAX: Final = 50_000
 """Maximum delay of a request while the worker is in a duty-cycle sleep."""
 
@@ -74,7 +74,7 @@ class SoloTrainer:
         self._state[:] = state
         self._first_round = self._round = round_number
         self._ticket = 0
-        self._tally = EMPTY_TALLY
+        self._segment_metrics = EMPTY_METRICS
         self._evaluations: list[Evaluation] = []
         self._losses: list[float] = []
         self._weights: list[float] = []
@@ -84,7 +84,7 @@ class SoloTrainer:
         self._previous_segment: SegmentTrained | None = None
         """The previously delivered segment, which may not be committed yet."""
 
-        self._compute_ns = self._waited_ns = self._last_report_ns = 0
+        self._compute_ns = self._run_queue_ns = self._last_report_ns = 0
         self._segment_start_ns = time.perf_counter_ns()
         """Start time of the segment. Duty-cycle sleeps count toward its duration, so that a
         throttled host still delivers on time."""
@@ -121,7 +121,7 @@ class SoloTrainer:
     def cancel(self) -> None:
         """Cancel the pending request and answer it with an empty segment."""
         self.pending_request = None
-        self._report(SegmentTrained(0, EMPTY_TALLY, NO_CONTENT, 0, 0))
+        self._report(SegmentTrained(0, EMPTY_METRICS, NO_CONTENT, 0, 0))
 
     def step(self) -> None:
         """Deliver the segment if it is complete; otherwise sleep or train one round."""
@@ -158,22 +158,22 @@ class SoloTrainer:
         opened, spec, number = self._opened, self._opened.spec, self._round
         gradient_sum, mean = opened.memory.sums
         start, stop = spec.batch_range(number)
-        started_ns = opened.waits.begin()
-        tally = opened.job.compute(
+        started_ns = opened.run_queue.begin()
+        metrics = opened.job.compute(
             self._state, number, start, stop - start, gradient=gradient_sum, ready=_ignore_bucket
         ).with_truncated_fault()
         self._injected_fault.inject(number)
-        if tally.is_usable and _compute_mean(opened, gradient_sum, stop - start, mean):
+        if metrics.is_usable and _compute_mean(opened, gradient_sum, stop - start, mean):
             opened.job.apply(self._state, number, mean, self._next_state)
             self._state, self._next_state = self._next_state, self._state
             self._round += 1
-            self._tally = self._tally.plus(tally)
-            self._losses.append(tally.mean_loss)
-            self._weights.append(tally.weight)
-            self._must_pause = spec.held_out == 0 and tally.mean_loss <= spec.target_loss > 0
+            self._segment_metrics = self._segment_metrics.plus(metrics)
+            self._losses.append(metrics.mean_loss)
+            self._weights.append(metrics.weight)
+            self._must_pause = spec.held_out == 0 and metrics.mean_loss <= spec.target_loss > 0
         else:
-            self._must_pause, self._last_fault = True, tally.fault
-        self._waited_ns += opened.waits.since_ns()
+            self._must_pause, self._last_fault = True, metrics.fault
+        self._run_queue_ns += opened.run_queue.wait_since_begin_ns()
         self._compute_ns += time.perf_counter_ns() - started_ns
         if self._round > number and spec.is_evaluated_after(self._round):
             self._evaluate()
@@ -192,13 +192,13 @@ class SoloTrainer:
         job = initial.after_round(self._losses[-1], len(self._losses), self._evaluations)
         if job.phase is not JobPhase.FINISHED:
             return
-        previous = self._previous_segment or SegmentTrained(0, EMPTY_TALLY, NO_CONTENT, 0, 0)
+        previous = self._previous_segment or SegmentTrained(0, EMPTY_METRICS, NO_CONTENT, 0, 0)
         losses = previous.losses + np.array(self._losses, "<f4").tobytes()
         evaluations = *previous.evaluations, *self._evaluations
-        took_us = previous.compute_us + self._compute_ns // 1000
+        compute_us = previous.compute_us + self._compute_ns // 1000
         weights = previous.weights + self._packed_weights()
         self._report_job_end(
-            SoloJobFinished(job, losses, evaluations, took_us, weights), self._state
+            SoloJobFinished(job, losses, evaluations, compute_us, weights), self._state
         )
 
     def _packed_weights(self) -> bytes:
@@ -212,44 +212,58 @@ class SoloTrainer:
         """
         spec = self._opened.spec
         self._report(StageReached(Stage.SCORING))
-        tally = self._opened.job.evaluate(self._state, 0, spec.held_out).with_truncated_fault()
+        metrics = self._opened.job.evaluate(self._state, 0, spec.held_out).with_truncated_fault()
         self._report(StageReached(Stage.READY))
-        if tally.is_usable:
-            self._evaluations.append(Evaluation(self._round, tally))
-        accuracy = tally.correct / tally.samples
-        self._must_pause = not tally.is_usable or accuracy >= spec.target_accuracy > 0
+        if metrics.is_usable:
+            self._evaluations.append(Evaluation(self._round, metrics))
+        accuracy = metrics.correct / metrics.samples
+        self._must_pause = not metrics.is_usable or accuracy >= spec.target_accuracy > 0
 
     def _deliver(self, request: TrainSegment) -> None:
         """Copy the state into the requested result region and report the segment."""
-        rounds, tally, result = self._round - self._first_round, self._tally, NO_CONTENT
+        rounds, segment_metrics, result = (
+            self._round - self._first_round,
+            self._segment_metrics,
+            NO_CONTENT,
+        )
         if rounds:
             region = self._opened.memory.state_results[request.result]
             region[:] = self._state
             result = content_digest(region.data)
         else:
-            tally = Tally(0, math.nan, 0, fault=self._last_fault)
-        times_us = self._compute_ns // 1000, self._waited_ns // 1000
+            segment_metrics = MetricSums(0, math.nan, 0, fault=self._last_fault)
+        times_us = self._compute_ns // 1000, self._run_queue_ns // 1000
         last_loss = self._losses[-1] if rounds else 0.0
-        metrics = tuple(self._evaluations), np.array(self._losses, "<f4").tobytes()
+        history = tuple(self._evaluations), np.array(self._losses, "<f4").tobytes()
         weights = self._packed_weights()
         self._evaluations, self._losses, self._weights, self._last_fault = [], [], [], ""
         self.pending_request = None
-        self._first_round, self._tally, self._must_pause = self._round, EMPTY_TALLY, False
-        self._compute_ns = self._waited_ns = 0
+        self._first_round, self._segment_metrics, self._must_pause = (
+            self._round,
+            EMPTY_METRICS,
+            False,
+        )
+        self._compute_ns = self._run_queue_ns = 0
         self._segment_start_ns = time.perf_counter_ns()
         self._previous_segment = SegmentTrained(
-            rounds, tally, result, *times_us, *metrics, last_loss=last_loss, weights=weights
+            rounds,
+            segment_metrics,
+            result,
+            *times_us,
+            *history,
+            last_loss=last_loss,
+            weights=weights,
         )
         self._report(self._previous_segment)
 
 
-def job_ends_soon(rounds: int, took_us: int, rounds_left: int, min_duration_us: int) -> bool:
+def job_ends_soon(rounds: int, elapsed_us: int, rounds_left: int, min_duration_us: int) -> bool:
     """Return whether the job would end before followers could fetch the current state.
 
-    ``rounds`` rounds took ``took_us``, and ``rounds_left`` rounds remain. Fetching a state takes
+    ``rounds`` rounds took ``elapsed_us``, and ``rounds_left`` rounds remain. Fetching a state takes
     the followers half of ``min_duration_us``, so an intermediate state would delay the final one.
     """
-    return 2 * rounds_left * took_us < rounds * min_duration_us
+    return 2 * rounds_left * elapsed_us < rounds * min_duration_us
 
 
 def _allocate_state(nbytes: int) -> StateBytes:

@@ -27,7 +27,7 @@ from greedw_daemon.worker.messages import (
     Request,
 )
 from greedw_p2p.jobs.job import Gradient, SpeculativeJob, StateBytes
-from greedw_p2p.reduction.parts import Tally, UnitRun
+from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 
 class SpeculationCanceledError(Exception):
@@ -41,7 +41,7 @@ class SpeculativeBuffers:
     state: StateBytes
     result: Gradient
     new_state: StateBytes
-    own: Gradient
+    gradient: Gradient
 
 
 class SpeculativeRoundRun:
@@ -67,7 +67,7 @@ class SpeculativeRoundRun:
             serve: executes a request that is compatible with the round.
             finish: reports a share's bucket as final, and returns whether it is finite.
         """
-        self.partial: Tally | None = None
+        self.metrics: MetricSums | None = None
         """Metrics of the samples, once they are computed."""
 
         self.is_finite = True
@@ -85,7 +85,7 @@ class SpeculativeRoundRun:
         self.worked_ns = 0
         """Compute time of the samples, excluding the wait for the result and its application."""
 
-        self.applied_ns = 0
+        self.apply_ns = 0
         """Time spent applying the result."""
 
         self.work_intervals: list[tuple[int, int]] = []
@@ -97,8 +97,8 @@ class SpeculativeRoundRun:
         self._inbox: Final = inbox
         self._serve: Final = serve
         self._finish: Final = finish
-        self._missing = set(range(len(job.layout.gradient.buckets)))
-        self._final: list[int] = []
+        self._missing_buckets = set(range(len(job.layout.gradient.buckets)))
+        self._final_buckets: list[int] = []
         self._overhead_ns = 0
         self._interval_start_us: int | None = None
 
@@ -107,7 +107,7 @@ class SpeculativeRoundRun:
     def has_applied(self, request: Apply) -> bool:
         """Return whether the speculative state is the one that the request would produce."""
         is_same = request.speculation_ticket == self._request.ticket
-        return is_same and not self._missing and not self.is_committed
+        return is_same and not self._missing_buckets and not self.is_committed
 
     def is_prefix_of(self, request: Compute) -> bool:
         """Return whether a share starts with this round's samples, on the same state."""
@@ -131,23 +131,23 @@ class SpeculativeRoundRun:
         try:
             for bucket in request.arrived:
                 self._apply(bucket)
-            partial = self._job.compute(
+            metrics = self._job.compute(
                 self._memory.new_state,
                 request.round_number + 1,
                 request.samples.start,
                 request.samples.units,
-                gradient=self._memory.own,
+                gradient=self._memory.gradient,
                 ready=self._on_bucket_ready,
                 needs=self._wait_for_bucket,
             )
         finally:
             self._end_interval()
         self.worked_ns = time.perf_counter_ns() - started_ns - self._overhead_ns
-        self.partial = partial
+        self.metrics = metrics
 
     def _wait_for_bucket(self, bucket: int) -> None:
         """Wait until a bucket of the new state is ready, handling requests in the meantime."""
-        while bucket in self._missing:
+        while bucket in self._missing_buckets:
             started_ns = time.perf_counter_ns()
             self._end_interval()
             request = self._inbox.next()
@@ -160,12 +160,12 @@ class SpeculativeRoundRun:
 
     def _on_bucket_ready(self, bucket: int) -> None:
         """Record a final gradient bucket, and report it if this round is the confirmed share."""
-        self._final.append(bucket)
+        self._final_buckets.append(bucket)
         self._poll_requests()
         if self.confirmed_request is not None and not self.rest_of(self.confirmed_request):
-            for unreported in self._final[self.reported_buckets :]:
+            for unreported in self._final_buckets[self.reported_buckets :]:
                 self.is_finite = self._finish(self.confirmed_request, unreported) and self.is_finite
-            self.reported_buckets = len(self._final)
+            self.reported_buckets = len(self._final_buckets)
 
     def _poll_requests(self) -> None:
         """Handle queued requests without blocking, and stop after the confirming request."""
@@ -200,10 +200,10 @@ class SpeculativeRoundRun:
         self._job.apply_bucket(
             memory.state, self._request.round_number, memory.result, memory.new_state, bucket
         )
-        self._missing.discard(bucket)
+        self._missing_buckets.discard(bucket)
         elapsed_ns = time.perf_counter_ns() - started_ns
         self._overhead_ns += elapsed_ns
-        self.applied_ns += elapsed_ns
+        self.apply_ns += elapsed_ns
 
     # -- work intervals, for diagnostics ---------------------------------------------------------
 

@@ -105,10 +105,11 @@ class _TableBody:
     def numeric_id_fraction(self, number_format: NumberFormat) -> float:
         """Return the fraction of rows in which both source and target are numeric ids."""
         endpoints = [self.table.column(self.source), self.table.column(self.target)]
-        if number_format.group:
+        if number_format.thousands_separator:
             # Thousands separators in only one column suggest an adjacency list: 1<TAB>200,300.
             grouped = {
-                any(number_format.group in field for field in column) for column in endpoints
+                any(number_format.thousands_separator in field for field in column)
+                for column in endpoints
             }
             if len(grouped) == 2:
                 return 0.0
@@ -128,19 +129,21 @@ def detect_columns(name: str, rows: Sequence[str], comments: Sequence[str]) -> E
     keys = {entry[1] if (entry := _WEIGHT_ENTRY.search(one[0])) else "" for one in entries}
     key = keys.pop().encode() if len(keys) == 1 else b""
     rows = [_DICTIONARY.sub("", row) for row in rows]
-    plain = [_TRAILING_COMMENT.sub("", row) for row in rows]
+    uncommented_rows = [_TRAILING_COMMENT.sub("", row) for row in rows]
     short_sample = rows if len(rows) <= _HEADER_SEARCH_ROWS else ()
     if short_sample and any(
         _find_header(split_table(short_sample, one).rows)[0] == len(short_sample)
         for one in SEPARATORS
     ):
         return EdgeColumns(split_table(rows, WHITESPACE), header_rows=len(rows))  # header only
-    found = _detect_numeric_ids(name, plain, comments) or _detect_named_nodes(name, rows, comments)
-    if found is None:
-        if is_adjacency_list(plain):
+    detected = _detect_numeric_ids(name, uncommented_rows, comments) or _detect_named_nodes(
+        name, rows, comments
+    )
+    if detected is None:
+        if is_adjacency_list(uncommented_rows):
             raise adjacency_list_error(name)
         return EdgeColumns(split_table(rows, WHITESPACE))  # the reader reports the invalid line
-    columns = _with_direction(name, found)
+    columns = _with_direction(name, detected)
     return replace(columns, weight_key=key, has_weights=True) if key else columns
 
 
@@ -151,7 +154,7 @@ def _detect_numeric_ids(
     name: str, rows: Sequence[str], comments: Sequence[str]
 ) -> EdgeColumns | None:
     """Return the columns if most rows have two numeric node ids, otherwise None."""
-    best, chosen = 0.0, None
+    best_score, best_candidate = 0.0, None
     for separator in _separators(rows):
         body = _strip_header(split_table(rows, separator), comments)
         for number_format in NUMBER_FORMATS:
@@ -159,27 +162,31 @@ def _detect_numeric_ids(
             weights = _weight_column(body, number_format)
             # If two number formats parse the ids, prefer the one that also parses the weights.
             score = id_fraction + (0.1 * id_fraction if weights[1] else 0.0)
-            if id_fraction > 0.5 and score > best + 1e-9:
-                best, chosen = score, (body, number_format, id_fraction, weights)
+            if id_fraction > 0.5 and score > best_score + 1e-9:
+                best_score, best_candidate = score, (body, number_format, id_fraction, weights)
             if score >= 1 and (weights[1] or body.table.widths == {2}):
                 break
-        if best >= 1:
+        if best_score >= 1:
             break
-    if chosen is None:
+    if best_candidate is None:
         return None
-    body, number_format, id_fraction, (weight, has_weights) = chosen
+    body, number_format, id_fraction, (weight, has_weights) = best_candidate
     count = len(body.table.rows)
-    invalid = round((1 - id_fraction) * count)
-    if (invalid and is_adjacency_list(rows)) or (
+    invalid_rows = round((1 - id_fraction) * count)
+    if (invalid_rows and is_adjacency_list(rows)) or (
         not body.names and is_adjacency_table(body.table.rows)
     ):
         raise adjacency_list_error(name)
-    if invalid >= max(3, count / 20):
+    if invalid_rows >= max(3, count / 20):
         return None  # the nodes have names, some of which are numeric
     notes = body.notes
-    if number_format.group:
+    if number_format.thousands_separator:
         for index in (body.source, weight):
-            grouped = (field for field in body.table.column(index) if number_format.group in field)
+            grouped = (
+                field
+                for field in body.table.column(index)
+                if number_format.thousands_separator in field
+            )
             if one := next(grouped, ""):
                 notes += (f"{one} is read as {parse_number(one, number_format)}",)
     elif thousands := [one for one in body.table.column(body.source) if one.endswith(".000")]:
@@ -208,19 +215,19 @@ def _detect_named_nodes(
         endpoints = [table.column(body.source), table.column(body.target)]
         pairs = zip(table.rows, *endpoints, strict=True)
         valid = [len(row) == width and bool(one and other) for row, one, other in pairs]
-        invalid = valid.count(False)
+        invalid_rows = valid.count(False)
         # Tolerate up to two irregular rows, since the reader reports a missing node. Tolerate none
         # with whitespace separators: the reader would silently split a two-word name.
         if (
             width < 2
-            or 2 * invalid >= len(valid)
-            or invalid > (0 if separator == WHITESPACE else 2)
+            or 2 * invalid_rows >= len(valid)
+            or invalid_rows > (0 if separator == WHITESPACE else 2)
         ):
             continue
         if max(table.widths) > width and is_adjacency_list(rows[body.header_rows :]):
             raise adjacency_list_error(name)
-        numbers = [true_fraction(map(is_numeric, column)) for column in endpoints]
-        if sorted(numbers) == [0.0, 1.0] and len(table.rows) > 1:
+        numeric_fractions = [true_fraction(map(is_numeric, column)) for column in endpoints]
+        if sorted(numeric_fractions) == [0.0, 1.0] and len(table.rows) > 1:
             raise DataSetError(
                 f"{name} has numbers in one column and names in the other: it is a table of names "
                 "or a bipartite graph, not a list of edges",
@@ -351,24 +358,24 @@ def _without_row_numbers(body: _TableBody) -> _TableBody:
     """Skip the first column if it holds row numbers, as pandas writes them."""
     if min(body.table.widths) < 3 or not _is_consecutive(body.table.column(0)):
         return body
-    ones, others = body.table.column(1), body.table.column(2)
+    second_column, third_column = body.table.column(1), body.table.column(2)
     shifted = replace(
         body, source=1, target=2, notes=("the first column holds row numbers and is skipped",)
     )
-    if not any(map(is_numeric, (*ones, *others))):
+    if not any(map(is_numeric, (*second_column, *third_column))):
         return shifted  # a row number followed by two names
-    are_alike = {"." in one for one in ones} == {"." in other for other in others}
-    if not are_alike or not all(map(is_id, (*ones, *others))):
+    are_alike = {"." in one for one in second_column} == {"." in other for other in third_column}
+    if not are_alike or not all(map(is_id, (*second_column, *third_column))):
         return body
     # The rows could also be source, target and weight, with one edge per source. Unlike weights,
     # node ids occur in both of the other columns, and some repeat within a column.
-    one, other = set(ones), set(others)
+    one, other = set(second_column), set(third_column)
     is_shared = 2 * len(one & other) >= min(len(one), len(other))
     if (
-        len(one) < len(ones)
+        len(one) < len(second_column)
         and len(other) > 2
         and is_shared
-        and not _is_consecutive(ones, start_max=2)
+        and not _is_consecutive(second_column, start_max=2)
     ):
         return shifted
     note = "the first column counts up by one: if it holds row numbers, remove it"

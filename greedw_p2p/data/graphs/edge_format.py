@@ -242,8 +242,8 @@ def _with_columns(
         columns.weight,
         code(table.separator),
         code(table.quote),
-        code(number_format.point),
-        code(number_format.group),
+        code(number_format.decimal_separator),
+        code(number_format.thousands_separator),
     )
     return replace(
         edge_format,

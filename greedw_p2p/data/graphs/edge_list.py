@@ -178,14 +178,14 @@ class _EdgeListReader:
         """Return the sorted names, and an array that maps name table ids to sorted indices."""
         names = self.names.names()
         try:
-            found = [name.decode() for name in names]
+            decoded_names = [name.decode() for name in names]
         except UnicodeDecodeError:
-            found = [decoded(name) for name in names]
+            decoded_names = [decoded(name) for name in names]
             notes.append("names that are not UTF-8 were read as Windows-1252")
         if quote := self.edge_format.quote:
-            found = [name.replace(2 * quote, quote) for name in found]
+            decoded_names = [name.replace(2 * quote, quote) for name in decoded_names]
         # Merge the decomposed accents that macOS writes with their precomposed equivalents.
-        found = [normalize("NFC", name) for name in found]
-        ordered = sorted(set(found))
+        decoded_names = [normalize("NFC", name) for name in decoded_names]
+        ordered = sorted(set(decoded_names))
         indices = {name: index for index, name in enumerate(ordered)}
-        return tuple(ordered), np.array([indices[name] for name in found], np.int64)
+        return tuple(ordered), np.array([indices[name] for name in decoded_names], np.int64)

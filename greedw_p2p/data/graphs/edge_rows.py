@@ -25,15 +25,15 @@ Row = list[str]
 class NumberFormat(NamedTuple):
     """The separator characters of a locale's numbers. An empty string means no separator."""
 
-    point: str = "."
-    group: str = ""
+    decimal_separator: str = "."
+    thousands_separator: str = ""
 
 
 NUMBER_FORMATS: Final = (
     NumberFormat(),
-    NumberFormat(group=","),
-    NumberFormat(group=" "),
-    NumberFormat(group="'"),
+    NumberFormat(thousands_separator=","),
+    NumberFormat(thousands_separator=" "),
+    NumberFormat(thousands_separator="'"),
     NumberFormat(",", "."),
     NumberFormat(",", " "),
     NumberFormat(","),
@@ -74,12 +74,12 @@ def _fields(line: str, separator: str, quote: str) -> Row:
             return line.split()
         line, separator = " ".join(line.split()), " "
     if quote in line and quote:
-        found = next(
+        fields = next(
             csv.reader([line], delimiter=separator, quotechar=quote, skipinitialspace=True)
         )
     else:
-        found = line.split(separator)
-    return [field.strip() for field in found]
+        fields = line.split(separator)
+    return [field.strip() for field in fields]
 
 
 def _detect_quote(lines: Sequence[str], separator: str) -> str:
@@ -106,10 +106,14 @@ def _detect_quote(lines: Sequence[str], separator: str) -> str:
 
 @cache
 def _pattern(number_format: NumberFormat) -> re.Pattern[str]:
-    point, group = map(re.escape, number_format)
-    thousands = rf"|[1-9][0-9]{{0,2}}(?:{group}[0-9]{{3}})+" if group else ""
+    decimal_separator, thousands_separator = map(re.escape, number_format)
+    thousands = (
+        rf"|[1-9][0-9]{{0,2}}(?:{thousands_separator}[0-9]{{3}})+" if thousands_separator else ""
+    )
     # "1." is a number, but "1," is a number followed by a comma.
-    decimals = rf"(?:{point}[0-9]{'*' if number_format.point == '.' else '+'})?"
+    decimals = (
+        rf"(?:{decimal_separator}[0-9]{'*' if number_format.decimal_separator == '.' else '+'})?"
+    )
     return re.compile(rf"(?:[0-9]+{thousands}){decimals}(?:[eE][+-]?[0-9]{{1,2}})?")
 
 
@@ -117,9 +121,9 @@ def parse_number(field: str, number_format: NumberFormat = NUMBER_FORMATS[0]) ->
     """Parse a field as a non-negative number; return None if it is not one."""
     if not _pattern(number_format).fullmatch(field):
         return None
-    if number_format.group:
-        field = field.replace(number_format.group, "")
-    return Decimal(field.replace(number_format.point, "."))
+    if number_format.thousands_separator:
+        field = field.replace(number_format.thousands_separator, "")
+    return Decimal(field.replace(number_format.decimal_separator, "."))
 
 
 def is_id(field: str, number_format: NumberFormat = NUMBER_FORMATS[0]) -> bool:
@@ -139,5 +143,5 @@ def is_numeric(field: str) -> bool:
 
 def true_fraction(flags: Iterable[bool]) -> float:
     """Return the fraction of values that are true, or 0 if there are none."""
-    found = list(flags)
-    return sum(found) / len(found) if found else 0.0
+    values = list(flags)
+    return sum(values) / len(values) if values else 0.0

@@ -98,10 +98,10 @@ def _detect_columns(table: Table, notes: Notes) -> tuple[int, int, int] | None:
         if ids is not None and names is not None:
             return ids, names, number
     for column in (0, 1):
-        found = [_parse_id(row[column]) if len(row) > 1 else -1 for _, row in table.rows()]
-        ids_found = [node for node in found if node >= 0]
+        parsed_ids = [_parse_id(row[column]) if len(row) > 1 else -1 for _, row in table.rows()]
+        valid_ids = [node for node in parsed_ids if node >= 0]
         # A majority is enough: ``_names_by_id`` reports the first line without an id.
-        if 2 * len(ids_found) > len(found) and len(set(ids_found)) == len(ids_found):
+        if 2 * len(valid_ids) > len(parsed_ids) and len(set(valid_ids)) == len(valid_ids):
             notes.append(
                 f"column {column + 1} holds the node ids, and the other column their names"
             )
@@ -111,12 +111,12 @@ def _detect_columns(table: Table, notes: Notes) -> tuple[int, int, int] | None:
 
 def _has_leading_ids(table: Table) -> bool:
     """Return whether each line holds a unique id, whitespace and a name."""
-    found = set[int]()
+    seen_ids = set[int]()
     for count, (_, row) in enumerate(_split_at_whitespace(table), 1):
-        found.add(_parse_id(row[0]))
-        if len(row) < 2 or -1 in found or len(found) < count:
+        seen_ids.add(_parse_id(row[0]))
+        if len(row) < 2 or -1 in seen_ids or len(seen_ids) < count:
             return False
-    return len(found) > 1
+    return len(seen_ids) > 1
 
 
 def _split_at_whitespace(table: Table) -> Iterator[Row]:
@@ -132,7 +132,7 @@ def _names_by_id(
     notes: Notes,
 ) -> tuple[str, ...]:
     """Return the names, indexed by node id, from a table with an id column."""
-    found: dict[int, str] = {}
+    name_by_id: dict[int, str] = {}
     for number, row in rows:
         if number <= header_line or is_blank(row):
             continue
@@ -140,18 +140,18 @@ def _names_by_id(
         if node < 0:
             reason = f"expected an integer node id and a name: {' '.join(row)[:_SHOWN_CHARS]!r}"
             raise malformed(table.file, number, reason, "use the node ids of the graph")
-        if node in found:
+        if node in name_by_id:
             raise malformed(table.file, number, f"node {node} already has a name")
-        found[node] = row[name_column].strip()
-    highest = max(found, default=-1)
-    if highest > len(found) + _UNNAMED_IDS_MAX:
+        name_by_id[node] = row[name_column].strip()
+    highest = max(name_by_id, default=-1)
+    if highest > len(name_by_id) + _UNNAMED_IDS_MAX:
         raise DataSetError(
-            f"{path_text(table.file)} has {len(found):,} names for nodes up to {highest:,}",
+            f"{path_text(table.file)} has {len(name_by_id):,} names for nodes up to {highest:,}",
             hint="number the nodes consecutively from 0, both here and in the graph",
         )
-    if missing := highest + 1 - len(found):
+    if missing := highest + 1 - len(name_by_id):
         notes.append(f"{missing:,} nodes up to {highest:,} have no name")
-    return tuple(found.get(node, "") for node in range(highest + 1))
+    return tuple(name_by_id.get(node, "") for node in range(highest + 1))
 
 
 def _parse_id(text: str) -> int:

@@ -110,13 +110,13 @@ def _data_directory(data_dir: str) -> Traversable:
 
 
 def _read_split(
-    directory: Traversable, sets: tuple[str, ...], parts: tuple[str, ...]
+    directory: Traversable, set_prefixes: tuple[str, ...], split_names: tuple[str, ...]
 ) -> tuple[str, Digits]:
     """Return the prefix of the first data set found, and the digits of one of its splits."""
     images_file = _find(
-        directory, [(name, part) for name in sets for part in parts], "images", "idx3"
+        directory, [(name, part) for name in set_prefixes for part in split_names], "images", "idx3"
     )
-    part = next(part for part in parts if f"{part}-images" in images_file.name)
+    part = next(part for part in split_names if f"{part}-images" in images_file.name)
     name = images_file.name.partition(f"{part}-images")[0]
     labels_file = _find(directory, [(name, part)], "labels", "idx1")
     images = read_idx(images_file, dimensions=3)
@@ -145,7 +145,7 @@ def _read_split(
 
 
 def _find(
-    directory: Traversable, prefixes: Sequence[tuple[str, str]], content_kind: str, form: str
+    directory: Traversable, prefixes: Sequence[tuple[str, str]], content_kind: str, idx_format: str
 ) -> Traversable:
     """Return the first regular file among the alternative names of the same content.
 
@@ -153,7 +153,7 @@ def _find(
     subdirectories are searched too.
     """
     names = [
-        f"{name}{part}-{content_kind}{separator}{form}-ubyte{suffix}"
+        f"{name}{part}-{content_kind}{separator}{idx_format}-ubyte{suffix}"
         for name, part in prefixes
         for separator in "-."
         for suffix in ("", ".gz")

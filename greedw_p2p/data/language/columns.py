@@ -29,14 +29,14 @@ HINT: Final = (
     "each line must be a label, a tab and a text; or the first line must be a header that "
     "includes the columns label and text"
 )
-_BREAK_HINT: Final = (
+_QUOTING_HINT: Final = (
     "a text that contains a line break or the column separator (comma, semicolon or tab) must be "
     "quoted, as spreadsheets do"
 )
 HEADER_SEARCH_ROWS: Final = 10
 """Number of leading rows that are searched for the header; a title may precede it."""
 
-LABEL_AND_TEXT: Final = 2
+LABEL_AND_TEXT_WIDTH: Final = 2
 """Width of a table that needs no header: a label and a text."""
 
 _FENCE: Final = re.compile(r"```\w*\s*")
@@ -77,14 +77,14 @@ class TextColumns:
     """Positions of the label and text columns in a table.
 
     ``label`` is None if there are no labels. Rows have ``width`` fields, of which those from index
-    ``needed`` on may be missing. ``header_line`` is the line number of the header, or 0 if there is
-    none; ``names`` is the header row.
+    ``min_width`` on may be missing. ``header_line`` is the line number of the header, or 0 if there
+    is none; ``names`` is the header row.
     """
 
     label: int | None
     text: int
     width: int
-    needed: int
+    min_width: int
     header_line: int = 0
     names: tuple[str, ...] = ()
 
@@ -99,11 +99,11 @@ def columns_of(table: Table, notes: Notes) -> TextColumns:
     if not rows:
         raise DataSetError(f"{path_text(table.file)} holds no text", hint=HINT)
     _reject_unsupported_formats(table, rows[0])
-    named = _columns_from_header(rows, notes)
-    if named is not None and named.label is not None:
-        return named
+    header_columns = _columns_from_header(rows, notes)
+    if header_columns is not None and header_columns.label is not None:
+        return header_columns
     width = _width_of(rows)
-    if width != LABEL_AND_TEXT:
+    if width != LABEL_AND_TEXT_WIDTH:
         raise _unidentified_columns_error(table, rows[0], width)
     return _columns_from_content(table, notes)
 
@@ -120,22 +120,28 @@ def inference_columns_of(table: Table, classes: Collection[str], notes: Notes) -
     if not rows:
         raise DataSetError(f"{path_text(table.file)} has no text", hint=HINT)
     _reject_unsupported_formats(table, rows[0])
-    width, known = _width_of(rows), {normalize_label(name) for name in classes}
-    if width == LABEL_AND_TEXT and all(normalize_label(row[0]) in known for _, row in rows):
+    width, known_labels = _width_of(rows), {normalize_label(name) for name in classes}
+    if width == LABEL_AND_TEXT_WIDTH and all(
+        normalize_label(row[0]) in known_labels for _, row in rows
+    ):
         return TextColumns(0, 1, width, width)
-    named = _columns_from_header(rows, notes)
-    if named is not None and (len(rows) > 1 or named.needed > 1):
-        if named.width == 1:
+    header_columns = _columns_from_header(rows, notes)
+    if header_columns is not None and (len(rows) > 1 or header_columns.min_width > 1):
+        if header_columns.width == 1:
             table.set_separator(ONE_COLUMN)
-        has_labels = named.label is not None and any(
-            row[named.label].strip() for _, row in rows[1:] if len(row) > named.label
+        has_labels = header_columns.label is not None and any(
+            row[header_columns.label].strip()
+            for _, row in rows[1:]
+            if len(row) > header_columns.label
         )
-        return named if has_labels else replace(named, label=None)
-    if width == LABEL_AND_TEXT and (labelled := _columns_from_known_labels(rows, known, notes)):
+        return header_columns if has_labels else replace(header_columns, label=None)
+    if width == LABEL_AND_TEXT_WIDTH and (
+        labelled := _columns_from_known_labels(rows, known_labels, notes)
+    ):
         return labelled
     are_columns = table.is_quoted_like_csv if table.is_quoted else _are_columns(rows, width)
     if width > 1 and (table.separator == TAB or are_columns):
-        if width > LABEL_AND_TEXT:
+        if width > LABEL_AND_TEXT_WIDTH:
             raise _unidentified_columns_error(table, rows[0], width)
         return TextColumns(0, 1, width, width)
     if table.separator != ONE_COLUMN:
@@ -144,16 +150,16 @@ def inference_columns_of(table: Table, classes: Collection[str], notes: Notes) -
 
 
 def _columns_from_known_labels(
-    rows: list[Row], known: Collection[str], notes: Notes
+    rows: list[Row], known_labels: Collection[str], notes: Notes
 ) -> TextColumns | None:
     """Return the columns if one of them has a known label in every row but a header."""
-    if len(rows) <= LABEL_AND_TEXT or any(len(row) < LABEL_AND_TEXT for _, row in rows):
+    if len(rows) <= LABEL_AND_TEXT_WIDTH or any(len(row) < LABEL_AND_TEXT_WIDTH for _, row in rows):
         return None
     number, first = rows[0]
     for label in (0, 1):
-        if all(normalize_label(row[label]) in known for _, row in rows[1:]):
-            columns = TextColumns(label, 1 - label, LABEL_AND_TEXT, LABEL_AND_TEXT)
-            if normalize_label(first[label]) in known:
+        if all(normalize_label(row[label]) in known_labels for _, row in rows[1:]):
+            columns = TextColumns(label, 1 - label, LABEL_AND_TEXT_WIDTH, LABEL_AND_TEXT_WIDTH)
+            if normalize_label(first[label]) in known_labels:
                 return columns
             notes.append(_header_note(number, first))
             return replace(columns, header_line=number, names=tuple(first))
@@ -165,7 +171,7 @@ def _are_columns(rows: list[Row], width: int) -> bool:
 
     In prose, a space follows a comma, and the number of commas varies between lines.
     """
-    return width > LABEL_AND_TEXT < len(rows) and all(
+    return width > LABEL_AND_TEXT_WIDTH < len(rows) and all(
         len(row) == width and not any(field.startswith(" ") for field in row) for _, row in rows
     )
 
@@ -204,7 +210,7 @@ def labelled_rows(
         if number <= columns.header_line or row == names:  # concatenated tables repeat the header
             continue
         fields = row if len(row) == width else _fit_row(table, number, row, columns)
-        if columns.needed < width and _used_width(fields) > columns.needed:
+        if columns.min_width < width and _used_width(fields) > columns.min_width:
             overflow_lines.append(number)
         label = "" if label_at is None else fields[label_at].strip()
         if label or (label_at is None and not is_blank(row)):
@@ -238,7 +244,7 @@ def _columns_from_header(rows: list[Row], notes: Notes) -> TextColumns | None:
     """Return the columns given by the first header row, or None if there is no header."""
     first = rows[0][0]
     for number, row in rows[:HEADER_SEARCH_ROWS]:
-        label, text = _find(row, LABEL_NAMES), _find(row, TEXT_NAMES)
+        label, text = _find_column(row, LABEL_NAMES), _find_column(row, TEXT_NAMES)
         if text is None:
             continue
         is_only = _used_width(row) == 1 and normalize_column_name(row[text]) in _SINGLE_COLUMN_NAMES
@@ -265,14 +271,14 @@ def _columns_from_content(table: Table, notes: Notes) -> TextColumns:
     The first column holds the labels, unless the second is shorter and has fewer distinct values.
     """
     label = 0
-    labels, longer = _column_stats(table, label)
-    if longer > 0:
+    labels, extra_chars = _column_stats(table, label)
+    if extra_chars > 0:
         others, _ = _column_stats(table, 1)
         if len(others) < len(labels):
             label, labels = 1, others
             notes.append("the first column has the texts and the second the labels")
     number, first = next(table.rows())
-    columns = TextColumns(label, 1 - label, LABEL_AND_TEXT, LABEL_AND_TEXT)
+    columns = TextColumns(label, 1 - label, LABEL_AND_TEXT_WIDTH, LABEL_AND_TEXT_WIDTH)
     if not _is_header(first, label, labels):
         return columns
     notes.append(_header_note(number, first))
@@ -285,27 +291,31 @@ def _header_note(number: int, row: list[str]) -> str:
 
 def _column_stats(table: Table, column: int) -> tuple[Counter[str], int]:
     """Return a column's value counts, and its total length minus the other column's length."""
-    times, longer = Counter[str](), 0
+    value_counts, extra_chars = Counter[str](), 0
     for _, row in table.rows():
-        if len(row) >= LABEL_AND_TEXT:
-            times[row[column]] += 1
-            longer += len(row[column]) - len(row[1 - column])
-    return times, longer
+        if len(row) >= LABEL_AND_TEXT_WIDTH:
+            value_counts[row[column]] += 1
+            extra_chars += len(row[column]) - len(row[1 - column])
+    return value_counts, extra_chars
 
 
 def _is_header(row: list[str], label: int, labels: Counter[str]) -> bool:
     """Return whether the first row is a header: a unique label next to a one-word text."""
-    if len(row) < LABEL_AND_TEXT or labels[row[label]] != 1 or len(row[1 - label].split()) != 1:
+    if (
+        len(row) < LABEL_AND_TEXT_WIDTH
+        or labels[row[label]] != 1
+        or len(row[1 - label].split()) != 1
+    ):
         return False
     is_known = (
         normalize_column_name(row[label]) in LABEL_NAMES
         or normalize_column_name(row[1 - label]) in TEXT_NAMES
     )
     rare = sum(times == 1 for times in labels.values())
-    return is_known or (rare == 1 and len(labels) > LABEL_AND_TEXT)
+    return is_known or (rare == 1 and len(labels) > LABEL_AND_TEXT_WIDTH)
 
 
-def _find(row: list[str], common_names: tuple[str, ...]) -> int | None:
+def _find_column(row: list[str], common_names: tuple[str, ...]) -> int | None:
     """Return the index of the column that has one of ``common_names``, or None.
 
     Without an exact match, use the only column whose name ends in one, such as review_text.
@@ -347,11 +357,11 @@ def is_blank(row: list[str]) -> bool:
 def _fit_row(table: Table, number: int, row: list[str], columns: TextColumns) -> list[str]:
     """Pad or trim a row to the table's width; a blank row becomes empty fields."""
     used = 0 if is_blank(row) else _used_width(row)
-    if used > columns.width or (used and len(row) < columns.needed):
+    if used > columns.width or (used and len(row) < columns.min_width):
         count = max(used, min(len(row), columns.width))
-        reason = f"it has {count} column{'s' * (count != 1)}, not {columns.needed}"
+        reason = f"it has {count} column{'s' * (count != 1)}, not {columns.min_width}"
         shown = " ".join(row)[:_SHOWN_CHARS]
-        raise malformed(table.file, number, f"{reason}: {shown!r}", _BREAK_HINT)
+        raise malformed(table.file, number, f"{reason}: {shown!r}", _QUOTING_HINT)
     return (row[:used] + [""] * columns.width)[: columns.width]
 
 
@@ -364,7 +374,7 @@ def _reject_unsupported_formats(table: Table, first: Row) -> None:
 def _unidentified_columns_error(table: Table, first: Row, width: int) -> DataSetError:
     """Return the error for a table whose label and text columns cannot be identified."""
     number, row = first
-    if width < LABEL_AND_TEXT:
+    if width < LABEL_AND_TEXT_WIDTH:
         return malformed(table.file, number, "it has 1 column, not a label and a text", HINT)
     shown = ", ".join(repr(cell.strip()[:_SHOWN_CHARS]) for cell in row[:width])
     return malformed(

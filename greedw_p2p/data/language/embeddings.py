@@ -34,20 +34,20 @@ _BINARY: Final = re.compile(rb"[\0-\x08\x0e-\x1f]")
 
 @dataclass(frozen=True, slots=True)
 class VectorFacts:
-    """Summary of a vector file; ``found`` counts the requested words that it contains.
+    """Summary of a vector file; ``matched_words`` counts the requested words that it contains.
 
     The digest covers the words and numbers as written, regardless of compression and encoding.
     """
 
     words: int
     dimension: int
-    found: int
+    matched_words: int
     digest: ContentDigest
     notes: tuple[str, ...]
 
     def coverage_summary(self, vocabulary: Sequence[str]) -> str:
         """Return a one-line summary of how many words of ``vocabulary`` have vectors."""
-        return f"vectors for {self.found:,} of {len(vocabulary):,} words"
+        return f"vectors for {self.matched_words:,} of {len(vocabulary):,} words"
 
 
 def dimension_of(path: str) -> int:
@@ -104,7 +104,7 @@ def vector_facts(path: str, vocabulary: Sequence[str]) -> VectorFacts:
     found = sum(1 for number, _, values in scan.matches() if _vector(path_of(path), number, values))
     if vocabulary:
         _check_found(path, found, vocabulary)
-    digest = ContentDigest(scan.content.digest())
+    digest = ContentDigest(scan.content_hash.digest())
     return VectorFacts(scan.words, scan.dimension, found, digest, tuple(scan.notes))
 
 
@@ -143,17 +143,17 @@ class _VectorScan:
         self.dimension = dimension
         self.words = 0
         self.notes: Notes = []
-        self.content = hashlib.blake2b(b"greedw vectors 1\0", digest_size=DIGEST_BYTES)
+        self.content_hash = hashlib.blake2b(b"greedw vectors 1\0", digest_size=DIGEST_BYTES)
         self._file = path_of(path)
         self._rows = {word.encode(): row for row, word in enumerate(vocabulary)}
         self._irregular_lines: list[int] = []
 
     def matches(self) -> Iterator[tuple[int, int, list[bytes]]]:
         """Yield the line number, vocabulary index and values of each vocabulary word found."""
-        before = 0
+        previous_lines = 0
         for piece in pieces_of(self._file, self.notes):
             lines = piece.replace(b"\t", b" ").removesuffix(b"\n").split(b"\n")
-            for number, line in enumerate(lines, before + 1):
+            for number, line in enumerate(lines, previous_lines + 1):
                 word, _, numbers = line.partition(b" ")
                 row = self._rows.get(word)
                 # Fast path: a regularly spaced line whose word is not in the vocabulary is not
@@ -169,12 +169,12 @@ class _VectorScan:
                 row = self._rows.pop(fields[0], None)
                 if row is not None:
                     yield number, row, fields[1:]
-            before += len(lines)
+            previous_lines += len(lines)
         self._report_irregular_lines()
 
     def _count(self, line: bytes) -> None:
         self.words += 1
-        self.content.update(line.rstrip() + b"\n")
+        self.content_hash.update(line.rstrip() + b"\n")
 
     def _skip(self, number: int, fields: list[bytes]) -> None:
         """Skip a line that is not one word with its vector, or raise if it is malformed."""

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from greedw_p2p.data.language.columns import (
     HINT,
-    LABEL_AND_TEXT,
+    LABEL_AND_TEXT_WIDTH,
     columns_of,
     has_label_column,
     inference_columns_of,
@@ -233,11 +233,15 @@ def read_new_texts(
     table = Table(file, notes)
     columns = inference_columns_of(table, texts.classes, notes)
     has_labels = columns.label is not None
-    by_folded = {normalize_label(name): name for name in texts.classes}
+    class_by_normalized_label = {normalize_label(name): name for name in texts.classes}
 
     def rows() -> Iterable[tuple[int, str, str]]:
         for number, label, text in labelled_rows(table, columns):
-            known = label if label in texts.classes else by_folded.get(normalize_label(label))
+            known = (
+                label
+                if label in texts.classes
+                else class_by_normalized_label.get(normalize_label(label))
+            )
             if has_labels and known is None:
                 hint = f"the known labels are: {', '.join(texts.classes)}"
                 raise malformed(file, number, f"unknown label {label!r}", hint)
@@ -262,7 +266,7 @@ def find_new_texts(file: Traversable) -> tuple[int, ContentDigest]:
     looks_labelled = has_label_column(table)  # before the separator is changed below
     columns = inference_columns_of(table, (), [])
     is_labelled = columns.label is not None or (
-        looks_labelled and (not columns.header_line or columns.needed == LABEL_AND_TEXT)
+        looks_labelled and (not columns.header_line or columns.min_width == LABEL_AND_TEXT_WIDTH)
     )
     content, count = hashlib.blake2b(b"greedw new texts 1\0", digest_size=DIGEST_BYTES), 0
     if not is_labelled:
@@ -301,8 +305,13 @@ def _single_sample_notes(texts: _Texts, reader: _Reader, file: Path) -> Notes:
         return []
     names = list(reader.labels)
     places = zip(texts.labels[are_single].tolist(), texts.lines[are_single].tolist(), strict=True)
-    found = [f"{names[label][:_LABEL_CHARS_SHOWN]!r} (line {line:,})" for label, line in places]
-    groups = (found[at : at + _CLASSES_PER_NOTE] for at in range(0, len(found), _CLASSES_PER_NOTE))
+    descriptions = [
+        f"{names[label][:_LABEL_CHARS_SHOWN]!r} (line {line:,})" for label, line in places
+    ]
+    groups = (
+        descriptions[at : at + _CLASSES_PER_NOTE]
+        for at in range(0, len(descriptions), _CLASSES_PER_NOTE)
+    )
     return [
         f"{'1 class has' if len(group) == 1 else f'{len(group)} classes have'} a single text in "
         f"{path_text(file)}: {', '.join(group)}"
@@ -331,12 +340,12 @@ def _split_held_out(texts: _Texts, file: Traversable) -> tuple[_Texts, _Texts]:
     The last text of a class is never held out, because the model could not learn that class.
     """
     remaining = max(1, len(texts) // HELD_OUT_ONE_IN)
-    left = np.bincount(texts.labels).tolist()
+    texts_left_by_class = np.bincount(texts.labels).tolist()
     are_held_out = np.zeros(len(texts), np.bool_)
     for index in epoch_permutation(0, 0, len(texts)).tolist():
         label = texts.labels[index]
-        if left[label] > 1:
-            left[label] -= 1
+        if texts_left_by_class[label] > 1:
+            texts_left_by_class[label] -= 1
             are_held_out[index] = True
             remaining -= 1
             if not remaining:

@@ -76,14 +76,14 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     return training_arrays(_ARCHITECTURES[spec.kind].shapes, spec.optimizer)
 
 
-def open_data(kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
+def open_data(kind: str, data_dir: str, options: DataOptions | None) -> DataSetInfo:
     """Read the digit data set.
 
     Raises:
         DataSetError: a file is missing, truncated or malformed. The message names the path.
     """
-    del kind, use
-    return _facts_of(load_digits(data_dir))
+    del kind, options
+    return _data_set_info(load_digits(data_dir))
 
 
 def open_job(spec: JobSpec) -> Job:
@@ -93,7 +93,7 @@ def open_job(spec: JobSpec) -> Job:
         DataSetError: the data cannot be read, or is not the data set that the spec names.
     """
     digits = load_digits(spec.data_dir)
-    check_data(spec, _facts_of(digits))
+    check_data(spec, _data_set_info(digits))
     cache_labels(digits.digest, "0123456789", digits.held_out.labels.tobytes())
     architecture = _ARCHITECTURES[spec.kind]
     can_speculate = _can_speculate(spec)
@@ -123,7 +123,7 @@ def _can_speculate(spec: JobSpec) -> bool:
     return spec.reduction is Reduction.FLOAT32 and spec.optimizer.clip_norm == 0
 
 
-def _facts_of(digits: DigitSet) -> DataSetInfo:
+def _data_set_info(digits: DigitSet) -> DataSetInfo:
     return DataSetInfo(
         digits.digest, len(digits.train), len(digits.held_out), description=(digits.summary,)
     )

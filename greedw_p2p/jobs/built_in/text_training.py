@@ -34,20 +34,22 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     return training_arrays(shapes_of(sizes_of(spec.text)), spec.optimizer)
 
 
-def open_data(kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
+def open_data(kind: str, data_dir: str, options: DataOptions | None) -> DataSetInfo:
     """Read the texts and derive the model's dimensions from them.
 
     Raises:
         DataSetError: a file is missing, truncated or malformed. The message names file and line.
     """
     texts, defaults = load_texts(data_dir), DEFAULTS[kind]
-    if not isinstance(use, TextUse):
-        use = TextUse(defaults.epochs, defaults.batch, defaults.seed)
-    about = [texts.summary, *texts.notes]
-    if use.embeddings:
-        vectors = vector_facts(use.embeddings, texts.vocabulary)
-        about += [vectors.coverage_summary(texts.vocabulary), *vectors.notes]
-    return replace(_facts_of(texts, _sizes_for(texts, use)), description=tuple(about))
+    if not isinstance(options, TextUse):
+        options = TextUse(defaults.epochs, defaults.batch, defaults.seed)
+    description = [texts.summary, *texts.notes]
+    if options.embeddings:
+        vectors = vector_facts(options.embeddings, texts.vocabulary)
+        description += [vectors.coverage_summary(texts.vocabulary), *vectors.notes]
+    return replace(
+        _data_set_info(texts, _sizes_for(texts, options)), description=tuple(description)
+    )
 
 
 def open_job(spec: JobSpec) -> Job:
@@ -58,11 +60,11 @@ def open_job(spec: JobSpec) -> Job:
         DataSetError: the texts cannot be read, or are not the data set that the spec names.
     """
     texts, sizes = load_texts(spec.data_dir), sizes_of(spec.text)
-    check_data(spec, _facts_of(texts))
+    check_data(spec, _data_set_info(texts))
     labels = texts.held_out.labels.tobytes()
     cache_labels(texts.digest, texts.classes, labels, texts.vocabulary)
-    found = (texts.tokens, len(texts.classes), texts.longest)
-    if found != (sizes.vocabulary, sizes.classes, sizes.longest):
+    actual_sizes = (texts.tokens, len(texts.classes), texts.longest)
+    if actual_sizes != (sizes.vocabulary, sizes.classes, sizes.longest):
         raise JobError(f"the job's model dimensions {sizes} do not match its texts")
 
     def init_embedding(embedding: Floats) -> None:
@@ -94,18 +96,18 @@ def sizes_of(text: TextSettings | None) -> TextSettings:
     return text
 
 
-def _sizes_for(texts: TextSet, use: TextUse) -> TextSettings:
+def _sizes_for(texts: TextSet, options: TextUse) -> TextSettings:
     return TextSettings(
         vocabulary=texts.tokens,
-        dimension=dimension_of(use.embeddings) if use.embeddings else DIMENSION,
+        dimension=dimension_of(options.embeddings) if options.embeddings else DIMENSION,
         classes=len(texts.classes),
         longest=texts.longest,
         touched=0
-        if use.is_static
-        else max_touched_rows(texts.train, use.seed, use.batch, use.epochs),
-        embeddings=use.embeddings,
+        if options.is_static
+        else max_touched_rows(texts.train, options.seed, options.batch, options.epochs),
+        embeddings=options.embeddings,
     )
 
 
-def _facts_of(texts: TextSet, sizes: TextSettings | None = None) -> DataSetInfo:
+def _data_set_info(texts: TextSet, sizes: TextSettings | None = None) -> DataSetInfo:
     return DataSetInfo(texts.digest, len(texts.train), len(texts.held_out), text=sizes)

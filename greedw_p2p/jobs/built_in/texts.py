@@ -28,10 +28,10 @@ from greedw_p2p.models.text_cnn import BORDER, TextCnn, Texts
 from greedw_p2p.models.text_settings import TextSettings
 from greedw_p2p.optim.optimizer import Optimizer, Step
 
-VISITS_MAX: Final = 200_000_000
+SCANNED_TOKENS_MAX: Final = 200_000_000
 """Maximum tokens scanned to count touched rows (a few seconds). Longer jobs use an upper bound."""
 
-EPOCH_VISITS: Final = 50_000
+EPOCH_OVERHEAD_TOKENS: Final = 50_000
 """Fixed cost of scanning an epoch, expressed in tokens. Most of it is computing the permutation."""
 
 _NO_KEYS: Final[Keys] = np.empty(0, np.uint64)
@@ -41,9 +41,9 @@ _NO_ROWS: Final[Indices] = np.empty(0, np.int32)
 def max_touched_rows(corpus: Corpus, seed: int, batch: int, epochs: int) -> int:
     """Return the maximum number of distinct words in any round of a job.
 
-    If counting would exceed ``VISITS_MAX``, return an upper bound instead.
+    If counting would exceed ``SCANNED_TOKENS_MAX``, return an upper bound instead.
     """
-    if epochs * (len(corpus.tokens) + EPOCH_VISITS) > VISITS_MAX:
+    if epochs * (len(corpus.tokens) + EPOCH_OVERHEAD_TOKENS) > SCANNED_TOKENS_MAX:
         longest = int(np.diff(corpus.starts).max())
         return min(batch * longest, int(corpus.tokens.max()))
     orders = EpochOrders(seed, len(corpus))
@@ -74,7 +74,7 @@ class TouchedRows:
             JobError: the round has more distinct tokens than the spec allows.
         """
         if round_number != self._round and self._touched_max:
-            self._find(round_number)
+            self._index_round(round_number)
         return self._tokens
 
     def find_rows(self, round_number: int, tokens: Indices, rows: Indices) -> None:
@@ -83,9 +83,9 @@ class TouchedRows:
         missing = find_rows(self._row_of, tokens, rows)
         assert not (missing and self._touched_max), "a word without a row would lose its gradient"
 
-    def _find(self, round_number: int) -> None:
+    def _index_round(self, round_number: int) -> None:
         start, stop = self._spec.batch_range(round_number)
-        order = self._orders_of(round_number)[start:stop]
+        order = self._sample_order_of(round_number)[start:stop]
         starts = self._corpus.starts
         is_touched = np.zeros(len(self._row_of), np.bool_)
         spans = zip(starts[order].tolist(), starts[order + 1].tolist(), strict=True)
@@ -100,7 +100,7 @@ class TouchedRows:
         self._row_of[tokens] = np.arange(len(tokens), dtype=np.int32)
         self._tokens, self._round = tokens, round_number
 
-    def _orders_of(self, round_number: int) -> Order:
+    def _sample_order_of(self, round_number: int) -> Order:
         return self.orders.of(self._spec.epoch_of(round_number))
 
 

@@ -115,9 +115,10 @@ def read_job_labels(spec: JobSpec, data: str = "") -> ModelLabels:
             f"{_no_vocabulary_message(spec)}: {error}", hint=_NO_VOCABULARY_HINT
         ) from error
     if texts.digest != spec.data_digest or spec.text is None:
-        place = data or spec.data_dir or "this version of greedw"
+        location = data or spec.data_dir or "this version of greedw"
         raise DataSetError(
-            f"the texts in {place} are not those of the job {spec.id}: the model's vocabulary is "
+            f"the texts in {location} are not those of the job {spec.id}: the model's vocabulary "
+            "is "
             "unknown",
             hint=_NO_VOCABULARY_HINT,
         )

@@ -17,7 +17,7 @@ from greedw_p2p.models.model import Model, Score, no_wait
 from greedw_p2p.optim.optimizer import Step
 from greedw_p2p.optim.settings import OptimizerSettings
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 BLOCK_SAMPLES: Final = 512
 """Maximum samples per forward pass. It bounds the scratch memory for any batch size. A larger share
@@ -106,7 +106,7 @@ class TrainingJob(Generic[BatchT]):
         self._samples = samples
         self._update = update
         self._orders = orders
-        self._block = min(BLOCK_SAMPLES, model.samples_max)
+        self._block_size = min(BLOCK_SAMPLES, model.samples_max)
         self._held_out_order: Order = np.arange(spec.held_out, dtype=np.int64)
 
     @property
@@ -138,7 +138,7 @@ class TrainingJob(Generic[BatchT]):
         gradient: Gradient,
         ready: Callable[[int], None],
         needs: Callable[[int], None] = no_wait,
-    ) -> Tally:
+    ) -> MetricSums:
         """Write the sum of the gradients over ``count`` samples from position ``start`` on."""
         order = self._orders.of(self._spec.epoch_of(round_number))
         assert 0 <= start <= start + count <= len(order)
@@ -146,7 +146,7 @@ class TrainingJob(Generic[BatchT]):
             gradient[...] = 0
             for bucket in self._layout.gradient.send_order:
                 ready(bucket)
-            return Tally(0, 0.0, 0)
+            return MetricSums(0, 0.0, 0)
         parameters = self._rows_of(state)[0]
         scores: list[Score] = []
         for first, block in self._blocks(order[start : start + count]):
@@ -171,7 +171,7 @@ class TrainingJob(Generic[BatchT]):
         step = self._step_of(round_number)
         self._update.apply(self._rows_of(state), result, self._rows_of(new_state), step)
 
-    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples [start, start + count)."""
         assert 0 <= start <= start + count <= self._spec.held_out
         parameters = self._rows_of(state)[0]
@@ -184,8 +184,8 @@ class TrainingJob(Generic[BatchT]):
     def _blocks(self, order: Order) -> list[tuple[int, Order]]:
         """Split ``order`` into blocks that the model accepts, each with its start position."""
         return [
-            (first, order[first : first + self._block])
-            for first in range(0, len(order), self._block)
+            (first, order[first : first + self._block_size])
+            for first in range(0, len(order), self._block_size)
         ]
 
     def _step_of(self, round_number: int) -> Step:
@@ -201,10 +201,10 @@ class TrainingJob(Generic[BatchT]):
         return aligned_floats(self._layout.state_bytes // ELEMENT_BYTES).view(np.uint8)
 
 
-def _sum_scores(samples: int, scores: list[Score]) -> Tally:
+def _sum_scores(samples: int, scores: list[Score]) -> MetricSums:
     """Add up the blocks' scores, in order."""
     loss_sum = sum((score.loss_sum for score in scores), start=0.0)
-    return Tally(samples, loss_sum, sum(score.correct for score in scores))
+    return MetricSums(samples, loss_sum, sum(score.correct for score in scores))
 
 
 def _ignore_bucket(bucket: int) -> None:

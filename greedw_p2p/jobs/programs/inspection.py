@@ -46,21 +46,24 @@ samples, and the projection of the frozen tensors."""
 
 @dataclass(frozen=True, slots=True)
 class ModelRecipe:
-    """The inputs that determine a program's model. ``ProgramFindings`` explains ``first_batch``."""
+    """The inputs that determine a program's model.
+
+    ``ProgramFindings`` explains ``first_batch_size``.
+    """
 
     path: str
     seed: int = PROGRAM_DEFAULTS.seed
     precision: Precision = Precision.FLOAT32
-    first_batch: int = 0
+    first_batch_size: int = 0
     is_from_0_2: bool = False
 
     @classmethod
     def from_spec(cls, spec: JobSpec) -> "ModelRecipe":
         """Return a job's recipe. The spec's ``data_dir`` is the path of the program file."""
         settings = spec.program or ProgramSettings()
-        found = settings.findings or ProgramFindings()
+        findings = settings.findings or ProgramFindings()
         is_old = settings.findings is None
-        return cls(spec.data_dir, spec.seed, settings.precision, found.first_batch, is_old)
+        return cls(spec.data_dir, spec.seed, settings.precision, findings.first_batch_size, is_old)
 
 
 _cached_models: Final[dict[ModelRecipe, tuple[Program, ModelBackend]]] = {}
@@ -86,11 +89,11 @@ def build_model(recipe: ModelRecipe) -> tuple[Program, ModelBackend]:
     return program, backend
 
 
-def first_samples(program: Program, recipe: ModelRecipe) -> list[Any]:
+def trial_samples(program: Program, recipe: ModelRecipe) -> list[Any]:
     """Return the samples of the model's trial run."""
     numbers: Sequence[int] = range(min(TRIAL_SAMPLES, len(program.train)))
-    if recipe.first_batch:
-        numbers = _orders(recipe.seed, len(program.train)).at(0, range(recipe.first_batch))
+    if recipe.first_batch_size:
+        numbers = _orders(recipe.seed, len(program.train)).at(0, range(recipe.first_batch_size))
     return program.samples(program.train, numbers, recipe.seed, 0, "training")
 
 
@@ -99,11 +102,11 @@ def _create_backend(program: Program, model: Any, recipe: ModelRecipe) -> ModelB
     if is_mapping(model):
         from greedw_p2p.programs.numpy_backend import NumpyBackend  # noqa: PLC0415
 
-        return NumpyBackend(program, model, first_samples(program, recipe), recipe.seed)
+        return NumpyBackend(program, model, trial_samples(program, recipe), recipe.seed)
     if any(kind.__module__.startswith("torch.nn.") for kind in type(model).__mro__):  # pyright: ignore[reportUnknownArgumentType]
         from greedw_p2p.programs.pytorch.torch_backend import TorchBackend  # noqa: PLC0415
 
-        samples = first_samples(program, recipe)
+        samples = trial_samples(program, recipe)
         return TorchBackend(
             program,
             model,
@@ -126,52 +129,57 @@ def _orders(seed: int, samples: int) -> EpochOrders:
 # -- on the machine that starts the job ----------------------------------------------------------
 
 
-def inspect_program(path: str, use: ProgramOptions | None) -> DataSetInfo:
+def inspect_program(path: str, options: ProgramOptions | None) -> DataSetInfo:
     """Inspect a program for a new job.
 
-    If ``use`` is None, only build the model, as version 0.2.0 did. The lines of the result's
+    If ``options`` is None, only build the model, as version 0.2.0 did. The lines of the result's
     ``description`` are notes for the user.
 
     Raises:
         ProgramError: the program cannot be trained with these options.
     """
-    if use is None:
+    if options is None:
         recipe = ModelRecipe(path, is_from_0_2=True)
         _cached_models[recipe] = build_model(recipe)
         return program_info(*_cached_models[recipe])
     recipe, notes = (
-        _find_working_recipe(ModelRecipe(path, use.seed, use.precision), use),
+        _find_working_recipe(ModelRecipe(path, options.seed, options.precision), options),
         list[str](),
     )
     program, backend = build_model(recipe)
-    batch = min(use.batch, len(program.train))
+    batch = min(options.batch, len(program.train))
     if backend.initialises:
-        trial_batch = _batch(
-            program, backend, use.seed, range(recipe.first_batch or min(TRIAL_SAMPLES, batch))
+        trial_batch = _read_batch(
+            program,
+            backend,
+            options.seed,
+            range(recipe.first_batch_size or min(TRIAL_SAMPLES, batch)),
         )
         samples_that_fit = PROGRAM_HOST.measure_headroom(
-            partial(backend.dry_run, trial_batch, use.seed)
+            partial(backend.dry_run, trial_batch, options.seed)
         )
         recipe = replace(
             recipe,
-            first_batch=int(min(batch, max(samples_that_fit, TRIAL_SAMPLES, recipe.first_batch))),
+            first_batch_size=int(
+                min(batch, max(samples_that_fit, TRIAL_SAMPLES, recipe.first_batch_size))
+            ),
         )
-        if recipe.first_batch < batch:
+        if recipe.first_batch_size < batch:
             notes.append(
-                f"the model initializes itself from its first {recipe.first_batch} samples: a "
+                f"the model initializes itself from its first {recipe.first_batch_size} samples: a "
                 f"batch of {batch} may not fit in memory"
             )
         del backend
         program, backend = build_model(recipe)
-    _check_options(program, use)
+    _check_options(program, options)
     with program.watch_files():
-        splitting = _detect_splitting(program, backend, use.seed, batch)
+        splitting = _detect_splitting(program, backend, options.seed, batch)
         fingerprints = [fingerprint.fingerprint_of(*one) for one in _readers(program)]
     findings = ProgramFindings(
-        splitting.kind, not splitting.obstacle, recipe.first_batch, *fingerprints
+        splitting.kind, not splitting.obstacle, recipe.first_batch_size, *fingerprints
     )
-    notes += (*backend.notes, *_batch_notes(splitting, use, batch))
-    notes += (*_option_notes(program, backend, use), *_start_notes(program))
+    notes += (*backend.notes, *_batch_notes(splitting, options, batch))
+    notes += (*_option_notes(program, backend, options), *_launch_notes(program))
     if not all(one.sketch for one in fingerprints):
         notes.append(
             "a sample differs each time that it is read, so the machines' data cannot be compared"
@@ -179,11 +187,11 @@ def inspect_program(path: str, use: ProgramOptions | None) -> DataSetInfo:
             " or torch, or keep your generator in the data set"
         )
     _cached_models[recipe] = program, backend
-    about = tuple(f"note: {note}" for note in notes)
-    return replace(program_info(program, backend), findings=findings, description=about)
+    description = tuple(f"note: {note}" for note in notes)
+    return replace(program_info(program, backend), findings=findings, description=description)
 
 
-def _find_working_recipe(recipe: ModelRecipe, use: ProgramOptions) -> ModelRecipe:
+def _find_working_recipe(recipe: ModelRecipe, options: ProgramOptions) -> ModelRecipe:
     """Run a trial on two samples. If the loss fails, retry on a whole micro-batch.
 
     Raises:
@@ -192,17 +200,21 @@ def _find_working_recipe(recipe: ModelRecipe, use: ProgramOptions) -> ModelRecip
     try:
         _cached_models[recipe] = build_model(recipe)
     except LossError as error:
-        samples = min(use.batch, use.micro_batch or MICRO_BATCH, len(load(recipe.path).train))
+        samples = min(
+            options.batch, options.micro_batch or MICRO_BATCH, len(load(recipe.path).train)
+        )
         if samples <= TRIAL_SAMPLES:
             raise
-        first = LossError(str(error), hint=error.hint)  # drops the traceback, which holds the model
+        first_error = LossError(
+            str(error), hint=error.hint
+        )  # drops the traceback, which holds the model
     else:
         return recipe
-    recipe = replace(recipe, first_batch=samples)
+    recipe = replace(recipe, first_batch_size=samples)
     try:
         _cached_models[recipe] = build_model(recipe)
     except LossError as error:
-        raise first if is_out_of_memory(error) else error from None
+        raise first_error if is_out_of_memory(error) else error from None
     return recipe
 
 
@@ -210,14 +222,16 @@ def program_info(program: Program, backend: ModelBackend) -> DataSetInfo:
     """Return the digest and the sizes that must match on all machines."""
     flat = FlatLayout.from_arrays(backend.buffers, backend.trained)
     return DataSetInfo(
-        ContentDigest(DIGEST_LAYOUT.pack(flat.checksum, program.checksum, backend.frozen)),
+        ContentDigest(
+            DIGEST_LAYOUT.pack(flat.checksum, program.checksum, backend.frozen_projection)
+        ),
         len(program.train),
         len(program.held_out),
         ELEMENT_BYTES * flat.elements,
     )
 
 
-def _batch(program: Program, backend: ModelBackend, seed: int, positions: range) -> Batch:
+def _read_batch(program: Program, backend: ModelBackend, seed: int, positions: range) -> Batch:
     numbers = _orders(seed, len(program.train)).at(0, positions)
     samples = program.samples(program.train, numbers, seed, 0, "training")
     with program.wrap_errors("collate()"):
@@ -230,11 +244,11 @@ def _detect_splitting(
     with backend.observing() as observer:
 
         def observe(positions: range, call: LossCall) -> Observation:
-            return observer(_batch(program, backend, seed, positions), len(positions), call)
+            return observer(_read_batch(program, backend, seed, positions), len(positions), call)
 
-        found = analyze_splitting(observe, len(program.train), batch, program.name)
-    doubt = "loss() failed or was not finite on the samples that were tried"
-    return found or SplitAnalysis(backend.declared_kind, uncertainty=doubt)
+        analysis = analyze_splitting(observe, len(program.train), batch, program.name)
+    uncertainty = "loss() failed or was not finite on the samples that were tried"
+    return analysis or SplitAnalysis(backend.declared_kind, uncertainty=uncertainty)
 
 
 def _readers(program: Program) -> Iterator[tuple[fingerprint.ReadSamples, int]]:
@@ -242,22 +256,24 @@ def _readers(program: Program) -> Iterator[tuple[fingerprint.ReadSamples, int]]:
         yield partial(program.samples, data, seed=0, epoch=0, split=split), len(data)
 
 
-def _check_options(program: Program, use: ProgramOptions) -> None:
-    if use.precision is not Precision.FLOAT32 and program.gradient is not None:
+def _check_options(program: Program, options: ProgramOptions) -> None:
+    if options.precision is not Precision.FLOAT32 and program.gradient is not None:
         raise ProgramError(
             f"--precision is PyTorch's autocast, and {program.name} computes its own gradient",
             hint="omit --precision",
         )
-    if "target-accuracy" in use.options and not (program.correct and len(program.held_out)):
+    if "target-accuracy" in options.option_names and not (
+        program.correct and len(program.held_out)
+    ):
         raise ProgramError(
             f"--target-accuracy can never be reached: {program.name} has no accuracy",
             hint="define correct(model, batch), and hold samples out in data()",
         )
 
 
-def _batch_notes(splitting: SplitAnalysis, use: ProgramOptions, batch: int) -> Iterator[str]:
+def _batch_notes(splitting: SplitAnalysis, options: ProgramOptions, batch: int) -> Iterator[str]:
     """Yield notes on how micro-batches differ from the batch of a plain training loop."""
-    if splitting.ignores_values:
+    if splitting.has_ignored_values:
         yield (
             "loss() returns more than the loss, and not (sum, weight): only its first value is"
             " used. For an accuracy, define correct(model, batch)"
@@ -272,14 +288,16 @@ def _batch_notes(splitting: SplitAnalysis, use: ProgramOptions, batch: int) -> I
             "loss() is a sum over the batch: micro-batches add up to the gradient of a plain"
             " loop, and the losses shown are per sample"
         )
-    micro_batch = use.micro_batch or (batch if splitting.obstacle else MICRO_BATCH)
-    whole = f"--micro-batch {batch} gives a plain loop's result, but one machine computes each step"
+    micro_batch = options.micro_batch or (batch if splitting.obstacle else MICRO_BATCH)
+    whole_batch_advice = (
+        f"--micro-batch {batch} gives a plain loop's result, but one machine computes each step"
+    )
     if splitting.obstacle and micro_batch < batch:
         yield (
             f"{splitting.obstacle}, so micro-batches of {micro_batch} train differently from "
             f"batches of {batch}. Omit --micro-batch to keep batches whole"
         )
-    elif splitting.obstacle and "local-steps" not in use.options:
+    elif splitting.obstacle and "local-steps" not in options.option_names:
         yield (
             f"{splitting.obstacle}, so each batch of {batch} is one micro-batch. That takes more"
             " memory, and only one machine computes each round. To use all machines, give"
@@ -296,25 +314,27 @@ def _batch_notes(splitting: SplitAnalysis, use: ProgramOptions, batch: int) -> I
     if splitting.has_batch_norm and micro_batch < batch:
         yield (
             f"batch normalization sees {micro_batch} samples at a time (--micro-batch), not "
-            f"{batch}. {whole}"
+            f"{batch}. {whole_batch_advice}"
         )
 
 
-def _option_notes(program: Program, backend: ModelBackend, use: ProgramOptions) -> Iterator[str]:
+def _option_notes(
+    program: Program, backend: ModelBackend, options: ProgramOptions
+) -> Iterator[str]:
     """Yield notes on options that have no effect, or an unexpected one, on this program."""
     settings = [array.settings for array in backend.trained]
-    for option, own in (
+    for option, group_values in (
         ("lr", [one.learning_rate for one in settings]),
         ("weight-decay", [one.weight_decay for one in settings]),
     ):
-        if option in use.options and None not in own:
+        if option in options.option_names and None not in group_values:
             yield f"--{option} has no effect: param_groups() sets it for every parameter"
     for option in ("evaluate-every", "evaluate-rounds"):
-        if option in use.options and not len(program.held_out):
+        if option in options.option_names and not len(program.held_out):
             yield f"--{option} has no effect: data() holds no samples out"
     if len(program.held_out) > _HELD_OUT_NOTE_THRESHOLD:
         yield f"every evaluation scores all {len(program.held_out):,} held-out samples"
-    if "local-steps" in use.options and backend.buffers:
+    if "local-steps" in options.option_names and backend.buffers:
         yield "with local steps, what loss() writes to buffers is averaged over the machines"
     if program.launch.arguments and not program.argv.is_read:
         yield (
@@ -323,10 +343,10 @@ def _option_notes(program: Program, backend: ModelBackend, use: ProgramOptions) 
         )
 
 
-def _start_notes(program: Program) -> Iterator[str]:
+def _launch_notes(program: Program) -> Iterator[str]:
     if missing := program.files.describe_unsent():
         yield missing
-    if inherited := program.launch.inherited(os.environ):
+    if inherited := program.launch.inherited_variables(os.environ):
         yield (
             f"{program.name} reads {format_names(inherited)} from each daemon's own environment;"
             f" --env {inherited[0]} gives all machines the value of this shell"
@@ -351,10 +371,10 @@ def open_checked(spec: JobSpec) -> tuple[Program, ModelBackend]:
     findings = (spec.program or ProgramSettings()).findings
     backend.set_loss_kind(backend.declared_kind if findings is None else findings.loss)
     check_data(spec, program, reads_samples=not was_cached)
-    found = program_info(program, backend)
-    arrays, _, frozen = DIGEST_LAYOUT.unpack(found.digest)
+    local_info = program_info(program, backend)
+    arrays, _, frozen = DIGEST_LAYOUT.unpack(local_info.digest)
     expected_arrays, _, expected_frozen = DIGEST_LAYOUT.unpack(spec.data_digest)
-    if (arrays, found.payload_bytes) != (expected_arrays, spec.payload_bytes):
+    if (arrays, local_info.payload_bytes) != (expected_arrays, spec.payload_bytes):
         raise DataSetError(
             f"model() in {program.name} has different arrays on this machine than on the one that "
             "started the job",
@@ -366,7 +386,7 @@ def open_checked(spec: JobSpec) -> tuple[Program, ModelBackend]:
             "one that started the job",
             hint="load them, and constant buffers, from the same file or revision on every machine",
         )
-    if not was_cached and (inherited := program.launch.inherited(os.environ)):
+    if not was_cached and (inherited := program.launch.inherited_variables(os.environ)):
         PROGRAM_HOST.warn(
             f"has its own value of {format_names(inherited)}, which {program.name} reads"
         )
@@ -379,11 +399,16 @@ def check_data(spec: JobSpec, program: Program, *, reads_samples: bool = True) -
     Raises:
         DataSetError: the data differs.
     """
-    here, there = (len(program.train), len(program.held_out)), (spec.samples, spec.held_out)
-    if here != there:
+    local_sizes, job_sizes = (
+        (len(program.train), len(program.held_out)),
+        (spec.samples, spec.held_out),
+    )
+    if local_sizes != job_sizes:
         raise DataSetError(
-            f"data() in {program.name} has {here[0]:,} training and {here[1]:,} held-out samples "
-            f"on this machine, but {there[0]:,} and {there[1]:,} on the one that started the job",
+            f"data() in {program.name} has {local_sizes[0]:,} training and {local_sizes[1]:,} "
+            "held-out samples "
+            f"on this machine, but {job_sizes[0]:,} and {job_sizes[1]:,} on the one that started "
+            "the job",
             hint=program.files.describe_missing_directories()
             or "put the same data on every machine, at the same path",
         )

@@ -43,13 +43,13 @@ from greedw_p2p.programs.reading import HELD_OUT, MicroBatch
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.programs.settings import ProgramOptions
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
-from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, Tally
+from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, MetricSums
 
 
 def layout_of(spec: JobSpec) -> JobLayout:
     """Return a single-bucket layout. The real buckets are known only once the model is built."""
     elements = spec.payload_bytes // ELEMENT_BYTES
-    return JobLayout(BucketLayout((elements,)), _rows(spec) * spec.payload_bytes)
+    return JobLayout(BucketLayout((elements,)), _row_count(spec) * spec.payload_bytes)
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
@@ -61,14 +61,14 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     )
 
 
-def open_data(kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
+def open_data(kind: str, data_dir: str, options: DataOptions | None) -> DataSetInfo:
     """Import the program and create its data and model.
 
     Raises:
         ProgramError: the program has an error, or something it needs is missing on this machine.
     """
     del kind
-    return inspect_program(data_dir, use if isinstance(use, ProgramOptions) else None)
+    return inspect_program(data_dir, options if isinstance(options, ProgramOptions) else None)
 
 
 def open_job(spec: JobSpec) -> "ProgramJob":
@@ -101,12 +101,12 @@ class ProgramJob:
         self._update = ProgramUpdate(spec, self._flat)
         orders = EpochOrders if ModelRecipe.from_spec(spec).is_from_0_2 else EpochOrders.of_program
         self._orders = orders(spec.seed, spec.samples)
-        self._share = ShareTracker(spec)
+        self._share_tracker = ShareTracker(spec)
         self._reader = PROGRAM_HOST.make_reader(self._read)
         self.layout: Final = JobLayout(
-            BucketLayout(self._flat.buckets), _rows(spec) * ELEMENT_BYTES * self._flat.elements
+            BucketLayout(self._flat.buckets), _row_count(spec) * ELEMENT_BYTES * self._flat.elements
         )
-        self._faulty_round, self._consecutive_faults = -1, 0
+        self._last_failed_round, self._consecutive_faults = -1, 0
         self._has_fit_in_memory = False
         """Whether a full micro-batch has ever been computed, which shows that one fits in memory.
         """
@@ -120,16 +120,18 @@ class ProgramJob:
     def non_gradient_indices(self) -> tuple[NDArray[np.intp], ...]:
         """For each bucket, the indices of usage counts, loss weights and buffer changes."""
         flat = self._flat
-        found = [
+        indices = [
             own - flat.slice_of(bucket).start for bucket, own in enumerate(flat.metadata_indices)
         ]
-        return (np.arange(flat.buffer_elements), *found[1:]) if flat.buffer_elements else (*found,)
+        return (
+            (np.arange(flat.buffer_elements), *indices[1:]) if flat.buffer_elements else (*indices,)
+        )
 
     @property
     def parameter_count(self) -> int:
         """Number of trainable parameters."""
-        trained = (place for place in self._flat.locations if place.settings is not None)
-        return sum(place.stop - place.start for place in trained)
+        trained = (location for location in self._flat.locations if location.settings is not None)
+        return sum(location.stop - location.start for location in trained)
 
     def warm(self) -> None:
         """Compile the kernels, and run trials on short micro-batches and held-out samples.
@@ -148,19 +150,20 @@ class ProgramJob:
             size = min(
                 max(
                     TRIAL_SAMPLES,
-                    min(ModelRecipe.from_spec(spec).first_batch, spec.micro_batch_size),
+                    min(ModelRecipe.from_spec(spec).first_batch_size, spec.micro_batch_size),
                 ),
                 spec.held_out,
             )
             self._backend.score(self._read(MicroBatch(HELD_OUT, 0, size)), size, 0)
 
-    def _try_short_batch(self, part: MicroBatch) -> None:
+    def _try_short_batch(self, micro_batch: MicroBatch) -> None:
         """Run a trial on the short micro-batch at the end of a round."""
         try:
-            self._backend.dry_run(self._read(part), self._seed(0, part.start))
+            self._backend.dry_run(self._read(micro_batch), self._seed(0, micro_batch.start))
         except ProgramError as error:
             raise ProgramError(
-                f"a round ends with a micro-batch of size {part.stop - part.start}, which fails: "
+                f"a round ends with a micro-batch of size {micro_batch.stop - micro_batch.start}, "
+                "which fails: "
                 f"{error}",
                 hint=(
                     "choose --batch or --micro-batch so that the last micro-batch is larger: "
@@ -184,49 +187,56 @@ class ProgramJob:
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-    ) -> Tally:
+    ) -> MetricSums:
         """Write the sum of the gradients over ``count`` samples from position ``start`` on."""
         positions, callback = range(start, start + count), _ReadyCallback(ready)
         out = GradientWriter(self._flat, gradient, callback.ready)
         if not positions:
             out.abort()
-            return Tally(0, 0.0, 0)
+            return MetricSums(0, 0.0, 0)
         arrays = self._flat.views(self._rows_of(state)[0])
         try:
             self._backend.bind_state(arrays, round_number)
-            return self._sum(round_number, positions, out, callback)
+            return self._compute_micro_batches(round_number, positions, out, callback)
         except ProgramError as fault:
             callback.reraise()
             self._record_fault(round_number, fault)
             out.abort()
-            return Tally(len(positions), math.nan, 0, fault=_summary(fault))
+            return MetricSums(len(positions), math.nan, 0, fault=_summarize_error(fault))
 
-    def _sum(
+    def _compute_micro_batches(
         self,
         round_number: int,
         positions: range,
         out: GradientWriter,
         callback: "_ReadyCallback",
-    ) -> Tally:
+    ) -> MetricSums:
         """Run the micro-batches through the model and return the sum of their losses."""
-        loss_sum, weight, parts = 0.0, 0.0, self._share.split(round_number, positions)
-        self._share.record(round_number, positions)
-        batches = self._reader.batches(parts, self._share.upcoming())
+        loss_sum, weight, micro_batches = (
+            0.0,
+            0.0,
+            self._share_tracker.split(round_number, positions),
+        )
+        self._share_tracker.record(round_number, positions)
+        batches = self._reader.batches(micro_batches, self._share_tracker.upcoming())
         round_samples = len(range(*self._spec.batch_range(round_number)))
-        for part, batch in zip(parts, batches, strict=True):
-            out.is_last = part is parts[-1]
-            seed, count = self._seed(round_number, part.start), part.stop - part.start
+        for micro_batch, batch in zip(micro_batches, batches, strict=True):
+            out.is_last = micro_batch is micro_batches[-1]
+            seed, count = (
+                self._seed(round_number, micro_batch.start),
+                micro_batch.stop - micro_batch.start,
+            )
             try:
                 scored = self._backend.gradient(batch, count, seed, out, round_samples)
             except UnsupportedError:
                 raise
             except ProgramError as error:
-                context = format_samples(self._numbers(part))
+                context = format_samples(self._sample_indices(micro_batch))
                 raise ProgramError(f"{context}: {error}", hint=error.hint) from error
             callback.reraise()
             loss_sum, weight = loss_sum + scored.loss_sum, weight + scored.weight
             self._has_fit_in_memory |= count == self._spec.micro_batch_size
-        return Tally(len(positions), loss_sum, 0, weight)
+        return MetricSums(len(positions), loss_sum, 0, weight)
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
@@ -234,38 +244,41 @@ class ProgramJob:
         """Take one step with the mean gradient, and add the mean change to each buffer."""
         self._update.apply(self._rows_of(state), result, self._rows_of(new_state), round_number)
 
-    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples. Those with a non-finite loss are excluded and reported.
 
         Raises:
             ProgramError: the program fails on a held-out sample.
         """
         self._backend.bind_state(self._flat.views(self._rows_of(state)[0]), 0)
-        total, stop = Tally(0, 0.0, 0), start + count
-        parts = [
+        total, stop = MetricSums(0, 0.0, 0), start + count
+        micro_batches = [
             MicroBatch(HELD_OUT, first, min(first + self._spec.micro_batch_size, stop))
             for first in range(start, stop, self._spec.micro_batch_size)
         ]
-        batches, skipped = self._reader.batches(parts, self._share.upcoming()), list[int]()
-        for part in parts:
-            numbers = self._numbers(part)
+        batches, skipped = (
+            self._reader.batches(micro_batches, self._share_tracker.upcoming()),
+            list[int](),
+        )
+        for micro_batch in micro_batches:
+            numbers = self._sample_indices(micro_batch)
             try:
                 scored = loss = self._backend.score(
-                    next(batches), len(numbers), self._seed(-1, part.start)
+                    next(batches), len(numbers), self._seed(-1, micro_batch.start)
                 )
                 if not math.isfinite(scored.loss_sum):
                     loss = self._score_finite_samples(numbers, skipped)
             except ProgramError as error:
                 context = f"held-out {format_samples(numbers)} cannot be scored"
                 raise ProgramError(f"{context}: {error}", hint=error.hint) from error
-            total = total.plus(Tally(len(numbers), loss.loss_sum, scored.correct, loss.weight))
+            total = total.plus(MetricSums(len(numbers), loss.loss_sum, scored.correct, loss.weight))
         verb = "has" if len(skipped) == 1 else "have"
         fault = (
             f"held-out {format_samples(skipped)} {verb} a loss that is not finite"
             if skipped
             else ""
         )
-        return total.plus(Tally(0, 0.0, 0, 0.0, len(skipped), fault))
+        return total.plus(MetricSums(0, 0.0, 0, 0.0, len(skipped), fault))
 
     def _score_finite_samples(self, numbers: Sequence[int], skipped: list[int]) -> BatchScore:
         """Evaluate the samples whose loss is finite, and add the others to ``skipped``."""
@@ -282,8 +295,8 @@ class ProgramJob:
         skipped += sorted(set(numbers) - set(finite))
         return scored
 
-    def _read(self, part: MicroBatch) -> Batch:
-        return self._batch_of(self._numbers(part), part.epoch)
+    def _read(self, micro_batch: MicroBatch) -> Batch:
+        return self._batch_of(self._sample_indices(micro_batch), micro_batch.epoch)
 
     def _batch_of(self, numbers: Sequence[int], epoch: int) -> Batch:
         """Read samples and collate them into a batch."""
@@ -294,9 +307,13 @@ class ProgramJob:
         with program.wrap_errors(f"collate() of {format_samples(numbers)}"):
             return collate(samples)
 
-    def _numbers(self, part: MicroBatch) -> Sequence[int]:
-        positions = range(part.start, part.stop)
-        return positions if part.epoch == HELD_OUT else self._orders.at(part.epoch, positions)
+    def _sample_indices(self, micro_batch: MicroBatch) -> Sequence[int]:
+        positions = range(micro_batch.start, micro_batch.stop)
+        return (
+            positions
+            if micro_batch.epoch == HELD_OUT
+            else self._orders.at(micro_batch.epoch, positions)
+        )
 
     def _seed(self, round_number: int, position: int) -> int:
         """Return a micro-batch's random seed, which is the same on every node."""
@@ -317,7 +334,7 @@ class ProgramJob:
             context = f"{self._spec.micro_batch_size} samples at a time do not fit in memory"
             hint = "try a smaller --micro-batch"
             raise ProgramError(f"{context}: {fault}", hint=hint) from fault
-        last, self._faulty_round = self._faulty_round, round_number
+        last, self._last_failed_round = self._last_failed_round, round_number
         if round_number != last:
             self._consecutive_faults = (
                 self._consecutive_faults + 1 if round_number == last + 1 else 1
@@ -327,7 +344,7 @@ class ProgramJob:
 
     def _rows_of(self, state: StateBytes) -> Floats:
         """View a state as rows: the model's vector, then each optimizer vector."""
-        return state.view(np.float32).reshape(_rows(self._spec), -1)
+        return state.view(np.float32).reshape(_row_count(self._spec), -1)
 
 
 class _ReadyCallback:
@@ -339,7 +356,7 @@ class _ReadyCallback:
 
     def __init__(self, ready: Callable[[int], None]) -> None:
         self._ready = ready
-        self._raised: BaseException | None = None
+        self._error: BaseException | None = None
 
     def ready(self, bucket: int) -> None:
         """Report that a bucket is final."""
@@ -347,26 +364,26 @@ class _ReadyCallback:
         try:
             self._ready(bucket)
         except BaseException as error:
-            self._raised = error
+            self._error = error
             raise
 
     def reraise(self) -> None:
         """Re-raise the recorded exception, if any."""
-        if self._raised is not None:
-            raise self._raised
+        if self._error is not None:
+            raise self._error
 
 
-def _rows(spec: JobSpec) -> int:
+def _row_count(spec: JobSpec) -> int:
     return 1 + len(spec.optimizer.slots)
 
 
-def _summary(error: ProgramError) -> str:
+def _summarize_error(error: ProgramError) -> str:
     """Return an error's first line and innermost frame, truncated to ``FAULT_CHARS_MAX``."""
     text = str(error).encode(errors="replace").decode()
     line, (_, mark, last) = text.partition("\n")[0], text.rpartition('\n  File "')
     fitting = (one for one in (last, last.partition("\n")[0]) if len(one) < FAULT_CHARS_MAX // 2)
-    place = next((mark + one for one in fitting if mark), "")
-    return line[: FAULT_CHARS_MAX - len(place)] + place
+    frame = next((mark + one for one in fitting if mark), "")
+    return line[: FAULT_CHARS_MAX - len(frame)] + frame
 
 
 # A worker does not know its next share until the round starts. Shares rarely move, so it prefetches

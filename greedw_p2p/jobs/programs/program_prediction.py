@@ -50,8 +50,8 @@ def predict(job: TrainedProgram, files: Sequence[str], path: str = "") -> Iterat
 
     Args:
         job: the trained program.
-        files: absolute paths that are passed to ``read()``. If empty, the held-out samples are
-            used.
+        files: absolute paths that are passed to ``batch_samples()``. If empty, the held-out samples
+            are used.
         path: a modified program file to run in place of the original.
 
     Raises:
@@ -76,12 +76,12 @@ def predict(job: TrainedProgram, files: Sequence[str], path: str = "") -> Iterat
     for samples, split in _samples(program, files):
         for first in range(0, len(samples), size):
             numbers = range(first, min(first + size, len(samples)))
-            read = program.samples(samples, numbers, spec.seed, 0, split)
-            place = f"{format_samples(numbers)} of the {split} data"
-            with program.wrap_errors(f"collate() of {place}"):
-                batch = trained.collate(read)
+            batch_samples = program.samples(samples, numbers, spec.seed, 0, split)
+            context = f"{format_samples(numbers)} of the {split} data"
+            with program.wrap_errors(f"collate() of {context}"):
+                batch = trained.collate(batch_samples)
             with (
-                program.wrap_errors(f"{predictor.name} of {place}", predictor.hint),
+                program.wrap_errors(f"{predictor.name} of {context}", predictor.hint),
                 trained.no_grad(),
             ):
                 entries = split_by_sample(
@@ -124,9 +124,9 @@ def _samples(program: Program, files: Sequence[str]) -> Iterator[tuple[Sequence[
 
 
 def _choose_predictor(program: Program, model: Any) -> _Predictor:  # noqa: ANN401
-    own = program.function("predict")
-    if own is not None:
-        return _Predictor(own, "predict()")
+    user_predict = program.function("predict")
+    if user_predict is not None:
+        return _Predictor(user_predict, "predict()")
     if is_mapping(model):
         raise ProgramError(
             f"{program.name} defines no function predict()",

@@ -25,21 +25,21 @@ class ProgramUpdate:
         """Create one optimizer for each distinct set of parameter group settings."""
         self._spec, self._flat = spec, flat
         distinct_settings = {
-            place.settings for place in flat.locations if place.settings is not None
+            location.settings for location in flat.locations if location.settings is not None
         }
         self._optimizers: Final = {kind: _optimizer(spec, kind) for kind in distinct_settings}
         self.rows: Final = 1 + len(spec.optimizer.slots)
         """Number of vectors in a state."""
 
-        is_counted = spec.program is not None and spec.program.findings is not None
-        self._counts_steps: Final = is_counted and spec.optimizer.kind in ADAPTIVE
+        has_findings = spec.program is not None and spec.program.findings is not None
+        self._counts_steps: Final = has_findings and spec.optimizer.kind in ADAPTIVE
         """Whether steps are counted per array. Adam's bias correction uses each array's own step
         count, which may be lower than the number of rounds.
 
         The count is stored right after the array's first moment. Jobs of version 0.2.0 have none.
         """
 
-        self._prepared = aligned_floats(flat.elements)
+        self._scratch = aligned_floats(flat.elements)
         """Scratch vector for a weighted or clipped gradient. Its pages are not resident until first
         written."""
 
@@ -57,14 +57,14 @@ class ProgramUpdate:
             state = state.copy()
             for change, array in self._flat.written_slices:
                 state[0, array] += result[change]
-        clipped = self._clipped(result) if self._spec.optimizer.clip_norm else None
+        clipped = self._clipped_gradient(result) if self._spec.optimizer.clip_norm else None
         for bucket in buckets:
             gradient = self._weighted_gradient(result, bucket) if clipped is None else clipped
-            self._write(state, result, gradient, new_state, round_number, bucket)
+            self._update_bucket(state, result, gradient, new_state, round_number, bucket)
         for change, _ in self._flat.written_slices:
             new_state[0, change] = 0
 
-    def _write(
+    def _update_bucket(
         self,
         state: Floats,
         result: Gradient,
@@ -74,17 +74,19 @@ class ProgramUpdate:
         bucket: int,
     ) -> None:
         """Write one bucket of the new state. ``gradient`` is derived from ``result``."""
-        places, whole = self._flat.bucket_arrays[bucket], self._flat.slice_of(bucket)
-        if places[0].settings is None:
-            new_state[:, whole] = state[:, whole]
-            new_state[0, whole] = buffers.apply_change(state[0, whole], result[whole])
+        locations, bucket_slice = self._flat.bucket_arrays[bucket], self._flat.slice_of(bucket)
+        if locations[0].settings is None:
+            new_state[:, bucket_slice] = state[:, bucket_slice]
+            new_state[0, bucket_slice] = buffers.apply_change(
+                state[0, bucket_slice], result[bucket_slice]
+            )
             return
 
-        def group_key(place: ArrayLocation) -> tuple[GroupSettings | None, bool, int]:
-            steps = int(state[1, place.stop]) if self._counts_steps else round_number
-            return place.settings, bool(result[place.stop] != 0), steps
+        def group_key(location: ArrayLocation) -> tuple[GroupSettings | None, bool, int]:
+            steps = int(state[1, location.stop]) if self._counts_steps else round_number
+            return location.settings, bool(result[location.stop] != 0), steps
 
-        for (settings, is_used, steps), group in groupby(places, group_key):
+        for (settings, is_used, steps), group in groupby(locations, group_key):
             run = list(group)
             span = slice(run[0].start, run[-1].end)
             if is_used and settings is not None:
@@ -94,7 +96,7 @@ class ProgramUpdate:
                 new_state[:, span] = state[:, span]
         new_state[:, self._flat.metadata_indices[bucket]] = 0
         if self._counts_steps:
-            counters = self._flat.metadata_indices[bucket][: len(places)]
+            counters = self._flat.metadata_indices[bucket][: len(locations)]
             new_state[1, counters] = state[1, counters] + (result[counters] != 0)
 
     def _weighted_gradient(self, result: Gradient, bucket: int) -> Gradient:
@@ -105,23 +107,23 @@ class ProgramUpdate:
         if weight == 0:
             return result
         span = self._flat.slice_of(bucket)
-        np.divide(result[span], weight, out=self._prepared[span])
-        return self._prepared
+        np.divide(result[span], weight, out=self._scratch[span])
+        return self._scratch
 
-    def _clipped(self, result: Gradient) -> Gradient:
+    def _clipped_gradient(self, result: Gradient) -> Gradient:
         """Return the mean gradient, clipped by the norm over the trained parameters only."""
-        prepared = self._prepared
-        for bucket, places in enumerate(self._flat.bucket_arrays):
+        scratch = self._scratch
+        for bucket, locations in enumerate(self._flat.bucket_arrays):
             span = self._flat.slice_of(bucket)
-            prepared[span] = self._weighted_gradient(result, bucket)[span]
-            if places[0].settings is None:
-                prepared[span] = 0
+            scratch[span] = self._weighted_gradient(result, bucket)[span]
+            if locations[0].settings is None:
+                scratch[span] = 0
             else:
-                prepared[self._flat.metadata_indices[bucket]] = 0
-        factor = clip_factor(prepared, self._spec.optimizer.clip_norm)
+                scratch[self._flat.metadata_indices[bucket]] = 0
+        factor = clip_factor(scratch, self._spec.optimizer.clip_norm)
         if factor != 1:
-            prepared *= np.float32(factor)
-        return prepared
+            scratch *= np.float32(factor)
+        return scratch
 
 
 def _optimizer(spec: JobSpec, group_settings: GroupSettings) -> Optimizer:

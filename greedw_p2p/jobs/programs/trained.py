@@ -17,7 +17,7 @@ from greedw_p2p.jobs.programs.inspection import (
     DIGEST_LAYOUT,
     ModelRecipe,
     build_model,
-    first_samples,
+    trial_samples,
 )
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.batches import to_device
@@ -37,9 +37,11 @@ _CHECKSUM_BYTES: Final = 4
 
 def model_file_of(program: Program, backend: ModelBackend) -> ModelFile:
     """Return the model file for a model that has passed its trial run."""
-    places = FlatLayout.from_arrays(backend.buffers, backend.trained).locations
-    variables = {n: os.fsencode(os.environ[n]) for n in program.launch.inherited(os.environ)}
-    return msgspec.structs.replace(backend.model_file(places), variables=variables)
+    locations = FlatLayout.from_arrays(backend.buffers, backend.trained).locations
+    variables = {
+        n: os.fsencode(os.environ[n]) for n in program.launch.inherited_variables(os.environ)
+    }
+    return msgspec.structs.replace(backend.model_file(locations), variables=variables)
 
 
 def save_model_file(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
@@ -148,7 +150,7 @@ class TrainedProgram:
         self._prepare()
         gc.collect()  # an earlier model has reference cycles, and two may not fit in memory
         launch = LaunchSettings.read(Path(self.spec.data_dir).parent)
-        for name in launch.mentioned:
+        for name in launch.referenced_variables:
             os.environ.pop(name, None)
         launch = msgspec.structs.replace(launch, variables=self._variables | launch.variables)
         program = Program(Path(path or self.spec.data_dir), launch, seed)
@@ -166,7 +168,7 @@ class TrainedProgram:
         """
         model = program.model(self.spec.seed)
         if not self.file.is_torch:
-            arrays = self._stored()
+            arrays = self._stored_arrays()
             shapes = {k: np.shape(v) for k, v in model.items()} if is_mapping(model) else {}
             if shapes != {name: array.shape for name, array in arrays.items()}:
                 raise DataSetError(f"model() in {program.name} has different arrays than the job's")
@@ -175,20 +177,20 @@ class TrainedProgram:
         from greedw_p2p.programs.pytorch.tensors import torch  # noqa: PLC0415
 
         recipe, model = ModelRecipe.from_spec(self.spec), model.to(device)
-        if recipe.first_batch and len(program.train) >= recipe.first_batch:
+        if recipe.first_batch_size and len(program.train) >= recipe.first_batch_size:
             with (
                 suppress(DataSetError),
                 program.wrap_errors("loss()"),
             ):  # sets ``ModelFile.flags``, as in training
                 collate = program.collate or torch.utils.data.default_collate
-                program.loss(model, to_device(collate(first_samples(program, recipe)), device))
+                program.loss(model, to_device(collate(trial_samples(program, recipe)), device))
         restore(program, model, self.file, self.rows[0], self.rounds)
         return model.to(device).eval()
 
     def state_dict(self) -> dict[str, Any]:
         """Return tensors for ``load_state_dict``, or the arrays of a numpy model."""
         if not self.file.needs_program:
-            return self._stored()
+            return self._stored_arrays()
         try:
             return self._state_dict_by_program()
         except DataSetError as error:
@@ -196,15 +198,15 @@ class TrainedProgram:
                 "the file has all trained values, but lacks extra state or large frozen parameters"
                 f" that only the program can make; load it with strict=False. {error}"
             )
-            return self._stored()
+            return self._stored_arrays()
 
     def external_parameters(self) -> dict[str, Any]:
         """Return the trained parameters that are not in the model, such as those of the loss."""
         inside = set(self.file.keys.values())
         outside = (t.name for t in self.file.tensors if t.is_trained and t.name not in inside)
-        return self._stored({name: name for name in outside})
+        return self._stored_arrays({name: name for name in outside})
 
-    def _stored(self, keys: dict[str, str] | None = None) -> dict[str, Any]:
+    def _stored_arrays(self, keys: dict[str, str] | None = None) -> dict[str, Any]:
         by_name = {tensor.name: tensor for tensor in self.file.tensors if tensor.is_stored}
         pairs = (self.file.keys if keys is None else keys).items()
         requested = {key: by_name[name] for key, name in pairs if name in by_name}
@@ -232,16 +234,17 @@ class TrainedProgram:
         program = self.program()
         model = self.model(program)
         with program.wrap_errors("state_dict()"):
-            found: dict[str, Any] = dict(model.state_dict())
-            loaded = matching_keys(model, other_seed_signatures)
-        if self.data_error is not None and not found.keys() <= self.file.keys.keys():
+            state_dict: dict[str, Any] = dict(model.state_dict())
+            pretrained_keys = matching_keys(model, other_seed_signatures)
+        if self.data_error is not None and not state_dict.keys() <= self.file.keys.keys():
             cause = str(self.data_error).partition("\n")[0]
             PROGRAM_HOST.warn(
                 f"extra state that the program makes from its data may be wrong: {cause}"
             )
-        if loaded:
+        if pretrained_keys:
             PROGRAM_HOST.warn(
-                f"{len(loaded):,} frozen parameters that model() loads are left out; load the file"
+                f"{len(pretrained_keys):,} frozen parameters that model() loads are left out; "
+                "load the file"
                 " with strict=False"
             )
-        return {key: value for key, value in found.items() if key not in loaded}
+        return {key: value for key, value in state_dict.items() if key not in pretrained_keys}

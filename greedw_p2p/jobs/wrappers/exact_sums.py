@@ -25,7 +25,7 @@ from greedw_p2p.kernels import fixed_point
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
 from greedw_p2p.reduction.layout import BucketLayout, ElementKind
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 RANGE_BITS: Final = 20
 RANGE: Final = 2**RANGE_BITS
@@ -69,7 +69,7 @@ class ExactJob:
         self._spec = spec
         self._job = job
         self._layout = exact_layout(job.layout)
-        self._floats = aligned_floats(job.layout.gradient.elements)
+        self._scratch = aligned_floats(job.layout.gradient.elements)
         """Scratch vector for one micro-batch's gradient, or for the mean that is applied."""
 
         self._thread_pool = PROCESS_DEFAULTS.thread_pool
@@ -99,7 +99,7 @@ class ExactJob:
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-    ) -> Tally:
+    ) -> MetricSums:
         """Write the int64 gradient sum over whole micro-batches, starting at ``start``.
 
         Raises:
@@ -109,28 +109,28 @@ class ExactJob:
             gradient[...] = 0
             for bucket in self._layout.gradient.send_order:
                 ready(bucket)
-            return Tally(0, 0.0, 0)
+            return MetricSums(0, 0.0, 0)
         assert (start - self._spec.batch_range(round_number)[0]) % self._spec.micro_batch_size == 0
-        partials: list[Tally] = []
+        partials: list[MetricSums] = []
         overflowed: list[int] = []
         for first, size in self._micro_batches(start, count):
             is_last = first + size == start + count
             on_bucket = partial(
-                self._add, gradient, overflowed, first > start, ready if is_last else None
+                self._add_bucket, gradient, overflowed, first > start, ready if is_last else None
             )
-            part = self._job.compute(
-                state, round_number, first, size, gradient=self._floats, ready=on_bucket
+            metrics = self._job.compute(
+                state, round_number, first, size, gradient=self._scratch, ready=on_bucket
             )
             # A non-finite loss fails the whole round, and the reason is reported to all members.
-            if overflowed and math.isfinite(part.loss_sum):
+            if overflowed and math.isfinite(metrics.loss_sum):
                 raise JobError(
                     f"in round {round_number + 1} the gradient of bucket {overflowed[0]} is not "
                     "finite,"
                     f" or beyond {RANGE:,}, the range of exact sums; try a smaller learning rate,"
                     " or train with --reduction float32"
                 )
-            partials.append(part)
-        return self._sum_tallies(partials, self._spec.batch)
+            partials.append(metrics)
+        return self._sum_metrics(partials, self._spec.batch)
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
@@ -143,26 +143,26 @@ class ExactJob:
         start, stop = self._spec.batch_range(round_number)
         divisor = np.float64((stop - start) * self._scale)
         total, limit = result.view(np.int64), np.int64(2**SUM_BITS)
-        runs = split_elements(self._thread_pool, len(total), _BYTES_PER_ELEMENT)
-        fits = [True] * len(runs)
+        ranges = split_elements(self._thread_pool, len(total), _BYTES_PER_ELEMENT)
+        fits = [True] * len(ranges)
 
         def divide(_thread: int, number: int) -> None:
-            run = runs[number]
-            fits[number] = fixed_point.divide_fixed(total[run], divisor, limit, self._floats[run])
+            run = ranges[number]
+            fits[number] = fixed_point.divide_fixed(total[run], divisor, limit, self._scratch[run])
 
-        self._thread_pool.run(len(runs), divide)
+        self._thread_pool.run(len(ranges), divide)
         if not all(fits):
             raise JobError(
                 f"the sum of round {round_number + 1} is out of range: a node is at fault"
             )
-        self._job.apply(state, round_number, self._floats, new_state)
+        self._job.apply(state, round_number, self._scratch, new_state)
 
-    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples, also in micro-batches."""
         assert start % self._spec.micro_batch_size == 0
         batches = self._micro_batches(start, count)
         partials = [self._job.evaluate(state, first, size) for first, size in batches]
-        return self._sum_tallies(partials, self._spec.held_out)
+        return self._sum_metrics(partials, self._spec.held_out)
 
     def _micro_batches(self, start: int, count: int) -> list[tuple[int, int]]:
         """Return the start and size of each micro-batch. The last one may be smaller."""
@@ -172,7 +172,7 @@ class ExactJob:
             for first in range(start, stop, micro_batch_size)
         ]
 
-    def _add(
+    def _add_bucket(
         self,
         gradient: Gradient,
         overflowed: list[int],
@@ -184,38 +184,38 @@ class ExactJob:
         layout = self._job.layout.gradient
         start = layout.offset_of(bucket)
         stop = start + layout.buckets[bucket]
-        total, values = gradient.view(np.int64)[start:stop], self._floats[start:stop]
+        total, values = gradient.view(np.int64)[start:stop], self._scratch[start:stop]
         scale = np.float32(self._scale)
-        runs = split_elements(self._thread_pool, len(values), _BYTES_PER_ELEMENT)
-        fits = [True] * len(runs)
+        ranges = split_elements(self._thread_pool, len(values), _BYTES_PER_ELEMENT)
+        fits = [True] * len(ranges)
 
         def add(_thread: int, number: int) -> None:
-            run = runs[number]
+            run = ranges[number]
             fits[number] = fixed_point.add_fixed(
                 total[run], values[run], scale, self._limit, accumulate
             )
 
-        self._thread_pool.run(len(runs), add)
+        self._thread_pool.run(len(ranges), add)
         if not all(fits):
             overflowed.append(bucket)
         if ready is not None:
             ready(bucket)
 
-    def _sum_tallies(self, partials: list[Tally], samples: int) -> Tally:
+    def _sum_metrics(self, partials: list[MetricSums], samples: int) -> MetricSums:
         """Add up metrics, rounding the losses so that their sum is independent of order.
 
         ``samples`` is the total over all nodes. A micro-batch's loss counts as infinite if it
         exceeds ``LOSS_SUM_MAX`` divided by the number of micro-batches.
         """
         limit = LOSS_SUM_MAX / max(_count_micro_batches(self._spec, samples), 1)
-        losses = (part.loss_sum for part in partials)
-        return Tally(
-            sum(part.samples for part in partials),
+        losses = (metrics.loss_sum for metrics in partials)
+        return MetricSums(
+            sum(metrics.samples for metrics in partials),
             sum((_round_loss(loss, limit) for loss in losses), start=0.0),
-            sum(part.correct for part in partials),
-            sum((round(part.weight / LOSS_UNIT) * LOSS_UNIT for part in partials), start=0.0),
-            sum(part.skipped for part in partials),
-            next((part.fault for part in partials if part.fault), ""),
+            sum(metrics.correct for metrics in partials),
+            sum((round(metrics.weight / LOSS_UNIT) * LOSS_UNIT for metrics in partials), start=0.0),
+            sum(metrics.skipped for metrics in partials),
+            next((metrics.fault for metrics in partials if metrics.fault), ""),
         )
 
 

@@ -13,8 +13,8 @@ Rules:
    parameters, which is equally valid.
 2. Optimizer state is local: it is neither sent nor agreed on. A node that lost it restarts from
    zeros and counts its own steps.
-3. A non-finite step is skipped, because its NaN would stay in the optimizer state. The tally counts
-   its samples as skipped.
+3. A non-finite step is skipped, because its NaN would stay in the optimizer state. The metrics
+   count its samples as skipped.
 4. With Adam, steps are scaled by the square root of the number of nodes. Adam divides a gradient by
    its standard deviation, which is larger by that factor than for the global batch of a
    data-parallel round, so the mean delta would otherwise be too short by the same factor. The other
@@ -45,7 +45,7 @@ from greedw_p2p.models.model import no_wait
 from greedw_p2p.optim.schedule import rate_factor
 from greedw_p2p.optim.settings import ADAPTIVE, OptimizerKind, ScheduleSettings
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 if TYPE_CHECKING:
     from greedw_p2p.jobs.job import JobFamily
@@ -93,8 +93,8 @@ def open_local_sgd(spec: JobSpec, family: "JobFamily") -> "LocalSgdJob":
         DataSetError: the data cannot be read, or is not the data set that the spec names.
     """
     if spec.kind == TEXT_CNN or spec.reduction is Reduction.EXACT:
-        what = spec.kind if spec.kind == TEXT_CNN else "exact sums"
-        raise JobError(f"local steps are not supported with {what}")
+        feature = spec.kind if spec.kind == TEXT_CNN else "exact sums"
+        raise JobError(f"local steps are not supported with {feature}")
     inner = inner_spec(spec)
     cached = _cached_jobs.pop(inner, None)
     return LocalSgdJob(spec, family.open_job(inner) if cached is None else cached)
@@ -116,7 +116,7 @@ class _Trajectory:
     """Progress through a share. ``samples`` is an estimate of the share's size."""
 
     samples: int = 0
-    done: int = 0
+    samples_done: int = 0
 
 
 class LocalSgdJob:
@@ -135,11 +135,13 @@ class LocalSgdJob:
         buckets = job.layout.gradient.buckets
         self._elements = sum(buckets)
         rows = job.layout.state_bytes // (ELEMENT_BYTES * self._elements)
-        self._current, self._next = (aligned_floats(rows, self._elements) for _ in range(2))
+        self._local_state, self._next_state = (
+            aligned_floats(rows, self._elements) for _ in range(2)
+        )
         self._mean = aligned_floats(self._elements)
-        self._buffers = job.buffer_elements if isinstance(job, ProgramJob) else 0
+        self._buffer_elements = job.buffer_elements if isinstance(job, ProgramJob) else 0
         # Touch the pages now, so that the later measurement of per-sample memory excludes them.
-        self._current[...] = self._next[...] = self._mean[...] = 0
+        self._local_state[...] = self._next_state[...] = self._mean[...] = 0
         self._layout = JobLayout(BucketLayout(buckets), ELEMENT_BYTES * self._elements)
         self._trajectory = _Trajectory()
         self._steps = 0
@@ -162,14 +164,14 @@ class LocalSgdJob:
 
     def initial_state(self, state: StateBytes) -> None:
         """Write the initial state."""
-        self.inner.initial_state(_bytes_of(self._next))
-        state.view(np.float32)[...] = self._next[0]
+        self.inner.initial_state(_bytes_of(self._next_state))
+        state.view(np.float32)[...] = self._next_state[0]
 
     def begin_share(self, samples: int, step_done: Callable[[], None]) -> None:
         """Start a new trajectory at the agreed parameters."""
         self._trajectory, self._step_done = _Trajectory(samples), step_done
-        if self._is_timing_only or not finite.is_finite(self._current[1:].reshape(-1)):
-            self._current[1:], self._steps, self._is_timing_only = 0, 0, False
+        if self._is_timing_only or not finite.is_finite(self._local_state[1:].reshape(-1)):
+            self._local_state[1:], self._steps, self._is_timing_only = 0, 0, False
 
     def compute(
         self,
@@ -180,21 +182,21 @@ class LocalSgdJob:
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-    ) -> Tally:
+    ) -> MetricSums:
         """Extend the trajectory by ``count`` samples and write the increment to the sum."""
         agreed, trajectory = state.view(np.float32), self._trajectory
-        if not trajectory.done:
-            self._current[0] = agreed
-        np.subtract(self._current[0], agreed, out=gradient)
-        gradient *= np.float32(trajectory.done)
-        total = Tally(0, 0.0, 0)
+        if not trajectory.samples_done:
+            self._local_state[0] = agreed
+        np.subtract(self._local_state[0], agreed, out=gradient)
+        gradient *= np.float32(trajectory.samples_done)
+        total = MetricSums(0, 0.0, 0)
         for first in range(start, start + count, self._spec.micro_batch_size):
             size = min(self._spec.micro_batch_size, start + count - first)
             total = total.plus(self._take_step(round_number, first, size))
-            trajectory.done += size
+            trajectory.samples_done += size
             self._step_done()
-        np.subtract(agreed, self._current[0], out=self._mean)
-        self._mean *= np.float32(trajectory.done)
+        np.subtract(agreed, self._local_state[0], out=self._mean)
+        self._mean *= np.float32(trajectory.samples_done)
         gradient += self._mean
         for bucket in self._layout.gradient.send_order:
             ready(bucket)
@@ -206,33 +208,36 @@ class LocalSgdJob:
         """Subtract the mean parameter delta ``result`` from the state."""
         np.subtract(state.view(np.float32), result, out=new_state.view(np.float32))
 
-    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples with the agreed parameters."""
-        self._next[0] = state.view(np.float32)
-        return self.inner.evaluate(_bytes_of(self._next), start, count)
+        self._next_state[0] = state.view(np.float32)
+        return self.inner.evaluate(_bytes_of(self._next_state), start, count)
 
-    def _take_step(self, round_number: int, first: int, size: int) -> Tally:
+    def _take_step(self, round_number: int, first: int, size: int) -> MetricSums:
         """Take one step with the mean gradient of ``size`` samples; skip it if non-finite."""
         spec, mean = self._spec, self._mean
         per_epoch = -(-spec.samples // spec.micro_batch_size)
         step = spec.epoch_of(round_number) * per_epoch + first // spec.micro_batch_size
-        before, after = _bytes_of(self._current), _bytes_of(self._next)
-        tally = self.inner.compute(before, step, first, size, gradient=mean, ready=no_wait)
+        before, after = _bytes_of(self._local_state), _bytes_of(self._next_state)
+        metric_sums = self.inner.compute(before, step, first, size, gradient=mean, ready=no_wait)
         mean /= np.float32(size)
         # The optimizer's step number is the number of steps in its local state.
         self.inner.apply(before, min(self._steps, self._inner_rounds - 1), mean, after)
-        if not math.isfinite(tally.loss_sum) or not finite.is_finite(self._next[0]):
-            return Tally(size, 0.0, 0, skipped=size, fault=tally.fault)
+        if not math.isfinite(metric_sums.loss_sum) or not finite.is_finite(self._next_state[0]):
+            return MetricSums(size, 0.0, 0, skipped=size, fault=metric_sums.fault)
         self._scale_step(self._step_scale * self._rate_factor(round_number))
-        self._current, self._next = self._next, self._current
+        self._local_state, self._next_state = self._next_state, self._local_state
         self._steps += 1
-        return tally
+        return metric_sums
 
     def _scale_step(self, factor: float) -> None:
         """Scale the last step by ``factor``, which is equivalent to scaling the learning rate."""
         if factor == 1:
             return
-        before, after = self._current[0, self._buffers :], self._next[0, self._buffers :]
+        before, after = (
+            self._local_state[0, self._buffer_elements :],
+            self._next_state[0, self._buffer_elements :],
+        )
         after -= before
         after *= np.float32(factor)
         after += before
@@ -246,7 +251,7 @@ class LocalSgdJob:
             warmup_rounds=schedule.warmup_rounds * steps,
             step_rounds=schedule.step_rounds * steps,
         )
-        step = min(trajectory.done // spec.micro_batch_size, steps - 1)
+        step = min(trajectory.samples_done // spec.micro_batch_size, steps - 1)
         return rate_factor(by_steps, round_number * steps + step, spec.rounds * steps)
 
 

@@ -29,7 +29,7 @@ from greedw_p2p.jobs.wrappers.local_sgd import LocalSgdJob
 from greedw_p2p.kernels import quantization
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, aligned_floats
 from greedw_p2p.reduction.layout import BucketLayout, ElementKind
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 
 ElementIndices = NDArray[np.intp]
 """Indices of elements within a bucket, in ascending order."""
@@ -46,7 +46,7 @@ def quantized_layout(layout: JobLayout, unquantized: Sequence[ElementIndices] = 
     gradient = layout.gradient
     if gradient.kind is not ElementKind.FLOAT32:
         raise JobError("this job sums integers, and quantizing them would give a wrong result")
-    counts = [len(own) for own in unquantized] or [0] * len(gradient.buckets)
+    counts = [len(indices) for indices in unquantized] or [0] * len(gradient.buckets)
     buckets = tuple(
         ALIGNED_FLOATS
         * (quantization.block_count(elements) + quantization.exact_block_count(count))
@@ -67,7 +67,7 @@ def with_quantization(job: Job) -> "QuantizedJob":
     if isinstance(inner := job.inner if isinstance(job, LocalSgdJob) else job, ProgramJob):
         unquantized = inner.non_gradient_indices
     if isinstance(job, SpeculativeJob):
-        return SpeculativeQuantizedJob(job, unquantized)
+        return SpeculativeQuantizedJob(job)
     if isinstance(job, TrajectoryJob):
         return QuantizedTrajectoryJob(job, unquantized)
     return QuantizedJob(job, unquantized)
@@ -112,7 +112,7 @@ class QuantizedJob:
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-    ) -> Tally:
+    ) -> MetricSums:
         """Write the gradient sum, quantizing each bucket as soon as it is final."""
         return self._job.compute(
             state,
@@ -131,7 +131,7 @@ class QuantizedJob:
             self._dequantize(result, bucket)
         self._job.apply(state, round_number, self._mean, new_state)
 
-    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples."""
         return self._job.evaluate(state, start, count)
 
@@ -163,9 +163,9 @@ class QuantizedJob:
 class SpeculativeQuantizedJob(QuantizedJob):
     """Quantizing wrapper that implements :class:`greedw_p2p.jobs.job.SpeculativeJob`."""
 
-    def __init__(self, job: SpeculativeJob, unquantized: Sequence[ElementIndices]) -> None:
+    def __init__(self, job: SpeculativeJob) -> None:
         """Keep the sum and the mean in separate vectors, as a speculative round needs both."""
-        super().__init__(job, unquantized)
+        super().__init__(job, ())
         self._speculative_job = job
         self._mean = aligned_floats(len(self._sums))
 
@@ -191,7 +191,7 @@ class SpeculativeQuantizedJob(QuantizedJob):
         gradient: Gradient,
         ready: Callable[[int], None],
         needs: Callable[[int], None] | None = None,
-    ) -> Tally:
+    ) -> MetricSums:
         """Write the quantized gradient sum, on a state whose buckets may still be arriving."""
         if needs is None:
             return super().compute(

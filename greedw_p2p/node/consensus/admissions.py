@@ -188,7 +188,7 @@ class Admissions:
     def _lagging_peers(self) -> list[Peer]:
         """Return the reachable nodes that are catching up and that rounds still wait for."""
         context = self._context
-        found: list[Peer] = []
+        lagging: list[Peer] = []
         max_interval_us = ROUND_INTERVAL_US_MAX
         if self._last_commit is not None and self._round_started_us is not None:
             max_interval_us = max(
@@ -200,7 +200,7 @@ class Admissions:
             if heartbeat is None or not 0 < heartbeat.min_round_interval_us <= max_interval_us:
                 continue
             budget = self._budgets.get(peer.member.id, _PacingBudget())
-            waits = context.now_us >= budget.ignored_until_us
-            if waits and context.peers.is_reachable(peer.member.id):
-                found.append(peer)
-        return found
+            is_paced = context.now_us >= budget.ignored_until_us
+            if is_paced and context.peers.is_reachable(peer.member.id):
+                lagging.append(peer)
+        return lagging

@@ -36,9 +36,9 @@ def next_samples(
     if kind is not EntryKind.ROUND or not job.spec.continues_after(number):
         return None
     start, stop = job.spec.batch_range(number)
-    micro_batch_size, max_percent = view.traffic.micro_batch_size, view.traffic.max_share_percent
+    micro_batch_size, max_percent = view.workload.micro_batch_size, view.workload.max_share_percent
     spans = spans_for_attempt(
-        (plan.nodes,), stop - start, view.next_basis, micro_batch_size, max_percent
+        (plan.nodes,), stop - start, view.next_share_speeds, micro_batch_size, max_percent
     )
     mine = next((span for span in spans if span.node == me and span.units), None)
     return None if mine is None else UnitRun(start + mine.start, mine.units)
@@ -100,11 +100,11 @@ def validation_error(entry: Entry, config: Config, job: JobState | None) -> str:
     if job is None or entry.outcome is None or entry.job is None:
         return "it requires a running job, but there is none"
     first, stop = job.next_round, entry.job.next_round
-    has_evaluations = not entry.evaluations
+    has_expected_evaluations = not entry.evaluations
     if entry.kind is EntryKind.SEGMENT:
         is_next = first < stop <= job.spec.rounds and not job.evaluation_due
         units = job.spec.samples_between(first, stop) if is_next else 0
-        has_evaluations = _has_scheduled_evaluations(entry, job.spec, first)
+        has_expected_evaluations = _has_scheduled_evaluations(entry, job.spec, first)
     else:
         is_next = stop == first + (entry.kind is EntryKind.ROUND)
         start, end = units_of(entry.kind, job)
@@ -124,7 +124,7 @@ def validation_error(entry: Entry, config: Config, job: JobState | None) -> str:
         ),
         f"it counts {entry.outcome.samples} samples instead of {units}": entry.outcome.samples
         != units,
-        "its evaluations do not match the schedule": not has_evaluations,
+        "its evaluations do not match the schedule": not has_expected_evaluations,
         "it is a solo segment without exactly one trainer": (
             entry.kind is EntryKind.SEGMENT and len(entry.contributions) != 1
         ),
@@ -141,10 +141,15 @@ def _has_scheduled_evaluations(segment: Entry, spec: JobSpec, first: int) -> boo
     An evaluation at the end of the segment may follow as a separate entry.
     """
     assert segment.job is not None, "a solo segment belongs to a job"
-    stop, reported = segment.job.next_round, [found.rounds_done for found in segment.evaluations]
+    stop, reported = (
+        segment.job.next_round,
+        [evaluation.rounds_done for evaluation in segment.evaluations],
+    )
     scheduled = [done for done in range(first + 1, stop) if spec.is_evaluated_after(done)]
     last = [stop] if spec.is_evaluated_after(stop) else []
-    is_complete = all(found.tally.samples == spec.held_out for found in segment.evaluations)
+    is_complete = all(
+        evaluation.metrics.samples == spec.held_out for evaluation in segment.evaluations
+    )
     return is_complete and reported in (scheduled, scheduled + last)
 
 

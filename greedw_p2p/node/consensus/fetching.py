@@ -97,8 +97,8 @@ def _stall_timeout_us(entry: OpenEntry, now_us: int) -> int:
     longest_us = ACCEPTED_TIMEOUT_TICKS * TICK_US
     if entry.waiting_commit is None or entry.started_us is None:
         return longest_us
-    took_us = now_us - entry.started_us
-    return min(longest_us, max(CHOSEN_TIMEOUT_TICKS * TICK_US, took_us // ROUND_TIME_DIVISOR))
+    elapsed_us = now_us - entry.started_us
+    return min(longest_us, max(CHOSEN_TIMEOUT_TICKS * TICK_US, elapsed_us // ROUND_TIME_DIVISOR))
 
 
 def record_failed_fetch(context: Context, entry: OpenEntry, event: ResultNotFetched) -> None:

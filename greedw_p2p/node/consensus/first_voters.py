@@ -26,7 +26,7 @@ class FirstVoters:
     def __init__(self, context: Context, participant_selection: ParticipantSelection) -> None:
         self._context = context
         self._participant_selection = participant_selection
-        self._proposed: tuple[EntryIndex, Ballot, int] | None = None
+        self._limited_proposal: tuple[EntryIndex, Ballot, int] | None = None
         """Index and ballot of the newest proposal that is limited to the first voters, and the time
         at which all members are asked."""
 
@@ -40,20 +40,20 @@ class FirstVoters:
             return all_members
         if entry.proposer.holder != me:
             return all_members  # recovered from a promise, so it may already be chosen
-        if self._proposed is None or self._proposed[:2] != (entry.index, ballot):
+        if self._limited_proposal is None or self._limited_proposal[:2] != (entry.index, ballot):
             state_bytes = layout_of(job.spec).state_bytes
             until_us = context.now_us + replication_us(ledger.view, ledger.config, me, state_bytes)
-            self._proposed = entry.index, ballot, until_us
-        if context.now_us >= self._proposed[2]:
+            self._limited_proposal = entry.index, ballot, until_us
+        if context.now_us >= self._limited_proposal[2]:
             return all_members
-        able = {
+        capable = {
             m.node
             for m in all_members
             if m != context.id and self._participant_selection.is_capable(m)
         }
         # If other members have reported their throughput, one that has not may still be loading the
         # job.
-        able = able.intersection(speed.node for speed in ledger.view.speeds) or able
-        first = first_followers(ledger.view, ledger.config, me, able)
-        asked = tuple(m for m in all_members if m == context.id or m.node in first)
-        return asked if ledger.config.is_quorum(asked) else all_members
+        capable = capable.intersection(speed.node for speed in ledger.view.speeds) or capable
+        first = first_followers(ledger.view, ledger.config, me, capable)
+        voters = tuple(m for m in all_members if m == context.id or m.node in first)
+        return voters if ledger.config.is_quorum(voters) else all_members

@@ -79,9 +79,9 @@ class LeaderTakeover:
         self._context = context
         self._voting = voting
         self._suspicion: _Suspicion | None = None
-        self._acted_us: dict[NodeId, int] = {}
+        self._last_active_us: dict[NodeId, int] = {}
         self._progress_counters: dict[MemberId, int] = {}
-        self._seen: tuple[EntryIndex, Ballot | None] | None = None
+        self._observed_ballot: tuple[EntryIndex, Ballot | None] | None = None
         self._leader: NodeId | None = None if context.ledger is None else context.ledger.leader
         self._progress_us = context.now_us
         self._started_us = context.now_us
@@ -89,7 +89,7 @@ class LeaderTakeover:
         self._round_us = 0
         self._round_interval_us = 0
         self._failures = 0
-        self._able: frozenset[MemberId] = frozenset()
+        self._available_members: frozenset[MemberId] = frozenset()
         self._unreachable_pairs: frozenset[tuple[MemberId, NodeId]] = frozenset()
 
     @property
@@ -119,34 +119,34 @@ class LeaderTakeover:
         if config is not None and sender in config:
             self._record_progress(sender, heartbeat.progress)
             if self._cannot_compute(sender):
-                self._able -= {sender}
-            elif sender not in self._able:
+                self._available_members -= {sender}
+            elif sender not in self._available_members:
                 self._reset_failures_on_recovery()
 
     def committed(self, entry: Entry) -> None:
         """Record a commit as progress by the entry's leader, and update the round time's EWMA."""
         now_us = self._context.now_us
-        seen = self._seen
-        began = seen is not None and seen[0] == entry.index and seen[1] is not None
-        if entry.kind.trains and began and not self._failures:
-            took_us = now_us - self._ballot_active_us
-            before_us = self._round_us or took_us
-            self._round_us = before_us + SMOOTHING_TENTHS * (took_us - before_us) // 10
+        seen = self._observed_ballot
+        has_started = seen is not None and seen[0] == entry.index and seen[1] is not None
+        if entry.kind.trains and has_started and not self._failures:
+            elapsed_us = now_us - self._ballot_active_us
+            before_us = self._round_us or elapsed_us
+            self._round_us = before_us + SMOOTHING_TENTHS * (elapsed_us - before_us) // 10
         self._failures = 0
         self._progress_us = now_us
-        self._acted_us = {} if self._leader is None else {self._leader: now_us}
+        self._last_active_us = {} if self._leader is None else {self._leader: now_us}
         self._leader = entry.leader
 
     def observe(self, entry: OpenEntry) -> None:
         """Record progress if a new ballot has become active since the previous call."""
         seen = (entry.index, entry.active_ballot)
-        if seen == self._seen:
+        if seen == self._observed_ballot:
             return
-        self._seen = seen
+        self._observed_ballot = seen
         if entry.active_ballot is not None:
             now_us = self._context.now_us
             self._progress_us = self._ballot_active_us = now_us
-            self._acted_us[entry.active_ballot.owner] = now_us
+            self._last_active_us[entry.active_ballot.owner] = now_us
 
     def back_off_us(self) -> int:
         """Return a random backoff for use after a rejection or a failed attempt."""
@@ -205,10 +205,10 @@ class LeaderTakeover:
                 usual_us + step_us * self._rank(current)
             )
         due_us = suspicion.since_us + suspicion.wait_us
-        acted_us = self._acted_us.get(current.node, 0)
-        if acted_us > suspicion.since_us:
+        last_active_us = self._last_active_us.get(current.node, 0)
+        if last_active_us > suspicion.since_us:
             # The proposer is active; only this node cannot reach it.
-            due_us = max(due_us, acted_us + RECENT_PROGRESS_TICKS * TICK_US)
+            due_us = max(due_us, last_active_us + RECENT_PROGRESS_TICKS * TICK_US)
         return context.now_us >= due_us
 
     def _current_proposer(self, entry: OpenEntry) -> MemberId:
@@ -236,10 +236,10 @@ class LeaderTakeover:
         unreachable = frozenset(
             (m, node) for m, nodes in context.peers.unreachable_reports.items() for node in nodes
         )
-        if able - self._able or self._unreachable_pairs - unreachable:
+        if able - self._available_members or self._unreachable_pairs - unreachable:
             self._failures = 0
             entry.campaign.retry_us = min(entry.campaign.retry_us, context.now_us)
-        self._able, self._unreachable_pairs = able, unreachable
+        self._available_members, self._unreachable_pairs = able, unreachable
 
     def _reset_timeouts(self) -> None:
         """Reset the timeouts and the failure count while no quorum is reachable."""

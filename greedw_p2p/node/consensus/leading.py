@@ -27,7 +27,7 @@ from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.log.proposer import BallotPhase, Promised
+from greedw_p2p.log.proposer import BallotPhase, ReceivedPromise
 from greedw_p2p.node.consensus.admissions import Admissions
 from greedw_p2p.node.consensus.attempt_plan import plan_attempt
 from greedw_p2p.node.consensus.first_voters import FirstVoters
@@ -199,7 +199,7 @@ class Leading:
             return
         if message.ballot == entry.proposer.ballot:
             entry.campaign.promised.add(sender)
-        promised = Promised(message.accepted_ballot, message.accepted)
+        promised = ReceivedPromise(message.accepted_ballot, message.accepted)
         if not entry.proposer.on_promise(sender, message.ballot, promised):
             return
         if entry.proposer.value is not None:

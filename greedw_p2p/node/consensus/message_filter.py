@@ -64,7 +64,7 @@ class MessageFilter:
         context.known_commit_index = max(context.known_commit_index, known)
         if index <= ledger.index:
             if isinstance(message, m.Prepare | m.Start | m.Accept):
-                self.on_catch_up(sender, m.CatchUp(EntryIndex(index - 1), fresh=False))
+                self.on_catch_up(sender, m.CatchUp(EntryIndex(index - 1), newest_only=False))
         elif index == ledger.index + 1:
             if previous == ledger.entry_id:
                 self._deliver(sender, message)
@@ -75,7 +75,7 @@ class MessageFilter:
         else:
             self._buffer(sender, message)
             if request_missing:
-                context.out.send(sender, m.CatchUp(ledger.index, fresh=False))
+                context.out.send(sender, m.CatchUp(ledger.index, newest_only=False))
 
     def replay(self) -> None:
         """Process the buffered messages again after a commit."""
@@ -97,10 +97,10 @@ class MessageFilter:
         ledger = self._context.ledger
         if ledger is None:
             return
-        entries = () if message.fresh else ledger.after(message.committed)
+        entries = () if message.newest_only else ledger.after(message.committed)
         if entries:
             self._context.out.send(sender, m.Entries(entries, None))
-        elif message.fresh or message.committed < ledger.index:
+        elif message.newest_only or message.committed < ledger.index:
             self._context.out.send(sender, m.Entries((ledger.entry,), ledger.view))
 
     def on_entries(self, sender: MemberId, message: m.Entries) -> None:

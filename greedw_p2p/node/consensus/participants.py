@@ -100,8 +100,8 @@ class ParticipantSelection:
         )
         if predates_job and context.now_us < self._first_report_deadline_us:
             return True  # it was ready at the job's start and has not reported since
-        on_time = member in self._last_contributors or self._lag.get(member, 0) <= LAG_MAX
-        return peer.heartbeat.capable and on_time
+        is_up_to_date = member in self._last_contributors or self._lag.get(member, 0) <= LAG_MAX
+        return peer.heartbeat.capable and is_up_to_date
 
     def has_state(self, member: MemberId) -> bool:
         """Return whether a member can serve the running job's state, with or without a worker."""
@@ -110,10 +110,10 @@ class ParticipantSelection:
             return bool(context.state) or context.is_capable
         peer = context.peers.get(member)
         heartbeat = None if peer is None else peer.heartbeat
-        holds = (
+        reports_state = (
             heartbeat is not None and bool(heartbeat.state) and context.peers.is_reachable(member)
         )
-        return holds or self.is_capable(member)
+        return reports_state or self.is_capable(member)
 
     def no_round_reason(self) -> str:
         """Return the reason why no node can start a round of the running job, or an empty string.

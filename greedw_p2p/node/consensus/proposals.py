@@ -43,7 +43,7 @@ from greedw_p2p.node.peers.reachability import LeaderReachability
 from greedw_p2p.plan.fold import preferred_root
 from greedw_p2p.plan.mode import substitutes
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.faults import NOT_FINITE, Fault, grouped
+from greedw_p2p.reduction.faults import NOT_FINITE, Fault, group_by_cause
 from greedw_p2p.view import RoundReport, ViewDelta
 
 Cells: TypeAlias = tuple[LinkCell, ...]
@@ -78,7 +78,7 @@ class Proposals:
         self._admissions = admissions
         self._participant_selection = participant_selection
         self._reachability = reachability
-        self._measured_us = 0
+        self._links_published_us = 0
         self._link_update_inputs: tuple[Cells, Cells, tuple[NodeId, ...]] = (), (), ()
         """The link table, view links and members from which ``_link_updates`` was computed."""
 
@@ -101,13 +101,13 @@ class Proposals:
         ledger = self._ledger()
         if ledger.running_job is not None:
             return False
-        if self._context.now_us - self._measured_us < MEASUREMENT_INTERVAL_US:
+        if self._context.now_us - self._links_published_us < MEASUREMENT_INTERVAL_US:
             return False
         return bool(self._new_link_cells(ledger.config))
 
     def config_entry(self, entry: OpenEntry, change: Change) -> Entry:
         """Return the entry that applies a change and publishes new measurements."""
-        self._measured_us = self._context.now_us
+        self._links_published_us = self._context.now_us
         ledger = self._ledger()
         config = ledger.config.changed(removed=change.removed, joined=change.joined)
         job = ledger.job if change.job is None else change.job
@@ -138,7 +138,7 @@ class Proposals:
     def _faults(self, event: AttemptFinished, reports: Sequence[RoundReport]) -> tuple[Fault, ...]:
         """Return the distinct errors of the reports, or else the error of the reduced result."""
         named = sorted((self._context.name_of(report.node), report.fault) for report in reports)
-        faults = grouped(Fault.parse(fault or NOT_FINITE, name) for name, fault in named)
+        faults = group_by_cause(Fault.parse(fault or NOT_FINITE, name) for name, fault in named)
         return faults or (Fault.parse(event.outcome.fault or NOT_FINITE),)
 
     def round_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
@@ -185,7 +185,7 @@ class Proposals:
         delta: ViewDelta,
     ) -> Entry:
         context, ledger = self._context, self._ledger()
-        known = ledger.named_state if context.is_log_only else context.state
+        known = ledger.logged_state_digest if context.is_log_only else context.state
         return Entry(
             lineage=context.lineage,
             index=EntryIndex(entry.index),
@@ -221,12 +221,14 @@ class Proposals:
         if not keeps_leadership:
             view = ledger.view_after(config, delta, job)
             order = (preferred_root(view), *substitutes(view, me), *order)
-        old = [m.id for node in order if (m := config.find(node)) and m.id in ledger.config]
-        candidates = [m for m in old if self._can_lead(m)]
+        continuing_members = [
+            m.id for node in order if (m := config.find(node)) and m.id in ledger.config
+        ]
+        candidates = [m for m in continuing_members if self._can_lead(m)]
         ready = self._capable_candidates(candidates, job)
         if ready and not keeps_leadership:
             return self._reachability.best_leader(ready).node
-        reachable = [m for m in old if self._context.peers.is_reachable(m)]
+        reachable = [m for m in continuing_members if self._context.peers.is_reachable(m)]
         return (ready or candidates or reachable or [config.ids[0]])[0].node
 
     def _capable_candidates(
@@ -276,7 +278,7 @@ class Proposals:
             member, heartbeat = peer.member.id, peer.heartbeat
             if heartbeat is None or allowed.get(member.node) == heartbeat.allowed_percent:
                 continue
-            timed = (0, 0) if member.node in allowed else (units, heartbeat.round_us)
+            units_and_time = (0, 0) if member.node in allowed else (units, heartbeat.round_us)
             has_changed = member.node in allowed or heartbeat.round_us > 0
             if (
                 has_changed
@@ -285,7 +287,7 @@ class Proposals:
             ):
                 percent = heartbeat.allowed_percent
                 reports.append(
-                    RoundReport(member.node, *timed, 0, 0, 0, 0, allowed_percent=percent)
+                    RoundReport(member.node, *units_and_time, 0, 0, 0, 0, allowed_percent=percent)
                 )
         return tuple(sorted(reports))
 

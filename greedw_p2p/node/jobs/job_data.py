@@ -21,10 +21,10 @@ from greedw_p2p.limits import TICK_US
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import FetchData, Severity
 from greedw_p2p.node.events import (
-    DataComing,
     DataEvent,
     DataMissing,
     DataNotFetched,
+    DataProgress,
     DataSettled,
 )
 from greedw_p2p.node.peers.reachability import nearest_first
@@ -56,8 +56,8 @@ class _Download:
     started_us: int
     last_progress_us: int
     holder: NodeId | None = None
-    failed: set[NodeId] = field(default_factory=set[NodeId])
-    wrong: set[NodeId] = field(default_factory=set[NodeId])
+    failed_sources: set[NodeId] = field(default_factory=set[NodeId])
+    wrong_data_sources: set[NodeId] = field(default_factory=set[NodeId])
     has_hint_failed: bool = False
     failure_reason: str = ""
     received_bytes: int = 0
@@ -97,7 +97,7 @@ class JobDataFetcher:
                 self._begin(event)
             case _ if download is None:
                 pass  # the download was aborted in the meantime
-            case DataComing(came=came, nbytes=nbytes):
+            case DataProgress(received_bytes=came, nbytes=nbytes):
                 if came != download.received_bytes:
                     download.last_progress_us = self._context.now_us
                 has_size_changed = nbytes != download.nbytes
@@ -115,7 +115,7 @@ class JobDataFetcher:
         for job in sorted(self._downloads):
             download = self._downloads[job]
             if download.holder is None and now_us >= download.retry_us:
-                download.failed.clear()
+                download.failed_sources.clear()
                 self._try_next_source(job, download)
             if job in self._downloads and now_us - download.reported_us >= REPORT_INTERVAL_US:
                 self._report_progress(job, download)
@@ -127,7 +127,7 @@ class JobDataFetcher:
             if not reports:
                 del self._reports[job]
 
-    def on_lacking(self, sender: MemberId, message: DataFetchStatus) -> None:
+    def on_fetch_status(self, sender: MemberId, message: DataFetchStatus) -> None:
         """Record that a node lacks a job's data, or has stopped fetching it."""
         reports = self._reports.setdefault(message.job, {})
         before = reports.pop(sender, None)
@@ -159,7 +159,7 @@ class JobDataFetcher:
         reports = self._reports.get(job, {})
         if not reports:
             return ""
-        names = listed(sorted(self._context.name_of(member.node) for member in reports))
+        names = join_names(sorted(self._context.name_of(member.node) for member in reports))
         subject = "1 machine lacks" if len(reports) == 1 else f"{len(reports)} machines lack"
         nbytes = sum(report.message.nbytes for report in reports.values())
         if not nbytes:
@@ -213,8 +213,9 @@ class JobDataFetcher:
         others: list[MemberId] = []
         for peer in context.peers.all():
             member = peer.member.id
-            is_excluded = member.node in download.failed | download.wrong or self.is_lacking(
-                job, member
+            is_excluded = (
+                member.node in download.failed_sources | download.wrong_data_sources
+                or self.is_lacking(job, member)
             )
             if is_excluded or not context.peers.is_reachable(member):
                 continue
@@ -229,7 +230,9 @@ class JobDataFetcher:
         """Record a failed source and try the next one."""
         if event.holder != download.holder:
             return
-        (download.wrong if event.is_wrong else download.failed).add(event.holder)
+        (download.wrong_data_sources if event.is_wrong else download.failed_sources).add(
+            event.holder
+        )
         name = self._context.name_of(event.holder)
         if not download.failure_reason or event.holder == download.hint or event.is_wrong:
             download.failure_reason = (
@@ -277,6 +280,6 @@ class JobDataFetcher:
         self._context.out.send_all(members if me in members else (*members, me), message)
 
 
-def listed(names: Sequence[str]) -> str:
+def join_names(names: Sequence[str]) -> str:
     """Join names as ``a``, ``a and b``, or ``a, b and c``."""
     return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)

@@ -14,7 +14,7 @@ from greedw_p2p.ids import JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity
-from greedw_p2p.reduction.faults import Fault, grouped
+from greedw_p2p.reduction.faults import Fault, group_by_cause
 from greedw_p2p.wire.messages import Propose, RequestKind
 
 
@@ -24,7 +24,7 @@ class LostWorkers:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._own_failure: tuple[JobId, str] | None = None
-        self._reported: dict[JobId, dict[MemberId, str]] = {}
+        self._reported_failures: dict[JobId, dict[MemberId, str]] = {}
 
     def record_failure(self, job: JobId, reason: str) -> None:
         """Record that the job's worker has failed permanently, and notify the leader."""
@@ -40,7 +40,7 @@ class LostWorkers:
     def retry_load(self, job: JobId) -> None:
         """Retry a job that failed to load on this node, because the cause has been resolved."""
         context = self._context
-        running = self._running()
+        running = self._running_job()
         if running is None or running.spec.id != job or context.lost_job != job:
             return
         if context.job_excludes(context.me.node):
@@ -52,7 +52,7 @@ class LostWorkers:
 
     def tick(self) -> None:
         """Resend this node's worker failure to the leader."""
-        context, running = self._context, self._running()
+        context, running = self._context, self._running_job()
         if self._own_failure is None or context.leader is None or not context.is_member:
             return
         job, reason = self._own_failure
@@ -62,10 +62,10 @@ class LostWorkers:
 
     def on_failure_report(self, sender: MemberId, message: Propose) -> None:
         """Record a member's worker failure, and log it once."""
-        running = self._running()
+        running = self._running_job()
         if running is None or running.spec.id != message.job:
             return
-        reported = self._reported.setdefault(message.job, {})
+        reported = self._reported_failures.setdefault(message.job, {})
         if sender not in reported and sender != self._context.id:
             name = self._context.name_of(sender.node)
             reason = str(Fault.parse(message.reason))
@@ -76,7 +76,7 @@ class LostWorkers:
 
     def all(self) -> dict[MemberId, str]:
         """Return the members that are excluded from the running job or failed, with reasons."""
-        running, config = self._running(), self._context.config
+        running, config = self._running_job(), self._context.config
         if running is None or config is None:
             return {}
         excluded = {
@@ -84,7 +84,7 @@ class LostWorkers:
             for member in config.ids
             if member.node in running.spec.excluded_nodes
         }
-        reported = self._reported.get(running.spec.id, {})
+        reported = self._reported_failures.get(running.spec.id, {})
         return excluded | {
             m: reason for m, reason in reported.items() if not self._computes_again(m)
         }
@@ -98,7 +98,7 @@ class LostWorkers:
             for member, reason in self.all().items()
             if member in members and not context.job_excludes(member.node)
         )
-        return grouped(Fault.parse(reason, name) for name, reason in named)
+        return group_by_cause(Fault.parse(reason, name) for name, reason in named)
 
     def summary(self, job: JobState) -> str:
         """Return why members do not compute the job: each error once, then the excluded members."""
@@ -107,13 +107,13 @@ class LostWorkers:
         )
         return "\n".join((*map(str, job.with_earlier_machines(self.faults())), *excluded))
 
-    def committed(self, job: JobState, *, begins: bool) -> None:
+    def committed(self, job: JobState, *, is_start: bool) -> None:
         """Record that a job starts without this node, or discard the failures of an ended job."""
         context = self._context
-        if begins and context.job_excludes(context.me.node):
+        if is_start and context.job_excludes(context.me.node):
             context.lost_job, context.lost_job_reason = job.spec.id, EXCLUDED_REASON
-        if self._running() is None:
-            self._reported.pop(job.spec.id, None)
+        if self._running_job() is None:
+            self._reported_failures.pop(job.spec.id, None)
             if self._own_failure is not None and self._own_failure[0] == job.spec.id:
                 self._own_failure = None
 
@@ -124,7 +124,7 @@ class LostWorkers:
         peer = self._context.peers.get(member)
         return peer is not None and peer.heartbeat is not None and peer.heartbeat.capable
 
-    def _running(self) -> JobState | None:
+    def _running_job(self) -> JobState | None:
         ledger = self._context.ledger
         return None if ledger is None else ledger.running_job
 

@@ -10,7 +10,7 @@ from greedw_p2p.jobs.kinds import PROGRAM, training_kinds
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.node.context import Context
-from greedw_p2p.node.jobs.job_data import listed
+from greedw_p2p.node.jobs.job_data import join_names
 from greedw_p2p.node.jobs.lost_workers import exclusion_error
 
 ANSWER_WAIT_US: Final = 2_000_000
@@ -38,12 +38,12 @@ class Refusals:
     """The members that cannot run a submitted job, with their reasons."""
 
     reasons: dict[MemberId, str] = field(default_factory=dict[MemberId, str])
-    _since_us: int = 0
+    _first_refusal_us: int = 0
 
     def add(self, member: MemberId, reason: str, now_us: int) -> None:
         """Record a member's refusal."""
         if not self.reasons:
-            self._since_us = now_us
+            self._first_refusal_us = now_us
         self.reasons[member] = reason
 
     def should_decline(self, awaited: Sequence[MemberId], now_us: int, *, is_loading: bool) -> bool:
@@ -51,7 +51,7 @@ class Refusals:
 
         ``is_loading`` means that an awaited member is still loading the job.
         """
-        has_timed_out = now_us - self._since_us >= (
+        has_timed_out = now_us - self._first_refusal_us >= (
             LOADING_WAIT_US if is_loading else ANSWER_WAIT_US
         )
         return bool(self.reasons) and (has_timed_out or not awaited)
@@ -63,11 +63,14 @@ class Refusals:
         groups = _grouped(sorted((context.name_of(m.node), r) for m, r in self.reasons.items()))
         ending = _exclusion_hint(context, spec, origin, self.reasons)
         if awaited and needs_all_answers(spec):
-            names = listed(sorted(context.name_of(member.node) for member in awaited))
+            names = join_names(sorted(context.name_of(member.node) for member in awaited))
             ending = f"\nNot checked (no answer in time): {names}{ending}"
-        room = (TEXT_CHARS_MAX - len(ending)) // len(groups)
+        chars_per_group = (TEXT_CHARS_MAX - len(ending)) // len(groups)
         lines = [
-            f"{names} cannot run it: {reason[: max(room - len(names) - _OVERHEAD_CHARS, 0)]}"
+            (
+                f"{names} cannot run it: "
+                f"{reason[: max(chars_per_group - len(names) - _OVERHEAD_CHARS, 0)]}"
+            )
             for names, reason in groups
         ]
         return ("\n".join(lines) + ending)[:TEXT_CHARS_MAX]
@@ -84,7 +87,7 @@ def _grouped(reasons: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
         general = text if plain.count(text) > 1 else re.sub(own_name, "each", text)
         groups.setdefault(general, []).append((name, reason))
     return [
-        (listed([name for name, _ in group]), general if len(group) > 1 else group[0][1])
+        (join_names([name for name, _ in group]), general if len(group) > 1 else group[0][1])
         for general, group in groups.items()
     ]
 

@@ -137,7 +137,7 @@ class WorkStealing:
         """The node from which units were requested, and the deadline for its reply."""
 
         self._request_count = 0
-        self._answered: dict[NodeId, int] = {}
+        self._last_answered_request: dict[NodeId, int] = {}
         """For each node, the sequence number of its newest answered request."""
 
     @property
@@ -178,13 +178,13 @@ class WorkStealing:
             case StragglerNotice(ends_in_us=ends_in_us):
                 return self._request_units(sender, now_us + ends_in_us, now_us)
             case StealRequest(number=number):
-                if number <= self._answered.get(sender.node, 0):
+                if number <= self._last_answered_request.get(sender.node, 0):
                     return []
-                self._answered[sender.node] = number
-                ceded = self._cede(sender)
+                self._last_answered_request[sender.node] = number
+                granted = self._grant_units(sender)
                 return [
                     SendStealingMessage(
-                        sender, StealGrant(*attempt, number, ceded.start, ceded.units)
+                        sender, StealGrant(*attempt, number, granted.start, granted.units)
                     )
                 ]
             case StealGrant(number=number, start=start, units=units):
@@ -225,19 +225,21 @@ class WorkStealing:
         block_us, ends_us = self._ends_us(progress, now_us)
         current_unit_ns = self._current_unit_ns(progress, now_us)
         started_us = progress.opened_us - blocks.compute_start_us
-        paces: list[tuple[int, int]] = []
+        node_timings: list[tuple[int, int]] = []
         for node in nodes:
             unit_ns = blocks.timings[node][1]
             free_us = max(started_us + blocks.ends_us[node] - now_us, 0) + STEAL_LATENCY_US
             if node == self._me:
                 free_us, unit_ns = block_us - now_us, current_unit_ns
-            paces.append((free_us * 1000, unit_ns * blocks.block_units))
-        shares = split(paces, -(-progress.left // blocks.block_units))
-        gain_us = ends_us - now_us - makespan_ns(paces, shares) // 1000
+            node_timings.append((free_us * 1000, unit_ns * blocks.block_units))
+        shares = split(node_timings, -(-progress.left // blocks.block_units))
+        gain_us = ends_us - now_us - makespan_ns(node_timings, shares) // 1000
         if gain_us < blocks.makespan_us // LAG_DIVISOR:
             return []
-        given = {node: n for node, n in zip(nodes, shares, strict=True) if n and node != self._me}
-        self._offers = {node: count * blocks.block_units for node, count in given.items()}
+        offered_blocks = {
+            node: n for node, n in zip(nodes, shares, strict=True) if n and node != self._me
+        }
+        self._offers = {node: count * blocks.block_units for node, count in offered_blocks.items()}
         attempt_spec = self._attempt_spec
         notice = StragglerNotice(
             attempt_spec.lineage, attempt_spec.index, attempt_spec.ballot, ends_us - now_us
@@ -245,7 +247,7 @@ class WorkStealing:
         return [
             SendStealingMessage(member, notice)
             for member in attempt_spec.participants
-            if member.node in given
+            if member.node in offered_blocks
         ]
 
     def _request_units(self, sender: MemberId, ends_us: int, now_us: int) -> list[Action]:
@@ -272,11 +274,11 @@ class WorkStealing:
             )
         ]
 
-    def _cede(self, sender: MemberId) -> UnitRun:
+    def _grant_units(self, sender: MemberId) -> UnitRun:
         """Remove the units that were offered to the sender from this node's share."""
         offered = self._offers.pop(sender.node, 0)
-        ceded = self._share.cede(offered) if offered else None
-        return UnitRun(0, 0) if ceded is None else ceded
+        granted = self._share.cede(offered) if offered else None
+        return UnitRun(0, 0) if granted is None else granted
 
     def _take(self, sender: MemberId, run: UnitRun) -> list[Action]:
         """Add the stolen units to this node's share, and release the share."""

@@ -20,7 +20,7 @@ from greedw_p2p.ids import JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX, TICK_US
 from greedw_p2p.log.history import JOB_HISTORY_MAX
-from greedw_p2p.log.traffic import traffic_after
+from greedw_p2p.log.workload import workload_after
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import LoadJob, Reply, Severity, UnloadJob
 from greedw_p2p.node.events import JobLoaded, JobRefused, StopJob, SubmitJob, WorkerFailed
@@ -77,7 +77,7 @@ class _PendingStart:
     round_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
     """The single-node round time of each prepared member that has measured it."""
 
-    asked: set[MemberId] = field(default_factory=set[MemberId])
+    asked_members: set[MemberId] = field(default_factory=set[MemberId])
     refusals: Refusals = field(default_factory=Refusals)
 
 
@@ -103,7 +103,7 @@ class JobSubmission:
         self.lost_workers = LostWorkers(context)
         self.data = JobDataFetcher(context, self._is_running)
         self._requests: dict[int, _Request] = {}
-        self._starting: _PendingStart | None = None
+        self._pending_start: _PendingStart | None = None
         self._stop_reasons: dict[JobId, str] = {}
         self._observed_stop: tuple[Propose, int] | None = None
         """A stop request received while this node was not the leader, and its expiry time."""
@@ -111,7 +111,7 @@ class JobSubmission:
         self._loading: dict[JobId, _LoadingJob] = {}
         self._declined: dict[JobId, tuple[RequestFault, str]] = {}
         self._started_job: JobId | None = None
-        self._withdrawn: list[JobId] = []
+        self._withdrawn_jobs: list[JobId] = []
         self._warnings: dict[JobId, list[str]] = {}
         """The warnings that members sent with their readiness, for jobs submitted on this node."""
 
@@ -204,7 +204,7 @@ class JobSubmission:
             case RequestKind.STOP_JOB if self._is_running(message.job):
                 self._stop_reasons[message.job] = message.reason
             case RequestKind.STOP_JOB:
-                if self._starting is not None and self._starting.spec.id == message.job:
+                if self._pending_start is not None and self._pending_start.spec.id == message.job:
                     self._stop_reasons[message.job] = message.reason  # its start may be in flight
                     self._decline_start(RequestFault.FAILED, message.reason)
             case RequestKind.FAIL_JOB:
@@ -220,23 +220,25 @@ class JobSubmission:
             case JobPrepared():
                 self._on_prepared(sender, message)
             case DataFetchStatus():
-                self.data.on_lacking(sender, message)
+                self.data.on_fetch_status(sender, message)
 
     def _on_prepare_job(self, sender: MemberId, message: PrepareJob) -> None:
         """Load a job at the leader's request, or reply immediately if it is loaded."""
         job, now_us = message.spec.id, self._context.now_us
         if self._is_in_log(job):
             return
-        if job in self._withdrawn:
+        if job in self._withdrawn_jobs:
             # The user has already been notified that the job will not start.
             self._context.out.send(sender, JobPrepared(job, "the request to start it timed out"))
             return
         loading = self._loading.get(job)
         if loading is None:
-            self._loading[job] = _LoadingJob(message.spec, sender, now_us, awaited=message.awaited)
+            self._loading[job] = _LoadingJob(
+                message.spec, sender, now_us, awaited=message.pending_members
+            )
             self._context.out.emit(LoadJob(message.spec, message.state, message.holder))
             return
-        loading.leader, loading.asked_us, loading.awaited = sender, now_us, message.awaited
+        loading.leader, loading.asked_us, loading.awaited = sender, now_us, message.pending_members
         loading.refusers = message.refusers
         if loading.loaded:
             self._send_ready(sender, loading)
@@ -245,7 +247,7 @@ class JobSubmission:
         """Count a member as ready, or record its refusal."""
         if message.note and not message.refusal:
             self._forward_warning(message)
-        starting = self._starting
+        starting = self._pending_start
         if starting is None or starting.spec.id != message.job:
             return
         if message.refusal:
@@ -261,7 +263,7 @@ class JobSubmission:
 
         They let the first round use shares by speed, or the fastest member as the solo trainer.
         """
-        starting, spec = self._starting, job.spec
+        starting, spec = self._pending_start, job.spec
         if starting is None or starting.spec.id != spec.id:
             return ()
         units = min(spec.batch, spec.samples)
@@ -280,7 +282,7 @@ class JobSubmission:
 
     def _forward_warning(self, message: JobPrepared) -> None:
         """Store a member's warning for the user, or forward it to the submitting node."""
-        job, starting = message.job, self._starting
+        job, starting = message.job, self._pending_start
         if self._has_start_request(job):
             known = self._warnings.setdefault(job, [])
             if message.note not in known and len(known) < WARNINGS_MAX:
@@ -315,7 +317,7 @@ class JobSubmission:
                 self._drop(job, RequestFault.UNREACHABLE, "no leader is preparing the job anymore")
         self.lost_workers.tick()
         self.data.tick()
-        if self._starting is not None:
+        if self._pending_start is not None:
             self._check_preparation(is_leader=is_leader)
 
     def requested_job_state(self) -> JobState | None:
@@ -327,7 +329,7 @@ class JobSubmission:
         if job is not None:
             reason = self._stop_reason(job.spec.id)
             return None if reason is None else job.ended(JobPhase.STOPPED, reason)
-        starting = self._starting
+        starting = self._pending_start
         if starting is None or self._awaited(starting, ledger.config):
             return None
         if starting.refusals.reasons and needs_all_answers(starting.spec):
@@ -349,8 +351,8 @@ class JobSubmission:
             if propose.kind is RequestKind.START_JOB or ended:
                 del self._requests[request]
                 self._context.out.emit(Reply(request, "", job.spec.id))
-        if self._starting is not None and self._starting.spec.id == job.spec.id:
-            self._starting = None
+        if self._pending_start is not None and self._pending_start.spec.id == job.spec.id:
+            self._pending_start = None
         loading = self._loading.pop(job.spec.id, None)
         is_start = not ended and self._started_job != job.spec.id
         if is_start:
@@ -359,22 +361,24 @@ class JobSubmission:
                 self._context.drop_state()
         if ended:
             self._stop_reasons.pop(job.spec.id, None)
-        self.lost_workers.committed(job, begins=is_start)
+        self.lost_workers.committed(job, is_start=is_start)
 
     def preparing(self) -> tuple[tuple[JobSpec, tuple[str, ...]], ...]:
         """Return the jobs being prepared, each with the members known to be unready."""
-        starting, config = self._starting, self._context.config
-        found = {job: (loading.spec, loading.awaited) for job, loading in self._loading.items()}
+        starting, config = self._pending_start, self._context.config
+        awaited_by_job = {
+            job: (loading.spec, loading.awaited) for job, loading in self._loading.items()
+        }
         if starting is not None and config is not None:
             refused = starting.refusals.reasons
             awaited = tuple(m.node for m in self._awaited(starting, config) if m not in refused)
-            found[starting.spec.id] = starting.spec, awaited
-        jobs = (found[job] for job in sorted(found))
+            awaited_by_job[starting.spec.id] = starting.spec, awaited
+        jobs = (awaited_by_job[job] for job in sorted(awaited_by_job))
         return tuple((spec, tuple(map(self._context.name_of, nodes))) for spec, nodes in jobs)
 
     def refusers(self, job: JobId) -> tuple[str, ...]:
         """Return the names of the members known to have refused a job that is being prepared."""
-        loading, starting = self._loading.get(job), self._starting
+        loading, starting = self._loading.get(job), self._pending_start
         nodes = () if loading is None else loading.refusers
         if starting is not None and starting.spec.id == job:
             nodes = tuple(member.node for member in starting.refusals.reasons)
@@ -422,7 +426,7 @@ class JobSubmission:
         # With a built-in model, a member that loads slowly must not make the job slower than it
         # would be on one machine. A user's program waits for all members, so that the user learns
         # which members cannot run it.
-        traffic = traffic_after(JobState.started(starting.spec, starting.state))
+        traffic = workload_after(JobState.started(starting.spec, starting.state))
         if starting.spec.program is None and traffic.solo_units:
             return ()
         return tuple(m for m in unready if not self.data.is_lacking(starting.spec.id, m))
@@ -465,16 +469,16 @@ class JobSubmission:
             return
         if self._is_in_log(message.job):
             return
-        busy = ledger.running_job
-        if busy is not None:
-            running = f"job {busy.spec.id} is running; stop it first"
+        running_job = ledger.running_job
+        if running_job is not None:
+            running = f"job {running_job.spec.id} is running; stop it first"
             self._decline(sender, message, RequestFault.BUSY, running)
             return
         declined = self._declined.get(message.job)
         if declined is not None:
             self._decline(sender, message, *declined)
             return
-        starting = self._starting
+        starting = self._pending_start
         if starting is not None:
             if starting.spec.id != message.job:
                 other = f"job {starting.spec.id} is about to start; wait for it or stop it"
@@ -485,7 +489,7 @@ class JobSubmission:
         ):
             self._decline(sender, message, RequestFault.USAGE, error)
             return
-        self._starting = _PendingStart(
+        self._pending_start = _PendingStart(
             message.spec, message.state, sender, message.request, self._context.now_us
         )
         self._send_prepare_job()
@@ -496,20 +500,20 @@ class JobSubmission:
         The message may have been lost, or a member may have reconnected.
         """
         if not is_leader:
-            self._starting = None
+            self._pending_start = None
         elif self._context.now_us // TICK_US % 4 == 0:
             self._send_prepare_job()
-        if self._starting is not None:
-            self._check_refusals(self._starting)
+        if self._pending_start is not None:
+            self._check_refusals(self._pending_start)
 
     def _send_prepare_job(self) -> None:
         """Send ``PrepareJob`` to the members, including ready ones so that they keep the job."""
-        starting = self._starting
+        starting = self._pending_start
         config = self._context.config
         if starting is None or config is None:
             return
         spec, origin = starting.spec, starting.origin
-        near, far = (
+        direct, relayed = (
             tuple(member for member in members if member.node not in spec.excluded_nodes)
             for members in split_by_reach(self._context, origin)
         )
@@ -520,17 +524,17 @@ class JobSubmission:
         def ask(members: tuple[MemberId, ...], holder: MemberId) -> None:
             # A member that has refused would run the program again, and refuse again.
             members = tuple(member for member in members if member not in refused)
-            starting.asked.update(members)
+            starting.asked_members.update(members)
             request = PrepareJob(spec, starting.state, holder.node, awaited, refusers)
             self._context.out.send_all(members, request)
 
-        ask(near, origin)
+        ask(direct, origin)
         # All members reach the leader, so it relays the initial state. If the job excludes the
         # leader, another member does.
-        others = (member for member in near if member in starting.prepared and member != origin)
-        relay = next(others, None) if self._context.id not in near else self._context.id
+        others = (member for member in direct if member in starting.prepared and member != origin)
+        relay = next(others, None) if self._context.id not in direct else self._context.id
         if relay is not None and relay in starting.prepared:  # the relay has the initial state
-            ask(far, relay)
+            ask(relayed, relay)
 
     def _unanswered(self, starting: _PendingStart, config: Config) -> tuple[MemberId, ...]:
         """Return the unready members that have not refused the job."""
@@ -548,18 +552,21 @@ class JobSubmission:
         is_loading = (
             needs_all_answers(spec)
             and starting.origin not in refusals.reasons
-            and any(m in starting.asked and not self.data.is_lacking(spec.id, m) for m in awaited)
+            and any(
+                m in starting.asked_members and not self.data.is_lacking(spec.id, m)
+                for m in awaited
+            )
         )
         if refusals.should_decline(awaited, context.now_us, is_loading=is_loading):
             text = refusals.text(context, spec, starting.origin, awaited)
             self._decline_start(RequestFault.UNFIT, text)
 
     def _decline_start(self, fault: RequestFault, reason: str) -> None:
-        starting = self._starting
+        starting = self._pending_start
         config = self._context.config
         if starting is None or config is None:
             return
-        self._starting = None
+        self._pending_start = None
         # The request may be resent while this reply is in transit, or if the reply is lost.
         self._declined[starting.spec.id] = (fault, reason)
         if len(self._declined) > DECLINED_KEPT:
@@ -588,6 +595,6 @@ class JobSubmission:
 
     def _withdraw(self, job: JobId, reason: str) -> None:
         """Ensure that a job cannot start after its user was notified that it failed."""
-        self._withdrawn = [*self._withdrawn, job][-DECLINED_KEPT:]
-        if self._starting is not None and self._starting.spec.id == job:
+        self._withdrawn_jobs = [*self._withdrawn_jobs, job][-DECLINED_KEPT:]
+        if self._pending_start is not None and self._pending_start.spec.id == job:
             self._decline_start(RequestFault.UNREACHABLE, reason)

@@ -75,11 +75,11 @@ class _ConnectionState:
 class PeerConnections:
     """Dials peers and exchanges heartbeats and gossip with them."""
 
-    def __init__(self, context: Context, measuring: LinkMonitor) -> None:
+    def __init__(self, context: Context, link_monitor: LinkMonitor) -> None:
         self._context = context
         self._state = _ConnectionState()
         self._schedule = HeartbeatSchedule(context.me.node)
-        self._measuring = measuring
+        self._link_monitor = link_monitor
         self._cell_updates: TransmitQueue[tuple[str, str], LinkCell] = TransmitQueue()
         self._ticks = 0
         for member in context.boot.contacts:
@@ -127,7 +127,7 @@ class PeerConnections:
         if heartbeat.echo_us:
             rtt_us = now_us - heartbeat.echo_us - heartbeat.echo_delay_us
             if rtt_us >= 0:
-                self._measuring.record_rtt(sender.node, rtt_us)
+                self._link_monitor.record_rtt(sender.node, rtt_us)
                 self._context.peers.record_rtt(sender, rtt_us, heartbeat.echo_us)
         self._state.timestamps[sender] = _PeerTimestamp(heartbeat.sent_us, now_us)
 
@@ -138,11 +138,11 @@ class PeerConnections:
             self._add_target(member)
         self._merge_cells(self._filter_known_cells(gossip.links))
         if gossip.requests_reply:
-            self._send_full_state(sender, answer=False)
+            self._send_full_state(sender, requests_reply=False)
 
     def publish_measurements(self) -> None:
         """Add this node's measurements to the link table, for gossip and the next attempt."""
-        self._merge_cells(self._measuring.cells())
+        self._merge_cells(self._link_monitor.cells())
 
     def _merge_cells(self, cells: tuple[LinkCell, ...]) -> None:
         """Merge cells into the link table, and queue the new ones for gossip."""
@@ -181,7 +181,7 @@ class PeerConnections:
             is_exhausted = target.failures >= DIAL_TRIES_MAX and node not in self._former_members()
             if self._context.is_member and (has_left or is_exhausted):
                 del self._state.targets[node]
-                self._measuring.discard(node)
+                self._link_monitor.discard(node)
 
     def _is_required(self, node: NodeId) -> bool:
         """Return whether to keep dialing a node at the normal rate.
@@ -221,7 +221,7 @@ class PeerConnections:
         for node in sorted(self._state.targets):
             peer = self._context.peers.find(node)
             if peer is None or not peer.connected:
-                self._measuring.discard_incomplete(node)
+                self._link_monitor.discard_incomplete(node)
         if self._context.is_member and self._ticks % FULL_EXCHANGE_TICKS == 0:
             removed = self._context.links.nodes() - self._known_nodes()
             self._context.links.discard(removed)
@@ -251,12 +251,12 @@ class PeerConnections:
     def send_heartbeats(self) -> None:
         """Send a heartbeat to every connected peer immediately."""
         heartbeat = self._heartbeat()
-        for peer in self._connected():
+        for peer in self._connected_peers():
             self._context.out.send(peer.member.id, self._with_echo(heartbeat, peer.member.id))
 
     def _send_scheduled_heartbeats(self) -> None:
         heartbeat = self._heartbeat()
-        connected = tuple(peer.member.id for peer in self._connected())
+        connected = tuple(peer.member.id for peer in self._connected_peers())
         leader = None if self._context.ledger is None else self._context.ledger.leader
         for peer in self._schedule.recipients(heartbeat, connected, leader):
             self._context.out.send(peer, self._with_echo(heartbeat, peer))
@@ -279,7 +279,7 @@ class PeerConnections:
     def _heartbeat(self) -> Heartbeat:
         context = self._context
         ledger = context.ledger
-        job, timed = None if ledger is None else ledger.running_job, context.round_estimate
+        job, estimate = None if ledger is None else ledger.running_job, context.round_estimate
         return Heartbeat(
             committed=EntryIndex(0) if ledger is None else ledger.index,
             entry_id=NO_ENTRY if ledger is None else ledger.entry_id,
@@ -295,19 +295,19 @@ class PeerConnections:
             sent_us=context.now_us,
             echo_us=0,
             echo_delay_us=0,
-            round_us=timed[1] if job and timed and timed[0] == job.spec.id else 0,
+            round_us=estimate[1] if job and estimate and estimate[0] == job.spec.id else 0,
             allowed_percent=context.allowed_percent,
             free_mib=context.free_mib,
         )
 
     def _gossip(self) -> None:
         context = self._context
-        connected = self._connected()
+        connected = self._connected_peers()
         if not connected:
             return
         if self._ticks % FULL_EXCHANGE_TICKS == 0:
             partner = connected[context.rng.randrange(len(connected))]
-            self._send_full_state(partner.member.id, answer=True)
+            self._send_full_state(partner.member.id, requests_reply=True)
             return
         if not context.roster.has_pending_updates and not self._cell_updates:
             return
@@ -318,7 +318,7 @@ class PeerConnections:
             if updates or cells:
                 context.out.send(peer.member.id, Gossip(updates, cells, requests_reply=False))
 
-    def _send_full_state(self, to: MemberId, *, answer: bool) -> None:
+    def _send_full_state(self, to: MemberId, *, requests_reply: bool) -> None:
         """Send all known state in messages of bounded size. Only the last may request a reply."""
         context = self._context
         cells = context.links.cells()
@@ -329,7 +329,7 @@ class PeerConnections:
         *first, last = pieces or [()]
         for piece in first:
             context.out.send(to, Gossip((), piece, requests_reply=False))
-        context.out.send(to, Gossip(context.roster.all_updates(), last, answer))
+        context.out.send(to, Gossip(context.roster.all_updates(), last, requests_reply))
 
     def _request_entries(self) -> None:
         """Request missing log entries from the peer that is furthest ahead."""
@@ -337,12 +337,14 @@ class PeerConnections:
         mine = -1 if context.ledger is None else context.ledger.index
         ahead = [
             (peer.committed, peer.member.node, peer)
-            for peer in self._connected()
+            for peer in self._connected_peers()
             if peer.heartbeat is not None and peer.heartbeat.entry_id and peer.committed > mine
         ]
         if ahead:
             peer = max(ahead, key=lambda item: item[:2])[2]
-            context.out.send(peer.member.id, CatchUp(EntryIndex(max(mine, 0)), fresh=mine < 0))
+            context.out.send(
+                peer.member.id, CatchUp(EntryIndex(max(mine, 0)), newest_only=mine < 0)
+            )
 
-    def _connected(self) -> list[Peer]:
+    def _connected_peers(self) -> list[Peer]:
         return [peer for peer in self._context.peers.all() if peer.connected]

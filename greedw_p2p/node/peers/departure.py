@@ -37,7 +37,7 @@ class Departure:
         self._started_us = 0
         self._deadline_us = 0
         self._round_ended_us: int | None = None
-        self._removed_at: EntryIndex | None = None
+        self._removal_index: EntryIndex | None = None
         self._stopped = False
 
     def begin(self, request: int | None) -> None:
@@ -68,7 +68,7 @@ class Departure:
             return
         if self._may_stop():
             self._stop()
-        elif self._removed_at is not None:
+        elif self._removal_index is not None:
             # Keep serving the removal entry to the remaining members. If they stay unreachable
             # until the deadline, they must get it from another node.
             if self._reaches_remaining_members():
@@ -89,9 +89,9 @@ class Departure:
             self._round_ended_us = context.now_us
         if context.id in entry.config:
             # A new lineage may continue from before the removal.
-            self._removed_at = None
-        elif context.leaving and self._removed_at is None:
-            self._removed_at = entry.index
+            self._removal_index = None
+        elif context.leaving and self._removal_index is None:
+            self._removal_index = entry.index
             self._deadline_us = context.now_us + LEAVE_TIMEOUT_US
 
     def _may_stop(self) -> bool:
@@ -99,7 +99,7 @@ class Departure:
         ledger = context.ledger
         if ledger is None:
             return not self._is_needed_for_recovery()
-        if self._removed_at is None:
+        if self._removal_index is None:
             if context.is_member:
                 # The cluster stops with its only member, so that member's state must be saved
                 # first.
@@ -108,9 +108,9 @@ class Departure:
                 return is_last and not self._is_saving() and not is_awaited
             # An entry that admits this node may be in flight. Stopping now would leave a dead
             # member in the config.
-            waited = context.now_us >= self._started_us + NON_MEMBER_LEAVE_TICKS * TICK_US
-            return waited and not self._is_needed_for_recovery()
-        if ledger.index > self._removed_at:
+            has_waited = context.now_us >= self._started_us + NON_MEMBER_LEAVE_TICKS * TICK_US
+            return has_waited and not self._is_needed_for_recovery()
+        if ledger.index > self._removal_index:
             return True
         # All members may leave together, so the final heartbeat of a stopped peer counts too. Its
         # commit index must still be checked: a node that is admitted while partitioned, and never
@@ -119,7 +119,7 @@ class Departure:
             (peer.member.id, peer.heartbeat or peer.leave_heartbeat) for peer in context.peers.all()
         ]
         return ledger.config.is_quorum(
-            member for member, last in heartbeats if last and last.committed >= self._removed_at
+            member for member, last in heartbeats if last and last.committed >= self._removal_index
         )
 
     def _has_lagging_leaver(self, ledger: Ledger) -> bool:

@@ -131,7 +131,9 @@ class Evictions:
         config = self._context.config
         if config is None or not self._context.is_member:
             return ()
-        return tuple(m for m in config.ids if self._context.peers.is_gone(m, config))
+        return tuple(
+            m for m in config.ids if self._context.peers.is_unreachable_from_quorum(m, config)
+        )
 
     def _resend_requests(self) -> None:
         """Send pending requests to the leader, and record them in case this node takes over."""
@@ -142,7 +144,7 @@ class Evictions:
             if leader is not None:
                 context.out.send_all(context.takeover_candidates or (leader,), message)
 
-    def find(self, who: str) -> Member | EvictionRefusal:
+    def find(self, name_or_id: str) -> Member | EvictionRefusal:
         """Return the member with the given name or id, or the reason why it cannot be evicted.
 
         The member may be alive, but the reachable members must be a quorum without it.
@@ -151,17 +153,17 @@ class Evictions:
         config = context.config
         if config is None or not context.is_member:
             return EvictionRefusal("this node is not a member")
-        found = [
+        matches = [
             member
             for member in config.members
-            if who in (member.node, context.name_of(member.node))
+            if name_or_id in (member.node, context.name_of(member.node))
         ]
-        if len(found) != 1:
+        if len(matches) != 1:
             names = ", ".join(context.name_of(member.node) for member in config.members)
             return EvictionRefusal(
-                f"no member is called {who}; the members are {names}", RequestFault.USAGE
+                f"no member is named {name_or_id}; the members are {names}", RequestFault.USAGE
             )
-        member = found[0]
+        member = matches[0]
         if member.id == context.id:
             return EvictionRefusal(
                 "a node cannot evict itself; use greedw leave instead", RequestFault.USAGE
@@ -169,23 +171,27 @@ class Evictions:
         reachable = [m for m in config.ids if m != member.id and context.peers.is_reachable(m)]
         if not config.is_quorum(reachable):
             return EvictionRefusal(
-                f"{who} cannot be evicted: without it, this node does not reach a quorum"
+                f"{name_or_id} cannot be evicted: without it, this node does not reach a quorum"
             )
         return member
 
-    def evictable(self, who: str) -> tuple[NodeId, ...]:
+    def evictable(self, name_or_id: str) -> tuple[NodeId, ...]:
         """Return the member with the given name or id if it may be evicted, else an empty tuple."""
-        member = self.find(who)
+        member = self.find(name_or_id)
         return (member.node,) if isinstance(member, Member) else ()
 
-    def find_non_member(self, who: str) -> NodeId | None:
+    def find_non_member(self, name_or_id: str) -> NodeId | None:
         """Return the non-member with the given name or id: a removed or a joining node.
 
         A node that is not in the roster can only be identified by its id.
         """
         context = self._context
         members = () if context.config is None else context.config.nodes
-        if who in members or who in map(context.name_of, members) or who == context.me.node:
+        if (
+            name_or_id in members
+            or name_or_id in map(context.name_of, members)
+            or name_or_id == context.me.node
+        ):
             return None
         others = (context.roster.update_of(node) for node in context.roster.least_alive_first())
         matches = [
@@ -193,11 +199,12 @@ class Evictions:
             for update in others
             if update is not None
             and update.member.node not in members
-            and who in (update.member.node, update.member.name, context.name_of(update.member.node))
+            and name_or_id
+            in (update.member.node, update.member.name, context.name_of(update.member.node))
         ]
         if len(matches) == 1:
             return matches[0]
-        return NodeId(who) if not matches and is_node_id(who) else None
+        return NodeId(name_or_id) if not matches and is_node_id(name_or_id) else None
 
     def _timeout_reason(self, member: Member) -> str:
         context = self._context

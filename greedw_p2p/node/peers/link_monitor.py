@@ -7,8 +7,8 @@ Rules:
    probe that arrives during an attempt never lowers a link's estimate.
 2. A probe that ran at the known capacity of either node gives only a lower bound for the link.
 3. If the network limited a flow during an attempt, its two ends identify the bottleneck together
-   (``links.blame``).
-4. If it stays unclear whether a node is the bottleneck (``links.doubt``), another path is probed
+   (``attribution.py``).
+4. If it stays unclear whether a node is the bottleneck (``cross_check.py``), another path is probed
    immediately, even during an attempt.
 5. Pairs that cannot connect are published as unreachable (``UnreachablePairs``).
 """
@@ -116,22 +116,22 @@ class LinkMonitor:
         """Record a heartbeat's round-trip time."""
         self._estimator.add_rtt(peer, rtt_us, self._context.now_us)
 
-    def record_kernel_rtts(self, seen: RoundTripsSeen) -> None:
+    def record_kernel_rtts(self, event: RoundTripsSeen) -> None:
         """Record the kernel's round-trip times, and whether peers can dial this node."""
-        self.dials_only = seen.dials_only
-        for peer, rtt_us in seen.rtt_us:
+        self.dials_only = event.dials_only
+        for peer, rtt_us in event.rtt_us:
             self._estimator.record_kernel_rtt(peer, rtt_us)
 
-    def record_traffic(self, seen: TrafficSeen) -> None:
+    def record_traffic(self, event: TrafficSeen) -> None:
         """Record an attempt's traffic, and report network-limited flows to their receivers."""
         context = self._context
-        traffic = summarize_windows(seen.windows)
+        traffic = summarize_windows(event.windows)
         for peer, peak in traffic.received_peaks:
             if peak.windows >= 2:  # a single window may be a burst
                 self._estimator.record_lower_bound(peer, peak.codes)
                 context.link_ages.record_sample(context.me.node, peer, context.now_us)
         context.link_ages.record_sample(context.me.node, context.me.node, context.now_us)
-        if seen.is_series:
+        if event.is_series:
             self._attributor.record_peaks(traffic, context.now_us)
             return
         self._neighbors = traffic.neighbors
@@ -153,9 +153,9 @@ class LinkMonitor:
         """Handle a message about a probe or a flow. ``quiet`` means that no attempt is running."""
         match message:
             case ProbeTiming():
-                self._on_probe_timed(sender, message)
+                self._on_probe_timing(sender, message)
             case ProbeResult():
-                self._on_probe_rated(sender, message, quiet=quiet)
+                self._on_probe_result(sender, message, quiet=quiet)
             case ProbeRequest():
                 self._probe_now(sender.node)
             case FlowLimited():
@@ -170,17 +170,17 @@ class LinkMonitor:
         sample = self._receiver.record_piece(sender.node, chunk, self._context.now_us)
         if sample is not None:
             self._timed_probes[sender.node] = chunk.probe
-            timed = ProbeTiming(chunk.probe, sample.nbytes, sample.elapsed_us)
-            self._context.out.send(sender, timed)
+            timing = ProbeTiming(chunk.probe, sample.nbytes, sample.elapsed_us)
+            self._context.out.send(sender, timing)
 
-    def record_delivery_rate(self, seen: DeliveryRateSeen) -> None:
+    def record_delivery_rate(self, event: DeliveryRateSeen) -> None:
         """Store the kernel's delivery rate for a probe until the receiver's timing arrives."""
-        self._kernel_rates[seen.peer] = seen.bytes_per_s
+        self._kernel_rates[event.peer] = event.bytes_per_s
 
-    def _on_probe_timed(self, receiver: MemberId, timed: ProbeTiming) -> None:
+    def _on_probe_timing(self, receiver: MemberId, timing: ProbeTiming) -> None:
         """Record a probe's rate as a lower bound on the uplink, and send it to the receiver."""
         kernel = self._kernel_rates.pop(receiver.node, None)
-        sample = Sample(timed.nbytes, timed.elapsed_us)
+        sample = Sample(timing.nbytes, timing.elapsed_us)
         confidence = ProbeConfidence.UNCHECKED
         if kernel:
             confidence, sample = ProbeConfidence.CHECKED, combine_with_kernel_rate(sample, kernel)
@@ -198,10 +198,10 @@ class LinkMonitor:
         ):
             codes = rate_codes(sample.nbytes, sample.elapsed_us)
             self._attributor.up_cross_check.record_probe(codes, self._context.now_us)
-        message = ProbeResult(timed.probe, sample.nbytes, sample.elapsed_us, confidence)
+        message = ProbeResult(timing.probe, sample.nbytes, sample.elapsed_us, confidence)
         self._context.out.send(receiver, message)
 
-    def _on_probe_rated(self, sender: MemberId, message: ProbeResult, *, quiet: bool) -> None:
+    def _on_probe_result(self, sender: MemberId, message: ProbeResult, *, quiet: bool) -> None:
         """Record the sender's final rate for a probe that this node timed."""
         context = self._context
         if self._timed_probes.pop(sender.node, None) != message.probe:
@@ -209,12 +209,12 @@ class LinkMonitor:
         sample = Sample(message.nbytes, message.elapsed_us)
         codes = rate_codes(sample.nbytes, sample.elapsed_us)
         context.link_ages.record_sample(context.me.node, sender.node, context.now_us)
-        if message.trust is ProbeConfidence.PRELIMINARY:
+        if message.confidence is ProbeConfidence.PRELIMINARY:
             self._estimator.record_preliminary(sender.node, codes)
             return
         if sender.node != self._attributor.down_cross_check.peer:
             self._attributor.down_cross_check.record_probe(codes, context.now_us)
-        is_reliable = message.trust is ProbeConfidence.CHECKED and is_trusted(sample)
+        is_reliable = message.confidence is ProbeConfidence.CHECKED and is_trusted(sample)
         if not quiet or self._is_node_limited(sender.node, codes):
             if is_reliable:
                 self._estimator.record_lower_bound(sender.node, codes)
@@ -278,7 +278,7 @@ class LinkMonitor:
     ) -> MemberId | None:
         """Return the peer of the best path clearly faster than ``slow``; prefer idle paths."""
         me, links = self._context.me.node, self._context.links
-        found: list[tuple[bool, int, MemberId]] = []
+        candidates: list[tuple[bool, int, MemberId]] = []
         for peer in self._context.peers.all():
             node = peer.member.node
             ends = (node, me) if is_outgoing else (me, node)
@@ -286,8 +286,8 @@ class LinkMonitor:
             if node == avoided or not peer.connected or peer.is_suspected or cell is None:
                 continue
             if cell.cost != CODE_UNKNOWN and cell.cost + CONTRADICTION_CODES <= slow.codes:
-                found.append((node in self._neighbors, cell.cost, peer.member.id))
-        return min(found)[2] if found else None
+                candidates.append((node in self._neighbors, cell.cost, peer.member.id))
+        return min(candidates)[2] if candidates else None
 
     def _probe_now(self, node: NodeId) -> None:
         """Probe a peer outside the schedule, subject to a rate limit."""

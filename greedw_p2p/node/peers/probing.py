@@ -35,7 +35,7 @@ INDIRECT_PROBE_PEERS: Final = 3
 SLOW_PROBE_INTERVAL_TICKS: Final = 4
 """Interval between probes of a suspected or disconnected peer."""
 
-FROZEN_TICKS: Final = 2
+QUORUM_LOSS_TICKS: Final = 2
 """Ticks without a quorum before the loss is logged. Just after resuming from a suspension, a node
 reaches no peer."""
 
@@ -72,9 +72,9 @@ class PeerProber:
         self._on_lost = on_lost
         self._on_resume = on_resume
         self._relayed_probes: dict[MemberId, dict[MemberId, _RelayedProbe]] = {}
-        self._indirect: set[MemberId] = set()
+        self._indirect_peers: set[MemberId] = set()
         self._duplicates: set[Member] = set()
-        self._refuted = 0
+        self._seen_refutations = 0
         self._quorum_lineage: LineageId | None = None
         self._ticks_without_quorum = 0
         self._ticks = 0
@@ -178,21 +178,21 @@ class PeerProber:
 
     def _update_local_health(self) -> None:
         """Lower this node's local health (Lifeguard) if peers suspected it: it may be slow."""
-        refuted = self._context.roster.refutations
-        if refuted > self._refuted:
+        refutations = self._context.roster.refutations
+        if refutations > self._seen_refutations:
             self._context.peers.detector.health.penalize(self._context.now_us)
-        self._refuted = refuted
+        self._seen_refutations = refutations
 
     def _mark_lost(self, peer: Peer) -> None:
         context = self._context
         update = context.roster.update_of(peer.member.node)
         is_replaced = update is not None and update.member.incarnation > peer.member.incarnation
-        through = context.peers.reachable_via(peer.member.id)
-        if not through and not is_replaced:
+        relays = context.peers.reachable_via(peer.member.id)
+        if not relays and not is_replaced:
             context.roster.declare(peer.member, Liveness.SUSPECT)
         reason = "its daemon has restarted" if is_replaced else "silent"
-        if through:
-            reason = f"link down, reachable through {self._names(through)}"
+        if relays:
+            reason = f"link down, reachable through {self._names(relays)}"
         self._on_lost(peer.member, reason)
         context.out.emit(GiveUpOn(peer.member.id, reason, hang_up=is_replaced))
 
@@ -262,8 +262,10 @@ class PeerProber:
         """Log once that a member is reachable only through other nodes."""
         context = self._context
         members = () if context.config is None else context.config.members
-        now = {m.id for m in members if context.peers.condition(m.id) is Condition.INDIRECT}
-        for member in sorted(now - self._indirect):
+        indirect_peers = {
+            m.id for m in members if context.peers.condition(m.id) is Condition.INDIRECT
+        }
+        for member in sorted(indirect_peers - self._indirect_peers):
             name = context.name_of(member.node)
             context.out.log(
                 Severity.WARNING,
@@ -272,7 +274,7 @@ class PeerProber:
                 link=f"{context.my_name} - {name}",
                 through=self._names(context.peers.reachable_via(member)),
             )
-        self._indirect = now
+        self._indirect_peers = indirect_peers
 
     def _log_quorum_change(self) -> None:
         """Log when this member loses or regains a quorum."""
@@ -284,7 +286,7 @@ class PeerProber:
         if context.reaches_quorum:
             if (
                 self._quorum_lineage == context.lineage
-                and self._ticks_without_quorum >= FROZEN_TICKS
+                and self._ticks_without_quorum >= QUORUM_LOSS_TICKS
             ):
                 context.out.log(Severity.INFO, "quorum back", members=len(config.members))
             self._quorum_lineage, self._ticks_without_quorum = context.lineage, 0
@@ -292,7 +294,10 @@ class PeerProber:
         self._ticks_without_quorum += 1
         # A node that has never reached a quorum in this lineage has just joined, and is still
         # establishing its connections.
-        if self._quorum_lineage == context.lineage and self._ticks_without_quorum == FROZEN_TICKS:
+        if (
+            self._quorum_lineage == context.lineage
+            and self._ticks_without_quorum == QUORUM_LOSS_TICKS
+        ):
             context.out.log(
                 Severity.WARNING,
                 "frozen",

@@ -49,7 +49,7 @@ class RecoveryAcceptor:
         self._context = context
         self._reincarnation = reincarnation
         self._pending: _PendingAccept | None = None
-        self._stored: Succession | None = None
+        self._checkpointed_value: Succession | None = None
         self.last_peer_prepare_us: int | None = None
         """Time of the latest ``RecoveryPrepare`` from another node."""
 
@@ -136,7 +136,7 @@ class RecoveryAcceptor:
         base, genesis = state_in_memory(context), value.genesis
         return (
             value.config.nodes[0] != context.me.node
-            or value == self._stored
+            or value == self._checkpointed_value
             or base is None
             or not base.state
             or base.entry.id() != genesis.entry.previous
@@ -158,11 +158,11 @@ class RecoveryAcceptor:
             self._context.out.log(
                 Severity.ERROR, "state not stored before it is gone on from", reason=error
             )
-        value = self._stored = pending.message.value
+        value = self._checkpointed_value = pending.message.value
         if value.old == self._context.lineage:
             self._accept(pending.to, pending.message)
 
     def _send_nack(self, sender: MemberId, ballot: Ballot) -> None:
-        held = self._context.durable.promised
-        if held is not None and held > ballot:
-            self._context.out.send(sender, RecoveryNack(ballot, held))
+        promised = self._context.durable.promised
+        if promised is not None and promised > ballot:
+            self._context.out.send(sender, RecoveryNack(ballot, promised))

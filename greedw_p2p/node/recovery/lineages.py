@@ -18,7 +18,7 @@ from collections.abc import Callable
 from greedw_p2p.config import Config
 from greedw_p2p.ids import NO_STATE, JobId, LineageId, MemberId, NodeId
 from greedw_p2p.limits import TICK_US
-from greedw_p2p.log.durable import Ancestor, Ancestors, Durable, Succession
+from greedw_p2p.log.durable import Ancestor, Ancestors, DurableState, Succession
 from greedw_p2p.membership.heartbeat import Heartbeat
 from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Context
@@ -115,12 +115,12 @@ class LineageTracker:
             return
         if message.new in before or message.new == context.lineage:
             return
-        since = replaced.index(context.lineage)
-        forced = any(ancestor.forced for ancestor in message.ancestors[since:])
+        position = replaced.index(context.lineage)
+        forced = any(ancestor.forced for ancestor in message.ancestors[position:])
         if forced and not self._may_follow_forced():
             self._report_forced_successor(sender)
             return
-        value = message.succession or self._accepted(message.new)
+        value = message.succession or self._accepted_successor(message.new)
         if value is not None and value.old == context.lineage and value.new == message.new:
             self._begin(value, message.ancestors)
         else:
@@ -131,7 +131,7 @@ class LineageTracker:
             return False
         return self._context.now_us - self._quorum_seen_us >= NO_QUORUM_TICKS * TICK_US
 
-    def _accepted(self, lineage: LineageId) -> Succession | None:
+    def _accepted_successor(self, lineage: LineageId) -> Succession | None:
         """Return the successor that this node accepted, if it starts ``lineage``."""
         vote = self._context.durable.succession
         return vote.value if vote is not None and vote.value.new == lineage else None
@@ -172,14 +172,14 @@ class LineageTracker:
         self._announce_switch(durable, "lineage followed")
         self._log_dropped_members(before, message.config)
 
-    def _leave(self, durable: Durable, *, keep_job: JobId | None) -> None:
+    def _leave(self, durable: DurableState, *, keep_job: JobId | None) -> None:
         """Discard the old lineage's votes, messages and state, but keep ``keep_job`` loaded."""
         context = self._context
         context.out.discard_messages()
         self._discard_buffered()
-        opened = self._voting.open
-        if opened is not None and opened.attempt is not None:
-            context.out.emit(CancelAttempt(opened.index, opened.attempt.ballot))
+        open_entry = self._voting.open
+        if open_entry is not None and open_entry.attempt is not None:
+            context.out.emit(CancelAttempt(open_entry.index, open_entry.attempt.ballot))
         job = None if context.ledger is None else context.ledger.running_job
         if job is not None and job.spec.id != keep_job:
             context.out.emit(UnloadJob(job.spec.id, None))
@@ -194,7 +194,7 @@ class LineageTracker:
         context.stall_reason = None
         self._quorum_seen_us = context.now_us
 
-    def _announce_switch(self, durable: Durable, event: str) -> None:
+    def _announce_switch(self, durable: DurableState, event: str) -> None:
         """Announce and log the new lineage; peers count only nodes known to be in it."""
         config = durable.config
         forced = bool(durable.ancestors) and durable.ancestors[-1].forced

@@ -53,7 +53,7 @@ class _Run:
     request: int | None
     is_confirmed: bool
     resend_us: int = 0
-    grace_us: int | None = None
+    grace_ends_us: int | None = None
 
 
 class RecoveryProposer:
@@ -182,7 +182,9 @@ class RecoveryProposer:
             accept = RecoveryAccept(campaign.ballot, campaign.value)
             context.out.send_all(campaign.pending_voters(), accept)
             return
-        blocking = () if run.grace_us is None or campaign.forced else campaign.blocking_members()
+        blocking = (
+            () if run.grace_ends_us is None or campaign.forced else campaign.blocking_members()
+        )
         if context.id in blocking:
             # This incarnation must end too; the next one or another node continues the recovery.
             self._reincarnation.end()
@@ -199,10 +201,10 @@ class RecoveryProposer:
     def _evaluate_promises(self, run: _Run) -> None:
         """Proceed once all expected nodes have promised or the grace period has ended."""
         context, campaign = self._context, run.campaign
-        if run.grace_us is None:
-            run.grace_us = context.now_us + GRACE_TICKS * TICK_US
+        if run.grace_ends_us is None:
+            run.grace_ends_us = context.now_us + GRACE_TICKS * TICK_US
         complete = not campaign.missing_nodes() and not self._unanswered(run)
-        if not complete and context.now_us < run.grace_us:
+        if not complete and context.now_us < run.grace_ends_us:
             return
         if campaign.forced:
             self._choose_forced(run)

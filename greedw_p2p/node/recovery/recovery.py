@@ -88,8 +88,8 @@ class Recovery:
         )
         self._seen_incarnations: dict[NodeId, int] = {}
         self._highest_index = EntryIndex(0)
-        self._changed_us = context.now_us
-        self._next_us = 0
+        self._last_activity_us = context.now_us
+        self._next_ballot_us = 0
         self._unlikely_retry_us = 0
 
     def tick(self) -> None:
@@ -178,23 +178,26 @@ class Recovery:
         if highest > self._highest_index or any(
             self._seen_incarnations.get(n) != incarnations[n] for n in sorted(incarnations)
         ):
-            self._changed_us = context.now_us
+            self._last_activity_us = context.now_us
         self._highest_index = max(self._highest_index, highest)
         self._seen_incarnations |= incarnations
 
     def _should_start(self, configs: tuple[Config, ...]) -> bool:
         """Return whether this node should start a recovery ballot."""
         context = self._context
-        if context.leaving or context.now_us < self._next_us:
+        if context.leaving or context.now_us < self._next_ballot_us:
             return False
         if context.is_member and not self._reincarnation.may_end:
             return False
-        others_us = self._acceptor.last_peer_prepare_us
-        if others_us is not None and context.now_us - others_us < HOLD_OFF_TICKS * TICK_US:
+        peer_prepare_us = self._acceptor.last_peer_prepare_us
+        if (
+            peer_prepare_us is not None
+            and context.now_us - peer_prepare_us < HOLD_OFF_TICKS * TICK_US
+        ):
             return False
         if not self._is_possible(configs) and context.now_us < self._unlikely_retry_us:
             return False
-        return context.now_us - self._changed_us >= self._wait_us(configs)
+        return context.now_us - self._last_activity_us >= self._wait_us(configs)
 
     def _is_possible(self, configs: tuple[Config, ...]) -> bool:
         """Return whether enough required nodes are reachable, if the local record is current."""
@@ -215,11 +218,11 @@ class Recovery:
         if named == {context.me.node}:
             return 0
         is_settled = named <= present or context.is_member
-        least_us = SETTLE_TICKS * TICK_US if is_settled else RECOVER_AFTER_US
+        min_wait_us = SETTLE_TICKS * TICK_US if is_settled else RECOVER_AFTER_US
         nodes = configs[0].nodes
         rank = nodes.index(context.me.node) if context.me.node in nodes else len(nodes)
         return (
-            max(least_us, WAIT_ROUND_TRIPS_MIN * round_trip_us(context))
+            max(min_wait_us, WAIT_ROUND_TRIPS_MIN * round_trip_us(context))
             + rank * STAGGER_TICKS * TICK_US
         )
 
@@ -227,7 +230,7 @@ class Recovery:
         context = self._context
         failures = min(self._proposer.failures, DOUBLINGS_MAX)
         pause_us = RETRY_US << failures
-        self._next_us = context.now_us + pause_us + context.rng.randrange(pause_us)
+        self._next_ballot_us = context.now_us + pause_us + context.rng.randrange(pause_us)
         self._unlikely_retry_us = context.now_us + UNLIKELY_RETRY_US
         self._proposer.begin()
 

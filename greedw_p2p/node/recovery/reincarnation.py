@@ -71,7 +71,7 @@ class Reincarnation:
         self._dead_since_us: int | None = None
         self._stuck_since_us: int | None = None
         self._blocked_since_us: int | None = None
-        self._writing: EntryIndex | None = None
+        self._writing_index: EntryIndex | None = None
         self._restart_after: EntryIndex | None = None
         self._restart_by_us = 0
         self._restarting_since_us: int | None = None
@@ -171,16 +171,16 @@ class Reincarnation:
         if checkpoint is None:
             self._stop()
             return
-        self._writing = checkpoint.index
+        self._writing_index = checkpoint.index
         self._retry_us = context.now_us + WRITE_TIMEOUT_US
         context.out.emit(WriteCheckpoint(checkpoint))
 
     def checkpoint_ended(self, event: CheckpointEnded) -> None:
         """End this incarnation, or keep running if the write failed and the state would be lost."""
         context = self._context
-        if self._writing is None or event.index != self._writing:
+        if self._writing_index is None or event.index != self._writing_index:
             return
-        self._writing = None
+        self._writing_index = None
         if event.error:
             self._retry_us = context.now_us + WRITE_RETRY_US
             context.out.log(
@@ -236,11 +236,11 @@ class Reincarnation:
 
     def _blocks_round(self) -> bool:
         """Return whether the proposed round needs votes that members like this one cannot cast."""
-        context, opened, ledger = self._context, self._voting.open, self._context.ledger
-        if self._has_stopped or opened is None or ledger is None or not context.is_member:
+        context, open_entry, ledger = self._context, self._voting.open, self._context.ledger
+        if self._has_stopped or open_entry is None or ledger is None or not context.is_member:
             return False
         job = ledger.running_job
-        if not opened.cannot_vote_on_round or job is None or job.spec.id != context.lost_job:
+        if not open_entry.cannot_vote_on_round or job is None or job.spec.id != context.lost_job:
             return False
         config = ledger.config
         dead = dead_members(config, known_incarnations(context))

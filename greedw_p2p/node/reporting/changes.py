@@ -31,7 +31,7 @@ SHARES_INTERVAL_US = 10_000_000
 SHARE_CHANGE_PERCENT = 20
 """Minimum relative change of a share that is reported."""
 
-_NO_STEP = (EntryIndex(-1), Ballot(0, NodeId("")))
+_NO_BALLOT = (EntryIndex(-1), Ballot(0, NodeId("")))
 
 
 class ChangeReporter:
@@ -44,15 +44,15 @@ class ChangeReporter:
         self._lineage = context.lineage
         self._leader: NodeId | None = None if ledger is None else ledger.leader
         self._view: View | None = None if ledger is None else ledger.view
-        self._shares: tuple[tuple[NodeId, int], ...] = ()
+        self._reported_shares: tuple[tuple[NodeId, int], ...] = ()
         self._speeds: dict[NodeId, Speed] = {}
         self._implausible: set[NodeId] = set()
         self._current_shares: tuple[tuple[NodeId, int], ...] = ()
-        self._basis: object = None
-        self._shares_us = 0
+        self._shares_cache_key: object = None
+        self._shares_reported_us = 0
         job = None if ledger is None else ledger.job
         self._skipped_rounds = 0 if job is None else job.consecutive_skips
-        self._prepared = self._started = _NO_STEP
+        self._last_prepare = self._last_start = _NO_BALLOT
 
     def committed(self, entry: Entry) -> None:
         """Report the changes of members, leader, tree and shares that an entry makes."""
@@ -85,10 +85,14 @@ class ChangeReporter:
         """Report that a member other than the leader is taking over the open entry."""
         context = self._context
         ledger = context.ledger
-        step = (message.index, message.ballot)
-        if ledger is None or message.ballot.owner == ledger.leader or step <= self._prepared:
+        ballot_key = (message.index, message.ballot)
+        if (
+            ledger is None
+            or message.ballot.owner == ledger.leader
+            or ballot_key <= self._last_prepare
+        ):
             return
-        self._prepared = step
+        self._last_prepare = ballot_key
         context.out.log(
             Severity.INFO,
             "entry taken over",
@@ -101,10 +105,10 @@ class ChangeReporter:
     def on_start(self, message: Start) -> None:
         """Report a repeated attempt and the members that it excludes."""
         context = self._context
-        step = (message.index, message.ballot)
-        if context.config is None or message.ballot.number == 0 or step <= self._started:
+        ballot_key = (message.index, message.ballot)
+        if context.config is None or message.ballot.number == 0 or ballot_key <= self._last_start:
             return
-        self._started = step
+        self._last_start = ballot_key
         missing = [m.node for m in context.config.ids if m not in message.participants]
         without = format_names(missing, context.name_of)
         context.out.log(
@@ -178,7 +182,7 @@ class ChangeReporter:
     def _report_leader(self, entry: Entry, before: NodeId) -> None:
         context = self._context
         member = entry.config.find(before)
-        gone = member is None or not context.peers.is_reachable(member.id)
+        is_unreachable = member is None or not context.peers.is_reachable(member.id)
         context.out.log(
             Severity.INFO,
             "leader changed",
@@ -186,7 +190,7 @@ class ChangeReporter:
             before=context.name_of(before),
             entry=entry.index,
             reason=f"{context.name_of(before)} is unreachable or has left"
-            if gone
+            if is_unreachable
             else "the new leader is the best root for the tree",
         )
 
@@ -205,28 +209,28 @@ class ChangeReporter:
     def _report_shares(self, view: View, job: JobState | None, entry: Entry) -> None:
         """Report a change in the shares of a full round."""
         if job is None:
-            self._shares, self._speeds = (), {}
+            self._reported_shares, self._speeds = (), {}
             self._implausible.clear()
             return
         if view.solo_trainer is not None and len(view.members) > 1:
             return  # single-node mode has no shares
         if set(job.spec.excluded_nodes).issuperset(view.members):
             return  # all participants have left
-        basis = (view.members, view.basis, job.spec.id)
-        if basis != self._basis:  # otherwise the cached shares are still valid
-            self._basis = basis
+        cache_key = (view.members, view.share_speeds, job.spec.id)
+        if cache_key != self._shares_cache_key:  # otherwise the cached shares are still valid
+            self._shares_cache_key = cache_key
             self._current_shares = shares_of(view, job.spec)
         shares = self._current_shares
         if not self._should_report(shares):
             return
-        self._shares_us = self._context.now_us
-        speeds = {speed.node: speed for speed in view.basis}
+        self._shares_reported_us = self._context.now_us
+        speeds = {speed.node: speed for speed in view.share_speeds}
         reason = (
             self._share_change_reason(shares, speeds)
-            if self._shares
+            if self._reported_shares
             else "initial shares of the job"
         )
-        self._shares, self._speeds = shares, speeds
+        self._reported_shares, self._speeds = shares, speeds
         named = [f"{self._context.name_of(n)} {units}" for n, units in shares[:NAMED_MAX]]
         if len(shares) > NAMED_MAX:
             named.append(f"and {len(shares) - NAMED_MAX} more")
@@ -243,10 +247,10 @@ class ChangeReporter:
 
         A change of shares alone is reported at most once per ``SHARES_INTERVAL_US``.
         """
-        reported = dict(self._shares)
+        reported = dict(self._reported_shares)
         if [node for node, _ in shares] != list(reported):
             return True
-        if self._context.now_us - self._shares_us < SHARES_INTERVAL_US:
+        if self._context.now_us - self._shares_reported_us < SHARES_INTERVAL_US:
             return False
         return any(
             abs(units - reported[node]) > max(1, SHARE_CHANGE_PERCENT * reported[node] // 100)
@@ -257,7 +261,7 @@ class ChangeReporter:
         self, shares: tuple[tuple[NodeId, int], ...], speeds: dict[NodeId, Speed]
     ) -> str:
         """Describe the member change, throttle change or largest throughput change."""
-        if [node for node, _ in shares] != [node for node, _ in self._shares]:
+        if [node for node, _ in shares] != [node for node, _ in self._reported_shares]:
             return MEMBERS_CHANGED
         name_of, before = self._context.name_of, self._speeds
         for node in sorted(speeds):
@@ -267,10 +271,12 @@ class ChangeReporter:
         unit_times = {
             node: (before[node].unit_ns, speeds[node].unit_ns) for node in before if node in speeds
         }
-        moved = [(100 * max(both) // min(both), node) for node, both in sorted(unit_times.items())]
-        if not moved:
+        change_percents = [
+            (100 * max(both) // min(both), node) for node, both in sorted(unit_times.items())
+        ]
+        if not change_percents:
             return "the members' speeds have been measured"
-        _, node = max(moved)
+        _, node = max(change_percents)
         was, now = (unit_ns / 1e6 for unit_ns in unit_times[node])
         return f"{name_of(node)} went from {was:.3g} to {now:.3g} ms per sample"
 
@@ -293,6 +299,6 @@ def shares_of(view: View, spec: JobSpec) -> tuple[tuple[NodeId, int], ...]:
     """Return each non-excluded member's sample count in a full round."""
     nodes = tuple(node for node in view.members if node not in spec.excluded_nodes)
     units = min(spec.batch, spec.samples)
-    micro_batch, most = view.traffic.micro_batch_size, view.traffic.max_share_percent
-    spans = spans_for_attempt((nodes,), units, view.basis, micro_batch, most)
+    micro_batch, max_share_percent = view.workload.micro_batch_size, view.workload.max_share_percent
+    spans = spans_for_attempt((nodes,), units, view.share_speeds, micro_batch, max_share_percent)
     return tuple((span.node, span.units) for span in spans)

@@ -37,7 +37,7 @@ class HealthMonitor:
         self._voting = voting
         self._submission = submission
         self._replicas = replicas
-        self._ticked_us = self._awake_us = context.now_us
+        self._ticked_us = self._resumed_us = context.now_us
         self._is_stalled = False
         self._idle_since_us: dict[MemberId, int] = {}
         """The time since which each reachable member has been unable to compute in the running job.
@@ -49,11 +49,11 @@ class HealthMonitor:
         if self._voting.open is not None:
             attempt = self._voting.open.attempt
         if context.now_us - self._ticked_us > SUSPENDED_US:
-            self._awake_us = context.now_us
+            self._resumed_us = context.now_us
         self._ticked_us = context.now_us
         # Exclude evaluations, which have no expected duration.
         trains = attempt is None or attempt.kind is not EntryKind.EVALUATION
-        able = context.is_capable and context.reaches_quorum and not context.no_round_reason
+        can_compute = context.is_capable and context.reaches_quorum and not context.no_round_reason
         heartbeats = ((p.heartbeat, p.member.node) for p in context.peers.all())
         pacing = [
             (heartbeat.min_round_interval_us, node)
@@ -63,7 +63,7 @@ class HealthMonitor:
         pacing.append((context.min_round_interval_us, context.me.node))
         context.slow_rounds.tick(
             context.now_us,
-            can_progress=able and trains,
+            can_progress=can_compute and trains,
             pacing=max((pace for pace in pacing if pace[0]), default=None),
         )
         self._track_idle_members()
@@ -120,10 +120,10 @@ class HealthMonitor:
         ledger = context.ledger
         if ledger is None or ledger.job is None or ledger.running_job is not None:
             return
-        kept = context.final_digests
-        kept[ledger.job.spec.id] = state_digests(context)
-        if len(kept) > JOB_HISTORY_MAX:
-            del kept[next(iter(kept))]
+        final_digests = context.final_digests
+        final_digests[ledger.job.spec.id] = state_digests(context)
+        if len(final_digests) > JOB_HISTORY_MAX:
+            del final_digests[next(iter(final_digests))]
 
     def _check_own_ticks(self) -> tuple[HealthWarning, ...]:
         """Warn if this daemon still handles requests but its tick loop has stopped."""
@@ -156,7 +156,7 @@ class HealthMonitor:
         """Warn about members whose worker failed or that have not computed for ``IDLE_US``."""
         context, failures = self._context, self._submission.lost_workers.all()
         members = () if context.config is None else context.config.ids
-        found: list[HealthWarning] = []
+        warnings: list[HealthWarning] = []
         for member in members:
             if member == context.id or context.job_excludes(member.node):
                 continue
@@ -173,14 +173,14 @@ class HealthMonitor:
             else:
                 continue
             advice = f"greedw status on {name} has the details; the others continue without it"
-            found.append(HealthWarning("worker", text, advice))
-        return tuple(found)
+            warnings.append(HealthWarning("worker", text, advice))
+        return tuple(warnings)
 
     def _check_heartbeats(self) -> tuple[HealthWarning, ...]:
         """Warn about reachable members that send no heartbeats, which indicates a stall."""
         context = self._context
         members = () if context.config is None else context.config.ids
-        found: list[HealthWarning] = []
+        warnings: list[HealthWarning] = []
         for member in members:
             peer = context.peers.get(member)
             if (
@@ -190,7 +190,7 @@ class HealthMonitor:
             ):
                 continue
             silent_us = context.now_us - max(
-                peer.heartbeat_received_us, peer.since_us, self._awake_us
+                peer.heartbeat_received_us, peer.connected_at_us, self._resumed_us
             )
             if silent_us >= HEARTBEAT_GAP_US:
                 name = context.name_of(member.node)
@@ -199,8 +199,8 @@ class HealthMonitor:
                     "its daemon is partly stalled, and rounds may wait for it"
                 )
                 advice = f"restart greedwd on {name}; the others continue in the meantime"
-                found.append(HealthWarning("daemon", text, advice))
-        return tuple(found)
+                warnings.append(HealthWarning("daemon", text, advice))
+        return tuple(warnings)
 
 
 def _first_line(text: str) -> str:

@@ -71,7 +71,7 @@ def _member(context: Context, plan: Plan | None, member: Member, newest: int) ->
         is_self=is_self,
         committed=committed,
         share=0 if plan is None or member.node not in plan.nodes else plan.units_of(member.node),
-        compute_ms=max(0, report.compute_us - report.waited_us) / 1000,
+        compute_ms=max(0, report.compute_us - report.run_queue_us) / 1000,
         wait_ms=report.wait_us / 1000,
         transfer_ms=report.transfer_us / 1000,
         sent_bytes=measurements.sent_bytes.get(member.node, 0),

@@ -218,7 +218,7 @@ def _current_plan(ledger: Ledger, nodes: tuple[NodeId, ...]) -> Plan:
     job = ledger.job
     # Use a full round: an epoch's last round may be smaller and have different shares.
     units = 0 if job is None else min(job.spec.batch, job.spec.samples)
-    nbytes = ledger.view.traffic.nbytes or IDLE_BYTES
+    nbytes = ledger.view.workload.nbytes or IDLE_BYTES
     return make_plan(ledger.view, nodes, units, nbytes, root)
 
 
@@ -239,8 +239,8 @@ def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobS
         warnings = *submission.warnings_of(job.id), *job.warnings
         jobs.append(msgspec.structs.replace(job, warnings=warnings))
     for spec, missing in submission.preparing():
-        waits = f"waiting for {', '.join(missing)}" if missing else ""
-        reason = submission.data.describe_progress(spec.id) or waits
+        wait_reason = f"waiting for {', '.join(missing)}" if missing else ""
+        reason = submission.data.describe_progress(spec.id) or wait_reason
         if refusers := submission.refusers(spec.id):
             reason = "; ".join(filter(None, (f"{', '.join(refusers)} cannot run it", reason)))
         jobs.append(job_status(spec, "preparing", None, {}, reason))
@@ -253,10 +253,10 @@ def _job(
     """Describe a job in the log; ``missing_data`` names the members that lack its data."""
     running = state.phase is JobPhase.RUNNING
     # A stalled non-member does not stall the job.
-    waits = running and bool(pause) and context.is_member
+    is_waiting = running and bool(pause) and context.is_member
     digests = state_digests(context) if newest else context.final_digests.get(state.spec.id, {})
-    name = "waiting" if waits else state.phase.value
-    reason = pause if waits else state.reason or (missing_data if running else "")
+    name = "waiting" if is_waiting else state.phase.value
+    reason = pause if is_waiting else state.reason or (missing_data if running else "")
     status = job_status(state.spec, name, state, digests, reason)
     if not newest or not running:
         return status
@@ -334,14 +334,14 @@ def state_digests(context: Context) -> dict[str, str]:
     ledger = context.ledger
     if ledger is None:
         return {}
-    found: dict[str, StateDigest] = {}
+    digests: dict[str, StateDigest] = {}
     if context.state is not None:  # while a result is being applied, the digest is outdated
-        found[context.my_name] = context.reported_state
+        digests[context.my_name] = context.reported_state
     for peer in context.peers.all():
         heartbeat = peer.heartbeat
         if heartbeat is None or peer.member.id not in ledger.config:
             continue
         ended = ledger.running_job is None and heartbeat.committed >= ledger.job_changed_at
         if ended or heartbeat.entry_id == ledger.entry_id:
-            found[context.name_of(peer.member.node)] = heartbeat.state
-    return {name: found[name].hex() for name in sorted(found) if found[name] != NO_STATE}
+            digests[context.name_of(peer.member.node)] = heartbeat.state
+    return {name: digests[name].hex() for name in sorted(digests) if digests[name] != NO_STATE}

@@ -112,7 +112,7 @@ class StateCatchUp:
         self._load: _LoadRequest | None = None
         self._request: _SnapshotRequest | None = None
         self._transfer: _Transfer | None = None
-        self._failed: set[MemberId] = set()
+        self._failed_holders: set[MemberId] = set()
         """Peers that failed to deliver the state. Cleared after a success, or when all have failed.
         """
 
@@ -238,7 +238,7 @@ class StateCatchUp:
         if transfer is None or ledger is None or transfer.state != event.state:
             return
         self._transfer = None
-        self._failed.clear()
+        self._failed_holders.clear()
         self._estimate_follow_time(transfer.spec, event.elapsed_us)
         if context.is_on_standby:
             self._final_state.keep_copy(event.state)
@@ -254,7 +254,7 @@ class StateCatchUp:
         )
         if not transfer.is_paced and self._is_too_old(ledger, transfer.spec):
             if transfer.holder == context.id:
-                self._failed.add(context.id)  # the local checkpoint will stay too old
+                self._failed_holders.add(context.id)  # the local checkpoint will stay too old
             self._voting.drop_state()
             self._notify_leader()
             return
@@ -288,7 +288,7 @@ class StateCatchUp:
         if self._should_wait(ledger):
             return
         local_checkpoint = self._checkpoint_of(ledger, job)
-        if local_checkpoint is not None and context.id not in self._failed:
+        if local_checkpoint is not None and context.id not in self._failed_holders:
             if ledger.trail is None:
                 ledger.trail = (
                     local_checkpoint.trail
@@ -340,14 +340,14 @@ class StateCatchUp:
     def _untried(self, holders: list[MemberId]) -> list[MemberId]:
         """Return the holders that have not failed. If none is left, return all after a pause."""
         now_us = self._context.now_us
-        untried = [member for member in holders if member not in self._failed]
-        if untried or not self._failed:
+        untried = [member for member in holders if member not in self._failed_holders]
+        if untried or not self._failed_holders:
             self._retry_us = None
         elif self._retry_us is None:
             self._retry_us = now_us + RETRY_TICKS * TICK_US
         elif now_us >= self._retry_us:
             self._retry_us = None
-            self._failed.clear()
+            self._failed_holders.clear()
             return holders
         return untried
 
@@ -376,7 +376,7 @@ class StateCatchUp:
         if (
             local_checkpoint is None
             or not local_checkpoint.state
-            or local_checkpoint.state != ledger.named_state
+            or local_checkpoint.state != ledger.logged_state_digest
         ):
             return None
         is_of_job = (
@@ -400,7 +400,7 @@ class StateCatchUp:
     def _fail(self, holder: MemberId, reason: str) -> None:
         """Record that a holder failed, and return to the search for the state."""
         context = self._context
-        self._failed.add(holder)
+        self._failed_holders.add(holder)
         self._request = self._transfer = None
         context.out.log(
             Severity.WARNING,
@@ -494,7 +494,7 @@ class StateCatchUp:
 
     def _request_entries(self, source: MemberId | None, ledger: Ledger) -> None:
         if source is not None and source != self._context.id:
-            self._context.out.send(source, CatchUp(ledger.index, fresh=False))
+            self._context.out.send(source, CatchUp(ledger.index, newest_only=False))
 
     def _set_status(self, text: str) -> None:
         self._context.catch_up_status = text
@@ -510,7 +510,7 @@ class StateCatchUp:
             context.out.log(Severity.INFO, "caught up", entry=context.ledger.index)
         self._request = self._transfer = None
         self._is_following = False
-        self._failed.clear()
+        self._failed_holders.clear()
         self._follow_time = FollowTime()
         self._times_too_slow = self._backoff_until_us = self._next_copy_us = 0
         context.is_behind = False
@@ -554,7 +554,7 @@ class FollowTime:
         self._rounds = self._steady_lag_rounds = 0
         self._sum_us = 0
         self._index: EntryIndex | None = None
-        self._since_us = 0
+        self._step_started_us = 0
         self._has_next = False
 
     def increase_interval(self) -> None:
@@ -578,7 +578,7 @@ class FollowTime:
             return
         if self._has_next and has_result:
             self._rounds += 1
-            self._sum_us += now_us - self._since_us
+            self._sum_us += now_us - self._step_started_us
         self._steady_lag_rounds = (
             self._steady_lag_rounds + 1 if newest - index <= STEADY_LAG_ENTRIES else 0
         )
@@ -588,5 +588,5 @@ class FollowTime:
                 self._rounds or self._percent == ROUND_INTERVAL_PERCENT
             ):  # otherwise it may never catch up
                 self.increase_interval()
-        self._index, self._since_us = index, now_us
+        self._index, self._step_started_us = index, now_us
         self._has_next = newest > index

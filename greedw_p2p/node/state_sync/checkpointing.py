@@ -38,13 +38,13 @@ class CheckpointScheduler:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._is_pending = False
-        self._newest: EntryIndex | None = None
+        self._last_requested_index: EntryIndex | None = None
         self._requested_us = context.now_us
         self._writes_in_progress: dict[EntryIndex, Checkpoint] = {}
         self._unwritten: Checkpoint | None = None
         """The newest final state of a job that could not be written yet."""
 
-        self._written: tuple[Checkpoint, int] | None = None
+        self._last_written: tuple[Checkpoint, int] | None = None
         self._error = ""
 
     def tick(self) -> None:
@@ -97,7 +97,7 @@ class CheckpointScheduler:
 
     def final_state(self, job: JobState) -> StateDigest:
         """Return the digest of a job's final state if it is on this disk, else an empty digest."""
-        written = None if self._written is None else self._written[0]
+        written = None if self._last_written is None else self._last_written[0]
         known = (written, self._context.boot.checkpoint)
         return next((c.state for c in known if c is not None and c.entry.job == job), NO_STATE)
 
@@ -133,24 +133,24 @@ class CheckpointScheduler:
             if event.error != error_before:
                 self._log(Severity.WARNING, "checkpoint failed", job, event.error)
             return
-        self._written = (checkpoint, self._context.now_us)
+        self._last_written = (checkpoint, self._context.now_us)
         severity = Severity.INFO if error_before else Severity.DEBUG
         self._log(severity, "checkpoint written", job, "")
 
     def status(self) -> CheckpointStatus | None:
         """Return the human-readable checkpoint status; None before the first write."""
-        if self._written is None:
+        if self._last_written is None:
             return CheckpointStatus(None, 0, 0, self._error) if self._error else None
-        checkpoint, written_us = self._written
+        checkpoint, written_us = self._last_written
         job = checkpoint.entry.job
         assert job is not None, "every checkpoint belongs to a job"
         age_ms = (self._context.now_us - written_us) // 1000
         return CheckpointStatus(job.spec.id, job.next_round, age_ms, self._error)
 
     def _write(self, ledger: Ledger, state: StateDigest) -> None:
-        if self._newest == ledger.index:
+        if self._last_requested_index == ledger.index:
             return
-        self._newest = ledger.index
+        self._last_requested_index = ledger.index
         checkpoint = Checkpoint(ledger.entry, ledger.view, state, ledger.trail)
         self._writes_in_progress[ledger.index] = checkpoint
         self._context.out.emit(WriteCheckpoint(checkpoint))

@@ -59,11 +59,11 @@ class _Search:
     until_us: int
     """Time after which failed peers are not retried."""
 
-    failed: set[MemberId] = field(default_factory=set[MemberId])
+    failed_holders: set[MemberId] = field(default_factory=set[MemberId])
     retry_us: int = 0
     reason: str = "no reachable peer has it"
     is_reported: bool = False
-    asked: MemberId | None = None
+    holder: MemberId | None = None
     """The peer from which the state is currently requested."""
 
     state: StateDigest = NO_STATE
@@ -126,9 +126,9 @@ class FinalStateTransfer:
         context, search = self._context, self._search
         if search is None:
             return
-        if search.asked is None:
+        if search.holder is None:
             self._request_state(search)
-        elif not context.peers.is_reachable(search.asked):
+        elif not context.peers.is_reachable(search.holder):
             if (
                 not search.is_transferring or self._holders()[1]
             ):  # else its bytes may be the last copy
@@ -158,11 +158,11 @@ class FinalStateTransfer:
 
     def on_snapshot(self, sender: MemberId, message: Snapshot) -> None:
         """Start the transfer if the snapshot holds the requested state."""
-        context, search, found = self._context, self._search, message.checkpoint
+        context, search, checkpoint = self._context, self._search, message.checkpoint
         ledger = context.ledger
-        if search is None or search.asked != sender or search.is_transferring or ledger is None:
+        if search is None or search.holder != sender or search.is_transferring or ledger is None:
             return
-        if (found.lineage, found.entry.job, found.state) != (
+        if (checkpoint.lineage, checkpoint.entry.job, checkpoint.state) != (
             context.lineage,
             search.job,
             search.state,
@@ -170,7 +170,7 @@ class FinalStateTransfer:
             self._fail(search, "it now has a different state")
             return
         if ledger.trail is None:
-            ledger.trail = found.trail
+            ledger.trail = checkpoint.trail
         search.is_transferring = True
         context.out.emit(InstallState(search.job.spec, search.state, sender.node, is_last=True))
 
@@ -179,7 +179,7 @@ class FinalStateTransfer:
         context, search = self._context, self._search
         if search is None or not search.is_transferring or search.state != event.state:
             return
-        assert search.asked is not None, "an installed state has a source"
+        assert search.holder is not None, "an installed state has a source"
         self._search = None
         context.reported_state = event.state
         self._checkpointing.write_fetched(event.state)
@@ -188,7 +188,7 @@ class FinalStateTransfer:
             "last state fetched",
             job=event.job,
             round=search.job.next_round,
-            source=context.name_of(search.asked.node),
+            source=context.name_of(search.holder.node),
             seconds=event.elapsed_us / 1e6,
         )
 
@@ -222,15 +222,15 @@ class FinalStateTransfer:
     def _request_state(self, search: _Search) -> None:
         context, now_us = self._context, self._context.now_us
         state, holders = self._holders()
-        untried = [member for member in holders if member not in search.failed]
+        untried = [member for member in holders if member not in search.failed_holders]
         if untried:
-            search.asked, search.state, search.is_transferring = untried[0], state, False
+            search.holder, search.state, search.is_transferring = untried[0], state, False
             search.reply_deadline_us = now_us + SNAPSHOT_TIMEOUT_TICKS * TICK_US
             context.out.send(untried[0], GetSnapshot())
         elif now_us >= search.until_us:
             self._report_missing(search, search.reason)
         elif now_us >= search.retry_us:
-            search.failed.clear()
+            search.failed_holders.clear()
 
     def _holders(self) -> tuple[StateDigest, list[MemberId]]:
         """Return the final state that most peers announce, and those peers, nearest first."""
@@ -252,10 +252,10 @@ class FinalStateTransfer:
 
     def _fail(self, search: _Search, reason: str) -> None:
         """Record that the current holder failed."""
-        assert search.asked is not None, "a request is pending"
-        context, name = self._context, self._context.name_of(search.asked.node)
-        search.failed.add(search.asked)
-        search.asked, search.is_transferring = None, False
+        assert search.holder is not None, "a request is pending"
+        context, name = self._context, self._context.name_of(search.holder.node)
+        search.failed_holders.add(search.holder)
+        search.holder, search.is_transferring = None, False
         search.retry_us = context.now_us + RETRY_TICKS * TICK_US
         search.reason = f"the last request went to {name}: {reason}"
         context.out.log(Severity.DEBUG, "last state not fetched", peer=name, reason=reason)

@@ -52,7 +52,7 @@ class ReplicaChecker:
         compute."""
 
         self._reported_peers: set[MemberId] = set()
-        self._discarded: tuple[JobId, int, int] | None = None
+        self._last_discard: tuple[JobId, int, int] | None = None
         """The newest job whose state was discarded, the number of discards, and the round of the
         last one."""
 
@@ -101,9 +101,9 @@ class ReplicaChecker:
         """Return a health warning about a discarded state while its job is running."""
         context, ledger = self._context, self._context.ledger
         job = None if ledger is None else ledger.running_job
-        if self._discarded is None or job is None or job.spec.id != self._discarded[0]:
+        if self._last_discard is None or job is None or job.spec.id != self._last_discard[0]:
             return ()
-        name, (_, times, after) = context.my_name, self._discarded
+        name, (_, times, after) = context.my_name, self._last_discard
         if times > 1:
             text = f"job {job.spec.id} has ended on {name}: {_mismatch_reason(after, again=True)}"
             advice = (
@@ -127,9 +127,9 @@ class ReplicaChecker:
         job = None if ledger is None else ledger.running_job
         assert ledger is not None, "only members compare states"
         assert job is not None, "comparing states requires a running job"
-        known = self._discarded
+        known = self._last_discard
         times = known[1] + 1 if known is not None and known[0] == job.spec.id else 1
-        self._discarded = job.spec.id, times, job.next_round
+        self._last_discard = job.spec.id, times, job.next_round
         self._reported_peers.clear()
         context.is_outvoted = False
         other = "the other replicas" if theirs is None else short(theirs)

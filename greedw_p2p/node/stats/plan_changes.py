@@ -13,7 +13,7 @@ from greedw_p2p.links.scale import (
 )
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.trees.shape import describe_shape, shape_of
-from greedw_p2p.view import Traffic, View
+from greedw_p2p.view import View, Workload
 
 NAMED_MAX = 16
 """Maximum number of nodes named in one line."""
@@ -58,8 +58,8 @@ def plan_change_reason(before: View, after: View, name_of: NameOf) -> str:
     """Return the reason for a plan change, such as the link in use whose cost changed most."""
     if before.members != after.members:
         return MEMBERS_CHANGED
-    if before.traffic != after.traffic:
-        return _describe_traffic(after.traffic)
+    if before.workload != after.workload:
+        return _describe_traffic(after.workload)
     lost_link = _describe_lost_link(before, after, name_of)
     if lost_link:
         return lost_link
@@ -71,16 +71,16 @@ def plan_change_reason(before: View, after: View, name_of: NameOf) -> str:
         if pair in after.link_of
     ]
     # Format only the largest changes: a large cluster has hundreds of cells.
-    moved = [_cell_changes(old, new) for old, new in cells]
-    most = max((max(steps) for steps in moved), default=0)
-    if not most:
+    changes = [_cell_changes(old, new) for old, new in cells]
+    largest_change = max((max(steps) for steps in changes), default=0)
+    if not largest_change:
         return "measurements of other links"
     return max(
         reason
-        for (old, new), steps in zip(cells, moved, strict=True)
-        if most in steps
+        for (old, new), steps in zip(cells, changes, strict=True)
+        if largest_change in steps
         for step, reason in zip(steps, _describe_cell_changes(old, new, name_of), strict=True)
-        if step == most
+        if step == largest_change
     )
 
 
@@ -107,10 +107,10 @@ def _cell_changes(old: LinkCell | None, new: LinkCell) -> tuple[int, ...]:
     if new.is_node_cell:
         sent_cost = CODE_UNKNOWN if old is None else old.sent_cost
         return _code_distance(cost, new.cost), _code_distance(sent_cost, new.sent_cost)
-    moved = (
+    latency_change = (
         _code_distance(latency, new.latency) * COST_CODES_PER_DOUBLING // LATENCY_CODES_PER_DOUBLING
     )
-    return (max(_code_distance(cost, new.cost), moved),)
+    return (max(_code_distance(cost, new.cost), latency_change),)
 
 
 def _describe_cell_changes(old: LinkCell | None, new: LinkCell, name_of: NameOf) -> tuple[str, ...]:
@@ -137,7 +137,7 @@ def _code_distance(was: int, now: int) -> int:
     return int(was != now) if CODE_UNKNOWN in (was, now) else abs(now - was)
 
 
-def _describe_traffic(traffic: Traffic) -> str:
+def _describe_traffic(traffic: Workload) -> str:
     if not traffic.nbytes:
         return "no job is running"
     style_note = (

@@ -104,8 +104,8 @@ class SlowRoundDetector:
         self._reported_failure: tuple[EntryIndex, frozenset[NodeId], str] | None = None
         """The latest reported failure, kept until the next attempt starts."""
 
-        self._seen: tuple[EntryIndex, Ballot] | None = None
-        self._since_us = self._ticked_us = 0
+        self._last_start: tuple[EntryIndex, Ballot] | None = None
+        self._round_started_us = self._ticked_us = 0
         self._leader: NodeId | None = None
         self._job: JobId | None = None
         self._throttle_percent: dict[NodeId, int] = {}
@@ -116,7 +116,7 @@ class SlowRoundDetector:
         """Exclude stalled time, and record the pacing interval and the node it is for."""
         self._pacing, self._ticked_us = pacing, now_us
         if not can_progress:
-            self._since_us = now_us
+            self._round_started_us = now_us
 
     def record_failure(self, index: EntryIndex, nodes: frozenset[NodeId], reason: str) -> None:
         """Record why an attempt cannot complete, and at which nodes."""
@@ -125,9 +125,9 @@ class SlowRoundDetector:
     def started(self, start: Start, now_us: int) -> None:
         """Record the failure implied by a ``Start`` with a ballot above 0."""
         key = start.index, start.ballot
-        if start.ballot.number == 0 or key == self._seen:
+        if start.ballot.number == 0 or key == self._last_start:
             return
-        self._seen = key
+        self._last_start = key
         reported, self._reported_failure = self._reported_failure, None
         if reported is not None and reported[0] == start.index:
             self._failures.append(_Failure(now_us, *reported[1:]))
@@ -149,7 +149,7 @@ class SlowRoundDetector:
 
     def committed(self, entry: OpenEntry, value: Entry, now_us: int) -> None:
         """Record the timing of the committed ``value``; ``entry`` is its pre-commit state."""
-        since_us, self._since_us = self._since_us, now_us
+        round_started_us, self._round_started_us = self._round_started_us, now_us
         leader, self._leader = self._leader, value.leader
         job = None if value.job is None else value.job.spec.id
         if job != self._job:
@@ -173,9 +173,9 @@ class SlowRoundDetector:
         self._rounds.append(
             _Round(
                 at_us=now_us,
-                duration_us=now_us - since_us,
+                duration_us=now_us - round_started_us,
                 expected_us=max(expected_us, paced_us),
-                start_delay_us=max(entry.started_us - since_us, 0),
+                start_delay_us=max(entry.started_us - round_started_us, 0),
                 leader=leader,
                 busy_us={report.node: report.busy_us for report in reports},
                 wait_us={report.node: report.wait_us for report in reports},
@@ -187,13 +187,13 @@ class SlowRoundDetector:
 
     def health_warnings(self, now_us: int, name_of: NameOf) -> tuple[HealthWarning, ...]:
         """Return the health warnings about the running job's rounds."""
-        found = (
+        warnings = (
             self._check_failures(now_us, name_of),
             self._check_open_round(now_us) or self._check_round_times(name_of),
             self._check_straggler(name_of),
             self._check_pacing(name_of),
         )
-        return tuple(warning for warning in found if warning is not None)
+        return tuple(warning for warning in warnings if warning is not None)
 
     def _throttled_busy_us(self, report: RoundReport) -> int:
         """Return a node's busy time including duty-cycle sleep.
@@ -230,7 +230,7 @@ class SlowRoundDetector:
     def _check_open_round(self, now_us: int) -> HealthWarning | None:
         """Warn if the current round is far over the expected time of the previous rounds."""
         expected_us = max((r.expected_us for r in self._rounds), default=0)
-        elapsed_us = now_us - self._since_us
+        elapsed_us = now_us - self._round_started_us
         paced_us = 0 if self._pacing is None else self._pacing[0]
         if (
             not self._rounds
@@ -275,15 +275,19 @@ class SlowRoundDetector:
     def _find_culprit(self, lost_us: int) -> NodeId | None:
         """Return the node that caused most of the lost time, if one can be identified."""
         newest = self._rounds[-1]
-        led = [r for r in self._rounds if r.leader == newest.leader]
-        if 2 * sum(r.start_delay_us for r in led) > lost_us:
+        leader_rounds = [r for r in self._rounds if r.leader == newest.leader]
+        if 2 * sum(r.start_delay_us for r in leader_rounds) > lost_us:
             return newest.leader  # the leader starts rounds late
-        waited_us = _sum_by_node([r.wait_us for r in self._rounds])
-        if len(waited_us) < 2:
+        total_wait_us = _sum_by_node([r.wait_us for r in self._rounds])
+        if len(total_wait_us) < 2:
             return None
-        least = min(waited_us, key=lambda node: (waited_us[node], node))
-        others_us = median(us for node, us in waited_us.items() if node != least)
-        return least if 2 * others_us > lost_us and 4 * waited_us[least] < others_us else None
+        least_waiting = min(total_wait_us, key=lambda node: (total_wait_us[node], node))
+        others_us = median(us for node, us in total_wait_us.items() if node != least_waiting)
+        return (
+            least_waiting
+            if 2 * others_us > lost_us and 4 * total_wait_us[least_waiting] < others_us
+            else None
+        )
 
     def _check_straggler(self, name_of: NameOf) -> HealthWarning | None:
         """Warn about a member that is busy far longer than the others, regardless of share."""

@@ -27,11 +27,11 @@ def bound_ns_per_mib(network: Network) -> int:
     count = len(network)
     if count < 2:
         return 0
-    carried = 2 * (count - 1)
+    transfers = 2 * (count - 1)
     return max(
         *network.cost,
-        carried * _BANDWIDTH_SCALE // sum(_BANDWIDTH_SCALE // cost for cost in network.upload),
-        carried * _BANDWIDTH_SCALE // sum(_BANDWIDTH_SCALE // cost for cost in network.download),
+        transfers * _BANDWIDTH_SCALE // sum(_BANDWIDTH_SCALE // cost for cost in network.upload),
+        transfers * _BANDWIDTH_SCALE // sum(_BANDWIDTH_SCALE // cost for cost in network.download),
         forwarding_ns_per_mib(network, network.upload),
         forwarding_ns_per_mib(network, network.download),
         crossing_ns_per_mib(network.cuts),
@@ -46,8 +46,8 @@ def forwarding_ns_per_mib(network: Network, costs: Sequence[int]) -> int:
     """
     if not network.has_unreachable_pairs or not network.open_nodes:
         return 0
-    served = network.relayed_groups * _BANDWIDTH_SCALE
-    return served // sum(_BANDWIDTH_SCALE // costs[node] for node in network.open_nodes)
+    relayed_load = network.relayed_groups * _BANDWIDTH_SCALE
+    return relayed_load // sum(_BANDWIDTH_SCALE // costs[node] for node in network.open_nodes)
 
 
 def crossing_ns_per_mib(cuts: Cuts) -> int:
@@ -55,21 +55,23 @@ def crossing_ns_per_mib(cuts: Cuts) -> int:
     if cuts.count < 2:
         return 0
     all_sites = (1 << cuts.count) - 1
-    groups: Iterable[int] = range(1, all_sites, 2)
+    site_masks: Iterable[int] = range(1, all_sites, 2)
     if cuts.count > SPLIT_SITES_MAX:
-        groups = [1 << site for site in range(cuts.count)]
+        site_masks = [1 << site for site in range(cuts.count)]
     return max(
-        max(_outbound_ns_per_mib(cuts, group), _outbound_ns_per_mib(cuts, all_sites ^ group))
-        for group in groups
+        max(
+            _outbound_ns_per_mib(cuts, site_mask), _outbound_ns_per_mib(cuts, all_sites ^ site_mask)
+        )
+        for site_mask in site_masks
     )
 
 
-def _outbound_ns_per_mib(cuts: Cuts, group: int) -> int:
-    """Return the combined ns per MiB of the cuts leaving ``group``, a bit mask of sites."""
+def _outbound_ns_per_mib(cuts: Cuts, site_mask: int) -> int:
+    """Return the combined ns per MiB of the cuts leaving ``site_mask``, a bit mask of sites."""
     bandwidth = 0
     for source in range(cuts.count):
         for target in range(cuts.count):
-            if group >> source & 1 and not group >> target & 1:
+            if site_mask >> source & 1 and not site_mask >> target & 1:
                 if not cuts.costs[source][target]:
                     return 0
                 bandwidth += _BANDWIDTH_SCALE // cuts.costs[source][target]

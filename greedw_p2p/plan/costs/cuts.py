@@ -29,7 +29,7 @@ ratios are measurement noise."""
 class Pairs(NamedTuple):
     """Measured costs of directed node pairs, as parallel arrays; nodes are given by rank.
 
-    ``ns_per_mib`` is the cost from ``source`` to ``target``, and ``since`` is the index of the
+    ``ns_per_mib`` is the cost from ``source`` to ``target``, and ``updated_at`` is the index of the
     entry that set the cost. ``is_bottleneck`` marks costs measured on real transfers whose
     bottleneck was this link.
     """
@@ -37,7 +37,7 @@ class Pairs(NamedTuple):
     source: Row
     target: Row
     ns_per_mib: Row
-    since: Row
+    updated_at: Row
     is_bottleneck: NDArray[np.bool_]
 
 
@@ -96,9 +96,9 @@ def find_cuts(pairs: Pairs, upload: Sequence[int], download: Sequence[int]) -> t
         return slow_pair, one_site(count)
     slow_pair[source[slow], target[slow]] = pairs.ns_per_mib[slow]
     slow_pair = np.maximum(slow_pair, slow_pair.T)
-    joined = np.zeros((count, count), dtype=np.bool_)
-    joined[source, target] = joined[target, source] = True
-    site_of = components(joined & (slow_pair == 0))
+    adjacency = np.zeros((count, count), dtype=np.bool_)
+    adjacency[source, target] = adjacency[target, source] = True
+    site_of = components(adjacency & (slow_pair == 0))
     sites = np.array(site_of)
     costs = _cut_costs(pairs, sites)
     crossing = np.maximum(costs, costs.T)[np.ix_(sites, sites)]
@@ -107,9 +107,9 @@ def find_cuts(pairs: Pairs, upload: Sequence[int], download: Sequence[int]) -> t
     return slow_pair, Cuts(tuple(site_of), tuple(map(tuple, rows)))
 
 
-def components(joined: Mask) -> list[int]:
+def components(adjacency: Mask) -> list[int]:
     """Return each node's connected component, numbered in order of their lowest ranks."""
-    count = len(joined)
+    count = len(adjacency)
     site_of = [-1] * count
     sites = 0
     for first in range(count):
@@ -119,7 +119,7 @@ def components(joined: Mask) -> list[int]:
         reached[first] = True
         frontier = [first]
         while frontier:
-            near = joined[frontier].any(axis=0) & ~reached
+            near = adjacency[frontier].any(axis=0) & ~reached
             reached |= near
             frontier = np.flatnonzero(near).tolist()
         for node in np.flatnonzero(reached).tolist():
@@ -140,7 +140,7 @@ def _cut_costs(pairs: Pairs, sites: Row) -> Matrix:
     cut = (one * count + other)[crosses]
     measured, entry, is_bottleneck_sample = (
         pairs.ns_per_mib[crosses],
-        pairs.since[crosses],
+        pairs.updated_at[crosses],
         pairs.is_bottleneck[crosses],
     )
     last_bottleneck = np.full(count * count, -1, dtype=np.int64)

@@ -75,18 +75,18 @@ class Network:
 
     @classmethod
     def of(
-        cls, nodes: Iterable[NodeId], links: Iterable[LinkCell], since: Sequence[int] = ()
+        cls, nodes: Iterable[NodeId], links: Iterable[LinkCell], link_updated_at: Sequence[int] = ()
     ) -> "Network":
         """Derive the costs among ``nodes`` from measurements.
 
         Args:
             nodes: the nodes, in any order.
             links: the link measurements, in any order.
-            since: for each link, the entry that set its cost; if empty, all links are equally
-                recent.
+            link_updated_at: for each link, the entry that set its cost; if empty, all links are
+                equally recent.
         """
         ranked = tuple(sorted(nodes))
-        measured = _LinkArrays(ranked, tuple(links), since)
+        measured = _LinkArrays(ranked, tuple(links), link_updated_at)
         upload, download = measured.capacities()
         pairs = measured.pairs
         if max(*upload, *download, pairs.ns_per_mib.max(initial=0)) <= FAST_NS_PER_MIB:
@@ -164,7 +164,9 @@ def network_of(view: View) -> Network:
     """Return the network of a view's members, cached on the view."""
     found = view.derived.get(_CACHE_KEY)
     if found is None:
-        found = view.derived[_CACHE_KEY] = Network.of(view.members, view.links, view.since)
+        found = view.derived[_CACHE_KEY] = Network.of(
+            view.members, view.links, view.link_updated_at
+        )
     assert isinstance(found, Network)
     return found
 
@@ -194,7 +196,10 @@ class _LinkArrays:
     """The link cells among a set of nodes, as arrays indexed by rank."""
 
     def __init__(
-        self, ranked: tuple[NodeId, ...], links: tuple[LinkCell, ...], since: Sequence[int]
+        self,
+        ranked: tuple[NodeId, ...],
+        links: tuple[LinkCell, ...],
+        link_updated_at: Sequence[int],
     ) -> None:
         rank = {node: index for index, node in enumerate(ranked)}
         self._count = len(ranked)
@@ -206,7 +211,7 @@ class _LinkArrays:
         is_unreachable = np.array([cell.is_unreachable for cell in links], dtype=np.bool_)[pairs]
         self._unreachable = source[is_unreachable], target[is_unreachable]
         cost = np.array([cell.cost for cell in links], dtype=np.int64)[pairs]
-        entry = np.array(since or (0,) * len(links), dtype=np.int64)[pairs]
+        entry = np.array(link_updated_at or (0,) * len(links), dtype=np.int64)[pairs]
         is_bottleneck = np.array([cell.source is Source.TRAFFIC for cell in links], dtype=np.bool_)[
             pairs
         ]

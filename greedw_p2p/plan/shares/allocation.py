@@ -241,10 +241,10 @@ def compute_ns(view: View, units: int) -> int:
     """Return the compute makespan of a round of the view's members; 0 without speeds."""
     if not view.speeds or not units:
         return 0
-    micro_batch_size = view.traffic.micro_batch_size
+    micro_batch_size = view.workload.micro_batch_size
     timings = timings_of(view.members, per_micro_batch(view.speeds, micro_batch_size))
     shares = split(
-        timings, count_micro_batches(units, micro_batch_size), view.traffic.max_share_percent
+        timings, count_micro_batches(units, micro_batch_size), view.workload.max_share_percent
     )
     return makespan_ns(timings, shares)
 

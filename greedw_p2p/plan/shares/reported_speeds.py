@@ -26,16 +26,16 @@ overflowing."""
 class ReportedSpeed(msgspec.Struct, frozen=True, gc=False):
     """The speed in one report: ``fixed_ns`` of overhead plus ``unit_ns`` per work unit.
 
-    Both exclude run-queue wait. ``ran_us`` is the time that the worker ran, and ``waited_us`` the
-    time that it waited for a core. ``is_plausible`` is false if the reported values were impossible
-    and had to be clamped.
+    Both exclude run-queue wait. ``cpu_time_us`` is the time that the worker ran, and
+    ``run_queue_us`` the time that it waited for a core. ``is_plausible`` is false if the reported
+    values were impossible and had to be clamped.
     """
 
     units: int
     unit_ns: int
     fixed_ns: int
-    ran_us: int
-    waited_us: int
+    cpu_time_us: int
+    run_queue_us: int
     is_plausible: bool
     is_from_segment: bool
 
@@ -82,14 +82,14 @@ def _speed_from_report(report: RoundReport) -> ReportedSpeed:
     time_us = min(report.compute_us, TIME_NS_MAX // 1000)
     # A report of nothing but waiting leaves 1 us of compute time, which is then clamped as too
     # fast.
-    waited_us = min(report.waited_us, time_us - 1)
-    ran_ns = (time_us - waited_us) * 1000
-    fixed_ns = min(report.fixed_us * 1000, ran_ns)
-    unit_ns = max((ran_ns - fixed_ns) // report.units, 1)
+    run_queue_us = min(report.run_queue_us, time_us - 1)
+    cpu_time_ns = (time_us - run_queue_us) * 1000
+    fixed_ns = min(report.fixed_us * 1000, cpu_time_ns)
+    unit_ns = max((cpu_time_ns - fixed_ns) // report.units, 1)
     apply_us = min(report.apply_us, TIME_NS_MAX // 1000)
-    is_plausible = time_us + apply_us == report.busy_us and waited_us == report.waited_us
+    is_plausible = time_us + apply_us == report.busy_us and run_queue_us == report.run_queue_us
     fixed_ns += apply_us * 1000
     known = report.units, unit_ns, fixed_ns
     rounds = max(min(report.solo_rounds, TIME_NS_MAX // 1000 // time_us), 1)
-    times_us = rounds * ran_ns // 1000, rounds * waited_us
+    times_us = rounds * cpu_time_ns // 1000, rounds * run_queue_us
     return ReportedSpeed(*known, *times_us, is_plausible, is_from_segment=report.solo_rounds > 0)

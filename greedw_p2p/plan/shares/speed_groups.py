@@ -62,32 +62,34 @@ def equalize_similar(speeds: Sequence[Speed], units: int) -> tuple[Speed, ...]:
             groups.append([])
             fastest_ns, tolerance = time_ns, own_tolerance
         groups[-1].append(at)
-    found = list(speeds)
+    equalized = list(speeds)
     for group in groups:
         fixed_ns, unit_ns = (sum(timings[at][of] for at in group) // len(group) for of in (0, 1))
         for at in group:
-            found[at] = msgspec.structs.replace(speeds[at], unit_ns=unit_ns, fixed_ns=fixed_ns)
-    return tuple(found)
+            equalized[at] = msgspec.structs.replace(speeds[at], unit_ns=unit_ns, fixed_ns=fixed_ns)
+    return tuple(equalized)
 
 
 def _tolerance_per_mille(speed: Speed) -> int:
     """Return the tolerance, in per mille, within which another speed counts as equal."""
     noise = (
-        TOLERANCE_PER_MILLE * isqrt(1_000_000 * WELL_MEASURED_US // max(speed.ran_us, 1)) // 1000
+        TOLERANCE_PER_MILLE
+        * isqrt(1_000_000 * WELL_MEASURED_US // max(speed.cpu_time_us, 1))
+        // 1000
     )
     return min(max(noise, TOLERANCE_PER_MILLE), INITIAL_TOLERANCE_PER_MILLE)
 
 
 def _timing(speed: Speed, median_wait: int) -> tuple[int, int]:
     """Return a node's (fixed_ns, unit_ns), including its run-queue wait net of noise."""
-    ran_us = min(max(speed.ran_us, 1), RUN_QUEUE_WINDOW_US)
-    common_us = ran_us * median_wait // 1_000_000
+    cpu_time_us = min(max(speed.cpu_time_us, 1), RUN_QUEUE_WINDOW_US)
+    common_us = cpu_time_us * median_wait // 1_000_000
     noise_us = NOISE_DEVIATIONS * isqrt((common_us + TIME_SLICE_US) * TIME_SLICE_US)
-    deviation_us = ran_us * speed.run_queue_us_per_s // 1_000_000 - common_us
+    deviation_us = cpu_time_us * speed.run_queue_us_per_s // 1_000_000 - common_us
     significant_us = min(max(abs(deviation_us) - noise_us, 0) * 2, abs(deviation_us))
-    waited_us = common_us + (significant_us if deviation_us > 0 else -significant_us)
+    run_queue_us = common_us + (significant_us if deviation_us > 0 else -significant_us)
     fixed_ns, unit_ns = (
-        min(ns * (ran_us + waited_us) // ran_us, TIME_NS_MAX)
-        for ns in (speed.core_fixed_ns, speed.core_ns)
+        min(ns * (cpu_time_us + run_queue_us) // cpu_time_us, TIME_NS_MAX)
+        for ns in (speed.cpu_fixed_ns, speed.cpu_unit_ns)
     )
     return fixed_ns, max(unit_ns, 1)

@@ -52,11 +52,13 @@ def fold_speeds(
     before: Iterable[Speed], reports: Iterable[RoundReport], members: tuple[NodeId, ...]
 ) -> tuple[Speed, ...]:
     """Return the members' speeds after the reports of one entry."""
-    speeds = {speed.node: _with_core_timings(speed) for speed in before}
+    speeds = {speed.node: _with_cpu_timings(speed) for speed in before}
     reported = reported_speeds(reports)
     if any(speed.is_from_segment for speed in reported.values()):
         speeds |= {
-            node: _recovered(speed) for node, speed in speeds.items() if node not in reported
+            node: _with_decayed_slowdown(speed)
+            for node, speed in speeds.items()
+            if node not in reported
         }
     for report in sorted(reports):
         speed, allowed = speeds.get(report.node), report.allowed_percent
@@ -71,43 +73,43 @@ def fold_speeds(
     return equalize_similar(known, units // len(members)) if known and units else known
 
 
-def _with_core_timings(speed: Speed) -> Speed:
+def _with_cpu_timings(speed: Speed) -> Speed:
     """Fill in the CPU timings, which an older release did not store separately."""
-    if speed.core_ns:
+    if speed.cpu_unit_ns:
         return speed
-    return msgspec.structs.replace(speed, core_ns=speed.unit_ns, core_fixed_ns=speed.fixed_ns)
+    return msgspec.structs.replace(speed, cpu_unit_ns=speed.unit_ns, cpu_fixed_ns=speed.fixed_ns)
 
 
-def _recovered(speed: Speed) -> Speed:
+def _with_decayed_slowdown(speed: Speed) -> Speed:
     """Return a node's speed after another node's segment, with its slowdown decayed."""
-    core_ns = speed.core_ns
-    if 0 < speed.best_core_ns < core_ns:
-        core_ns -= -(-(core_ns - speed.best_core_ns) // RECOVERY_DIVISOR)
+    cpu_unit_ns = speed.cpu_unit_ns
+    if 0 < speed.best_cpu_unit_ns < cpu_unit_ns:
+        cpu_unit_ns -= -(-(cpu_unit_ns - speed.best_cpu_unit_ns) // RECOVERY_DIVISOR)
     return msgspec.structs.replace(
         speed,
-        core_ns=core_ns,
-        core_fixed_ns=speed.core_fixed_ns * core_ns // max(speed.core_ns, 1),
+        cpu_unit_ns=cpu_unit_ns,
+        cpu_fixed_ns=speed.cpu_fixed_ns * cpu_unit_ns // max(speed.cpu_unit_ns, 1),
         run_queue_us_per_s=speed.run_queue_us_per_s - speed.run_queue_us_per_s // RECOVERY_DIVISOR,
     )
 
 
 def _fold_report(before: Speed | None, node: NodeId, reported: ReportedSpeed) -> Speed:
     """Update a node's speed with one report."""
-    best_core_ns = 0 if before is None else before.best_core_ns
-    fresh = Speed(node, 0, 0, 0, 0, is_new=True, best_core_ns=best_core_ns)
+    best_cpu_unit_ns = 0 if before is None else before.best_cpu_unit_ns
+    fresh = Speed(node, 0, 0, 0, 0, is_new=True, best_cpu_unit_ns=best_cpu_unit_ns)
     if reported.is_from_segment:
         # A segment lasts seconds, so it is never an outlier. ``plan.mode`` decides whether a
         # slowdown persists.
         speed = _with_timings(fresh, reported, reported.unit_ns, reported.fixed_ns)
-        if before is not None and not best_core_ns:
-            best_core_ns = before.core_ns * SUSTAINED_PERCENT_MAX // 100
+        if before is not None and not best_cpu_unit_ns:
+            best_cpu_unit_ns = before.cpu_unit_ns * SUSTAINED_PERCENT_MAX // 100
         return msgspec.structs.replace(
-            speed, best_core_ns=min(best_core_ns or reported.unit_ns, reported.unit_ns)
+            speed, best_cpu_unit_ns=min(best_cpu_unit_ns or reported.unit_ns, reported.unit_ns)
         )
     if before is None:
         return _with_timings(fresh, reported, reported.unit_ns, reported.fixed_ns)
     observed_ns = _observed_unit_ns(before, reported)
-    if not _is_outlier(observed_ns, before.core_ns):
+    if not _is_outlier(observed_ns, before.cpu_unit_ns):
         return _smoothed(before, reported, observed_ns)
     reset_ns = _reset_ns(before, observed_ns)
     if reset_ns is not None:
@@ -128,8 +130,8 @@ def _observed_unit_ns(before: Speed, reported: ReportedSpeed) -> int:
     like a twofold speedup.
     """
     total_ns = reported.fixed_ns + reported.units * reported.unit_ns
-    implied_ns = max((total_ns - before.core_fixed_ns) // reported.units, 1)
-    return min(reported.unit_ns, implied_ns, key=lambda ns: abs(ns - before.core_ns))
+    implied_ns = max((total_ns - before.cpu_fixed_ns) // reported.units, 1)
+    return min(reported.unit_ns, implied_ns, key=lambda ns: abs(ns - before.cpu_unit_ns))
 
 
 def _scaled(reported: ReportedSpeed, target_ns: int, observed_ns: int) -> tuple[int, int]:
@@ -142,14 +144,14 @@ def _scaled(reported: ReportedSpeed, target_ns: int, observed_ns: int) -> tuple[
 
 def _smoothed(before: Speed, reported: ReportedSpeed, observed_ns: int) -> Speed:
     """Return the speed after a report that is not an outlier."""
-    estimate_ns, clamped_ns = before.core_ns, observed_ns
+    estimate_ns, clamped_ns = before.cpu_unit_ns, observed_ns
     if not before.is_new:
         limit = max(estimate_ns // CLAMP_DIVISOR, 1)
         clamped_ns = min(max(observed_ns, estimate_ns - limit), estimate_ns + limit)
     scaled = _scaled(reported, clamped_ns, observed_ns)
     unit_ns, fixed_ns = (
         _weighted_mean(known, new, before, reported, SPEED_WINDOW_US)
-        for known, new in zip((estimate_ns, before.core_fixed_ns), scaled, strict=True)
+        for known, new in zip((estimate_ns, before.cpu_fixed_ns), scaled, strict=True)
     )
     speed = msgspec.structs.replace(before, outlier_ns=0, outliers=0, is_new=False)
     return _with_timings(speed, reported, max(unit_ns, 1), fixed_ns)
@@ -161,16 +163,19 @@ def _with_timings(before: Speed, reported: ReportedSpeed, unit_ns: int, fixed_ns
         before,
         unit_ns=unit_ns,
         fixed_ns=fixed_ns,
-        core_ns=unit_ns,
-        core_fixed_ns=fixed_ns,
-        ran_us=min(before.ran_us + reported.ran_us, max(SPEED_WINDOW_US, 2 * reported.ran_us)),
+        cpu_unit_ns=unit_ns,
+        cpu_fixed_ns=fixed_ns,
+        cpu_time_us=min(
+            before.cpu_time_us + reported.cpu_time_us,
+            max(SPEED_WINDOW_US, 2 * reported.cpu_time_us),
+        ),
         run_queue_us_per_s=_run_queue_wait(before, reported),
     )
 
 
 def _run_queue_wait(before: Speed, reported: ReportedSpeed) -> int:
     """Return the node's mean run-queue wait in microseconds per second of CPU time."""
-    observed = reported.waited_us * 1_000_000 // max(reported.ran_us, 1)
+    observed = reported.run_queue_us * 1_000_000 // max(reported.cpu_time_us, 1)
     return _weighted_mean(
         before.run_queue_us_per_s, observed, before, reported, RUN_QUEUE_WINDOW_US
     )
@@ -184,20 +189,22 @@ def _weighted_mean(
     The old value's weight is capped at the window, or at twice the new round's time if that is
     more.
     """
-    new_us = max(reported.ran_us, 1)
-    total_us = min(before.ran_us, max(window_us, 2 * new_us)) + new_us
+    new_us = max(reported.cpu_time_us, 1)
+    total_us = min(before.cpu_time_us, max(window_us, 2 * new_us)) + new_us
     return known + (2 * (new - known) * new_us + total_us) // (2 * total_us)
 
 
 def _reset_ns(before: Speed, observed_ns: int) -> int | None:
     """Return the estimate to jump to after an outlier, or None to keep the current one."""
-    if observed_ns < before.core_ns:
+    if observed_ns < before.cpu_unit_ns:
         return observed_ns
     if not before.outliers:
         return None
     last_ns = before.outlier_ns
     nearer = min(observed_ns, last_ns)
-    if 10 * nearer > MUCH_SLOWER_TENTHS * before.core_ns and not _is_outlier(observed_ns, last_ns):
+    if 10 * nearer > MUCH_SLOWER_TENTHS * before.cpu_unit_ns and not _is_outlier(
+        observed_ns, last_ns
+    ):
         return observed_ns
     return nearer if before.outliers + 1 >= SLOW_OUTLIERS_TO_RESET else None
 

@@ -78,7 +78,7 @@ def grow_from(
     root: int,
     *,
     budget: int = FORBIDDEN_US,
-    joined: JoinedSites | None = None,
+    joined_sites: JoinedSites | None = None,
 ) -> Parents | None:
     """Return the tree grown from ``root``, or None if growth failed.
 
@@ -87,10 +87,10 @@ def grow_from(
         caps: each node's maximum degree, at least 1.
         root: the node to start from.
         budget: the highest permitted cost of a slow pair, in ns per MiB.
-        joined: the pairs of sites that an edge may connect; None allows all.
+        joined_sites: the pairs of sites that an edge may connect; None allows all.
     """
     site_of = network.cuts.site_of
-    steps = network.hop_us + _penalties(network, budget, joined)
+    steps = network.hop_us + _penalties(network, budget, joined_sites)
     if len(network) < COMPILED_NODES_MIN:
         rows = cast("list[list[int]]", steps.tolist())
         found = attach_all_reference(
@@ -105,8 +105,8 @@ def grow_from(
 
 def highest_cap_root(network: Network, caps: Sequence[int]) -> int:
     """Return the node with the highest degree cap; ties go to the most central node."""
-    reach = network.total_hop_us
-    return min(range(len(network)), key=lambda node: (-caps[node], reach[node], node))
+    total_hop_us = network.total_hop_us
+    return min(range(len(network)), key=lambda node: (-caps[node], total_hop_us[node], node))
 
 
 def warm() -> None:
@@ -115,7 +115,7 @@ def warm() -> None:
     _compiled_attach_all()(matrix, matrix, pair + 1, pair, 1, 0)
 
 
-def _penalties(network: Network, budget: int, joined: JoinedSites | None) -> Matrix:
+def _penalties(network: Network, budget: int, joined_sites: JoinedSites | None) -> Matrix:
     closed_pairs: Matrix = np.where(network.unreachable, FORBIDDEN_US, 0)
     if not network.has_slow_pairs:
         return closed_pairs
@@ -124,9 +124,9 @@ def _penalties(network: Network, budget: int, joined: JoinedSites | None) -> Mat
         slow > budget, FORBIDDEN_US, np.where(slow > 0, SLOW_PAIR_PENALTY_US, 0)
     )
     penalty += closed_pairs
-    if joined is not None:
+    if joined_sites is not None:
         closed = ~np.eye(cuts.count, dtype=np.bool_)
-        for one, other in joined:
+        for one, other in joined_sites:
             closed[one, other] = closed[other, one] = False
         penalty += np.where(closed[np.ix_(cuts.site_of, cuts.site_of)], FORBIDDEN_US, 0)
     return penalty
@@ -143,9 +143,11 @@ def _grow_from_roots(
 
 def _roots(network: Network, caps: Sequence[int]) -> list[int]:
     """Return the roots to try: the highest cap first, then non-leaf nodes by centrality."""
-    reach = network.total_hop_us
+    total_hop_us = network.total_hop_us
     highest_cap = highest_cap_root(network, caps)
-    central = sorted(range(len(network)), key=lambda node: (caps[node] < 2, reach[node], node))
+    central = sorted(
+        range(len(network)), key=lambda node: (caps[node] < 2, total_hop_us[node], node)
+    )
     return [highest_cap, *(node for node in central if node != highest_cap)]
 
 

@@ -33,7 +33,7 @@ _Exchange: TypeAlias = tuple[_Value, tuple[int, int], tuple[int, int]]
 """The resulting objective value, the edge to remove and the edge to add."""
 
 
-def repaired(parents: Parents, network: Network, caps: Sequence[int], budget: int) -> Parents:
+def repair_tree(parents: Parents, network: Network, caps: Sequence[int], budget: int) -> Parents:
     """Return a tree that is no worse, with the same root, ``caps`` and ``budget``."""
     if len(network) > REPAIR_NODES_MAX:
         return parents

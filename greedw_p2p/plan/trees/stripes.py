@@ -47,18 +47,20 @@ def striped_trees(
             exceed its assigned degree while its load stays within ``HUB_LOAD_PERCENT`` of this
             bound.
     """
-    joined = _joined_sites(network, count)
-    ends = allocate_degrees(costs, network.cuts, count, joined)
+    joined_sites = _joined_sites(network, count)
+    ends = allocate_degrees(costs, network.cuts, count, joined_sites)
     worst = max(load_floor, max(end * cost for end, cost in zip(ends, costs, strict=True)) // count)
     caps = [
         max(end, worst * count * HUB_LOAD_PERCENT // 100 // cost)
         for end, cost in zip(ends, costs, strict=True)
     ]
     trees: list[Parents] = []
-    for left, sites in zip(range(count - 1, -1, -1), joined, strict=True):
+    for left, sites in zip(range(count - 1, -1, -1), joined_sites, strict=True):
         # Reserve one edge at every node for each remaining tree.
         tree_caps = [max(cap - left, 1) for cap in caps]
-        tree = grow_from(network, tree_caps, highest_cap_root(network, tree_caps), joined=sites)
+        tree = grow_from(
+            network, tree_caps, highest_cap_root(network, tree_caps), joined_sites=sites
+        )
         if tree is None:
             return None
         trees.append(tree)
@@ -89,7 +91,7 @@ def _with_common_root(up: Parents, down: Parents, network: Network) -> tuple[Par
 
 
 def allocate_degrees(
-    costs: Sequence[int], cuts: Cuts, count: int, joined: Sequence[JoinedSites]
+    costs: Sequence[int], cuts: Cuts, count: int, joined_sites: Sequence[JoinedSites]
 ) -> list[int]:
     """Return each node's total degree over all trees; ties go to the lower rank.
 
@@ -97,10 +99,10 @@ def allocate_degrees(
         costs: each node's cost per tree edge, in ns per MiB.
         cuts: the sites; each gets the ends of its internal edges and of the edges across its cuts.
         count: the number of trees.
-        joined: for each tree, the pairs of sites that it connects.
+        joined_sites: for each tree, the pairs of sites that it connects.
     """
     crossing = [0] * cuts.count
-    for pairs in joined:
+    for pairs in joined_sites:
         for one, other in pairs:
             crossing[one] += 1
             crossing[other] += 1
@@ -128,24 +130,24 @@ def _joined_sites(network: Network, count: int) -> list[list[tuple[int, int]]]:
     of the earlier trees. Ties go to the less used cut, then to the lower latency.
     """
     cuts = network.cuts
-    carried: dict[tuple[int, int], int] = {
+    uses_by_cut: dict[tuple[int, int], int] = {
         (one, other): 0 for one in range(cuts.count) for other in range(one + 1, cuts.count)
     }
-    hops = {(one, other): _min_hop_us(network, one, other) for one, other in carried}
+    hops = {(one, other): _min_hop_us(network, one, other) for one, other in uses_by_cut}
     trees: list[list[tuple[int, int]]] = []
     for _ in range(count):
-        group = list(range(cuts.count))
+        component_of = list(range(cuts.count))
         tree: list[tuple[int, int]] = []
         ranked = sorted(
             (cuts.worst_direction(*pair) * (uses + 1), uses, hops[pair], pair)
-            for pair, uses in carried.items()
+            for pair, uses in uses_by_cut.items()
         )
         for _, _, _, (one, other) in ranked:
-            if group[one] != group[other]:
-                merged, kept = group[other], group[one]
-                group = [kept if number == merged else number for number in group]
+            if component_of[one] != component_of[other]:
+                merged, kept = component_of[other], component_of[one]
+                component_of = [kept if number == merged else number for number in component_of]
                 tree.append((one, other))
-                carried[one, other] += 1
+                uses_by_cut[one, other] += 1
         trees.append(tree)
     return trees
 

@@ -26,7 +26,7 @@ from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.rooted_trees import Parents, bottleneck_ns_per_mib, centre_of, rerooted
 from greedw_p2p.plan.trees.exact import EXACT_NODES_MAX, best_tree, is_feasible
 from greedw_p2p.plan.trees.growth import grow, grow_any
-from greedw_p2p.plan.trees.repair import repaired
+from greedw_p2p.plan.trees.repair import repair_tree
 
 
 def build_tree(network: Network) -> Parents:
@@ -148,7 +148,7 @@ def _tree_within(network: Network, budget: int, hub_load: int) -> Parents | None
         else:
             tree = grow(network, caps, budget)
             if tree is not None:
-                tree = repaired(tree, network, caps, budget)
+                tree = repair_tree(tree, network, caps, budget)
         if tree is not None:
             return tree
     return None

@@ -38,7 +38,7 @@ class FixedDraws:
     def __init__(self, model: Module, recording: DrawRecording, part: range | None) -> None:
         """Replay the draws for ``part`` of the recorded samples. If it is None, record them."""
         self._model, self._recording, self._part = model, recording, part
-        self._drawn = 0
+        self._draw_count = 0
         self.has_batch_norm = False
         self.has_class_weights = False
         self.has_half_precision = False
@@ -48,19 +48,21 @@ class FixedDraws:
         """Return a context in which the draws are fixed."""
         # Scripted modules and fused kernels make no calls that could be intercepted.
         layers = [
-            part for part in self._model.modules() if part.training and self._must_disable(part)
+            module
+            for module in self._model.modules()
+            if module.training and self._must_disable(module)
         ]
         with ExitStack() as stack:
-            for part in layers:
-                part.training = False
-                stack.callback(setattr, part, "training", True)  # noqa: FBT003
+            for module in layers:
+                module.training = False
+                stack.callback(setattr, module, "training", True)  # noqa: FBT003
             with intercepting(self._call):
                 yield
-        self._recording.is_usable &= self._drawn == len(self._recording.draws)
+        self._recording.is_usable &= self._draw_count == len(self._recording.draws)
 
-    def _must_disable(self, part: Module) -> bool:
-        names = [k.__name__ for k in type(part).__mro__ if k.__module__.startswith("torch.nn.")]  # pyright: ignore[reportUnknownArgumentType]
-        names.append(getattr(part, "original_name", ""))
+    def _must_disable(self, module: Module) -> bool:
+        names = [k.__name__ for k in type(module).__mro__ if k.__module__.startswith("torch.nn.")]  # pyright: ignore[reportUnknownArgumentType]
+        names.append(getattr(module, "original_name", ""))
         is_batch_norm = any("BatchNorm" in name for name in names)
         self.has_batch_norm |= is_batch_norm
         return is_batch_norm or any(word in name for name in names for word in _RANDOM_LAYERS)
@@ -97,22 +99,28 @@ class FixedDraws:
 
     def _record_or_replay(self, call: object, result: Tensor) -> None:
         """Record a draw, or replace it by the recorded one."""
-        recording, part, self._drawn = self._recording, self._part, self._drawn + 1
+        recording, part, self._draw_count = self._recording, self._part, self._draw_count + 1
         if part is None:
             recording.draws.append((call, result.clone()))
             return
-        known, values = next(iter(recording.draws[self._drawn - 1 :]), (None, result))
+        recorded_call, values = next(iter(recording.draws[self._draw_count - 1 :]), (None, result))
         sizes = list(zip(values.shape, result.shape, strict=False))
-        batch = [d for d, pair in enumerate(sizes) if pair == (recording.samples, len(part))]
+        batch_dimensions = [
+            d for d, pair in enumerate(sizes) if pair == (recording.samples, len(part))
+        ]
         # Other dimensions may be smaller too, because fewer samples can need less padding.
-        is_part = len(batch) == 1 and values.ndim == result.ndim and all(a >= b for a, b in sizes)
-        if known != call or not (is_part or values.shape == result.shape):
+        is_part = (
+            len(batch_dimensions) == 1
+            and values.ndim == result.ndim
+            and all(a >= b for a, b in sizes)
+        )
+        if recorded_call != call or not (is_part or values.shape == result.shape):
             recording.is_usable = False
         elif values.shape == result.shape:
             if recording.is_usable:
                 result.copy_(values)
         else:
-            values = values.narrow(batch[0], part.start, len(part))
+            values = values.narrow(batch_dimensions[0], part.start, len(part))
             result.copy_(values[tuple(slice(size) for size in result.shape)])
 
     def _backward(self, loss: Tensor) -> None:

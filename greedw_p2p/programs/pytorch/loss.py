@@ -109,13 +109,13 @@ def _number(value: Any) -> float | None:  # noqa: ANN401
 
 def leaves_of(loss: Tensor) -> list[Tensor]:
     """Return the leaf tensors of a loss's autograd graph."""
-    found: list[Tensor] = []
+    leaves: list[Tensor] = []
     pending, seen = [loss.grad_fn], {None, loss.grad_fn}
     while pending and pending[-1] is not None:
         node = pending.pop()
         if hasattr(node, "variable"):
-            found.append(node.variable)
+            leaves.append(node.variable)
         following = {after for after, _ in node.next_functions} - seen
         seen |= following
         pending += following
-    return found
+    return leaves

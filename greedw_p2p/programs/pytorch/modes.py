@@ -22,33 +22,38 @@ class ModuleModes:
         Without ``keeps_evaluation``, every submodule trains in training mode, as in version 0.2.0.
         """
         self._model = model
-        parts = list(model.modules())
-        pretrained = [part for part in parts if _is_pretrained(part)]
-        if not keeps_evaluation or not any(part.training for part in parts):
+        modules = list(model.modules())
+        pretrained = [module for module in modules if _is_pretrained(module)]
+        if not keeps_evaluation or not any(module.training for module in modules):
             pretrained = [model]
-        switched = {inner for part in pretrained for inner in part.modules()}
-        kept = [part for part in parts if not part.training and part not in switched]
-        self._switched = _outermost(model, (part for part in switched if not part.training))
-        self._kept = _outermost(model, kept)
-        self._kept_parts = [part for name, part in model.named_modules() if name in self._kept]
-        inside = (inner for part in self._kept_parts for inner in part.modules())
-        self._flags = [(part, part.training) for part in inside]
+        switched = {inner for module in pretrained for inner in module.modules()}
+        kept = [module for module in modules if not module.training and module not in switched]
+        self._switched_names = _outermost(
+            model, (module for module in switched if not module.training)
+        )
+        self._kept_names = _outermost(model, kept)
+        self._kept_modules = [
+            module for name, module in model.named_modules() if name in self._kept_names
+        ]
+        inside = (inner for module in self._kept_modules for inner in module.modules())
+        self._training_flags = [(module, module.training) for module in inside]
         self.restore()
 
     @property
     def notes(self) -> list[str]:
         """Notes on the modes for the program's author."""
         notes: list[str] = []
-        if self._switched:
+        if self._switched_names:
             notes.append(
-                f"model() leaves {_format_modules(self._switched)} in evaluation mode, as "
+                f"model() leaves {_format_modules(self._switched_names)} in evaluation mode, as "
                 "from_pretrained"
                 " does; it is trained in training mode. To keep a frozen part in evaluation mode,"
                 " call train() on the model and then eval() on the part"
             )
-        if self._kept:
+        if self._kept_names:
             notes.append(
-                f"model() leaves {_format_modules(self._kept)} in evaluation mode, which is kept "
+                f"model() leaves {_format_modules(self._kept_names)} in evaluation mode, which is "
+                "kept "
                 "while"
                 " training. If that is not intended, call train() at the end of model()"
             )
@@ -56,16 +61,16 @@ class ModuleModes:
 
     def record(self) -> None:
         """Adopt the current modes, since ``loss()`` may set its own."""
-        self._flags = [(part, part.training) for part in self._model.modules()]
+        self._training_flags = [(module, module.training) for module in self._model.modules()]
 
     def restore(self) -> None:
         """Set the modes for training. This calls ``train()``, because models override it."""
         self._model.train()
-        for part in self._kept_parts:
-            part.eval()
-        for part, is_training in self._flags:
-            if part.training != is_training:
-                part.training = is_training
+        for module in self._kept_modules:
+            module.eval()
+        for module, is_training in self._training_flags:
+            if module.training != is_training:
+                module.training = is_training
 
     @contextmanager
     def evaluating(self) -> Generator[None]:
@@ -77,16 +82,16 @@ class ModuleModes:
             self.restore()
 
 
-def _is_pretrained(part: Module) -> bool:
-    is_loadable = hasattr(type(part), "from_pretrained")  # pyright: ignore[reportUnknownArgumentType]
-    return is_loadable and not part.training and any(p.requires_grad for p in part.parameters())
+def _is_pretrained(module: Module) -> bool:
+    is_loadable = hasattr(type(module), "from_pretrained")  # pyright: ignore[reportUnknownArgumentType]
+    return is_loadable and not module.training and any(p.requires_grad for p in module.parameters())
 
 
-def _outermost(model: Module, parts: Iterable[Module]) -> list[str]:
-    """Return the names of the ``parts`` that are not nested in another of them."""
-    selected, names = set(parts), list[str]()
-    for name, part in model.named_modules():
-        if part in selected and not (
+def _outermost(model: Module, modules: Iterable[Module]) -> list[str]:
+    """Return the names of the ``modules`` that are not nested in another of them."""
+    selected, names = set(modules), list[str]()
+    for name, module in model.named_modules():
+        if module in selected and not (
             names and name.startswith(f"{names[-1]}." if names[-1] else "")
         ):
             names.append(name)

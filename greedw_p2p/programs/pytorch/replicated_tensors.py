@@ -57,7 +57,7 @@ def replicated_slots(writes: DetectedWrites, trained: Sequence[TensorSlot]) -> l
                 f"loss() writes to {slot.name}, whose values float32 cannot hold",
                 hint="machines add up changes as float32: use floats, or integers up to 2**24",
             )
-    chosen = writes.written | set(filter(is_statistic, writes.slots))
+    replicated = writes.written | set(filter(is_statistic, writes.slots))
     has_counter = any(s.tensor.numel() == 1 and not is_statistic(s) for s in writes.written)
     has_counter |= bool(writes.unreplicated)
     budget = max(
@@ -69,16 +69,16 @@ def replicated_slots(writes: DetectedWrites, trained: Sequence[TensorSlot]) -> l
         slot
         for slot in writes.slots
         if slot.is_dense and not slot.tensor.requires_grad and _memory_of(slot) not in memory
-        if slot not in chosen and slot.tensor.is_contiguous() and slot.tensor.numel()
+        if slot not in replicated and slot.tensor.is_contiguous() and slot.tensor.numel()
     ]
     frozen = [slot for slot in others if slot.role is Role.PARAMETER]
     if has_counter and sum(slot.tensor.numel() for slot in frozen) <= budget:
-        chosen |= set(filter(_fits_float32, frozen))
+        replicated |= set(filter(_fits_float32, frozen))
     for slot in sorted(others, key=lambda slot: slot.tensor.numel()):
         if slot.role is Role.BUFFER and slot.tensor.numel() <= budget and _fits_float32(slot):
-            chosen.add(slot)
+            replicated.add(slot)
             budget -= slot.tensor.numel()
-    return [slot for slot in writes.slots if slot in chosen]
+    return [slot for slot in writes.slots if slot in replicated]
 
 
 def replicated_slots_0_2(writes: DetectedWrites) -> list[TensorSlot]:
@@ -118,7 +118,7 @@ class ReplicatedTensor:
         self._has_huge = buffers.has_huge(self.initial)
         self._is_float = bool(slot.tensor.is_floating_point())
         self._is_half = self._is_float and slot.tensor.element_size() < self.initial.itemsize
-        self._is_expected = is_expected or is_statistic(slot)
+        self._expects_writes = is_expected or is_statistic(slot)
         self._has_warned = False
         is_simple = slot.storage.is_cpu and slot.storage.dtype in {torch.float32, torch.int64}
         self._view: NDArray[Any] | None = (
@@ -154,7 +154,7 @@ class ReplicatedTensor:
             change = np.where(values != rounded, values - stored, np.float32(0))
         else:
             change = values - (stored if self._is_float else np.rint(stored))
-        if not self._is_expected and change.any():
+        if not self._expects_writes and change.any():
             self._warn(
                 "although it did not on the first batch. From now on it changes by the mean of the"
                 " changes in all micro-batches; --micro-batch as large as --batch gives a plain"
@@ -175,13 +175,13 @@ class WriteGuard:
 
     def __init__(self, slots: Iterable[TensorSlot]) -> None:
         self._samples = {slot: _sample_of(slot) for slot in slots}
-        self._known: dict[TensorSlot, tuple[object, bool, Tensor]] = {}
+        self._references: dict[TensorSlot, tuple[object, bool, Tensor]] = {}
         self.accept_all()
 
     def accept(self, slot: TensorSlot) -> None:
         """Record a tensor's current values as the reference."""
         if (sample := self._samples.get(slot)) is not None:
-            self._known[slot] = slot.version_stamp(), slot.tensor.requires_grad, sample.clone()
+            self._references[slot] = slot.version_stamp(), slot.tensor.requires_grad, sample.clone()
 
     def accept_all(self) -> None:
         """Record the current values of all tensors as the reference."""
@@ -194,8 +194,8 @@ class WriteGuard:
         Raises:
             UnsupportedError: a tensor was written or unfrozen.
         """
-        for slot, (mark, was_trained, sample) in self._known.items():
-            if slot.version_stamp() != mark or not are_same(sample, self._samples[slot]):
+        for slot, (version_stamp, was_trained, sample) in self._references.items():
+            if slot.version_stamp() != version_stamp or not are_same(sample, self._samples[slot]):
                 raise UnsupportedError(
                     f"loss() writes to {slot.name}, although it did not on the first batch",
                     hint="write to it in every call, if only the same values:"

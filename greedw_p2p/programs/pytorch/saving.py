@@ -38,12 +38,14 @@ def describe_model(
 ) -> ModelFile:
     """Build a model's ``ModelFile``. ``locations`` locates its tensors in the state."""
     keys, is_plain = _keys(model, slots)
-    kept = [
+    described = [
         s
         for s in slots
         if s in locations or s.name in set_once or (s.is_in_model and s.role is not Role.ATTRIBUTE)
     ]
-    constant = [s for s in kept if s not in locations and s not in round_counters and s.is_dense]
+    constant = [
+        s for s in described if s not in locations and s not in round_counters and s.is_dense
+    ]
     included: set[TensorSlot] = set()
     for role in Role:
         same_role = [slot for slot in constant if slot.role is role]
@@ -59,7 +61,7 @@ def describe_model(
             slot in locations and locations[slot].settings is not None,
             slot in round_counters,
         )
-        for slot in kept
+        for slot in described
     )
     needs_program = not is_plain or not all(tensor.is_stored for tensor in tensors)
     flags = {n: v for n, v in set_once.items() if isinstance(v, int | float) and abs(v) < 2**63}
@@ -148,14 +150,16 @@ def restore(program: Program, model: Module, file: ModelFile, row: Floats, round
     for name, value in file.flags.items():
         if attribute(name)[0] is not None:
             setattr(*attribute(name), value)
-    known = {slot.name for slot in slots_of(program, model, listed_parameters(program, model)[0])}
+    slot_names = {
+        slot.name for slot in slots_of(program, model, listed_parameters(program, model)[0])
+    }
     for stored in file.tensors:
         owner, key = attribute(stored.name)
-        found: Any = getattr(owner, key, None)
-        if torch.nn.parameter.is_lazy(found):
-            found.materialize(stored.shape)
+        current: Any = getattr(owner, key, None)
+        if torch.nn.parameter.is_lazy(current):
+            current.materialize(stored.shape)
         elif (
-            stored.name not in known
+            stored.name not in slot_names
             and owner is not None
             and stored.is_stored
             and _may_create(stored, owner, key)
@@ -179,7 +183,7 @@ def restore(program: Program, model: Module, file: ModelFile, row: Floats, round
         if slot.is_in_model and slot.role is Role.PARAMETER:
             raise _mismatch_error(program, slot.name)
     if not math.isclose(
-        _frozen_projection(slots, file.tensors), file.frozen, abs_tol=FROZEN_TOLERANCE
+        _frozen_projection(slots, file.tensors), file.frozen_projection, abs_tol=FROZEN_TOLERANCE
     ):
         raise DataSetError(
             f"the frozen parameters of {program.name} are not those that the job was trained with",

@@ -100,7 +100,7 @@ def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> 
 
     ``listed`` are the tensors that ``param_groups()`` lists.
     """
-    found, shapes = (
+    slots, shapes = (
         list(_module_slots(model, "")),
         {p.shape for p in model.parameters() if not torch.nn.parameter.is_lazy(p)},
     )
@@ -108,25 +108,25 @@ def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> 
         value, kind = variable.value, type(variable.value)  # pyright: ignore[reportUnknownVariableType]
         where = variable.owner, variable.key, value
         if issubclass(kind, torch.nn.Module):
-            found += _module_slots(value, variable.name)
+            slots += _module_slots(value, variable.name)
         elif issubclass(kind, torch.Tensor) and value.requires_grad and value.is_leaf:
-            found.append(TensorSlot(variable.name, Role.PARAMETER, *where, is_in_model=False))
+            slots.append(TensorSlot(variable.name, Role.PARAMETER, *where, is_in_model=False))
         elif kind in {torch.Tensor, torch.nn.Parameter} and not value.requires_grad:
-            found.append(TensorSlot(variable.name, Role.ATTRIBUTE, *where, variable.is_in_model))
-    found = [
+            slots.append(TensorSlot(variable.name, Role.ATTRIBUTE, *where, variable.is_in_model))
+    slots = [
         slot
-        for slot in found
+        for slot in slots
         if slot.role is not Role.ATTRIBUTE
         or slot.tensor.numel() <= _ATTRIBUTE_ELEMENTS_MAX
         or slot.tensor.shape in shapes
     ]
-    found += (
+    slots += (
         TensorSlot(f"param_groups.{number}", Role.PARAMETER, None, "", tensor, is_in_model=False)
         for number, tensor in enumerate(listed)
     )
     by_name: dict[str, TensorSlot] = {}
     seen: set[int] = set()
-    for slot in sorted(found, key=lambda slot: slot.role is Role.ATTRIBUTE):
+    for slot in sorted(slots, key=lambda slot: slot.role is Role.ATTRIBUTE):
         # Keep both slots of a buffer that two modules share, as the program can replace it in
         # either.
         if id(slot.tensor) not in seen or (slot.role is Role.BUFFER and slot.is_in_model):

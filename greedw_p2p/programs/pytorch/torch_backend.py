@@ -35,7 +35,7 @@ from greedw_p2p.programs.pytorch.saving import describe_model
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, floats_of, torch
 from greedw_p2p.programs.pytorch.trial import ModelTrial
 from greedw_p2p.programs.settings import LossKind, Precision
-from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subset
+from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subsample
 
 
 class TorchBackend:
@@ -63,7 +63,7 @@ class TorchBackend:
         trial = self._trial = ModelTrial(program, module, samples, seed, precision, is_from_0_2)
         self._loss: Final = trial.loss
         self.trained: Final[Sequence[TrainedArray]] = trial.arrays
-        self.frozen: Final = trial.frozen
+        self.frozen_projection: Final = trial.frozen_projection
         self.notes: Final = trial.notes
         self.declared_kind: Final = LossKind.WEIGHTED if trial.loss.returns_pair else LossKind.MEAN
         self.initialises: Final = trial.writes.initialises
@@ -74,7 +74,9 @@ class TorchBackend:
             for slot in trial.replicated
         ]
         numbers = {slot: len(trial.replicated) + n for n, slot in enumerate(trial.trained)}
-        self._sources: Final = [numbers.get(slot, n) for n, slot in enumerate(trial.replicated)]
+        self._source_indices: Final = [
+            numbers.get(slot, n) for n, slot in enumerate(trial.replicated)
+        ]
         """For each replicated tensor, the index of the state array that holds its values."""
 
         self.buffers: Final[Shapes] = tuple(
@@ -92,8 +94,8 @@ class TorchBackend:
         self._sums: Final = GradientSums(self._parameters)
         self._state: Sequence[Floats] = ()
         self._rounds = 0
-        self._added = [0] * len(self._parameters)
-        self._multi_part: set[int] = set()
+        self._accumulation_counts = [0] * len(self._parameters)
+        self._multi_part_gradients: set[int] = set()
         self._backward_target: tuple[float, GradientWriter | None] | None = None
         """The gradients' scale factor and destination, set only during greedw's own backward pass.
         """
@@ -140,7 +142,7 @@ class TorchBackend:
         batch = to_device(batch, self._trial.device)
         loss, second = self._forward(batch, seed)
         changes = self._changes()
-        scored = self._scored(loss, second, samples)
+        scored = self._batch_score(loss, second, samples)
         # The root of the all-reduce divides by the round's sample count.
         factors = {LossKind.MEAN: samples, LossKind.SUM: round_samples}
         # Gradient hooks must see the gradient of sum / weight, as in a plain loop.
@@ -171,23 +173,26 @@ class TorchBackend:
 
     def _reset(self) -> None:
         """Reset the tensors that the program may write to the state's values."""
-        for replicated, source in zip(self._replicated, self._sources, strict=True):
+        for replicated, source in zip(self._replicated, self._source_indices, strict=True):
             replicated.set(self._state[source])
         for counter in self._trial.round_counters:
             counter.tensor.fill_(self._rounds)
 
     def _changes(self) -> list[Floats]:
-        pairs = zip(self._replicated, self._sources, strict=True)
+        pairs = zip(self._replicated, self._source_indices, strict=True)
         return [replicated.change(self._state[source]) for replicated, source in pairs]
 
-    def _scored(self, loss: Tensor, second: float | None, samples: int) -> BatchScore:
+    def _batch_score(self, loss: Tensor, second: float | None, samples: int) -> BatchScore:
         value, kind = float(loss.detach()), self._loss.kind
         if kind is LossKind.WEIGHTED:
             return BatchScore(value, weight=second or 0.0)
         return BatchScore(value * samples if kind is LossKind.MEAN else value)
 
     def _backward(self, loss: Tensor, factor: float, out: GradientWriter | None) -> None:
-        self._backward_target, self._added = (factor, out), [0] * len(self._parameters)
+        self._backward_target, self._accumulation_counts = (
+            (factor, out),
+            [0] * len(self._parameters),
+        )
         try:
             self._loss.backward(loss)
         finally:
@@ -202,15 +207,15 @@ class TorchBackend:
             return
         factor, out = self._backward_target
         self._sums.add(number, factor)
-        self._added[number] += 1
-        if self._added[number] > 1 and number not in self._multi_part:
-            self._multi_part.add(number)
+        self._accumulation_counts[number] += 1
+        if self._accumulation_counts[number] > 1 and number not in self._multi_part_gradients:
+            self._multi_part_gradients.add(number)
             if out is not None and out.is_last:
                 raise ProgramError(
                     f"the gradient of {self.trained[number].name} came in parts for the first time",
                     hint="torch.utils.checkpoint does that unless it has use_reentrant=False",
                 )
-        if out is not None and out.is_last and number not in self._multi_part:
+        if out is not None and out.is_last and number not in self._multi_part_gradients:
             self._send(number, out)
 
     def _send(self, number: int, out: GradientWriter) -> None:
@@ -234,7 +239,7 @@ class TorchBackend:
     def _score(self, batch: Batch, samples: int, seed: int) -> BatchScore:
         self._reset()
         with self._trial.modes.evaluating(), torch.set_grad_enabled(self._scores_with_gradients):
-            scored = self._scored(*self._loss(batch, seed), samples)
+            scored = self._batch_score(*self._loss(batch, seed), samples)
             return BatchScore(scored.loss_sum, self._loss.correct(batch, samples), scored.weight)
 
     # -- inspection and export ---------------------------------------------------------------------
@@ -243,7 +248,7 @@ class TorchBackend:
     def observing(self) -> Generator[Observer]:
         """Yield a function that computes losses at a perturbed initial state, with fixed draws."""
         first = len(self._replicated)
-        near = [*self.initial[:first], *perturbed(self.initial[first:])]
+        perturbed_state = [*self.initial[:first], *perturbed(self.initial[first:])]
         precision = self._loss.precision
         if all(
             slot.tensor.dtype not in {torch.float16, torch.bfloat16} for slot in self._trial.slots
@@ -251,14 +256,14 @@ class TorchBackend:
             self._loss.precision = Precision.FLOAT32
         try:
             with uncompiled():
-                yield partial(self._observe, near, DrawRecording())
+                yield partial(self._observe, perturbed_state, DrawRecording())
         finally:
             self._loss.precision = precision
             self.bind_state(self.initial, 0)
 
     def _observe(
         self,
-        near: Sequence[Floats],
+        perturbed_state: Sequence[Floats],
         recording: DrawRecording,
         batch: Batch,
         samples: int,
@@ -267,19 +272,19 @@ class TorchBackend:
         first, seed, state = (
             len(self._replicated),
             call.seed,
-            list(self.initial if call.is_initial else near),
+            list(self.initial if call.is_initial else perturbed_state),
         )
         if call.is_negated:
-            state[first:] = (np.asarray(-array) for array in near[first:])
+            state[first:] = (np.asarray(-array) for array in perturbed_state[first:])
         for number, replicated in enumerate(self._replicated):
             if replicated.slot in self._trial.writes.step_counters:
-                state[number] = np.asarray(near[number] + np.float32(call.steps))
+                state[number] = np.asarray(perturbed_state[number] + np.float32(call.step_offset))
         if call.part is None:
             recording.samples, recording.draws, recording.is_usable = samples, [], True
         draws = FixedDraws(self._trial.model, recording, call.part)
         self.bind_state(state, 0)
         self._reset()
-        for slot, values in self._trial.writes.unsaturated.items():
+        for slot, values in self._trial.writes.pre_saturation_values.items():
             slot.set(values)
         before = [floats_of(replicated.slot.current) for replicated in self._replicated]
         with draws.active():
@@ -292,7 +297,7 @@ class TorchBackend:
             total = np.zeros(array.shape, np.float32)
             if (write := self._sums.pop(number)) is not None:
                 write(total)
-            gradients.append(subset(total))
+            gradients.append(subsample(total))
         writes = {
             replicated.slot.name: (values, floats_of(replicated.slot.current))
             for replicated, values in zip(self._replicated, before, strict=True)

@@ -8,7 +8,7 @@ from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.errors import LossError, ProgramError, format_names
 from greedw_p2p.programs.flat_layout import GroupSettings, TrainedArray
 from greedw_p2p.programs.machine import PROGRAM_HOST
-from greedw_p2p.programs.model_backend import NOT_REPEATABLE
+from greedw_p2p.programs.model_backend import NOT_REPEATABLE_NOTE
 from greedw_p2p.programs.param_groups import check_listed, group_settings
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.fixed_draws import uncompiled
@@ -87,12 +87,12 @@ class ModelTrial:
         listed, self._settings = listed_parameters(program, self.model)
         for tensor in listed:  # the loss's own parameters are not in the model
             tensor.data = tensor.data.to(self.device)
-        self._is_from_0_2, self._used = is_from_0_2, dict[int, Tensor]()
+        self._is_from_0_2, self._used_parameters = is_from_0_2, dict[int, Tensor]()
         self._collect_slots = partial(slots_of, program, self.model, listed)
         self._trained_of(self._collect_slots())
         with uncompiled():
             self.writes: Final = detect_writes(
-                program, self.model, self._collect_slots, self._call, len(samples)
+                program, self.model, self._collect_slots, self._run_loss, len(samples)
             )
         self.writes.initialises |= is_own_lazy
         self.modes.record()
@@ -109,7 +109,7 @@ class ModelTrial:
             else replicated_slots(self.writes, self.trained)
         )
         self.guarded: Final = self._find_guarded()
-        self.frozen: Final = projection(slot.tensor for slot in self._find_compared())
+        self.frozen_projection: Final = projection(slot.tensor for slot in self._find_constants())
         outside = (slot for slot in (*self.trained, *self.replicated) if not slot.is_in_model)
         is_global = any(value is model for _, _, value in program.variables())
         self.has_global_state: Final = is_global or any(outside) or self.writes.initialises
@@ -125,7 +125,7 @@ class ModelTrial:
                 self.loss(self.batch, self._seed)
         return is_own
 
-    def _call(self, after_forward: Callable[[], None]) -> float:
+    def _run_loss(self, after_forward: Callable[[], None]) -> float:
         try:
             loss, _ = self.loss(self.batch, self._seed)
         except ProgramError as error:
@@ -141,25 +141,25 @@ class ModelTrial:
         known = (slot.tensor for slot in self._collect_slots() if slot.role is Role.PARAMETER)
         for tensor in (*known, *leaves.values()):
             if tensor.grad is not None:
-                self._used[id(tensor)], tensor.grad = tensor, None
+                self._used_parameters[id(tensor)], tensor.grad = tensor, None
         return float(loss.detach())
 
     def _trained_of(self, slots: list[TensorSlot]) -> list[TensorSlot]:
         """Return the trained parameters, in about the order of the backward pass."""
         listed = () if self._is_from_0_2 else self._settings or ()
-        found = [
+        trained = [
             slot
             for slot in reversed(slots)
             if slot.role is Role.PARAMETER and slot.tensor.requires_grad
             if slot.is_in_model or id(slot.tensor) in listed
         ]
-        if not found:
+        if not trained:
             raise ProgramError(
                 f"model() in {self._program.name} has no parameter to be trained",
                 hint="at least one parameter must have requires_grad",
             )
         by_memory: dict[int, str] = {}
-        for slot in found:
+        for slot in trained:
             if not slot.tensor.is_floating_point():
                 kind = str(slot.tensor.dtype).removeprefix("torch.")
                 raise ProgramError(
@@ -172,7 +172,7 @@ class ModelTrial:
                     f"{slot.name} and {other} are two parameters with the same memory",
                     hint="to tie them, assign the parameter itself and not its data; or clone() it",
                 )
-        return found
+        return trained
 
     def _array_of(self, slot: TensorSlot) -> TrainedArray:
         shape = tuple(slot.tensor.shape)
@@ -195,7 +195,7 @@ class ModelTrial:
             or slot.storage.untyped_storage().data_ptr() not in memory
         ]
 
-    def _find_compared(self) -> list[TensorSlot]:
+    def _find_constants(self) -> list[TensorSlot]:
         """Return the constant tensors that each machine creates itself, which must be equal."""
         if self._is_from_0_2:
             parameters = (s for s in self.slots if s.role is Role.PARAMETER and s.is_in_model)
@@ -209,13 +209,15 @@ class ModelTrial:
         constant = [s for s in self.guarded if s.role is Role.PARAMETER and s not in trained]
         if count := sum(slot.tensor.numel() for slot in constant if slot.is_in_model):
             notes.append(f"{count:,} frozen parameters are not sent: each machine loads them")
-        if unused := [slot.name for slot in self.trained if id(slot.tensor) not in self._used]:
+        if unused := [
+            slot.name for slot in self.trained if id(slot.tensor) not in self._used_parameters
+        ]:
             notes.append(f"loss() does not use {len(unused)} parameters, such as {unused[0]}")
         names = {id(slot.tensor): slot.name for slot in self.slots}
-        others = self._used.keys() - {id(slot.tensor) for slot in trained}
+        others = self._used_parameters.keys() - {id(slot.tensor) for slot in trained}
         if untrained := [
             names.get(key, f"a parameter of shape {tuple(tensor.shape)}")
-            for key, tensor in self._used.items()
+            for key, tensor in self._used_parameters.items()
             if key in others
         ]:
             notes.append(
@@ -235,5 +237,5 @@ class ModelTrial:
                 " training depends on it, keep it in a buffer: register_buffer()"
             )
         elif not self.writes.is_repeatable:
-            notes.append(NOT_REPEATABLE)
+            notes.append(NOT_REPEATABLE_NOTE)
         return notes

@@ -60,35 +60,35 @@ class _Item:
 
 def variables_of(program: Program, model: Any) -> list[Variable]:  # noqa: ANN401
     """Return the variables under unique names, the model's first. Data sets are left out."""
-    found: dict[str, Variable] = {}
+    by_name: dict[str, Variable] = {}
     seen = {id(model), id(program.train), id(program.held_out)}
-    first = [*_attributes(program, "", model, is_own=True)]
-    first += (Variable(n, owner, n, v, is_own=True) for owner, n, v in program.variables())
-    pending = deque((variable, 1) for variable in first)
+    roots = [*_attributes(program, "", model, is_own=True)]
+    roots += (Variable(n, owner, n, v, is_own=True) for owner, n, v in program.variables())
+    pending = deque((variable, 1) for variable in roots)
     while pending:
         variable, depth = pending.popleft()
         name, value = variable.name, variable.value
-        while name in found:
+        while name in by_name:
             name = f"program.{name}"
-        found[name] = Variable(
+        by_name[name] = Variable(
             name, variable.owner, variable.key, value, variable.is_own, variable.is_in_model
         )
         if id(value) not in seen and depth < _DEPTH_MAX and len(seen) < _CONTAINERS_MAX:
             inside = list(_attributes(program, name, value, is_own=variable.is_own))
             seen |= {id(value)} if inside else set()
             pending.extend((inner, depth + 1) for inner in inside)
-    return list(found.values())
+    return list(by_name.values())
 
 
 def _attributes(program: Program, name: str, value: Any, *, is_own: bool) -> Iterator[Variable]:  # noqa: ANN401
     kind = _type_of(value)
     if issubclass(kind, torch.nn.Module):
         for path, part in value.named_modules(prefix=name):
-            is_known = program.is_own(_type_of(part)) or part is value
+            is_own_attribute = program.is_own(_type_of(part)) or part is value
             for key, inner in tuple(attributes_of(part).items()):
                 if key not in _MODULE_INTERNALS:
                     yield Variable(
-                        f"{path}.{key}".lstrip("."), part, key, inner, is_known, not name
+                        f"{path}.{key}".lstrip("."), part, key, inner, is_own_attribute, not name
                     )
     elif kind is list or issubclass(kind, dict):
         items: Any = value.items() if is_mapping(value) else enumerate(value)
@@ -101,9 +101,9 @@ def _attributes(program: Program, name: str, value: Any, *, is_own: bool) -> Ite
             named = [(k, v) for k, v in own.items() if not k.startswith("__")]
             yield from (Variable(f"{name}.{k}", value, k, v, is_own=True) for k, v in named)
     elif not issubclass(kind, ModuleType | torch.Tensor):
-        is_known = program.is_own(kind) or (is_own and kind is SimpleNamespace)
+        is_own_attribute = program.is_own(kind) or (is_own and kind is SimpleNamespace)
         for key, inner in tuple(attributes_of(value).items()):
-            yield Variable(f"{name}.{key}", value, key, inner, is_known)
+            yield Variable(f"{name}.{key}", value, key, inner, is_own_attribute)
 
 
 def _type_of(value: object) -> type[object]:

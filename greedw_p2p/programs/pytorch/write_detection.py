@@ -56,7 +56,9 @@ class DetectedWrites:
     set_once: dict[str, Any] = field(default_factory=dict[str, Any])
     """Variables that the first call set and the second left unchanged, by name."""
 
-    unsaturated: dict[TensorSlot, Tensor] = field(default_factory=dict[TensorSlot, Tensor])
+    pre_saturation_values: dict[TensorSlot, Tensor] = field(
+        default_factory=dict[TensorSlot, Tensor]
+    )
     """Original values of tensors that the first call changed and the second rewrote with the same
     values, such as a running maximum."""
 
@@ -87,29 +89,31 @@ def detect_writes(
         samples: the size of that batch.
     """
     before = [slot for slot in collect() if slot.is_dense]
-    original, values = _back_up(before), [_own_values(program, model)]
+    backups, values = _back_up(before), [_own_values(program, model)]
     first_call = _trace_call(before, call)
     values.append(_own_values(program, model))
     slots, new = _merge_slots(before, collect())
     dense = [slot for slot in slots if slot.is_dense]
-    changed = {s for s in dense if s in original and not _is_unchanged(s, original[s])}
-    first = {
+    changed = {s for s in dense if s in backups and not _is_unchanged(s, backups[s])}
+    after_first_call = {
         s: s.current.detach().clone() for s in dense if s in first_call.touched | changed | new
     }
     second_call, first_loss = _trace_call(dense, call), first_call.loss
     values.append(_own_values(program, model))
 
-    evolving = {s for s in first if not _is_unchanged(s, first[s])}
+    evolving = {s for s in after_first_call if not _is_unchanged(s, after_first_call[s])}
     touched = {*second_call.touched, *evolving}
     # An attribute whose old value is never read is scratch memory.
     updated = {s for s in touched & second_call.read if s.role is Role.ATTRIBUTE}
     per_sample = {s for s in updated & new if samples in s.storage.shape}
     per_sample |= {s for s in updated if not s.has_original_shape}
-    written = {s for s in {*first, *touched} if s.role is not Role.ATTRIBUTE} | (
+    written = {s for s in {*after_first_call, *touched} if s.role is not Role.ATTRIBUTE} | (
         updated - per_sample
     )
     writes = DetectedWrites(slots, written, changed, first_call.in_backward)
-    writes.step_counters = {s for s in evolving & written if _is_step_counter(first[s], s.current)}
+    writes.step_counters = {
+        s for s in evolving & written if _is_step_counter(after_first_call[s], s.current)
+    }
     writes.unreplicated = [
         n for n, v in values[2].items() if _has_number_changed(values[1].get(n), v)
     ]
@@ -130,7 +134,7 @@ def detect_writes(
 
     def restore(kept: set[TensorSlot]) -> None:
         for slot in written:
-            source = first if slot in kept or slot not in original else original
+            source = after_first_call if slot in kept or slot not in backups else backups
             if slot in source and slot.has_original_shape:
                 slot.set(source[slot])
 
@@ -141,18 +145,22 @@ def detect_writes(
         """
         restore(kept)
         loss = call(lambda: None)
-        missed = {s for s in written & set(first) if not _are_close(first[s], s.current.detach())}
-        return None if not missed and _is_close(loss, first_loss) else missed
+        mismatched = {
+            s
+            for s in written & set(after_first_call)
+            if not _are_close(after_first_call[s], s.current.detach())
+        }
+        return None if not mismatched and _is_close(loss, first_loss) else mismatched
 
-    once = (changed & written) - evolving if math.isfinite(first_loss) else set[TensorSlot]()
-    missed = mismatches(once)
-    if missed is not None and once and mismatches(set()) is None:
-        once, missed = set[TensorSlot](), None
-    writes.is_repeatable = missed is None
-    writes.initialises |= bool(once or missed)
-    rewritten = (s for s in once & second_call.touched if not s.tensor.requires_grad)
-    writes.unsaturated = {slot: original[slot] for slot in rewritten}
-    restore(once | (missed or set()))
+    initialized = (changed & written) - evolving if math.isfinite(first_loss) else set[TensorSlot]()
+    mismatched = mismatches(initialized)
+    if mismatched is not None and initialized and mismatches(set()) is None:
+        initialized, mismatched = set[TensorSlot](), None
+    writes.is_repeatable = mismatched is None
+    writes.initialises |= bool(initialized or mismatched)
+    rewritten = (s for s in initialized & second_call.touched if not s.tensor.requires_grad)
+    writes.pre_saturation_values = {slot: backups[slot] for slot in rewritten}
+    restore(initialized | (mismatched or set()))
     return writes
 
 
@@ -195,7 +203,7 @@ def _trace_call(slots: list[TensorSlot], call: LossRunner) -> _CallTrace:
                     )
         return result  # pyright: ignore[reportUnknownVariableType]
 
-    def count() -> list[object]:
+    def snapshot() -> list[object]:
         versions = [alias._version for _, alias in aliases if alias._version]  # noqa: SLF001
         buffers = (s.current for s in slots if s.role is Role.BUFFER and s.has_original_shape)
         sums = [
@@ -203,15 +211,17 @@ def _trace_call(slots: list[TensorSlot], call: LossRunner) -> _CallTrace:
         ]  # batch_norm does not bump versions
         return [*(slot.version_stamp() for slot in slots), *versions, *sums]
 
-    marks, after_forward = [slot.version_stamp() for slot in slots], list[object]()
+    version_stamps, after_forward = [slot.version_stamp() for slot in slots], list[object]()
     with intercepting(watch):
-        loss = call(lambda: after_forward.extend(count()))
+        loss = call(lambda: after_forward.extend(snapshot()))
     touched = {
-        slot for slot, mark in zip(slots, marks, strict=True) if slot.version_stamp() != mark
+        slot
+        for slot, version_stamp in zip(slots, version_stamps, strict=True)
+        if slot.version_stamp() != version_stamp
     }
     touched |= {slot for slot, alias in aliases if alias._version}  # noqa: SLF001
     read = {slot for slot, was_read in is_read.items() if was_read}
-    return _CallTrace(loss, touched, read, count() != after_forward)
+    return _CallTrace(loss, touched, read, snapshot() != after_forward)
 
 
 def _merge_slots(

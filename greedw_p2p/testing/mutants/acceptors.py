@@ -93,7 +93,7 @@ _original_may_stop: Final = Departure._may_stop
 
 
 def _stops_at_the_commit(self: Departure) -> bool:
-    return self._removed_at is not None or _original_may_stop(self)
+    return self._removal_index is not None or _original_may_stop(self)
 
 
 ACCEPTORS: Final = (

@@ -43,7 +43,7 @@ def _fetches_into_active_region(self: AttemptExecutor, request: FetchResult) -> 
     if running is None or running.region is None or running.digest is not None:
         _original_fetch(self, request)
     elif self.results.find(request.digest) is None:
-        self._fetching = request, self.results.reserve()
+        self._active_fetch = request, self.results.reserve()
         self._queue.out.append(events.FetchInto(request, running.region))
 
 

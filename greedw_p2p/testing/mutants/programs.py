@@ -33,8 +33,8 @@ _original_lose_worker: Final = JobExecutor._on_worker_exited
 
 def _abandons_job_after_one_mismatch(self: ReplicaChecker, theirs: StateDigest | None) -> None:
     _original_drop(self, theirs)
-    assert self._discarded is not None, "the replica has just discarded its state"
-    job, times, _ = self._discarded
+    assert self._last_discard is not None, "the replica has just discarded its state"
+    job, times, _ = self._last_discard
     if times == 1:
         self._end_job(job, "its state differed")
 

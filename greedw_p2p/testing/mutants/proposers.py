@@ -6,7 +6,7 @@ import msgspec
 
 from greedw_p2p.ids import Ballot, MemberId, NodeId
 from greedw_p2p.log.entry import Entry
-from greedw_p2p.log.proposer import BallotPhase, Promised, Proposer
+from greedw_p2p.log.proposer import BallotPhase, Proposer, ReceivedPromise
 from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 
 # pyright: reportPrivateUsage=false
@@ -18,7 +18,7 @@ _original_start_higher: Final = Proposer.start_higher
 
 
 def _needs_only_one_promise(
-    self: Proposer, sender: MemberId, ballot: Ballot, promised: Promised
+    self: Proposer, sender: MemberId, ballot: Ballot, promised: ReceivedPromise
 ) -> bool:
     complete = _original_on_promise(self, sender, ballot, promised)
     if complete or self.phase is not BallotPhase.PREPARING or ballot != self.ballot:
@@ -58,7 +58,7 @@ def _needs_no_promises(self: Proposer, promised: Ballot | None) -> Ballot:
 
 def _reuses_ballot(self: Proposer, _promised: Ballot | None) -> Ballot:
     """Start the ballot after the highest one seen from others, even if it was used before."""
-    number = 0 if self._floor is None else self._floor.number
+    number = 0 if self._highest_refusal is None else self._highest_refusal.number
     ballot = Ballot(max(number + 1, 1), self._me)
     self.ballot, self.phase, self.value, self.holder = ballot, BallotPhase.PREPARING, None, self._me
     self._promises, self._acks = {}, set()

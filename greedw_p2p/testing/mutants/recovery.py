@@ -6,7 +6,7 @@ from typing import Final
 from greedw_p2p.config import Config
 from greedw_p2p.ids import MemberId
 from greedw_p2p.log import succession
-from greedw_p2p.log.durable import Durable, Succession
+from greedw_p2p.log.durable import DurableState, Succession
 from greedw_p2p.log.succession import Incarnations, SuccessionBallot
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.recovery import proposer, recovery, reincarnation
@@ -19,12 +19,12 @@ from greedw_p2p.testing.mutants.mutant import Mutant, Patch, combine_patches, pa
 _original_write: Final = Context.write
 
 
-def _ignores_accepted_configs(records: Iterable[Durable]) -> tuple[Config, ...]:
+def _ignores_accepted_configs(records: Iterable[DurableState]) -> tuple[Config, ...]:
     committed = [(r.index, r.config) for r in records if r.config is not None]
     return (max(committed, key=lambda item: item[0])[1],) if committed else ()
 
 
-def _uses_newest_written_config(records: Iterable[Durable]) -> tuple[Config, ...]:
+def _uses_newest_written_config(records: Iterable[DurableState]) -> tuple[Config, ...]:
     """Treat the newest config on any disk as the only relevant one, even if not chosen."""
     known = tuple(records)
     found = [(r.index, r.config) for r in known if r.config is not None]
@@ -46,7 +46,7 @@ def _counts_responding_members_as_dead(
     return tuple(m for m in config.ids if m.node in incarnations)
 
 
-def _keeps_votes_in_memory(self: Context, durable: Durable) -> None:
+def _keeps_votes_in_memory(self: Context, durable: DurableState) -> None:
     votes = (durable.promised, durable.succession)
     if votes == (self.durable.promised, self.durable.succession):
         _original_write(self, durable)

@@ -19,7 +19,7 @@ from greedw_p2p.plan import planner
 from greedw_p2p.plan.plan import NodeUnits
 from greedw_p2p.plan.shares import allocation
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt, SimStripe
-from greedw_p2p.testing.data_plane import SimBulk
+from greedw_p2p.testing.data_plane import SimDataPlane
 from greedw_p2p.testing.mutants.mutant import Mutant, combine_patches, patch_attribute
 from greedw_p2p.testing.worker import SimWorker
 from greedw_p2p.view import Speed
@@ -28,10 +28,12 @@ from greedw_p2p.wire.messages import Ack, Snapshot
 # pyright: reportPrivateUsage=false
 # ruff: noqa: SLF001 - mutants patch private members
 
-_original_on_item: Final = SimBulk.on_item
+_original_on_item: Final = SimDataPlane.on_item
 
 
-def _ignores_ballot_of_item(self: SimBulk, sender: NodeId, key: AttemptKey, item: BulkItem) -> None:
+def _ignores_ballot_of_item(
+    self: SimDataPlane, sender: NodeId, key: AttemptKey, item: BulkItem
+) -> None:
     """Match an item to the running attempt by lineage and entry index only."""
     running = self._attempt
     if running is not None and running.key[:2] == key[:2]:
@@ -159,7 +161,7 @@ ROUNDS: Final = (
     Mutant(
         "sums-not-keyed-by-ballot",
         "partial sums of an earlier attempt are used in the current attempt",
-        patch_attribute(SimBulk, "on_item", _ignores_ballot_of_item),
+        patch_attribute(SimDataPlane, "on_item", _ignores_ballot_of_item),
     ),
     Mutant(
         "child-added-twice",

@@ -16,7 +16,7 @@ from greedw_p2p.errors import DaemonError, Exit
 
 Run = Callable[..., Any]
 
-MEANING = (
+EFFECTS = (
     "members of the new history: lab-1\ndropped members: lab-2 (progress known only to them is "
     "lost)"
 )
@@ -37,7 +37,7 @@ def served(directory: Path, error: DaemonError | None = None) -> Generator[list[
         calls.append(bool(arguments["confirmed"]))
         if error is not None:
             raise error
-        return {"schema": 1, "text": MEANING}
+        return {"schema": 1, "text": EFFECTS}
 
     async def serve() -> None:
         server = ControlServer(directory, answer)
@@ -79,8 +79,8 @@ def test_recover_without_force_previews_the_effects_and_changes_nothing(
     assert answer.code == Exit.DONE
     assert calls == [False]
     assert "dropped members: lab-2" in answer.out
-    told = answer.err if options else answer.out
-    assert told.splitlines()[-1] == "Nothing was changed; use --force to recover."
+    output = answer.err if options else answer.out
+    assert output.splitlines()[-1] == "Nothing was changed; use --force to recover."
 
 
 @pytest.mark.parametrize("options", [(), ("--json",)])
@@ -117,7 +117,7 @@ def test_forced_recovery_with_yes_does_not_prompt(greedw: Run, directory: Path) 
         answer = greedw("recover", "--force", "--yes", "--json", "--state-dir", directory)
     assert answer.code == 0
     assert calls == [False, True]
-    assert msgspec.json.decode(answer.out) == {"schema": 1, "done": True, "text": MEANING}
+    assert msgspec.json.decode(answer.out) == {"schema": 1, "done": True, "text": EFFECTS}
 
 
 def test_daemon_refusal_is_reported_with_its_exit_code(greedw: Run, directory: Path) -> None:

@@ -37,8 +37,8 @@ def test_invitation_token_is_redacted_in_every_spelling(
 ) -> None:
     cluster, token_id = ClusterId(secret[:16].hex()), secret[16:24]
     token = format_token(Invitation(cluster, token_id, secret[24:], tuple(addresses)))
-    told = Redactor(frozenset())(f"event=joined token={spell(token)} node=lab-1")
-    assert told == f"event=joined token={REMOVED} node=lab-1"
+    redacted = Redactor(frozenset())(f"event=joined token={spell(token)} node=lab-1")
+    assert redacted == f"event=joined token={REMOVED} node=lab-1"
 
 
 def test_text_that_only_resembles_a_token_is_kept() -> None:
@@ -49,8 +49,8 @@ def test_text_that_only_resembles_a_token_is_kept() -> None:
 def test_secrets_of_the_state_directory_are_redacted(tmp_path: Path) -> None:
     with StateDir.open(tmp_path / "a", name="a") as directory:
         found_cluster(directory, "lab")
-        book = InviteStore(directory, random_bytes=lambda size: b"\xa7" * size)
-        book.create(ttl_s=60, uses=1, now_s=0)
+        store = InviteStore(directory, random_bytes=lambda size: b"\xa7" * size)
+        store.create(ttl_s=60, uses=1, now_s=0)
         record, (invite,) = directory.cluster(), directory.invites()
         authority, key = directory.authority(), directory.node_key().decode()
     assert record is not None

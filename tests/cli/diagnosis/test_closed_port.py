@@ -35,12 +35,12 @@ def test_cluster_fails_if_no_member_accepts_connections() -> None:
 def test_link_to_an_unresponsive_peer_warns_despite_good_measurements(
     is_reachable: bool,
 ) -> None:
-    unheard = {} if is_reachable else {"pi-2": " for 3 min"}
-    found = {f.subject: f for f in link_findings([link("pi-1"), link("pi-2", None)], unheard)}
+    unreachable = {} if is_reachable else {"pi-2": " for 3 min"}
+    found = {f.subject: f for f in link_findings([link("pi-1"), link("pi-2", None)], unreachable)}
     assert found["to pi-1"].verdict is Verdict.OK
     assert found["to pi-2"].verdict is Verdict.WARN
-    words = "connected, but not responding" if is_reachable else "unreachable for 3 min"
-    assert found["to pi-2"].text == words
+    expected = "connected, but not responding" if is_reachable else "unreachable for 3 min"
+    assert found["to pi-2"].text == expected
     assert found["clock"].text == "within 4.0 ms of the clocks of pi-1"
     packets = found["packets"]
     if is_reachable:

@@ -20,7 +20,7 @@ Run = Callable[..., Any]
 
 
 @pytest.fixture(autouse=True)
-def _alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def _isolate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Hide the host's services, and restore the SIGPIPE handler that the command changes."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path / "units")
@@ -77,19 +77,19 @@ def test_follow_escapes_control_characters_and_tail_exits_with_the_command(
 def test_journal_of_the_installed_service_is_shown_preferring_the_user_unit(
     greedw: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun: list[str] = []
+    commands: list[str] = []
 
-    def become(program: str, command: list[str]) -> None:
+    def fake_execvp(program: str, command: list[str]) -> None:
         assert program == command[0]
-        begun.append(" ".join(command))
+        commands.append(" ".join(command))
 
-    monkeypatch.setattr(os, "execvp", become)
+    monkeypatch.setattr(os, "execvp", fake_execvp)
     for user in (False, True):
         unit = service.unit_path(user=user)
         unit.parent.mkdir(parents=True)
         unit.touch()
         assert greedw("logs", "-f", "--state-dir", tmp_path / "none").code == Exit.DONE
-    assert begun == [
+    assert commands == [
         "journalctl --unit=greedwd.service --lines=100 --follow",
         "journalctl --user --unit=greedwd.service --lines=100 --follow",
     ]

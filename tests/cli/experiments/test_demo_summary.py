@@ -40,7 +40,7 @@ def summary(make_job: Callable[..., JobDetails]) -> Callable[..., str]:
 
     def text(*, audit: dict[str, Any] | None = None, **changes: Any) -> str:
         node = msgspec.convert(STATUS, NodeDetails)
-        usual: dict[str, Any] = {
+        default: dict[str, Any] = {
             "job": make_job(state="finished", round=100, rounds=100, accuracy=0.945),
             "seconds": 30.0,
             "solo_s": 51.0,
@@ -54,7 +54,7 @@ def summary(make_job: Callable[..., JobDetails]) -> Callable[..., str]:
         }
         console = Console(width=80)
         with console.capture() as captured:
-            print_summary(console, DemoOutcome(**(usual | changes)), kept=Path("/kept"))
+            print_summary(console, DemoOutcome(**(default | changes)), kept=Path("/kept"))
         lines = [line.rstrip() for line in captured.get().splitlines()]
         assert max(map(len, lines)) <= 80
         return "\n".join(lines)

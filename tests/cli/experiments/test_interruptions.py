@@ -39,31 +39,31 @@ def test_exception_that_python_dropped_is_raised_again_by_the_next_deferred_bloc
 ) -> None:
     dropped: list[object] = []
 
-    def note(lost: "sys.UnraisableHookArgs") -> None:
+    def record(lost: "sys.UnraisableHookArgs") -> None:
         dropped.append(lost.exc_type)
 
-    monkeypatch.setattr(sys, "unraisablehook", note)
+    monkeypatch.setattr(sys, "unraisablehook", record)
 
-    class Finalised:
+    class SignalsOnDelete:
         def __del__(self) -> None:
             send(signal.SIGINT)
 
     with InterruptHandler(on_repeat=lambda: None) as interruptions:
-        Finalised()
+        SignalsOnDelete()
         assert dropped == [Interrupted]
         with pytest.raises(Interrupted), interruptions.deferred():
             pass
 
 
 def test_repeated_signals_only_call_on_repeat() -> None:
-    hurried: list[int] = []
-    with InterruptHandler(on_repeat=lambda: hurried.append(1)) as interruptions:
+    repeats: list[int] = []
+    with InterruptHandler(on_repeat=lambda: repeats.append(1)) as interruptions:
         with pytest.raises(Interrupted):
             send(signal.SIGINT)
         send(signal.SIGINT)
         send(signal.SIGTERM)
         assert interruptions.exit_code == 130
-    assert len(hurried) == 2
+    assert len(repeats) == 2
 
 
 def test_signal_during_cleanup_is_recorded_and_does_not_raise() -> None:

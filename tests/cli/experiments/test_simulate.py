@@ -147,19 +147,19 @@ class Simulation:
         self.shown = ""
         self.children: set[int] = set()
 
-    def begin(self) -> None:
+    def wait_for_first_seed(self) -> None:
         """Wait until the first seed has finished."""
         while "seed " not in self.shown:
-            self._look()
+            self._read_terminal()
         self.children = {child for child, parent in running().items() if parent == self.process.pid}
         assert len(self.children) >= 2
 
-    def ended(self) -> str:
+    def wait_for_output(self) -> str:
         """Wait for the process to exit and return its standard output."""
         output, _ = self.process.communicate(timeout=60)
         with contextlib.suppress(OSError):  # raised once no process has the terminal open
             while True:
-                self._look()
+                self._read_terminal()
         return output
 
     def close(self) -> None:
@@ -167,15 +167,15 @@ class Simulation:
             self.process.kill()
         os.close(self._screen)
 
-    def _look(self) -> None:
+    def _read_terminal(self) -> None:
         self.shown += os.read(self._screen, 4096).decode()
 
 
 @pytest.fixture
 def simulation() -> Generator[Simulation]:
-    with contextlib.closing(Simulation()) as begun:
-        begun.begin()
-        yield begun
+    with contextlib.closing(Simulation()) as started:
+        started.wait_for_first_seed()
+        yield started
 
 
 def running() -> dict[int, int]:
@@ -189,7 +189,7 @@ def running() -> dict[int, int]:
     return found
 
 
-def end(processes: set[int], *, within_s: float = 30.0) -> bool:
+def wait_for_exit(processes: set[int], *, within_s: float = 30.0) -> bool:
     """Return whether the processes exit within the timeout."""
     deadline_s = time.monotonic() + within_s
     while time.monotonic() < deadline_s:
@@ -205,13 +205,13 @@ def test_signal_stops_the_command_and_its_children_and_prints_the_report(
     simulation: Simulation, number: signal.Signals, code: int
 ) -> None:
     simulation.process.send_signal(number)
-    output = simulation.ended()
+    output = simulation.wait_for_output()
     assert simulation.process.returncode == code
     assert "0 violations, 0 stalls" in output
     assert "Traceback" not in simulation.shown
-    assert end(simulation.children)
+    assert wait_for_exit(simulation.children)
 
 
 def test_children_exit_when_the_command_is_killed(simulation: Simulation) -> None:
     simulation.process.kill()
-    assert end(simulation.children)
+    assert wait_for_exit(simulation.children)

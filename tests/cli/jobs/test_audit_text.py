@@ -93,10 +93,10 @@ def test_audit_of_a_resumed_job_names_the_previous_job() -> None:
 
 
 def test_audit_lists_rounds_that_this_node_did_not_witness() -> None:
-    told = msgspec.structs.replace(
+    partial = msgspec.structs.replace(
         record(list(range(12))), unwitnessed=(Rounds(0, 4), Rounds(6, 7))
     )
-    (line,) = [line for line in audit_lines(audit(told, str)) if line.startswith("witness")]
+    (line,) = [line for line in audit_lines(audit(partial, str)) if line.startswith("witness")]
     assert line.endswith(": 1 to 4, 7")
 
 
@@ -119,10 +119,10 @@ def test_command_exits_with_1_unless_the_audit_is_complete(
     cluster: LocalCluster, greedw: Callable[..., Any]
 ) -> None:
     daemon = cluster.first
-    whole = record(list(range(12)))
+    complete = record(list(range(12)))
     gap = record([0, 1, 3], done=4, id=JobId("mnist-2nn-abcdef"))
     with StateDir.open(daemon.state_dir) as directory:
-        directory.write_history(JobHistory((whole, gap)))
+        directory.write_history(JobHistory((complete, gap)))
     cluster.start()
     here = ("--state-dir", daemon.state_dir)
     assert greedw("jobs", "audit", "mnist-2nn-3", *here).code == Exit.DONE
@@ -135,7 +135,7 @@ def test_command_exits_with_1_unless_the_audit_is_complete(
     text = greedw("jobs", "audit", *here)
     assert (text.code, text.err) == (Exit.FAILED, "")
     assert "missing     3" in text.out
-    stranger = greedw("jobs", "audit", "mnist-9", *here)
-    assert stranger.code == Exit.FAILED
-    assert "run greedw jobs audit mnist-9 on another member" in " ".join(stranger.err.split())
+    unknown_job = greedw("jobs", "audit", "mnist-9", *here)
+    assert unknown_job.code == Exit.FAILED
+    assert "run greedw jobs audit mnist-9 on another member" in " ".join(unknown_job.err.split())
     assert greedw("jobs", *here).out.splitlines()[1].startswith("mnist-2nn-3f09ac  finished  12/12")

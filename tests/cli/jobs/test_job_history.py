@@ -20,8 +20,8 @@ def write(state_dir: Path, job: str, rounds: Iterable[tuple[float, int]], suffix
     path.parent.mkdir(exist_ok=True)
     with path.open("a", encoding="utf-8") as file:
         for time_s, number in rounds:
-            told: dict[str, Any] = {"event": "round", "time": time_s, "round": number}
-            file.write(json.dumps(told | {"samples": 10, "loss": 1 / number}) + "\n")
+            event: dict[str, Any] = {"event": "round", "time": time_s, "round": number}
+            file.write(json.dumps(event | {"samples": 10, "loss": 1 / number}) + "\n")
     return path
 
 

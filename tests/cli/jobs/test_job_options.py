@@ -35,8 +35,8 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_file_sets_options_and_the_command_line_overrides_them(file: Path) -> None:
-    order = build_request({"epochs": 3, "weight-decay": None, "optimizer": "adam"}, file)
-    assert order == {
+    request = build_request({"epochs": 3, "weight-decay": None, "optimizer": "adam"}, file)
+    assert request == {
         "kind": "mnist-cnn",
         "data_dir": str(file.parent / "digits"),
         "epochs": 3,
@@ -47,7 +47,7 @@ def test_file_sets_options_and_the_command_line_overrides_them(file: Path) -> No
         "warmup_rounds": 100,
         "target_accuracy": 0.985,
     }
-    assert JobRequest.parse(order).epochs == 3
+    assert JobRequest.parse(request).epochs == 3
 
 
 @pytest.mark.parametrize(
@@ -103,23 +103,23 @@ def test_numbers_may_be_quoted_and_paths_expand_the_home_directory(
 def test_data_may_be_a_file_for_texts_but_not_for_digits(tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text("data = 'texts.tsv'\nstatic = true", encoding="utf-8")
     (tmp_path / "texts.tsv").touch()
-    order = build_request({"kind": "text-cnn"}, tmp_path / "job.toml")
+    request = build_request({"kind": "text-cnn"}, tmp_path / "job.toml")
     texts = str(tmp_path / "texts.tsv")
-    assert order == {"kind": "text-cnn", "data_dir": texts, "static": True}
+    assert request == {"kind": "text-cnn", "data_dir": texts, "static": True}
     with pytest.raises(typer.BadParameter, match="specify the directory that contains it"):
         build_request({"kind": "mnist-2nn", "data": texts}, None)
 
 
 def test_data_path_may_be_invalid_utf8(tmp_path: Path) -> None:
-    folder = tmp_path / os.fsdecode(b"caf\xe9")
-    folder.mkdir()
+    directory = tmp_path / os.fsdecode(b"caf\xe9")
+    directory.mkdir()
     url = f"{tmp_path.as_uri()}/caf%E9"
-    (folder / "job.toml").write_text("data = 'digits'", encoding="utf-8")
+    (directory / "job.toml").write_text("data = 'digits'", encoding="utf-8")
     (tmp_path / "job.toml").write_text(f"data = '{url}/digits'", encoding="utf-8")
-    wanted = {"kind": "mnist-2nn", "data_dir": f"{url}/digits"}
-    assert build_request({"kind": "mnist-2nn"}, folder / "job.toml") == wanted
-    assert build_request({"kind": "mnist-2nn"}, tmp_path / "job.toml") == wanted
-    assert build_request({"kind": "mnist-2nn", "data": str(folder / "digits")}, None) == wanted
+    expected = {"kind": "mnist-2nn", "data_dir": f"{url}/digits"}
+    assert build_request({"kind": "mnist-2nn"}, directory / "job.toml") == expected
+    assert build_request({"kind": "mnist-2nn"}, tmp_path / "job.toml") == expected
+    assert build_request({"kind": "mnist-2nn", "data": str(directory / "digits")}, None) == expected
 
 
 def test_unreadable_or_oversized_config_file_is_rejected(tmp_path: Path) -> None:
@@ -153,8 +153,8 @@ def test_invalid_options_have_readable_errors(
 def test_program_path_is_relative_to_the_config_file(tmp_path: Path) -> None:
     file = tmp_path / "job.toml"
     file.write_text('kind = "tiny.py"\nmicro-batch = 4\nprecision = "bfloat16"\n', encoding="utf-8")
-    order = build_request({}, file)
-    assert order == {
+    request = build_request({}, file)
+    assert request == {
         "kind": str(tmp_path / "tiny.py"),
         "micro_batch": 4,
         "precision": "bfloat16",

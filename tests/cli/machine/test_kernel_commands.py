@@ -18,23 +18,23 @@ Run = Callable[..., Any]
 def test_warm_reports_compiled_and_cached_kernels(greedw: Run) -> None:
     assert greedw("warm").code == 0
     answer = greedw("warm", "--json")
-    told = json.loads(answer.out)
-    assert told["compiled"] + told["loaded"] > 10
-    assert told["lanes"] in {0, 8, 16}
-    assert told["cache"]
+    report = json.loads(answer.out)
+    assert report["compiled"] + report["loaded"] > 10
+    assert report["lanes"] in {0, 8, 16}
+    assert report["cache"]
 
 
 @pytest.mark.slow
 def test_bench_kernels_times_a_step_of_each_model(greedw: Run) -> None:
     answer = greedw("bench", "kernels", "--steps", 3, "--batch", 2, "--json")
-    told = json.loads(answer.out)
-    assert tuple(told["steps"]) == training_kinds()
+    report = json.loads(answer.out)
+    assert tuple(report["steps"]) == training_kinds()
     has_torch = importlib.util.find_spec("torch") is not None
-    for step in told["steps"].values():
+    for step in report["steps"].values():
         assert step["batch"] == 2
         assert step["ours_ms"] > 0
         assert (step["torch_ms"] is not None) == (step["ratio"] is not None) == has_torch
-    assert (told["machine"]["torch"] is not None) == has_torch
+    assert (report["machine"]["torch"] is not None) == has_torch
 
 
 def test_bench_kernels_shows_only_its_own_times_without_pytorch(
@@ -50,7 +50,9 @@ def test_bench_kernels_shows_only_its_own_times_without_pytorch(
 
 def test_compared_implementations_are_interleaved() -> None:
     turns: list[str] = []
-    many = bench_kernels.TURN_STEPS
-    medians = interleaved_medians([lambda: turns.append("a"), lambda: turns.append("b")], many + 3)
-    assert "".join(turns) == ("a" * many + "b" * many) * 2 + "aaabbb"
+    turn_steps = bench_kernels.TURN_STEPS
+    medians = interleaved_medians(
+        [lambda: turns.append("a"), lambda: turns.append("b")], turn_steps + 3
+    )
+    assert "".join(turns) == ("a" * turn_steps + "b" * turn_steps) * 2 + "aaabbb"
     assert len(medians) == 2

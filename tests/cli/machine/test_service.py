@@ -25,14 +25,14 @@ analyze = pytest.mark.skipif(
 @pytest.fixture
 def systemctl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Install a fake systemctl that logs its arguments, and return the log file."""
-    notes = tmp_path / "notes"
+    log = tmp_path / "notes"
     program = tmp_path / "bin" / "systemctl"
     program.parent.mkdir()
-    program.write_text(f'#!/bin/sh\necho "$@" >> {notes}\n', encoding="utf-8")
+    program.write_text(f'#!/bin/sh\necho "$@" >> {log}\n', encoding="utf-8")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(program.parent), prepend=":")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    return notes
+    return log
 
 
 def test_user_service_is_installed_and_uninstalled(
@@ -132,7 +132,7 @@ def test_dashboard_units_are_valid_and_the_system_unit_shares_the_daemon_user_an
     path = tmp_path / service.WEB_UNIT
     plans = (service.plan_for_user(ENV), service.plan_for_system(ENV))
     for plan, user in zip(plans, (True, False), strict=True):
-        found = service.plan_with_page(plan, ENV, user=user, listen=None).files
+        found = service.plan_with_dashboard(plan, ENV, user=user, listen=None).files
         (unit,) = (text for place, text in found.items() if place.name == service.WEB_UNIT)
         path.write_text(unit, encoding="utf-8")
         checked = systemd_analyze("verify", "--man=no", str(path))
@@ -183,10 +183,10 @@ def test_firewall_profiles_use_the_default_port() -> None:
 def test_dry_run_shows_the_unit_even_if_the_service_could_not_run_greedwd(
     greedw: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def unseen(_: Path) -> str:
+    def hidden_reason(_: Path) -> str:
         return "is in /tmp, which is hidden from the service"
 
-    monkeypatch.setattr(service, "inaccessible_reason", unseen)
+    monkeypatch.setattr(service, "inaccessible_reason", hidden_reason)
     shown = greedw("service", "install", "--dry-run")
     assert f"==> {service.SYSTEM_UNITS / service.UNIT} <==" in shown.out
     assert shown.code == 1

@@ -34,8 +34,8 @@ def measured(number: int, **changes: Any) -> RoundMeasurement:
         name: NodeMeasurement((number + 1) * 0.001 * (place + 1), 1000 * (place + 1), 1, 1)
         for place, name in enumerate(NODES)
     }
-    usual = RoundMeasurement(number, 10 + number, 0, 0.004, 0.002, 1, 1, 0, nodes)
-    return msgspec.structs.replace(usual, **changes)
+    default = RoundMeasurement(number, 10 + number, 0, 0.004, 0.002, 1, 1, 0, nodes)
+    return msgspec.structs.replace(default, **changes)
 
 
 def without(name: str, number: int) -> RoundMeasurement:
@@ -54,26 +54,26 @@ class FakeDaemon:
 
     def __init__(self, make_job: Callable[..., JobStatus]) -> None:
         self.make_job = make_job
-        self.asked: list[tuple[str, dict[str, Any]]] = []
+        self.calls: list[tuple[str, dict[str, Any]]] = []
         self.round: Callable[[int], RoundMeasurement] = measured
         self.state, self.reason = "finished", ""
         self.stops_after = WARM_UP_ROUNDS + ROUNDS
-        self.looks = 0
+        self.polls = 0
 
     def __call__(self, name: str, /, *, timeout_s: float, **arguments: Any) -> dict[str, Any]:
         assert timeout_s > 0
-        self.asked.append((name, arguments))
+        self.calls.append((name, arguments))
         match name:
             case "allreduce":
-                self.looks = 0
+                self.polls = 0
                 return {"job": self.job, "nodes": NODES}
             case "measurements":
                 assert arguments["job"] == self.job
-                self.looks += 1
-                numbers = range(arguments["after"] + 1, min(self.looks, self.stops_after))
+                self.polls += 1
+                numbers = range(arguments["after"] + 1, min(self.polls, self.stops_after))
                 return {"rounds": msgspec.to_builtins([self.round(n) for n in numbers])}
             case "jobs":
-                has_ended = self.looks >= self.stops_after
+                has_ended = self.polls >= self.stops_after
                 state = self.state if has_ended else "running"
                 job = self.make_job(
                     id=self.job,
@@ -88,7 +88,7 @@ class FakeDaemon:
 
     @property
     def job(self) -> str:
-        return f"allreduce-{sum(name == 'allreduce' for name, _ in self.asked)}"
+        return f"allreduce-{sum(name == 'allreduce' for name, _ in self.calls)}"
 
 
 @pytest.fixture
@@ -106,14 +106,14 @@ def run(daemon: FakeDaemon, *plans: PlanStyle, nbytes: tuple[int, ...] = (400,))
 
 def test_one_job_with_warm_up_rounds_runs_for_each_size_and_plan(daemon: FakeDaemon) -> None:
     results = run(daemon, PlanStyle.GREEDY, PlanStyle.SHARDED_STAR, nbytes=(400, 800))
-    orders = [arguments for name, arguments in daemon.asked if name == "allreduce"]
-    assert [(order["payload_bytes"], order["plan"]) for order in orders] == [
+    requests = [arguments for name, arguments in daemon.calls if name == "allreduce"]
+    assert [(order["payload_bytes"], order["plan"]) for order in requests] == [
         (400, "greedy"),
         (400, "sharded-star"),
         (800, "greedy"),
         (800, "sharded-star"),
     ]
-    assert {order["rounds"] for order in orders} == {WARM_UP_ROUNDS + ROUNDS}
+    assert {order["rounds"] for order in requests} == {WARM_UP_ROUNDS + ROUNDS}
     assert [(r.nbytes, list(r.plans)) for r in results] == [
         (400, ["greedy", "sharded-star"]),
         (800, ["greedy", "sharded-star"]),
@@ -160,8 +160,8 @@ def test_text_output_has_the_lower_bound_and_a_line_per_plan(daemon: FakeDaemon)
     assert "2.0 ms" in lines[0]
     assert "exact on every node" in " ".join(lines[:3])
     greedy = next(line for line in lines if line.startswith("greedy"))
-    words = "greedy 11.0 ms 9.5 ms to 12.5 ms 5.50 4.0 ms 1.5 kB 1 1"
-    assert " ".join(greedy.split()) == words
+    expected = "greedy 11.0 ms 9.5 ms to 12.5 ms 5.50 4.0 ms 1.5 kB 1 1"
+    assert " ".join(greedy.split()) == expected
     assert any(line.startswith("sharded-star") for line in lines)
 
 
@@ -222,7 +222,7 @@ def test_interruption_stops_the_running_job(daemon: FakeDaemon) -> None:
     with pytest.raises(KeyboardInterrupt):
         interrupted.run([400], [PlanStyle.AUTO], ROUNDS)
     interrupted.stop()
-    assert daemon.asked[-1] == ("stop", {"job": "allreduce-1"})
+    assert daemon.calls[-1] == ("stop", {"job": "allreduce-1"})
 
 
 def test_interruption_during_job_start_finds_and_stops_the_job(daemon: FakeDaemon) -> None:
@@ -236,12 +236,12 @@ def test_interruption_during_job_start_finds_and_stops_the_job(daemon: FakeDaemo
     with pytest.raises(KeyboardInterrupt):
         interrupted.run([400], [PlanStyle.AUTO], ROUNDS)
     interrupted.stop()
-    assert daemon.asked[-1] == ("stop", {"job": "allreduce-1"})
+    assert daemon.calls[-1] == ("stop", {"job": "allreduce-1"})
 
 
 def test_stop_does_nothing_without_a_running_job(daemon: FakeDaemon) -> None:
     bench_of(daemon).stop()
-    assert daemon.asked == []
+    assert daemon.calls == []
 
 
 @pytest.mark.parametrize(
@@ -290,4 +290,4 @@ def test_equal_sizes_are_measured_once(
     answer = greedw("bench", "allreduce", *order)
     assert answer.code == Exit.DONE
     assert json.loads(answer.out)["bytes"] == 4000
-    assert sum(name == "allreduce" for name, _ in daemon.asked) == 1
+    assert sum(name == "allreduce" for name, _ in daemon.calls) == 1

@@ -48,9 +48,9 @@ def test_stored_runs_are_loaded_by_a_new_store(tmp_path: Path) -> None:
     results.add(run_of(STAR))
     again = TrainResultStore(tmp_path / "new", SETTINGS, {"cores": "2"})
     assert again.runs == {RING: run_of(RING), STAR: run_of(STAR)}
-    told = json.loads(json.dumps(again.as_object([STAR])))
-    assert (told["schema"], told["machine"]) == (1, {"cores": "2"})
-    (run,) = told["runs"]
+    report = json.loads(json.dumps(again.as_object([STAR])))
+    assert (report["schema"], report["machine"]) == (1, {"cores": "2"})
+    (run,) = report["runs"]
     assert (run["plan"], run["shares"]) == ("star", "adaptive")
     assert (run["stealing"], run["division"]) == (True, False)
     assert (run["nodes"], run["rounds"], run["round_ms_median"]) == (2, 3, 20.0)

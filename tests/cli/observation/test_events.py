@@ -60,7 +60,7 @@ class Daemon:
         self._thread.start()
         assert self._is_open.wait(WAIT_S)
 
-    def note(self, event: str, **fields: str) -> None:
+    def record(self, event: str, **fields: str) -> None:
         self._loop.call_soon_threadsafe(partial(self.feed.record, Severity.INFO, event, **fields))
 
     def stop(self) -> None:
@@ -101,8 +101,8 @@ def test_default_output_omits_detail_events_and_uses_brief_texts(
     greedw: Run, tmp_path: Path
 ) -> None:
     with daemon(tmp_path) as serving:
-        serving.note("shares changed", shares="a 1, b 2", reason="initial shares of the job")
-        serving.note("peer lost", peer="b", reason="it closed the connection", phase="entry 7")
+        serving.record("shares changed", shares="a 1, b 2", reason="initial shares of the job")
+        serving.record("peer lost", peer="b", reason="it closed the connection", phase="entry 7")
         where = ("--state-dir", tmp_path)
         brief, full = greedw("events", *where), greedw("events", "--all", *where)
         program = greedw("events", "--json", *where)
@@ -126,7 +126,7 @@ def test_follow_prints_detail_events(
 
     monkeypatch.setattr(events_command, "print_line", end)
     with daemon(tmp_path) as serving:
-        serving.note("shares changed", shares="a 1", reason="initial shares of the job")
+        serving.record("shares changed", shares="a 1", reason="initial shares of the job")
         assert greedw("events", "--follow", "--state-dir", tmp_path).code == Exit.INTERRUPTED
 
 
@@ -159,7 +159,7 @@ def test_follow_continues_across_a_daemon_restart_and_marks_the_break(
     serving: list[Daemon] = []
     printed: list[dict[str, Any]] = []
 
-    def begin(first: str) -> None:
+    def start_daemon(first: str) -> None:
         serving.append(Daemon(tmp_path))
         serving[-1].feed.record(Severity.INFO, first)
         serving[-1].start()
@@ -168,25 +168,25 @@ def test_follow_continues_across_a_daemon_restart_and_marks_the_break(
         printed.append(seen)
         match seen:
             case {"event": "first"}:
-                serving[-1].note("second")
+                serving[-1].record("second")
             case {"event": "second"}:
                 serving[-1].stop()
             case {"break": str(reason)} if "daemon stopped" in reason:
-                begin("third")
+                start_daemon("third")
             case {"event": "third"}:
                 raise KeyboardInterrupt
             case _:
                 pass
 
     monkeypatch.setattr(events_command, "print_json", react)
-    begin("first")
+    start_daemon("first")
     try:
         answer = greedw("events", "--follow", "--json", "--state-dir", tmp_path)
     finally:
         serving[-1].stop()
     assert answer.code == Exit.INTERRUPTED
-    told = [seen.get("event") or seen.get("break", "").partition(" ")[0] for seen in printed]
-    assert told == ["first", "second", "the", "the", "third"]
+    summary = [seen.get("event") or seen.get("break", "").partition(" ")[0] for seen in printed]
+    assert summary == ["first", "second", "the", "the", "third"]
     assert "daemon restarted" in printed[3]["break"]
     assert [seen["sequence"] for seen in printed if "event" in seen] == [1, 2, 1]
 

@@ -18,33 +18,33 @@ from greedw_p2p.explain.snapshot import ClusterSnapshot
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.testing.routers import view_behind_routers
 from greedw_p2p.testing.views import NBYTES, view_of
-from greedw_p2p.view import Traffic, View
+from greedw_p2p.view import View, Workload
 
 Run = Callable[..., Any]
 WAIT_S = 20
 ONE_SLOW = [(200.0, 200.0)] * 5 + [(20.0, 40.0)]
 
 
-def survey_of(view: View) -> ClusterSnapshot:
+def snapshot_of(view: View) -> ClusterSnapshot:
     names = {node: f"lab-{int(node, 16)}" for node in view.members}
     ages_us = {(cell.writer, cell.peer): 3_000_000 for cell in view.links}
     return ClusterSnapshot(view, view.root, names, ages_us)
 
 
-class Surveyed:
+class FakeRuntime:
     """The part of a runtime that the plan-related calls need."""
 
     def __init__(self, snapshot: ClusterSnapshot) -> None:
-        self._survey = snapshot
+        self._snapshot = snapshot
 
     def cluster_snapshot(self) -> ClusterSnapshot:
-        return self._survey
+        return self._snapshot
 
 
 @contextmanager
 def serving(directory: Path, view: View) -> Generator[None]:
     """Serve the plan-related calls on a control socket, in a separate thread."""
-    runtime = cast("NodeRuntime", Surveyed(survey_of(view)))
+    runtime = cast("NodeRuntime", FakeRuntime(snapshot_of(view)))
     calls = NodeCalls(lambda: runtime).by_name()
     loop, stop, is_open = asyncio.new_event_loop(), asyncio.Event(), threading.Event()
 
@@ -72,7 +72,7 @@ def serving(directory: Path, view: View) -> Generator[None]:
         loop.close()
 
 
-def asked(
+def run_command(
     greedw: Run, directory: Path, view: View, *arguments: str, command: str = "topology"
 ) -> Any:
     with serving(directory, view):
@@ -85,7 +85,7 @@ def asked(
 def test_explanation_starts_with_the_predicted_time_and_the_bottleneck(
     greedw: Run, tmp_path: Path
 ) -> None:
-    answer = asked(greedw, tmp_path, view_of(ONE_SLOW), "--explain")
+    answer = run_command(greedw, tmp_path, view_of(ONE_SLOW), "--explain")
     assert (answer.code, answer.err) == (0, "")
     first, limit, bound, *rest = answer.out.splitlines()
     assert first.startswith("Plan: one ")
@@ -107,7 +107,7 @@ def test_explanation_starts_with_the_predicted_time_and_the_bottleneck(
 def test_explanation_lists_the_alternatives_and_defines_its_terms(
     greedw: Run, tmp_path: Path
 ) -> None:
-    out = asked(greedw, tmp_path, view_of(ONE_SLOW), "--explain").out
+    out = run_command(greedw, tmp_path, view_of(ONE_SLOW), "--explain").out
     for name in ("(current)", "ring", "star", "sharded-star", "chain", "2 trees"):
         assert name in out
     assert "probe: measured with dedicated probes" in out
@@ -116,19 +116,21 @@ def test_explanation_lists_the_alternatives_and_defines_its_terms(
 
 
 def test_explanation_notes_that_the_job_requested_the_plan(greedw: Run, tmp_path: Path) -> None:
-    view = view_of([(200.0, 200.0)] * 6, traffic=Traffic(NBYTES, PlanStyle.STAR))
-    out = asked(greedw, tmp_path, view, "--explain").out
+    view = view_of([(200.0, 200.0)] * 6, traffic=Workload(NBYTES, PlanStyle.STAR))
+    out = run_command(greedw, tmp_path, view, "--explain").out
     assert (
         out.splitlines()[-1]
         == "The job requests the star plan; the others are shown for comparison."
     )
-    assert "The job requests" not in asked(greedw, tmp_path, view_of(ONE_SLOW), "--explain").out
+    assert (
+        "The job requests" not in run_command(greedw, tmp_path, view_of(ONE_SLOW), "--explain").out
+    )
 
 
 def test_explanation_of_a_node_shows_its_position_and_alternative_positions(
     greedw: Run, tmp_path: Path
 ) -> None:
-    lines = asked(greedw, tmp_path, view_of(ONE_SLOW), "--explain", "lab-5").out.splitlines()
+    lines = run_command(greedw, tmp_path, view_of(ONE_SLOW), "--explain", "lab-5").out.splitlines()
     assert lines[0].startswith("lab-5 is a leaf under lab-")
     assert lines[0].endswith("Bandwidth: 20 Mbit/s up, 40 Mbit/s down, the lowest in the cluster.")
     moved = lines.index(next(line for line in lines if line.startswith("lab-5 moved")))
@@ -139,35 +141,35 @@ def test_explanation_of_a_node_shows_its_position_and_alternative_positions(
 def test_explanation_of_several_stripes_shows_the_stripes_of_each_hop(
     greedw: Run, tmp_path: Path
 ) -> None:
-    view = view_of([(200.0, 200.0)] * 4, traffic=Traffic(NBYTES, PlanStyle.RING))
-    out = asked(greedw, tmp_path, view, "--explain").out
+    view = view_of([(200.0, 200.0)] * 4, traffic=Workload(NBYTES, PlanStyle.RING))
+    out = run_command(greedw, tmp_path, view, "--explain").out
     assert out.startswith("Plan: 4 ring stripes. ")
     assert "(and 3 more with equal load)" in out
     assert "and 3 more stripes: ring" in out
     hops = [line for line in out.splitlines() if line.startswith("lab-") and " 1.50 x " in line]
     assert sum(line.endswith(" all") for line in hops) == 4
-    out = asked(greedw, tmp_path, view, "--explain", "lab-1").out
+    out = run_command(greedw, tmp_path, view, "--explain", "lab-1").out
     assert out.startswith("lab-1 is the root of 1 and an inner node of 3 of 4 stripes. Bandwidth: ")
 
 
 def test_json_explanation_is_one_object_with_all_sections(greedw: Run, tmp_path: Path) -> None:
-    answer = asked(greedw, tmp_path, view_of(ONE_SLOW), "--explain", "--json")
-    told = json.loads(answer.out)
-    assert told["schema"] == 1
-    assert told["node"] is None
-    assert told["nbytes"] == NBYTES
-    assert told["plan"]["limit"]["part"] == "uplink"
-    assert told["plan"]["limit"]["nodes"] == ["lab-5"]
-    assert set(told["plan"]["stripes"][0]) == {"percent", "root", "up", "down"}
-    assert set(told["hops"][0]["rate"]) == {"mbit", "source", "age_ms"}
-    assert [other["is_in_force"] for other in told["alternatives"]].count(True) == 1
+    answer = run_command(greedw, tmp_path, view_of(ONE_SLOW), "--explain", "--json")
+    report = json.loads(answer.out)
+    assert report["schema"] == 1
+    assert report["node"] is None
+    assert report["nbytes"] == NBYTES
+    assert report["plan"]["limit"]["part"] == "uplink"
+    assert report["plan"]["limit"]["nodes"] == ["lab-5"]
+    assert set(report["plan"]["stripes"][0]) == {"percent", "root", "up", "down"}
+    assert set(report["hops"][0]["rate"]) == {"mbit", "source", "age_ms"}
+    assert [other["is_in_force"] for other in report["alternatives"]].count(True) == 1
 
 
 # -- plan -----------------------------------------------------------------------------------------
 
 
 def test_forecast_shows_the_new_plan_next_to_the_current_one(greedw: Run, tmp_path: Path) -> None:
-    answer = asked(greedw, tmp_path, view_of(ONE_SLOW), "--without", "lab-5", command="plan")
+    answer = run_command(greedw, tmp_path, view_of(ONE_SLOW), "--without", "lab-5", command="plan")
     assert (answer.code, answer.err) == (0, "")
     lines = answer.out.splitlines()
     assert lines[0].startswith("If lab-5 left, the plan would be ")
@@ -184,9 +186,9 @@ def test_forecast_shows_the_new_plan_next_to_the_current_one(greedw: Run, tmp_pa
 def test_forecast_lists_all_changes_and_reports_an_unchanged_plan(
     greedw: Run, tmp_path: Path
 ) -> None:
-    view = view_of(ONE_SLOW, traffic=Traffic())
+    view = view_of(ONE_SLOW, traffic=Workload())
     changes = ["--rate", "lab-5:25", "--rate", "lab-0:190"]
-    out = asked(greedw, tmp_path, view, *changes, command="plan").out
+    out = run_command(greedw, tmp_path, view, *changes, command="plan").out
     first = (
         "If lab-5 had 25 Mbit/s in each direction and lab-0 had 190 Mbit/s in each direction, the "
         "plan would remain"
@@ -197,7 +199,7 @@ def test_forecast_lists_all_changes_and_reports_an_unchanged_plan(
 
 
 def test_plan_without_options_shows_the_current_plan(greedw: Run, tmp_path: Path) -> None:
-    answer = asked(greedw, tmp_path, view_of(ONE_SLOW), command="plan")
+    answer = run_command(greedw, tmp_path, view_of(ONE_SLOW), command="plan")
     assert (answer.code, answer.err) == (0, "")
     first, _, *lines = answer.out.splitlines()
     assert first.startswith("The plan is one ")
@@ -210,25 +212,25 @@ def test_forecast_assumes_that_an_added_machine_is_outbound_only(
     greedw: Run, tmp_path: Path
 ) -> None:
     view = view_behind_routers(view_of([(200.0, 200.0)] * 3), (1, 2))
-    out = asked(greedw, tmp_path, view, "--add", "1:100", command="plan").out
+    out = run_command(greedw, tmp_path, view, "--add", "1:100", command="plan").out
     last = "Added machines are assumed to accept no inbound connections, like lab-1 and lab-2."
     assert out.splitlines()[-1] == last
-    falls_apart = asked(greedw, tmp_path, view, "--without", "lab-0", command="plan")
-    assert falls_apart.code == Exit.FAILED
-    assert "no tree connects lab-1, lab-2" in falls_apart.err
+    partitioned = run_command(greedw, tmp_path, view, "--without", "lab-0", command="plan")
+    assert partitioned.code == Exit.FAILED
+    assert "no tree connects lab-1, lab-2" in partitioned.err
 
 
 def test_json_forecast_has_both_plans_and_the_changes(greedw: Run, tmp_path: Path) -> None:
-    answer = asked(
+    answer = run_command(
         greedw, tmp_path, view_of(ONE_SLOW), "--without", "lab-5", "--json", command="plan"
     )
-    told = json.loads(answer.out)
-    assert told["schema"] == 1
-    assert told["changes"] == ["drop=lab-5"]
-    assert told["kept_ms"] is None
-    assert told["after"]["predicted_ms"] < told["before"]["predicted_ms"]
-    assert told["after"]["bound_ms"] < told["before"]["bound_ms"]
-    assert ["lab-5" in pair for pair in told["removed"]].count(True) == 1
+    report = json.loads(answer.out)
+    assert report["schema"] == 1
+    assert report["changes"] == ["drop=lab-5"]
+    assert report["kept_ms"] is None
+    assert report["after"]["predicted_ms"] < report["before"]["predicted_ms"]
+    assert report["after"]["bound_ms"] < report["before"]["bound_ms"]
+    assert ["lab-5" in pair for pair in report["removed"]].count(True) == 1
 
 
 # -- usage errors ----------------------------------------------------------------------------------
@@ -246,7 +248,7 @@ def test_json_forecast_has_both_plans_and_the_changes(greedw: Run, tmp_path: Pat
 def test_unknown_node_or_change_is_a_usage_error_with_a_hint(
     command: str, arguments: tuple[str, ...], message: str, greedw: Run, tmp_path: Path
 ) -> None:
-    answer = asked(greedw, tmp_path, view_of(ONE_SLOW), *arguments, command=command)
+    answer = run_command(greedw, tmp_path, view_of(ONE_SLOW), *arguments, command=command)
     assert (answer.code, answer.out) == (Exit.WRONG_USAGE, "")
     assert message in answer.err
     assert "the members are lab-0" in answer.err or "use --without NODE; --rate" in answer.err

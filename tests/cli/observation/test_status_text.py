@@ -27,7 +27,7 @@ from greedw_p2p.node.status import (
 
 
 def member(name: str, **changes: Any) -> MemberStatus:
-    usual = MemberStatus(
+    default = MemberStatus(
         id=name,  # type: ignore[arg-type]
         name=name,
         incarnation=1,
@@ -43,11 +43,11 @@ def member(name: str, **changes: Any) -> MemberStatus:
         transfer_ms=3.0,
         sent_bytes=1000,
     )
-    return msgspec.structs.replace(usual, **changes)
+    return msgspec.structs.replace(default, **changes)
 
 
 def job(**changes: Any) -> JobDetails:
-    usual = JobDetails(
+    default = JobDetails(
         id="job-1",  # type: ignore[arg-type]
         kind="mnist-2nn",
         state="running",
@@ -63,11 +63,11 @@ def job(**changes: Any) -> JobDetails:
         digests={},
         reason="",
     )
-    return msgspec.structs.replace(usual, **changes)
+    return msgspec.structs.replace(default, **changes)
 
 
 def node(**changes: Any) -> NodeDetails:
-    usual = NodeDetails(
+    default = NodeDetails(
         node="attic",  # type: ignore[arg-type]
         name="attic",
         incarnation=1,
@@ -96,7 +96,7 @@ def node(**changes: Any) -> NodeDetails:
             links_wanted=6,
         ),
     )
-    return msgspec.structs.replace(usual, **changes)
+    return msgspec.structs.replace(default, **changes)
 
 
 def text_of(status: NodeDetails, left_s: float | None = None) -> dict[str, str]:
@@ -111,8 +111,8 @@ def test_running_job_shows_progress_time_left_balance_and_tree() -> None:
     )
     exact = text_of(node(jobs=(job(reduction=Reduction.EXACT),)))
     assert exact["job"].startswith("mnist-2nn (job-1) running, exact all-reduce, loss 0.0430")
-    packed = text_of(node(jobs=(job(reduction=Reduction.INT8),)))
-    assert packed["job"].startswith("mnist-2nn (job-1) running, int8 all-reduce, loss 0.0430")
+    quantized = text_of(node(jobs=(job(reduction=Reduction.INT8),)))
+    assert quantized["job"].startswith("mnist-2nn (job-1) running, int8 all-reduce, loss 0.0430")
     assert lines["balance"] == "longest compute time: pi-2 (13.0 ms, share 9 of 256)"
     assert lines["tree"].startswith("attic > pi-1, pi-2")
 
@@ -178,15 +178,15 @@ def test_restarted_member_rejoins_automatically() -> None:
 
 
 def test_indirectly_reachable_member_is_up_and_its_link_needs_repair() -> None:
-    away = member("pi-2", state="indirect", through=("pi-1", "lab"), heard_ms=5000)
-    lines = text_of(node(members=(member("attic"), member("pi-1"), member("lab"), away)))
+    indirect = member("pi-2", state="indirect", through=("pi-1", "lab"), heard_ms=5000)
+    lines = text_of(node(members=(member("attic"), member("pi-1"), member("lab"), indirect)))
     assert "up and reachable through pi-1 and lab; the direct link is down" in lines["missing"]
     assert lines["next"] == "repair the network between this machine and pi-2"
 
 
 def test_members_that_are_catching_up_are_shown_with_their_lag() -> None:
-    called_back = member("pi-2", can_compute=False, behind=0)
-    members = (member("attic"), member("pi-1", can_compute=False, behind=37), called_back)
+    reactivated = member("pi-2", can_compute=False, behind=0)
+    members = (member("attic"), member("pi-1", can_compute=False, behind=37), reactivated)
     pi_3 = NewcomerStatus(NodeId("pi-3"), "pi-3", 1, "192.0.2.9:7946", 60, 1240, 850.0)
     lines = text_of(node(members=members, newcomers=(pi_3,), catching_up="its state is 40 % here"))
     assert lines["behind"].splitlines() == [
@@ -366,9 +366,9 @@ def test_paused_job_shows_the_reason_and_how_to_resume() -> None:
 
 def test_health_warning_is_shown_with_its_remedy_and_degrades_the_cluster():
     late = HealthWarning("slow", "rounds take 50 times as long as they should", "restart greedwd")
-    told = node(concerns=(late,))
-    assert verdict_of(told) == "degraded"
-    lines = status_lines(told, None)
+    status = node(concerns=(late,))
+    assert verdict_of(status) == "degraded"
+    lines = status_lines(status, None)
     assert ("slow", late.text) in lines
     assert dict(lines)["next"] == "restart greedwd"
     clock = HealthWarning("clock", "word " * 40, "set the clock")

@@ -15,7 +15,7 @@ from greedw_p2p.node.status import MemberStatus, NodeState, NodeStatus, Topology
 
 
 def member(name: str, **changes: Any) -> MemberStatus:
-    usual = MemberStatus(
+    default = MemberStatus(
         id=name,  # type: ignore[arg-type]
         name=name,
         incarnation=1,
@@ -31,7 +31,7 @@ def member(name: str, **changes: Any) -> MemberStatus:
         transfer_ms=3.0,
         sent_bytes=1000,
     )
-    return msgspec.structs.replace(usual, **changes)
+    return msgspec.structs.replace(default, **changes)
 
 
 MEMBERS = (
@@ -68,9 +68,9 @@ def screen() -> TopScreen:
 
 def names(of: TopScreen) -> list[str]:
     """Return the member names in display order."""
-    told = io.StringIO()
-    Console(file=told, width=150).print(of.render(150))
-    first_words = [line.split()[0] for line in told.getvalue().splitlines() if line.strip()]
+    output = io.StringIO()
+    Console(file=output, width=150).print(of.render(150))
+    first_words = [line.split()[0] for line in output.getvalue().splitlines() if line.strip()]
     return [word for word in first_words if word in {member.name for member in MEMBERS}]
 
 
@@ -104,9 +104,9 @@ def test_key_sorts_and_the_same_key_reverses_the_order() -> None:
 def test_last_status_stays_on_screen_when_the_daemon_stops_responding() -> None:
     shown = screen()
     shown.try_poll()
-    told = io.StringIO()
-    Console(file=told, width=150).print(shown.render(150))
-    assert "no daemon is running on /nowhere" in told.getvalue()
+    output = io.StringIO()
+    Console(file=output, width=150).print(shown.render(150))
+    assert "no daemon is running on /nowhere" in output.getvalue()
     assert names(shown) == ["attic", "lab", "pi"]
 
 
@@ -115,10 +115,10 @@ def test_quit_key_is_not_a_column_key() -> None:
 
 
 def test_narrow_terminal_drops_columns_instead_of_truncating_values() -> None:
-    told = io.StringIO()
-    Console(file=told, width=80).print(screen().render(80))
+    output = io.StringIO()
+    Console(file=output, width=80).print(screen().render(80))
     header, *rows = [
-        line for line in told.getvalue().splitlines() if " compute " in line or " ms" in line
+        line for line in output.getvalue().splitlines() if " compute " in line or " ms" in line
     ]
     assert header.split()[:5] == ["node", "state", "share", "compute", "transfer"]
     assert "address" not in header

@@ -13,7 +13,7 @@ from greedw_p2p.plan.trees.shape import TreeShape
 
 
 def topology(**changes: Any) -> TopologyStatus:
-    usual = TopologyStatus(
+    default = TopologyStatus(
         entry=9,
         root="attic",
         edges=(
@@ -27,7 +27,7 @@ def topology(**changes: Any) -> TopologyStatus:
         links_wanted=6,
         stripes=1,
     )
-    return msgspec.structs.replace(usual, **changes)
+    return msgspec.structs.replace(default, **changes)
 
 
 def test_single_tree_is_drawn_without_a_stripe_note() -> None:

@@ -38,18 +38,18 @@ NODES = (node("attic", A, sends=True), node("lab", B, sends=False))
 
 
 def test_spans_on_a_track_never_overlap() -> None:
-    told = json.loads(json.dumps(chrome_trace(NODES)))
-    named = [event["args"]["name"] for event in told["traceEvents"] if event["ph"] == "M"]
+    report = json.loads(json.dumps(chrome_trace(NODES)))
+    named = [event["args"]["name"] for event in report["traceEvents"] if event["ph"] == "M"]
     assert named == ["attic", "round", "worker", "to lab, stripe 1",
                      "lab", "round", "worker", "from attic, stripe 1"]  # fmt: skip
     tracks: dict[tuple[int, int], list[tuple[int, int]]] = defaultdict(list)
-    for event in told["traceEvents"]:
+    for event in report["traceEvents"]:
         if event["ph"] == "X":
             tracks[event["pid"], event["tid"]].append((event["ts"], event["ts"] + event["dur"]))
     assert min(start for spans in tracks.values() for start, _ in spans) == 0
     for spans in tracks.values():
         assert all(end <= start for (_, end), (start, _) in pairwise(sorted(spans)))
-    assert told["otherData"]["nodes"]["lab"]["clock_uncertainty_us"] == 250
+    assert report["otherData"]["nodes"]["lab"]["clock_uncertainty_us"] == 250
 
 
 def test_send_span_ends_on_receipt_and_wait_spans_fill_the_worker_gaps() -> None:
@@ -61,9 +61,9 @@ def test_send_span_ends_on_receipt_and_wait_spans_fill_the_worker_gaps() -> None
 
 
 def test_summary_reports_the_overlap_of_compute_and_communication() -> None:
-    told = summary(NODES)
-    assert told == {"rounds": 2, "round_ms": 0.1, "compute_ms": 0.068, "early": 0.5}
-    lines = summary_lines(NODES, told)
+    report = summary(NODES)
+    assert report == {"rounds": 2, "round_ms": 0.1, "compute_ms": 0.068, "early": 0.5}
+    lines = summary_lines(NODES, report)
     assert lines[1].startswith("50 % of the bytes arrived before")
     assert lines[-1] == "clocks aligned to within 0.25 ms"
 

@@ -32,7 +32,7 @@ MakeJob = Callable[..., JobDetails]
 
 
 def member(name: str, **changes: Any) -> MemberStatus:
-    usual = MemberStatus(
+    default = MemberStatus(
         id=name,  # type: ignore[arg-type]
         name=name,
         incarnation=1,
@@ -48,11 +48,11 @@ def member(name: str, **changes: Any) -> MemberStatus:
         transfer_ms=3.0,
         sent_bytes=1000,
     )
-    return msgspec.structs.replace(usual, **changes)
+    return msgspec.structs.replace(default, **changes)
 
 
 def node(*jobs: JobDetails, **changes: Any) -> NodeDetails:
-    usual = NodeDetails(
+    default = NodeDetails(
         node="desk",  # type: ignore[arg-type]
         name="desk",
         incarnation=1,
@@ -69,7 +69,7 @@ def node(*jobs: JobDetails, **changes: Any) -> NodeDetails:
         jobs=jobs,
         topology=TopologyStatus(0, None, (), {}, None, None, 0, 0),
     )
-    return msgspec.structs.replace(usual, **changes)
+    return msgspec.structs.replace(default, **changes)
 
 
 # -- status texts ----------------------------------------------------------------------------------
@@ -247,8 +247,8 @@ def test_time_axis_has_one_to_five_ticks_for_any_job_length() -> None:
     for length_s in lengths:
         for begin_s in range(0, int(length_s), max(1, int(length_s) // 10)):
             assert 1 <= len(Axis([(begin_s, begin_s + length_s)]).ticks()) <= 5
-    grains = [Axis([(0, length_s)]).grain for length_s in (100, 30_000, 2_500_000)]
-    assert grains == ["second", "minute", "day"]
+    resolutions = [Axis([(0, length_s)]).grain for length_s in (100, 30_000, 2_500_000)]
+    assert resolutions == ["second", "minute", "day"]
 
 
 def test_curves_stay_within_the_chart_and_have_few_ticks() -> None:

@@ -35,15 +35,15 @@ SECRET = "s" * 22
 def server(certificate: Path | None = None) -> Generator[DashboardServer]:
     files = {"page.css": ("text/css", b"body {}")}
     _, place = resolve_listen("127.0.0.1:0")
-    with DashboardServer(place, SECRET, lambda: b"<p>page</p>", files) as serving_it:
+    with DashboardServer(place, SECRET, lambda: b"<p>page</p>", files) as dashboard:
         if certificate is not None:
-            serving_it.encrypt(certificate)
-        thread = threading.Thread(target=serving_it.serve_forever, args=(0.01,))
+            dashboard.encrypt(certificate)
+        thread = threading.Thread(target=dashboard.serve_forever, args=(0.01,))
         thread.start()
         try:
-            yield serving_it
+            yield dashboard
         finally:
-            serving_it.shutdown()
+            dashboard.shutdown()
             thread.join(LIMIT_S)
 
 
@@ -55,8 +55,8 @@ def get(connection: HTTPConnection, path: str, **headers: str) -> tuple[HTTPResp
 
 def test_page_and_files_are_served_on_one_connection_only_under_the_secret_path() -> None:
     with (
-        server() as here,
-        closing(HTTPConnection("127.0.0.1", here.server_port, timeout=LIMIT_S)) as connection,
+        server() as dashboard,
+        closing(HTTPConnection("127.0.0.1", dashboard.server_port, timeout=LIMIT_S)) as connection,
     ):
         answer, body = get(connection, f"/{SECRET}/", **{"Accept-Encoding": "gzip"})
         assert (answer.status, gzip.decompress(body)) == (200, b"<p>page</p>")
@@ -80,8 +80,8 @@ def test_idle_connections_do_not_block_others_and_the_connection_limit_holds(
     assert certificate_for(tmp_path, "127.0.0.1") == (path, fingerprint)
     assert path.stat().st_mode & 0o777 == 0o600
     context = ssl.create_default_context(cafile=str(path))
-    with server(path) as here:
-        place = ("127.0.0.1", here.server_port)
+    with server(path) as dashboard:
+        place = ("127.0.0.1", dashboard.server_port)
         silent = [socket.create_connection(place, LIMIT_S) for _ in range(CONNECTIONS_MAX - 1)]
         connection = HTTPSConnection(*place, timeout=LIMIT_S, context=context)
         assert get(connection, f"/{SECRET}/")[1] == b"<p>page</p>"

@@ -28,30 +28,30 @@ def start(
 ) -> tuple[tuple[str, str] | None, tuple[str, str] | None]:
     """Parse and save the settings as a daemon does; return listen and advertise."""
     environment = {"GREEDW_STATE_DIR": str(directory)} | variables
-    told = parse_raw_settings(options, environment)
-    read_settings(told)
+    raw_settings = parse_raw_settings(options, environment)
+    read_settings(raw_settings)
     StateDir.open(directory).close()
-    save_last_start(directory, told, environment)
+    save_last_start(directory, raw_settings, environment)
     listen, advertise = (
-        None if said is None else (said.text, said.origin)
-        for said in (told["listen"], told["advertise"])
+        None if raw is None else (raw.text, raw.origin)
+        for raw in (raw_settings["listen"], raw_settings["advertise"])
     )
     return listen, advertise
 
 
 def test_address_from_option_persists_until_another_address_is_given(tmp_path: Path) -> None:
     node = tmp_path / "node"
-    kept = str(node / ADDRESS)
+    saved = str(node / ADDRESS)
     assert start(node) == (DEFAULT, None)
     assert not (node / ADDRESS).exists()
     start(node, "--listen", "192.0.2.5:80", "--advertise", "192.0.2.7")
     for _ in range(2):
-        assert start(node) == (("192.0.2.5:80", kept), ("192.0.2.7", kept))
+        assert start(node) == (("192.0.2.5:80", saved), ("192.0.2.7", saved))
     # The advertised address is discarded with the previous listen address.
     assert start(node, GREEDW_LISTEN="192.0.2.8")[1] is None
-    assert start(node) == (("192.0.2.8", kept), None)
+    assert start(node) == (("192.0.2.8", saved), None)
     assert start(node, "--listen", "127.0.0.1:7946")[0] == ("127.0.0.1:7946", "--listen")
-    assert start(node) == (("127.0.0.1:7946", kept), None)
+    assert start(node) == (("127.0.0.1:7946", saved), None)
 
 
 def test_address_from_default_settings_file_is_not_persisted(tmp_path: Path) -> None:
@@ -72,12 +72,12 @@ def test_name_defaults_to_the_name_in_the_state_directory(tmp_path: Path) -> Non
     with StateDir.open(tmp_path / "node", name="attic"):
         pass
     environment = {"GREEDW_STATE_DIR": str(tmp_path / "node")}
-    said = parse_raw_settings([], environment)["name"]
-    assert said is not None
-    assert (said.text, said.origin) == ("attic", str(tmp_path / "node" / "identity.json"))
-    said = parse_raw_settings(["--name", "cellar"], environment)["name"]
-    assert said is not None
-    assert said.text == "cellar"
+    raw = parse_raw_settings([], environment)["name"]
+    assert raw is not None
+    assert (raw.text, raw.origin) == ("attic", str(tmp_path / "node" / "identity.json"))
+    raw = parse_raw_settings(["--name", "cellar"], environment)["name"]
+    assert raw is not None
+    assert raw.text == "cellar"
 
 
 def test_damaged_address_file_is_reported_and_replaced_when_an_address_is_given(
@@ -108,7 +108,10 @@ def test_unreadable_state_directory_of_another_user_supplies_no_settings(tmp_pat
     me = os.geteuid()
     os.seteuid(me or OTHER)  # root ignores the permissions
     try:
-        told = parse_raw_settings([], {"GREEDW_STATE_DIR": str(node)})
+        raw_settings = parse_raw_settings([], {"GREEDW_STATE_DIR": str(node)})
     finally:
         os.seteuid(me)
-    assert [told[name] and told[name].origin for name in ("listen", "name")] == ["default", None]
+    assert [raw_settings[name] and raw_settings[name].origin for name in ("listen", "name")] == [
+        "default",
+        None,
+    ]

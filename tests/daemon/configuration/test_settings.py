@@ -18,7 +18,7 @@ from greedw_p2p.config import Address
 from greedw_p2p.errors import ConfigError, DaemonError
 
 ANY = "0.0.0.0"  # noqa: S104 - parsed, not bound
-UNTOLD = {"GREEDW_CONFIG": os.devnull, "GREEDW_STATE_DIR": "/nowhere"}
+ISOLATED_ENV = {"GREEDW_CONFIG": os.devnull, "GREEDW_STATE_DIR": "/nowhere"}
 """An environment that excludes this machine's settings files and state directory."""
 
 
@@ -66,37 +66,39 @@ def test_unbindable_address_is_rejected_with_the_reason(host: str, expected: str
 @pytest.mark.parametrize("host", [ANY, "::", "192.0.2.1"])
 def test_non_loopback_address_is_secure_by_default(host: str) -> None:
     listen = f"[{host}]:0" if ":" in host else f"{host}:0"
-    assert not parse_settings(["--listen", listen], UNTOLD).insecure
-    assert parse_settings(["--listen", listen, "--insecure"], UNTOLD).insecure
-    assert parse_settings(["--listen", listen], UNTOLD | {"GREEDW_INSECURE": "1"}).insecure
+    assert not parse_settings(["--listen", listen], ISOLATED_ENV).insecure
+    assert parse_settings(["--listen", listen, "--insecure"], ISOLATED_ENV).insecure
+    assert parse_settings(["--listen", listen], ISOLATED_ENV | {"GREEDW_INSECURE": "1"}).insecure
 
 
 def test_advertising_loopback_for_a_non_loopback_listen_address_is_rejected() -> None:
-    told = ["--listen", "192.0.2.1:0", "--advertise", "127.0.0.1"]
+    given = ["--listen", "192.0.2.1:0", "--advertise", "127.0.0.1"]
     with pytest.raises(ConfigError, match="reachable only from this machine"):
-        parse_settings(told, UNTOLD)
-    parse_settings([*told, "--insecure"], UNTOLD)
-    parse_settings(["--listen", "127.0.0.1:0", "--advertise", "192.0.2.1"], UNTOLD)
+        parse_settings(given, ISOLATED_ENV)
+    parse_settings([*given, "--insecure"], ISOLATED_ENV)
+    parse_settings(["--listen", "127.0.0.1:0", "--advertise", "192.0.2.1"], ISOLATED_ENV)
 
 
 def test_keep_checkpoints_defaults_to_three() -> None:
-    assert parse_settings([], UNTOLD).keep_checkpoints == 3
-    assert parse_settings(["--keep-checkpoints", "7"], UNTOLD).keep_checkpoints == 7
-    assert parse_settings([], UNTOLD | {"GREEDW_KEEP_CHECKPOINTS": "1"}).keep_checkpoints == 1
+    assert parse_settings([], ISOLATED_ENV).keep_checkpoints == 3
+    assert parse_settings(["--keep-checkpoints", "7"], ISOLATED_ENV).keep_checkpoints == 7
+    assert parse_settings([], ISOLATED_ENV | {"GREEDW_KEEP_CHECKPOINTS": "1"}).keep_checkpoints == 1
 
 
 @pytest.mark.parametrize("number", ["0", "-1", "many", "1001", "\u0663"])
 def test_invalid_keep_checkpoints_is_rejected(number: str) -> None:
     with pytest.raises(ConfigError, match="--keep-checkpoints"):
-        parse_settings([f"--keep-checkpoints={number}"], UNTOLD)
+        parse_settings([f"--keep-checkpoints={number}"], ISOLATED_ENV)
 
 
 def test_options_override_environment_and_environment_overrides_defaults() -> None:
     environment = {"GREEDW_STATE_DIR": "/srv/greedw", "GREEDW_LISTEN": "127.0.0.1:1"}
-    assert parse_settings([], UNTOLD).listen == ("127.0.0.1", DEFAULT_PORT)
-    told = parse_settings([], UNTOLD | environment)
-    assert (told.state_dir, told.listen) == (Path("/srv/greedw"), ("127.0.0.1", 1))
-    both = parse_settings(["--state-dir", "/x", "--listen", "127.0.0.2:2"], UNTOLD | environment)
+    assert parse_settings([], ISOLATED_ENV).listen == ("127.0.0.1", DEFAULT_PORT)
+    given = parse_settings([], ISOLATED_ENV | environment)
+    assert (given.state_dir, given.listen) == (Path("/srv/greedw"), ("127.0.0.1", 1))
+    both = parse_settings(
+        ["--state-dir", "/x", "--listen", "127.0.0.2:2"], ISOLATED_ENV | environment
+    )
     assert (both.state_dir, both.listen) == (Path("/x"), ("127.0.0.2", 2))
 
 
@@ -117,7 +119,7 @@ def test_invalid_setting_raises_config_error(
     arguments: list[str], environment: dict[str, str]
 ) -> None:
     with pytest.raises(ConfigError):
-        parse_settings(arguments, UNTOLD | environment)
+        parse_settings(arguments, ISOLATED_ENV | environment)
 
 
 def test_advertised_address_defaults_to_the_listen_address() -> None:
@@ -136,13 +138,13 @@ def test_undialable_address_is_not_advertised() -> None:
 
 def test_unspecified_address_is_replaced_by_an_interface_address() -> None:
     try:
-        told = address_for_peers(Address(ANY, 4000), None)
+        given = address_for_peers(Address(ANY, 4000), None)
     except DaemonError as error:
         assert "--advertise" in error.hint  # a machine with loopback only  # noqa: PT017
         return
-    assert told.port == 4000
-    assert told.host != ANY
-    assert not is_loopback(told.host)
+    assert given.port == 4000
+    assert given.host != ANY
+    assert not is_loopback(given.host)
 
 
 def test_log_lines_include_the_node_name_and_key_value_pairs() -> None:
@@ -164,8 +166,8 @@ def test_journal_lines_have_a_priority_prefix(
         monkeypatch.setenv("JOURNAL_STREAM", f"{found.st_dev}:{found.st_ino}")
         log_setup.configure(node="lab-a", log_format="auto", level="debug", stream=stream)
         log = log_setup.get_logger()
-        for say in (log.debug, log.info, log.warning, log.error):
-            say("a line")
+        for emit in (log.debug, log.info, log.warning, log.error):
+            emit("a line")
         try:
             int("boom")
         except ValueError:
@@ -175,8 +177,8 @@ def test_journal_lines_have_a_priority_prefix(
         log_setup.configure(node="lab-a", log_format="auto", level="debug", stream=stream)
         log.error("a line")
         stream.seek(0)
-        begins = [line[:3] for line in stream]
-    assert begins == ["<7>", "<6>", "<4>", "<3>", "<3>", "tim"]
+        prefixes = [line[:3] for line in stream]
+    assert prefixes == ["<7>", "<6>", "<4>", "<3>", "<3>", "tim"]
 
 
 def test_json_log_lines_are_objects_that_include_the_traceback() -> None:

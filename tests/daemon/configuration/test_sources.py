@@ -57,9 +57,9 @@ def test_every_setting_has_an_origin(files: tuple[Path, Path]) -> None:
     user, system = files
     system.write_text("# ours\n\ninsecure = true\nname = 'attic'\n", encoding="utf-8")
     user.write_text("'name' = 'cellar'\n", encoding="utf-8")
-    told = collect_raw_settings({"listen": "::"}, {"GREEDW_LOG_LEVEL": "error"})
-    origins = {name: None if said is None else said.origin for name, said in told.items()}
-    assert told.keys() == all_settings().keys()
+    raw_settings = collect_raw_settings({"listen": "::"}, {"GREEDW_LOG_LEVEL": "error"})
+    origins = {name: None if raw is None else raw.origin for name, raw in raw_settings.items()}
+    assert raw_settings.keys() == all_settings().keys()
     assert (
         origins.items()
         >= {

@@ -51,9 +51,9 @@ with socket.create_server(("", 7946)):
 class Machine:
     """A network namespace with one veth pair, and the daemon that runs in it."""
 
-    def __init__(self, folder: Path, holder: int, notified: socket.socket) -> None:
-        self.state_dir = folder / "a"
-        self.log = folder / "log"
+    def __init__(self, directory: Path, holder: int, notified: socket.socket) -> None:
+        self.state_dir = directory / "a"
+        self.log = directory / "log"
         self.notified = notified
         self.inside = ["nsenter", f"--net=/proc/{holder}/ns/net"]
         self.ip("link", "set", "lo", "up")
@@ -64,7 +64,7 @@ class Machine:
     def ip(self, *words: str) -> None:
         subprocess.run([*self.inside, "ip", *words], check=True)
 
-    def says(self, program: str, *arguments: str) -> str:
+    def output_of(self, program: str, *arguments: str) -> str:
         command = [*self.inside, sys.executable, "-P", "-c", program, *arguments]
         return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
@@ -89,10 +89,15 @@ class Machine:
 
     def expect(self, line: str) -> float:
         """Wait for a notification; return the longest gap between watchdog keepalives."""
-        longest_s, heard_s = 0.0, time.monotonic()
-        while line not in (told := self.notified.recv(4096).decode()):
-            if told == "WATCHDOG=1":
-                longest_s, heard_s = max(longest_s, time.monotonic() - heard_s), time.monotonic()
+        longest_s, keepalive_s = 0.0, time.monotonic()
+        deadline_s = keepalive_s + WAIT_S
+        while line not in (notification := self.notified.recv(4096).decode()):
+            assert time.monotonic() < deadline_s, f"no notification contains {line!r}"
+            if notification == "WATCHDOG=1":
+                longest_s, keepalive_s = (
+                    max(longest_s, time.monotonic() - keepalive_s),
+                    time.monotonic(),
+                )
         return longest_s
 
 
@@ -128,8 +133,8 @@ def test_daemon_waits_for_its_address_and_reports_the_wait(machine: Machine) -> 
         machine.expect("STATUS=waiting for an address: no interface has an IPv4 address for peers")
         status = machine.call("status")
         assert (status["state"], status["prepared"]) == ("unprepared", False)
-        (concern,) = status["concerns"]
-        assert "no interface has an IPv4 address" in concern["text"]
+        (warning,) = status["concerns"]
+        assert "no interface has an IPv4 address" in warning["text"]
         with pytest.raises(DaemonError, match="still waiting for an address") as refused:
             machine.call("init", name="lab")
         assert refused.value.exit_code == 4
@@ -153,15 +158,17 @@ def test_daemon_waits_for_its_address_and_reports_the_wait(machine: Machine) -> 
 
 
 def test_port_in_use_is_reported_before_waiting_for_an_address(machine: Machine) -> None:
-    assert "0.0.0.0:7946: the port is in use" in machine.says(PORT_IN_USE, str(machine.state_dir))
+    assert "0.0.0.0:7946: the port is in use" in machine.output_of(
+        PORT_IN_USE, str(machine.state_dir)
+    )
 
 
 def test_node_keeps_its_address_until_the_machine_has_a_different_one(
     machine: Machine,
 ) -> None:
     machine.ip("address", "add", "198.18.0.5/24", "dev", "eth0")
-    assert machine.says(MOVED) == "None"
+    assert machine.output_of(MOVED) == "None"
     machine.ip("address", "flush", "dev", "eth0")
-    assert machine.says(MOVED) == "None"
+    assert machine.output_of(MOVED) == "None"
     machine.ip("address", "add", "198.18.0.6/24", "dev", "eth0")
-    assert machine.says(MOVED) == "198.18.0.6:7946"
+    assert machine.output_of(MOVED) == "198.18.0.6:7946"

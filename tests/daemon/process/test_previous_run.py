@@ -10,7 +10,7 @@ from greedw_daemon.process.previous_run import PreviousRun, listen_on_previous_p
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import EntryIndex, Incarnation, LineageId
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 from greedw_p2p.node.effects import Severity
 
 
@@ -35,7 +35,7 @@ def test_only_the_start_directly_after_a_restart_event_follows_an_upgrade(direct
 
 def test_port_comes_from_the_config_when_the_last_start_is_no_longer_recorded(directory):
     me = Member(directory.identity.node, Incarnation(1), "attic", Address("127.0.0.1", 4001))
-    directory.write_consensus_state(Durable(LineageId("1" * 32), EntryIndex(3), Config((me,))))
+    directory.write_consensus_state(DurableState(LineageId("1" * 32), EntryIndex(3), Config((me,))))
     assert previous_run(EventFeed(), directory).port == 4001
 
 

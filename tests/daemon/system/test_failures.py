@@ -29,27 +29,27 @@ def run(test: Callable[[FailureTracker], Coroutine[Any, Any, None]]) -> FailureT
     """Run a test in an event loop whose failures are tracked, as in a daemon."""
     failures = FailureTracker()
 
-    async def noted() -> None:
+    async def tracked() -> None:
         asyncio.get_running_loop().set_exception_handler(failures.handle)
         await asyncio.wait_for(test(failures), WAIT_S)
 
-    uvloop.run(noted())
+    uvloop.run(tracked())
     return failures
 
 
-class Broken:
+class BrokenThrottleSettings:
     """Throttle settings that raise when read, and set an event on the third read."""
 
     share, share_hours = 100, None
 
     def __init__(self):
-        self.asked = 0
+        self.calls = 0
         self.thrice = asyncio.Event()
 
     @property
     def pause_load(self) -> int | None:
-        self.asked += 1
-        if self.asked == 3:
+        self.calls += 1
+        if self.calls == 3:
             self.thrice.set()
         raise RuntimeError("no such setting")
 
@@ -58,35 +58,35 @@ def test_tick_loop_continues_after_a_step_raises_and_logs_the_error_once(
     capsys: pytest.CaptureFixture[str],
 ):
     log_setup.configure(node="a", log_format="text", level="info")
-    seldom = []
+    periodic_runs = []
 
     async def test(_: FailureTracker):
-        broken = Broken()
+        broken = BrokenThrottleSettings()
         metrics = Metrics(EventFeed())
-        parts = {"failing": lambda: 1 // 0, "working": lambda: seldom.append(1)}
-        pulse = TickLoop(lambda: None, CpuThrottle(broken), Notifier({}), metrics, parts)
-        pulse.start()
+        parts = {"failing": lambda: 1 // 0, "working": lambda: periodic_runs.append(1)}
+        tick_loop = TickLoop(lambda: None, CpuThrottle(broken), Notifier({}), metrics, parts)
+        tick_loop.start()
         await broken.thrice.wait()
-        pulse.close()
+        tick_loop.close()
 
-    concerns = run(test).health_warnings()
-    assert seldom == [1]
-    assert [concern.subject for concern in concerns] == ["internal"] * 2
-    assert "checking the load: RuntimeError('no such setting') (3 times)" in concerns[0].text
-    assert "failing: ZeroDivisionError" in concerns[1].text
+    warnings = run(test).health_warnings()
+    assert periodic_runs == [1]
+    assert [warning.subject for warning in warnings] == ["internal"] * 2
+    assert "checking the load: RuntimeError('no such setting') (3 times)" in warnings[0].text
+    assert "failing: ZeroDivisionError" in warnings[1].text
     log = capsys.readouterr().err
     assert log.count('event="internal error"') == 2
     assert log.count("Traceback") == 2
 
 
 def test_sampling_continues_after_a_failed_sample():
-    asked = 0
+    calls = 0
     again = asyncio.Event()
 
     def flows() -> list[Any]:
-        nonlocal asked
-        asked += 1
-        if asked == 3:
+        nonlocal calls
+        calls += 1
+        if calls == 3:
             again.set()
         raise RuntimeError("a connection has no socket")
 
@@ -98,9 +98,9 @@ def test_sampling_continues_after_a_failed_sample():
         sampler.close()
         await asyncio.sleep(2 * SAMPLE_INTERVAL_S)
 
-    (concern,) = run(test).health_warnings()
-    assert "sampling traffic" in concern.text
-    assert asked == 3
+    (warning,) = run(test).health_warnings()
+    assert "sampling traffic" in warning.text
+    assert calls == 3
 
 
 def test_task_and_callback_errors_warn_but_future_errors_are_only_logged():
@@ -112,9 +112,9 @@ def test_task_and_callback_errors_warn_but_future_errors_are_only_logged():
         tasks = TaskSet()
         await asyncio.wait((tasks.start(fail(), "count beans"),))
         loop.call_soon(lambda: {}[1])
-        unheard = loop.create_future()
-        unheard.set_exception(OSError("of a connection"))
-        del unheard
+        unretrieved = loop.create_future()
+        unretrieved.set_exception(OSError("of a connection"))
+        del unretrieved
         await asyncio.sleep(0)
         await asyncio.sleep(0)
 

@@ -45,7 +45,7 @@ def test_vectors_are_the_same_in_every_format(file: Path, content: bytes) -> Non
 def test_vector_facts_count_words_and_note_skipped_lines(file: Path) -> None:
     file.write_text(PLAIN + "New York 1 1\n")
     facts = vector_facts(str(file), WORDS)
-    assert (facts.words, facts.dimension, facts.found) == (3, 2, 2)
+    assert (facts.words, facts.dimension, facts.matched_words) == (3, 2, 2)
     assert facts.notes == ("skipped lines with no word or several words: 1; the first is line 4",)
     assert vector_facts(str(file), ()).words == 3
 

@@ -26,71 +26,77 @@ from tests.node.voters import SECOND_US, Voter, answers, heartbeat
 def test_accepted_result_is_kept_when_higher_ballot_starts_another_attempt(
     voter: Voter,
 ) -> None:
-    voter.tell(voter.accept)
-    voter.tell(start_of_another_attempt(voter))
+    voter.deliver(voter.accept)
+    voter.deliver(start_of_another_attempt(voter))
     ballot = Ballot(2, voter.leader.node)
-    voter.tell(Prepare(voter.round.index, voter.round.previous, ballot))
+    voter.deliver(Prepare(voter.round.index, voter.round.previous, ballot))
     again = Accept(ballot, voter.round, voter.leader.node)
-    told = voter.tell(again)
-    assert len(answers(told, Ack)) == 1
-    assert not any(isinstance(e, effects.FetchResult | effects.ApplyResult) for e in told)
+    emitted = voter.deliver(again)
+    assert len(answers(emitted, Ack)) == 1
+    assert not any(isinstance(e, effects.FetchResult | effects.ApplyResult) for e in emitted)
 
 
 def test_unaccepted_result_is_fetched_after_another_attempt_starts(
     voter: Voter,
 ) -> None:
-    told = voter.tell(start_of_another_attempt(voter))
-    assert [type(e) for e in told if isinstance(e, effects.BeginAttempt)] == [effects.BeginAttempt]
+    emitted = voter.deliver(start_of_another_attempt(voter))
+    assert [type(e) for e in emitted if isinstance(e, effects.BeginAttempt)] == [
+        effects.BeginAttempt
+    ]
     ballot = Ballot(2, voter.leader.node)
-    voter.tell(Prepare(voter.round.index, voter.round.previous, ballot))
-    told = voter.tell(Accept(ballot, voter.round, voter.leader.node))
-    assert answers(told, Ack) == []
-    assert [e.digest for e in told if isinstance(e, effects.FetchResult)] == [voter.round.result]
-    assert any(isinstance(e, effects.CancelAttempt) for e in told)
+    voter.deliver(Prepare(voter.round.index, voter.round.previous, ballot))
+    emitted = voter.deliver(Accept(ballot, voter.round, voter.leader.node))
+    assert answers(emitted, Ack) == []
+    assert [e.digest for e in emitted if isinstance(e, effects.FetchResult)] == [voter.round.result]
+    assert any(isinstance(e, effects.CancelAttempt) for e in emitted)
 
 
 def test_result_is_fetched_only_after_its_transfer_stalls(
     voter: Voter,
 ) -> None:
-    voter.tell(start_of_another_attempt(voter))
+    voter.deliver(start_of_another_attempt(voter))
     ballot = Ballot(1, voter.leader.node)
-    voter.tell(Prepare(voter.round.index, voter.round.previous, ballot))
-    told = voter.tell(Accept(ballot, voter.round, voter.leader.node))
-    quarter_us, heard = SECOND_US // 4, (voter.leader.node, voter.other.node)
+    voter.deliver(Prepare(voter.round.index, voter.round.previous, ballot))
+    emitted = voter.deliver(Accept(ballot, voter.round, voter.leader.node))
+    quarter_us, reachable = SECOND_US // 4, (voter.leader.node, voter.other.node)
     for tick in range(1, 100):
-        told += voter.node.handle(events.Ticked(0, tick, heard), voter.now_us + tick * quarter_us)
-    assert fetches(told) == []
+        emitted += voter.node.handle(
+            events.Ticked(0, tick, reachable), voter.now_us + tick * quarter_us
+        )
+    assert fetches(emitted) == []
     for tick in range(100, 130):
-        told += voter.node.handle(events.Ticked(0, 99, heard), voter.now_us + tick * quarter_us)
-    assert [fetch.digest for fetch in fetches(told)][:1] == [voter.round.result]
+        emitted += voter.node.handle(
+            events.Ticked(0, 99, reachable), voter.now_us + tick * quarter_us
+        )
+    assert [fetch.digest for fetch in fetches(emitted)][:1] == [voter.round.result]
 
 
 def test_result_is_fetched_from_another_member_when_holder_is_silent(voter: Voter) -> None:
-    told = accept_after_another_attempt(voter)
+    emitted = accept_after_another_attempt(voter)
     for tick in range(1, 7):
-        heard = events.Ticked(0, 0, (voter.other.node,))
-        told += voter.node.handle(heard, voter.now_us + tick * SECOND_US // 4)
-    assert [fetch.holder for fetch in fetches(told)] == [voter.leader.node, voter.other.node]
+        reachable = events.Ticked(0, 0, (voter.other.node,))
+        emitted += voter.node.handle(reachable, voter.now_us + tick * SECOND_US // 4)
+    assert [fetch.holder for fetch in fetches(emitted)] == [voter.leader.node, voter.other.node]
 
 
 def test_result_is_fetched_from_another_member_when_holder_cannot_reach_this_node(
     voter: Voter,
 ) -> None:
-    told = accept_after_another_attempt(voter)
+    emitted = accept_after_another_attempt(voter)
     for _ in range(6):
         voter.now_us += SECOND_US // 4
-        deaf = msgspec.structs.replace(heartbeat(voter), unreachable=(voter.me.node,))
-        told += voter.tell(deaf) + voter.tell(heartbeat(voter), voter.other)
-        told += voter.node.handle(events.Ticked(0), voter.now_us)
-    assert [fetch.holder for fetch in fetches(told)] == [voter.leader.node, voter.other.node]
+        one_way = msgspec.structs.replace(heartbeat(voter), unreachable=(voter.me.node,))
+        emitted += voter.deliver(one_way) + voter.deliver(heartbeat(voter), voter.other)
+        emitted += voter.node.handle(events.Ticked(0), voter.now_us)
+    assert [fetch.holder for fetch in fetches(emitted)] == [voter.leader.node, voter.other.node]
 
 
 def accept_after_another_attempt(voter: Voter) -> list[effects.Effect]:
     """Send the round's ACCEPT to a voter that is in an attempt with a different ballot."""
-    voter.tell(start_of_another_attempt(voter))
+    voter.deliver(start_of_another_attempt(voter))
     ballot = Ballot(2, voter.leader.node)
-    voter.tell(Prepare(voter.round.index, voter.round.previous, ballot))
-    return voter.tell(Accept(ballot, voter.round, voter.leader.node))
+    voter.deliver(Prepare(voter.round.index, voter.round.previous, ballot))
+    return voter.deliver(Accept(ballot, voter.round, voter.leader.node))
 
 
 def start_of_another_attempt(voter: Voter) -> Start:
@@ -116,7 +122,7 @@ def test_failed_fetch_is_retried_after_late_start_for_the_same_ballot(
 ) -> None:
     voter.node.handle(events.PeerDisconnected(voter.other, "gone"), voter.now_us)
     first = msgspec.structs.replace(voter.round, leader=voter.leader.node)
-    voter.tell(Commit(first))
+    voter.deliver(Commit(first))
     state = StateDigest(b"s" * 16)
     voter.node.handle(events.StateApplied(first.id(), state), voter.now_us)
     job = first.job
@@ -129,7 +135,7 @@ def test_failed_fetch_is_retried_after_late_start_for_the_same_ballot(
         result=ContentDigest(b"x" * 16),
         job=msgspec.structs.replace(job, next_round=job.next_round + 1),
     )
-    (fetch,) = fetches(voter.tell(Commit(after)))
+    (fetch,) = fetches(voter.deliver(Commit(after)))
     # The leader's START was still in flight when another member reported the outcome.
     start = Start(
         index=after.index,
@@ -144,14 +150,16 @@ def test_failed_fetch_is_retried_after_late_start_for_the_same_ballot(
         plan=b"",
     )
     plan = plan_attempt(voter.view, job, start)
-    begun = voter.tell(msgspec.structs.replace(start, view=plan.view_digest, plan=plan.digest()))
-    assert any(isinstance(e, effects.BeginAttempt) for e in begun)
+    started = voter.deliver(
+        msgspec.structs.replace(start, view=plan.view_digest, plan=plan.digest())
+    )
+    assert any(isinstance(e, effects.BeginAttempt) for e in started)
     failed = events.ResultNotFetched(fetch.index, fetch.digest, fetch.holder, "it is gone")
-    told = voter.node.handle(failed, voter.now_us)
+    emitted = voter.node.handle(failed, voter.now_us)
     for tick in range(1, 40):
         at_us = voter.now_us + tick * SECOND_US // 4
-        told += voter.node.handle(events.Ticked(0, 0, (voter.leader.node,)), at_us)
-    assert [again.digest for again in fetches(told)][:1] == [after.result]
+        emitted += voter.node.handle(events.Ticked(0, 0, (voter.leader.node,)), at_us)
+    assert [again.digest for again in fetches(emitted)][:1] == [after.result]
 
 
 def test_speculating_on_another_result_discards_the_previous_result(
@@ -171,15 +179,15 @@ def test_result_of_another_ballot_is_fetched_immediately_if_own_attempt_has_fini
     voter: Voter,
 ) -> None:
     start = start_of_another_attempt(voter)
-    voter.tell(start)
+    voter.deliver(start)
     assert voter.round.outcome is not None
     finished = events.AttemptFinished(
         start.index, start.ballot, ContentDigest(b"y" * 16), voter.round.outcome
     )
     voter.node.handle(finished, voter.now_us)
-    told = voter.tell(Commit(voter.round))
-    assert [fetch.digest for fetch in fetches(told)] == [voter.round.result]
+    emitted = voter.deliver(Commit(voter.round))
+    assert [fetch.digest for fetch in fetches(emitted)] == [voter.round.result]
 
 
-def fetches(told: list[effects.Effect]) -> list[effects.FetchResult]:
-    return [effect for effect in told if isinstance(effect, effects.FetchResult)]
+def fetches(emitted: list[effects.Effect]) -> list[effects.FetchResult]:
+    return [effect for effect in emitted if isinstance(effect, effects.FetchResult)]

@@ -11,14 +11,14 @@ SECOND_US = 1_000_000
 HOSTS = 5
 
 
-class Asked:
+class AcceptRecipients:
     """Recorder of the members that receive an ACCEPT for each solo segment."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.by_entry: dict[int, set[MemberId]] = {}
-        cluster.loses = self._look
+        cluster.loses = self._record
 
-    def _look(self, host: SimHost, send: effects.Send) -> bool:
+    def _record(self, host: SimHost, send: effects.Send) -> bool:
         message = send.message
         if isinstance(message, Accept) and message.entry.kind is EntryKind.SEGMENT:
             self.by_entry.setdefault(message.entry.index, set()).add(send.to)
@@ -28,14 +28,14 @@ class Asked:
         return self.by_entry[max(self.by_entry)]
 
 
-def training_alone() -> tuple[SimCluster, Asked]:
+def training_solo() -> tuple[SimCluster, AcceptRecipients]:
     cluster = SimCluster.formed(HOSTS, seed=2)
     for host in cluster.hosts:
         host.unit_us = 100
-    asked = Asked(cluster)
+    recipients = AcceptRecipients(cluster)
     cluster.submit(0, epochs=10_000_000, alone=True)
-    cluster.run_until(lambda: len(asked.by_entry) > 2, within_us=60 * SECOND_US)
-    return cluster, asked
+    cluster.run_until(lambda: len(recipients.by_entry) > 2, within_us=60 * SECOND_US)
+    return cluster, recipients
 
 
 def entry_of(host: SimHost) -> int:
@@ -45,21 +45,21 @@ def entry_of(host: SimHost) -> int:
 
 
 def test_accept_goes_only_to_a_quorum_and_all_members_commit_soon() -> None:
-    cluster, asked = training_alone()
-    assert {len(to) for to in asked.by_entry.values()} == {HOSTS // 2}
-    entry = max(asked.by_entry)
+    cluster, recipients = training_solo()
+    assert {len(to) for to in recipients.by_entry.values()} == {HOSTS // 2}
+    entry = max(recipients.by_entry)
     cluster.run_until(
         lambda: all(entry_of(host) >= entry for host in cluster.hosts), within_us=3 * SECOND_US
     )
 
 
 def test_accept_goes_to_next_member_when_a_first_voter_crashes() -> None:
-    cluster, asked = training_alone()
-    gone = next(n for n, host in enumerate(cluster.hosts) if host.member.id in asked.newest())
+    cluster, recipients = training_solo()
+    gone = next(n for n, host in enumerate(cluster.hosts) if host.member.id in recipients.newest())
     cluster.crash(gone)
-    entry = max(asked.by_entry)
+    entry = max(recipients.by_entry)
     cluster.run_until(
         lambda: all(entry_of(h) > entry + 1 for h in cluster.hosts if h.is_up),
         within_us=20 * SECOND_US,
     )
-    assert cluster.hosts[gone].member.id not in asked.newest()
+    assert cluster.hosts[gone].member.id not in recipients.newest()

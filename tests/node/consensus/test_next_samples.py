@@ -13,7 +13,7 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.consensus.attempt_plan import next_samples
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.view import RoundReport, Traffic, View, ViewDelta
+from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
 
 NODES = [NodeId(f"{number:032x}") for number in range(4)]
 CONFIG = Config(tuple(Member(n, Incarnation(1), n[-1], Address("127.0.0.1", 1)) for n in NODES))
@@ -46,13 +46,13 @@ def shares_of(view: View, spec: JobSpec, round_number: int) -> dict[NodeId, tupl
     return {span.node: (start + span.start, span.units) for span in plan.spans}
 
 
-def after_round(view: View, paces_us: Sequence[float]) -> View:
+def after_round(view: View, sample_times_us: Sequence[float]) -> View:
     counts = {span.node: span.units for span in make_plan(view, NODES, 256, 1_000).spans}
     reports = tuple(
-        RoundReport(node, counts[node], int(counts[node] * pace_us), 0, 0, 0, 0)
-        for node, pace_us in zip(NODES, paces_us, strict=True)
+        RoundReport(node, counts[node], int(counts[node] * sample_us), 0, 0, 0, 0)
+        for node, sample_us in zip(NODES, sample_times_us, strict=True)
     )
-    return next_view(view, CONFIG, ViewDelta(reports=reports), Traffic(1_000))
+    return next_view(view, CONFIG, ViewDelta(reports=reports), Workload(1_000))
 
 
 def expected(view: View, job: JobState, kind: EntryKind = EntryKind.ROUND) -> list[tuple[int, int]]:
@@ -63,16 +63,18 @@ def expected(view: View, job: JobState, kind: EntryKind = EntryKind.ROUND) -> li
 
 def test_small_share_changes_are_known_one_round_ahead() -> None:
     spec = msgspec.structs.replace(SPEC, epochs=40)
-    view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Traffic(1_000))
+    view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Workload(1_000))
     noise, moves = random.Random(3), 0  # noqa: S311 - seeded, not secret
     for number in range(60):
         before = shares_of(view, spec, number)
-        told = expected(view, job_at(number, spec))
+        predicted = expected(view, job_at(number, spec))
         slow = 1.2 if number > 30 else 1.0
         # Use rounds of about 1 s, because measurements from short rounds change shares less often.
-        paces_us = [noise.gauss(pace, 800) for pace in (10_000, 11_000, 12_000 * slow, 13_000)]
-        view = after_round(view, paces_us)
-        assert told == list(shares_of(view, spec, number + 1).values())
+        sample_times_us = [
+            noise.gauss(mean_us, 800) for mean_us in (10_000, 11_000, 12_000 * slow, 13_000)
+        ]
+        view = after_round(view, sample_times_us)
+        assert predicted == list(shares_of(view, spec, number + 1).values())
         moves += [units for _, units in before.values()] != [
             units for _, units in shares_of(view, spec, number).values()
         ]
@@ -80,10 +82,10 @@ def test_small_share_changes_are_known_one_round_ahead() -> None:
 
 
 def test_large_share_changes_apply_immediately() -> None:
-    view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Traffic(1_000))
-    told = expected(view, job_at(0))
+    view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Workload(1_000))
+    predicted = expected(view, job_at(0))
     view = after_round(view, [100, 100, 100, 400])
-    assert told == [(256 + 64 * number, 64) for number in range(4)]
+    assert predicted == [(256 + 64 * number, 64) for number in range(4)]
     assert [units for _, units in shares_of(view, SPEC, 1).values()] == [79, 79, 79, 19]
 
 
@@ -99,7 +101,7 @@ def test_large_share_changes_apply_immediately() -> None:
 def test_no_samples_are_predicted_before_an_evaluation_or_the_end_of_the_job(
     changes: dict[str, int], round_number: int, samples: int
 ) -> None:
-    view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Traffic(1_000))
+    view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Workload(1_000))
     job = job_at(round_number, msgspec.structs.replace(SPEC, **changes))
     assert sum(count for _, count in expected(view, job)) == samples
     assert expected(view, job, EntryKind.EVALUATION) == [(0, 0)] * 4

@@ -52,14 +52,14 @@ def test_shares_of_equal_hosts_are_equal() -> None:
 @pytest.mark.parametrize("victim", range(4))
 def test_shares_rebalance_within_three_rounds_of_a_fourfold_slowdown(victim: int) -> None:
     cluster = training(4, seed=7)
-    began = round_of(cluster)
+    first_round = round_of(cluster)
     cluster.hosts[victim].unit_us *= 4
     # The current round may be computed already, so the next round is the first slow one.
-    shares = shares_at(cluster, began + 4)
+    shares = shares_at(cluster, first_round + 4)
     ends = finish_us(cluster, shares)
     assert sum(shares) == BATCH
     assert max(ends) - min(ends) <= cluster.hosts[victim].unit_us
-    assert shares_at(cluster, began + 12) == shares
+    assert shares_at(cluster, first_round + 12) == shares
 
 
 def test_host_regains_its_share_within_three_rounds_of_speeding_up() -> None:
@@ -73,7 +73,7 @@ def test_host_regains_its_share_within_three_rounds_of_speeding_up() -> None:
 
 def test_hosts_of_unequal_speed_finish_together_from_the_second_round_on() -> None:
     cluster = SimCluster(3, 11)
-    founded(cluster, [20, 80, 30])
+    form_cluster(cluster, [20, 80, 30])
     cluster.submit(0, samples=40 * BATCH, epochs=1, batch=BATCH)
     ends = finish_us(cluster, shares_at(cluster, 1))
     assert max(ends) - min(ends) <= 80
@@ -81,32 +81,32 @@ def test_hosts_of_unequal_speed_finish_together_from_the_second_round_on() -> No
 
 def test_shares_change_at_most_six_times_in_sixty_rounds_with_low_noise() -> None:
     cluster = SimCluster(4, 13)
-    paces_us = [1_000, 1_000, 2_000, 4_000]
-    founded(cluster, paces_us)
+    sample_times_us = [1_000, 1_000, 2_000, 4_000]
+    form_cluster(cluster, sample_times_us)
     cluster.submit(0, samples=80 * BATCH, epochs=1, batch=BATCH)
     # 2% noise is typical of an otherwise idle machine.
     noise = random.Random(13)  # noqa: S311
     seen = [shares_at(cluster, 2)]
     for number in range(3, 63):
-        for host, unit_us in zip(cluster.hosts, paces_us, strict=True):
+        for host, unit_us in zip(cluster.hosts, sample_times_us, strict=True):
             host.unit_us = round(unit_us * noise.gauss(1, 0.02))
         seen.append(shares_at(cluster, number))
     assert sum(before != after for before, after in pairwise(seen)) <= 6
-    for host, unit_us in zip(cluster.hosts, paces_us, strict=True):
+    for host, unit_us in zip(cluster.hosts, sample_times_us, strict=True):
         host.unit_us = unit_us
-    assert idle_share(cluster, seen[0]) <= 0.08
-    assert max(idle_share(cluster, shares) for shares in seen) <= 0.08
+    assert idle_fraction(cluster, seen[0]) <= 0.08
+    assert max(idle_fraction(cluster, shares) for shares in seen) <= 0.08
 
 
 def test_proportional_shares_remove_most_idle_time_of_equal_shares() -> None:
     cluster = SimCluster(4, 17)
-    founded(cluster, [1_000, 1_000, 2_000, 4_000])
+    form_cluster(cluster, [1_000, 1_000, 2_000, 4_000])
     cluster.submit(0, samples=40 * BATCH, epochs=1, batch=BATCH)
-    assert 0.4 < idle_share(cluster, [BATCH // 4] * 4) < 0.6
-    assert idle_share(cluster, shares_at(cluster, 2)) <= 0.08
+    assert 0.4 < idle_fraction(cluster, [BATCH // 4] * 4) < 0.6
+    assert idle_fraction(cluster, shares_at(cluster, 2)) <= 0.08
     cluster.hosts[0].unit_us *= 4
     # The current round may be computed already, so the next round is the first slow one.
-    assert idle_share(cluster, shares_at(cluster, 6)) <= 0.12
+    assert idle_fraction(cluster, shares_at(cluster, 6)) <= 0.12
 
 
 def test_host_throttled_to_half_counts_as_half_as_fast_from_next_round() -> None:
@@ -131,19 +131,19 @@ def test_paused_host_gets_no_share_unless_all_hosts_are_paused() -> None:
     assert shares_at(cluster, round_of(cluster) + 2) == [0, 256, 0]
 
 
-def founded(cluster: SimCluster, paces_us: list[int]) -> None:
+def form_cluster(cluster: SimCluster, sample_times_us: list[int]) -> None:
     """Form one cluster from hosts with the given compute times per sample."""
     cluster.found()
     cluster.run_for(300_000)
-    for number, unit_us in enumerate(paces_us):
+    for number, unit_us in enumerate(sample_times_us):
         cluster.hosts[number].unit_us = unit_us
         if number:
             cluster.join(number)
-    everybody = range(len(paces_us))
-    cluster.run_until(lambda: cluster.are_members(*everybody), within_us=30 * SECOND_US)
+    all_hosts = range(len(sample_times_us))
+    cluster.run_until(lambda: cluster.are_members(*all_hosts), within_us=30 * SECOND_US)
 
 
-def idle_share(cluster: SimCluster, shares: list[int]) -> float:
+def idle_fraction(cluster: SimCluster, shares: list[int]) -> float:
     """Return the mean fraction of a round's compute time that the hosts spend waiting."""
     ends = finish_us(cluster, shares)
     return 1 - sum(ends) / len(ends) / max(ends)

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from greedw_p2p.log.audit import FAULTS_MAX, FaultKind
 from greedw_p2p.log.audit_report import AuditReport, audit
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.testing.cluster import SimCluster
 
-Amend = Callable[[int | None, Tally], Tally]
+Amend = Callable[[int | None, MetricSums], MetricSums]
 HOSTS = range(3)
 BOOM = "loss() in x.py failed: ValueError: boom"
 
@@ -37,7 +37,7 @@ def audit_of(cluster: SimCluster) -> AuditReport:
 
 def test_loss_is_total_loss_sum_divided_by_total_weight() -> None:
     def weighted(loss_sum: float, weight: float) -> Amend:
-        return lambda _, tally: Tally(tally.samples, loss_sum, 0, weight)
+        return lambda _, metric_sums: MetricSums(metric_sums.samples, loss_sum, 0, weight)
 
     cluster = ended({0: weighted(100, 100), 1: weighted(9, 1), 2: weighted(9, 1)})
     job = cluster.jobs(0)[-1]
@@ -46,11 +46,13 @@ def test_loss_is_total_loss_sum_divided_by_total_weight() -> None:
 
 
 def test_job_continues_without_non_finite_held_out_samples_and_names_them() -> None:
-    def amend(number: int | None, tally: Tally) -> Tally:
+    def amend(number: int | None, metric_sums: MetricSums) -> MetricSums:
         if number is not None:
-            return tally
+            return metric_sums
         fault = "held-out sample 5 has a loss that is not finite"
-        return Tally(tally.samples, tally.loss_sum - 0.5, 0, skipped=1, fault=fault)
+        return MetricSums(
+            metric_sums.samples, metric_sums.loss_sum - 0.5, 0, skipped=1, fault=fault
+        )
 
     cluster = ended({1: amend})
     job = cluster.jobs(0)[-1]
@@ -61,18 +63,24 @@ def test_job_continues_without_non_finite_held_out_samples_and_names_them() -> N
 
 
 def test_job_fails_when_all_held_out_samples_are_skipped() -> None:
-    def amend(number: int | None, tally: Tally) -> Tally:
-        return Tally(tally.samples, 0.0, 0, skipped=tally.samples) if number is None else tally
+    def amend(number: int | None, metric_sums: MetricSums) -> MetricSums:
+        return (
+            MetricSums(metric_sums.samples, 0.0, 0, skipped=metric_sums.samples)
+            if number is None
+            else metric_sums
+        )
 
     job = ended(dict.fromkeys(HOSTS, amend)).jobs(0)[-1]
     assert job.state == "failed"
     assert "learning rate" in job.reason
 
 
-def skips_one_sample(number: int | None, tally: Tally) -> Tally:
+def skips_one_sample(number: int | None, metric_sums: MetricSums) -> MetricSums:
     if number is None:
-        return tally
-    return Tally(tally.samples, tally.loss_sum - 0.5, 0, skipped=1, fault=f"sample 9: {BOOM}")
+        return metric_sums
+    return MetricSums(
+        metric_sums.samples, metric_sums.loss_sum - 0.5, 0, skipped=1, fault=f"sample 9: {BOOM}"
+    )
 
 
 def test_skipped_local_steps_are_missing_in_the_audit() -> None:
@@ -93,8 +101,8 @@ def test_audit_omits_epochs_whose_skipped_steps_exceed_the_fault_limit() -> None
 
 
 def test_rounds_in_which_every_step_was_skipped_pause_the_job() -> None:
-    def amend(_number: int | None, tally: Tally) -> Tally:
-        return Tally(tally.samples, 0.0, 0, skipped=tally.samples)
+    def amend(_number: int | None, metric_sums: MetricSums) -> MetricSums:
+        return MetricSums(metric_sums.samples, 0.0, 0, skipped=metric_sums.samples)
 
     job = ended(dict.fromkeys(HOSTS, amend), faulty=range(8)).jobs(0)[-1]
     assert (job.state, job.round, job.skipped_rounds, job.loss) == ("paused", 3, 3, None)
@@ -103,7 +111,9 @@ def test_rounds_in_which_every_step_was_skipped_pause_the_job() -> None:
 
 def test_exception_on_other_members_is_reported_as_the_cause_everywhere() -> None:
     def raises(sample: int) -> Amend:
-        return lambda _, tally: Tally(tally.samples, math.nan, 0, fault=f"sample {sample}: {BOOM}")
+        return lambda _, metric_sums: MetricSums(
+            metric_sums.samples, math.nan, 0, fault=f"sample {sample}: {BOOM}"
+        )
 
     cluster = ended({1: raises(3), 2: raises(7)}, faulty=range(8))
     job, cause = cluster.jobs(0)[-1], f"{BOOM} (sample 3; on host-1, host-2)"
@@ -122,7 +132,9 @@ def test_exception_on_other_members_is_reported_as_the_cause_everywhere() -> Non
 def test_pause_reason_also_names_machines_that_failed_in_earlier_rounds() -> None:
     def raises_in(*rounds: int) -> Amend:
         failed = {"loss_sum": math.nan, "fault": f"sample 1: {BOOM}"}
-        return lambda n, tally: replace(tally, **(failed if n in rounds else {"loss_sum": 1.0}))
+        return lambda n, metric_sums: replace(
+            metric_sums, **(failed if n in rounds else {"loss_sum": 1.0})
+        )
 
     job = ended({1: raises_in(0), 2: raises_in(1, 2)}, faulty=range(3)).jobs(0)[-1]
     assert job.reason.startswith(f"{BOOM} (sample 1; on host-1, host-2)")

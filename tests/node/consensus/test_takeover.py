@@ -26,11 +26,11 @@ def crash(cluster: SimCluster, number: int) -> None:
     cluster.crash(number)
 
 
-def fall_silent(cluster: SimCluster, number: int) -> None:
+def hang(cluster: SimCluster, number: int) -> None:
     cluster.pause(number, for_us=600 * SECOND_US)
 
 
-FAILURES = {"crash": (crash, WITHIN_US), "silence": (fall_silent, WITHIN_US + SILENCE_US)}
+FAILURES = {"crash": (crash, WITHIN_US), "silence": (hang, WITHIN_US + SILENCE_US)}
 any_failure = pytest.mark.parametrize(
     "failure", ["crash", pytest.param("silence", marks=pytest.mark.slow)]
 )
@@ -55,7 +55,7 @@ class FailAt:
 
     cluster: SimCluster
     fail: Failure
-    is_it: Callable[[ControlMessage], bool]
+    matches: Callable[[ControlMessage], bool]
     receivers: int
     victim: SimHost | None = None
     sent: int = 0
@@ -64,7 +64,7 @@ class FailAt:
     def __call__(self, host: SimHost, send: Send) -> bool:
         if self.victim is not None and host is not self.victim:
             return False
-        if not self.is_it(send.message):
+        if not self.matches(send.message):
             return self.sent > self.receivers
         self.victim = host
         self.sent += 1
@@ -97,11 +97,11 @@ def test_training_continues_when_a_node_fails_at_any_step(
 ) -> None:
     fail, within_us = FAILURES[failure]
     cluster = training(hosts, seed=hosts * 10 + receivers)
-    cluster.loses = aim = FailAt(cluster, fail, STEPS[step], receivers)
-    cluster.run_until(lambda: aim.sent > receivers, within_us=SECOND_US)
-    cluster.run_until(lambda: cluster.oracle.rounds >= aim.rounds + 3, within_us=within_us)
-    assert aim.victim is not None
-    alive = survivors(cluster, aim.victim)
+    cluster.loses = injector = FailAt(cluster, fail, STEPS[step], receivers)
+    cluster.run_until(lambda: injector.sent > receivers, within_us=SECOND_US)
+    cluster.run_until(lambda: cluster.oracle.rounds >= injector.rounds + 3, within_us=within_us)
+    assert injector.victim is not None
+    alive = survivors(cluster, injector.victim)
     cluster.run_until(
         lambda: all(cluster.job_state(number) == "finished" for number in alive),
         within_us=120 * SECOND_US,
@@ -191,7 +191,7 @@ def cut_off(cluster: SimCluster, some: list[int], others: list[int]) -> None:
             cluster.block(other, one)
 
 
-def mend(cluster: SimCluster) -> None:
+def heal_partition(cluster: SimCluster) -> None:
     for one in range(len(cluster.hosts)):
         for other in range(len(cluster.hosts)):
             if one != other:
@@ -219,7 +219,7 @@ def test_majority_continues_while_minority_freezes_and_later_rejoins(seed: int) 
     cluster.run_for(SECOND_US)
     assert cluster.oracle.rounds > rounds or cluster.job_state(large[0]) == "finished"
     assert {cluster.status(n).state.value for n in small} == {"frozen"}
-    mend(cluster)
+    heal_partition(cluster)
     cluster.run_until(
         lambda: all(cluster.job_state(n) == "finished" for n in range(5)),
         within_us=30 * SECOND_US,
@@ -244,19 +244,19 @@ def test_permanently_broken_link_neither_stops_training_nor_makes_leadership_fla
     if cluster.job_state(witness) != "running":
         cluster.submit(witness, epochs=2_000)
         cluster.run_for(2 * SECOND_US)
-    rounds, told = cluster.oracle.rounds, len(cluster.hosts[witness].notes)
+    rounds, seen = cluster.oracle.rounds, len(cluster.hosts[witness].notes)
     cluster.run_for(2 * SECOND_US)
     assert cluster.oracle.rounds >= rounds + 20
-    moved = [note for note in cluster.hosts[witness].notes[told:] if "lead" in note.event]
+    moved = [note for note in cluster.hosts[witness].notes[seen:] if "lead" in note.event]
     assert len(moved) <= 2, moved
 
 
 def test_three_of_five_continue_when_leader_and_one_survivor_cannot_reach_each_other() -> None:
     cluster = training(5, seed=4)
     leader = leader_of(cluster, 0)
-    deaf, between, *dead = [n for n in range(5) if n != leader]
-    cluster.block(leader, deaf)
-    cluster.block(deaf, leader)
+    isolated, between, *dead = [n for n in range(5) if n != leader]
+    cluster.block(leader, isolated)
+    cluster.block(isolated, leader)
     for number in dead:
         cluster.crash(number)
     # Only the node between them reaches a quorum, so only that node can lead.
@@ -274,7 +274,7 @@ def test_third_attempt_at_a_round_uses_a_star_and_succeeds() -> None:
             for other in range(one):
                 cluster.drop_bulk(one, other)
 
-    def tear(_host: SimHost, send: Send) -> bool:
+    def break_attempts(_host: SimHost, send: Send) -> bool:
         nonlocal broken
         message = send.message
         if isinstance(message, Start) and message not in starts:
@@ -284,7 +284,7 @@ def test_third_attempt_at_a_round_uses_a_star_and_succeeds() -> None:
                 cluster.agenda.after(1, reset)
         return False
 
-    cluster.loses = tear
+    cluster.loses = break_attempts
     cluster.run_until(lambda: len(starts) >= 4, within_us=20 * SECOND_US)
     first = [start for start in starts if start.index == starts[0].index]
     assert [start.star for start in first] == [False, False, True]
@@ -334,12 +334,12 @@ def test_retry_without_lost_participant_keeps_shares_of_remaining_members() -> N
 def test_job_waits_and_names_members_without_worker_when_the_rest_are_not_a_quorum() -> None:
     cluster = training(4, seed=35)
     job = cluster.jobs(0)[-1].id
-    senior = next(n for n in range(4) if cluster.status(0).members[0].name == f"host-{n}")
-    lost = [senior, (senior + 1) % 4]
+    oldest = next(n for n in range(4) if cluster.status(0).members[0].name == f"host-{n}")
+    lost = [oldest, (oldest + 1) % 4]
     for number in lost:
         cluster.hosts[number].crash_worker(job, "signal 9", restart_after_us=5 * SECOND_US)
     cluster.run_for(2 * SECOND_US)
-    other = (senior + 2) % 4
+    other = (oldest + 2) % 4
     assert cluster.job_state(other) == "waiting"
     reason = cluster.jobs(other)[-1].reason
     assert "2 of 4 members can compute, which is not a quorum" in reason

@@ -88,13 +88,13 @@ def restart_the_leader_while_a_round_is_accepted(cluster: SimCluster, failed: in
     other = next(n for n in range(3) if n not in (leader, failed))
     voters: list[MemberId] = []
 
-    def only_two_hear_of_it(host: SimHost, send: effects.Send) -> bool:
+    def drop_acks_and_one_accept(host: SimHost, send: effects.Send) -> bool:
         if isinstance(send.message, Ack):
             voters.append(host.member.id)
         to_the_failed = send.to == cluster.hosts[failed].member.id
         return isinstance(send.message, Ack) or (isinstance(send.message, Accept) and to_the_failed)
 
-    cluster.loses = only_two_hear_of_it
+    cluster.loses = drop_acks_and_one_accept
     cluster.run_until(lambda: voters != [], within_us=60 * SECOND_US)
     assert voters == [cluster.hosts[other].member.id]
     cluster.crash(leader)
@@ -121,13 +121,15 @@ def test_member_that_cannot_vote_on_rounds_reincarnates_when_it_blocks_the_other
     fail_worker(cluster, failed)
     cluster.run_until(lambda: cluster.jobs(0)[-1].round > first + 2, within_us=90 * SECOND_US)
     before = cluster.jobs(0)[-1].round
-    life = cluster.hosts[failed].member.incarnation
+    incarnation = cluster.hosts[failed].member.incarnation
     assert cluster.status(0).leader != f"host-{failed}"
     other = restart_the_leader_while_a_round_is_accepted(cluster, failed)
     cluster.run_for(50 * SECOND_US)
-    assert cluster.hosts[failed].member.incarnation == life, "the others may still get the state"
+    assert cluster.hosts[failed].member.incarnation == incarnation, (
+        "the others may still get the state"
+    )
     cluster.run_until(lambda: cluster.jobs(other)[-1].round > before + 2, within_us=60 * SECOND_US)
-    assert cluster.hosts[failed].member.incarnation == life + 1
+    assert cluster.hosts[failed].member.incarnation == incarnation + 1
     assert cluster.oracle.recovery.count == 1
     assert cluster.oracle.liveness.all_are_members()
 
@@ -144,7 +146,7 @@ def test_newcomer_that_refused_running_job_joins_once_loading_is_permitted() -> 
     for host in cluster.hosts:
         host.unit_us = SECOND_US // 20
     newcomer = cluster.hosts[3]
-    newcomer.refusal = "its owner has not allowed it"
+    newcomer.refusal_reason = "its owner has not allowed it"
     cluster.join(3)
     cluster.run_until(
         lambda: "has not allowed it" in cluster.status(3).pause, within_us=20 * SECOND_US
@@ -152,7 +154,7 @@ def test_newcomer_that_refused_running_job_joins_once_loading_is_permitted() -> 
     cluster.run_for(20 * SECOND_US)
     assert not cluster.are_members(0, 1, 2, 3)
 
-    newcomer.refusal = ""
+    newcomer.refusal_reason = ""
     newcomer.deliver(events.JobMayLoad(job))
     cluster.run_until(lambda: cluster.are_members(0, 1, 2, 3), within_us=60 * SECOND_US)
     cluster.run_until(lambda: "host-3" in cluster.jobs(0)[-1].digests, within_us=20 * SECOND_US)
@@ -163,24 +165,24 @@ def test_warning_about_member_that_refused_running_job_clears_once_it_computes()
     for host in cluster.hosts:
         host.unit_us = SECOND_US // 20
     late = cluster.hosts[2]
-    late.refusal = "its owner has not allowed it"
+    late.refusal_reason = "its owner has not allowed it"
     cluster.pause(2, 6 * SECOND_US)
     job = cluster.submit(0, epochs=10_000)
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
-    cluster.run_until(lambda: bool(told(cluster)), within_us=60 * SECOND_US)
-    assert "host-2: cannot join the running job: its owner" in told(cluster)[0]
+    cluster.run_until(lambda: bool(worker_warnings(cluster)), within_us=60 * SECOND_US)
+    assert "host-2: cannot join the running job: its owner" in worker_warnings(cluster)[0]
 
-    late.refusal = ""
+    late.refusal_reason = ""
     late.deliver(events.JobMayLoad(job))
-    cluster.run_until(lambda: not told(cluster), within_us=5 * SECOND_US)
+    cluster.run_until(lambda: not worker_warnings(cluster), within_us=5 * SECOND_US)
     assert cluster.status(2).members[2].can_compute
     # A later failure is reported independently of the earlier refusal.
     fail_worker(cluster, 2)
-    cluster.run_until(lambda: bool(told(cluster)), within_us=20 * SECOND_US)
-    assert "for the fourth time" in told(cluster)[0]
+    cluster.run_until(lambda: bool(worker_warnings(cluster)), within_us=20 * SECOND_US)
+    assert "for the fourth time" in worker_warnings(cluster)[0]
 
 
-def told(cluster: SimCluster) -> list[str]:
+def worker_warnings(cluster: SimCluster) -> list[str]:
     """Return the leader's health warnings about workers."""
     leader = next(n for n in range(3) if cluster.status(0).leader == f"host-{n}")
     return [c.text for c in cluster.status(leader).concerns if c.subject == "worker"]

@@ -24,14 +24,14 @@ def computes(cluster: SimCluster, number: int) -> bool:
 
 def test_job_starts_without_member_with_slow_data_transfer_and_includes_it_later() -> None:
     cluster = without_data(3, 5, 2)
-    began_us = cluster.agenda.now_us
+    started_us = cluster.agenda.now_us
     cluster.submit(0, epochs=LONG)
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=DATA_WAIT_US * 2)
-    assert DATA_WAIT_US <= cluster.agenda.now_us - began_us < DATA_WAIT_US + SECOND_US
+    assert DATA_WAIT_US <= cluster.agenda.now_us - started_us < DATA_WAIT_US + SECOND_US
     assert not cluster.hosts[2].data.is_present
     cluster.run_for(SECOND_US)
-    told = "1 machine lacks the data: sending 600 MB to host-2, 0 % done"
-    assert {cluster.jobs(number)[-1].reason for number in range(3)} == {told}
+    expected = "1 machine lacks the data: sending 600 MB to host-2, 0 % done"
+    assert {cluster.jobs(number)[-1].reason for number in range(3)} == {expected}
     cluster.run_until(lambda: computes(cluster, 2), within_us=20 * SECOND_US)
     cluster.run_for(6 * SECOND_US)
     assert {cluster.jobs(number)[-1].reason for number in range(3)} == {""}
@@ -41,8 +41,8 @@ def test_job_waits_for_a_quorum_with_data_and_lists_the_rest_in_one_message() ->
     cluster = without_data(3, 5, 1, 2)
     cluster.submit(0, epochs=LONG)
     cluster.run_for(SECOND_US)
-    told = "2 machines lack the data: sending 600 MB to host-1 and host-2, 0 % done"
-    assert {cluster.jobs(number)[-1].reason for number in range(3)} == {told}
+    expected = "2 machines lack the data: sending 600 MB to host-1 and host-2, 0 % done"
+    assert {cluster.jobs(number)[-1].reason for number in range(3)} == {expected}
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=30 * SECOND_US)
     assert sum(host.data.is_present for host in cluster.hosts) >= 2
 
@@ -54,8 +54,8 @@ def test_data_comes_from_another_member_when_its_holder_dies(seed: int) -> None:
     cluster.run_until(lambda: cluster.job_state(1) == "running", within_us=20 * SECOND_US)
     cluster.crash(0)  # the first source, because the job was submitted there
     cluster.run_until(lambda: computes(cluster, 3), within_us=40 * SECOND_US)
-    noted = [note for note in cluster.hosts[3].notes if note.event == "data fetched"]
-    assert [note.fields["source"] for note in noted] != ["host-0"]
+    logged = [note for note in cluster.hosts[3].notes if note.event == "data fetched"]
+    assert [note.fields["source"] for note in logged] != ["host-0"]
 
 
 def test_job_with_unavailable_data_is_refused_naming_all_members_that_lack_it() -> None:
@@ -71,7 +71,7 @@ def test_job_with_unavailable_data_is_refused_naming_all_members_that_lack_it() 
 def test_refusal_lists_every_member_that_cannot_run_the_job() -> None:
     cluster = SimCluster.formed(5, seed=3)
     for number, reason in ((1, "no data"), (2, "no room"), (3, "no data")):
-        cluster.hosts[number].refusal = reason
+        cluster.hosts[number].refusal_reason = reason
         cluster.hosts[number].load_us = number * 400_000
     cluster.submit(0)
     cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=5 * SECOND_US)
@@ -85,17 +85,19 @@ def test_origin_that_fails_to_serve_data_is_logged_once() -> None:
     cluster.submit(0, epochs=LONG)
     cluster.hosts[0].data.is_present = False
     cluster.run_for(DATA_WAIT_US)
-    noted = [note for note in cluster.hosts[1].notes if note.event == "data not fetched"]
-    assert [note.fields["peer"] for note in noted] == ["host-0"]
+    logged = [note for note in cluster.hosts[1].notes if note.event == "data not fetched"]
+    assert [note.fields["peer"] for note in logged] == ["host-0"]
 
 
 def test_refusal_waits_for_members_that_load_slowly_and_groups_equal_reasons() -> None:
     cluster = SimCluster.formed(6, seed=3)
     for number in (1, 2):
-        cluster.hosts[number].refusal = f"host-{number} forbids it. Type on host-{number}: allow"
+        cluster.hosts[
+            number
+        ].refusal_reason = f"host-{number} forbids it. Type on host-{number}: allow"
     for number in (3, 4):
         host = cluster.hosts[number]
-        host.refusal = f"no file '/{host.name}/programs/{'0' * 32}/files/x.csv'"
+        host.refusal_reason = f"no file '/{host.name}/programs/{'0' * 32}/files/x.csv'"
         host.load_us = 5 * number * SECOND_US
     cluster.submit(0, data_dir="/data")
     cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=25 * SECOND_US)
@@ -108,7 +110,7 @@ def test_refusal_waits_for_members_that_load_slowly_and_groups_equal_reasons() -
 
 def test_refusal_names_member_that_has_not_answered_by_the_timeout() -> None:
     cluster = SimCluster.formed(3, seed=3)
-    cluster.hosts[1].refusal = "no data"
+    cluster.hosts[1].refusal_reason = "no data"
     cluster.hosts[2].load_us = 2 * LOADING_WAIT_US
     cluster.submit(0, data_dir="/data")
     cluster.run_for(3 * SECOND_US)

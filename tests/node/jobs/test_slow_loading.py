@@ -29,13 +29,13 @@ def submit(cluster, origin=0, epochs=15):
 
 
 def took_us(cluster, origin=0, epochs=15):
-    began_us, ledger = cluster.agenda.now_us, cluster.hosts[origin].node.ledger
+    started_us, ledger = cluster.agenda.now_us, cluster.hosts[origin].node.ledger
     submit(cluster, origin, epochs)
     cluster.run_until(
         lambda: ledger.job is not None and ledger.job.phase is JobPhase.FINISHED,
         within_us=100 * SECOND_US,
     )
-    return cluster.agenda.now_us - began_us
+    return cluster.agenda.now_us - started_us
 
 
 @pytest.mark.parametrize("origin", [0, 1])
@@ -72,8 +72,8 @@ def test_every_member_names_the_member_that_is_still_loading():
     submit(cluster, origin=1)
     cluster.run_for(3 * SECOND_US)
     late = cluster.hosts[2].node.status(0).name
-    told = {host.node.jobs(cluster.agenda.now_us)[0].reason for host in cluster.hosts}
-    assert told == {f"waiting for {late}"}
+    reasons = {host.node.jobs(cluster.agenda.now_us)[0].reason for host in cluster.hosts}
+    assert reasons == {f"waiting for {late}"}
 
 
 @pytest.mark.parametrize("origin", [0, 1])

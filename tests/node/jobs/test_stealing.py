@@ -52,7 +52,7 @@ def plan_of(share: int, predicted_ns: int = 0) -> Plan:
     )
 
 
-def order_of(plan: Plan) -> BeginAttempt:
+def attempt_spec_of(plan: Plan) -> BeginAttempt:
     lineage, index, ballot = ATTEMPT
     return BeginAttempt(
         lineage=lineage,
@@ -77,12 +77,12 @@ class Node:
 
     def __init__(self, speeds: tuple[Speed, ...] = SPEEDS) -> None:
         self.now_us = 0
-        order = order_of(plan_of(SHARE))
-        division = split_into_blocks(order.plan, ME.node, speeds, 1)
-        assert division is not None
-        self.block = division.block_units
-        self.share = SimShare(division, [UnitRun(0, SHARE)], lambda: self.now_us, lambda: None)
-        self.stealing = WorkStealing(ME, order, division, self.share)
+        spec = attempt_spec_of(plan_of(SHARE))
+        blocks_plan = split_into_blocks(spec.plan, ME.node, speeds, 1)
+        assert blocks_plan is not None
+        self.block = blocks_plan.block_units
+        self.share = SimShare(blocks_plan, [UnitRun(0, SHARE)], lambda: self.now_us, lambda: None)
+        self.stealing = WorkStealing(ME, spec, blocks_plan, self.share)
 
     def compute(self, blocks: int, slower: int = 1) -> None:
         """Complete ``blocks`` blocks and start the next one."""
@@ -91,10 +91,10 @@ class Node:
             self.now_us += units * UNIT_US * slower
             units = self.share.next()
 
-    def look(self) -> Sequence[Action]:
+    def poll(self) -> Sequence[Action]:
         return self.stealing.poll(self.now_us)
 
-    def hear(
+    def receive(
         self, sender: Member, message: StragglerNotice | StealRequest | StealGrant
     ) -> Sequence[Action]:
         return self.stealing.on_message(sender, message, self.now_us)
@@ -107,8 +107,10 @@ def node() -> Node:
 
 def test_share_is_split_only_if_overhead_is_low_and_gradients_can_be_sent_in_time() -> None:
     def cut(share: int, **changes: int) -> tuple[int, int] | None:
-        division = split_into_blocks(plan_of(share, **changes), ME.node, SPEEDS, 1)
-        return None if division is None else (division.block_units, division.last_block_units)
+        blocks_plan = split_into_blocks(plan_of(share, **changes), ME.node, SPEEDS, 1)
+        return (
+            None if blocks_plan is None else (blocks_plan.block_units, blocks_plan.last_block_units)
+        )
 
     assert cut(SHARE) == (SHARE // BLOCKS_MAX, SHARE // BLOCKS_MAX)
     assert cut(SPLIT_US_MIN // UNIT_US - 1) is None
@@ -120,9 +122,9 @@ def test_share_is_split_only_if_overhead_is_low_and_gradients_can_be_sent_in_tim
     assert later is not None
     assert later.last_block_units == later.block_units
     assert split_into_blocks(plan_of(SHARE), ME.node, (), 1) is None
-    grains = split_into_blocks(plan_of(SHARE), ME.node, SPEEDS, 16)
-    assert grains is not None
-    assert (grains.block_units, grains.last_block_units) == (32, 32)
+    micro_batched = split_into_blocks(plan_of(SHARE), ME.node, SPEEDS, 16)
+    assert micro_batched is not None
+    assert (micro_batched.block_units, micro_batched.last_block_units) == (32, 32)
     costly = split_into_blocks(plan_of(SHARE), ME.node, SPEEDS, 1, fixed_units=2)
     assert costly is not None
     assert costly.block_units == 2 * OVERHEAD_MULTIPLE_MIN
@@ -132,29 +134,29 @@ def test_node_on_schedule_sends_nothing(node: Node) -> None:
     for _ in range(BLOCKS_MAX - 1):
         node.compute(0)
         node.now_us += node.block * UNIT_US
-        assert node.look() == []
+        assert node.poll() == []
 
 
 def test_straggler_notifies_peers_once_and_grants_each_disjoint_units(node: Node) -> None:
     node.compute(3)
     node.compute(1, slower=4)
-    told = node.look()
-    assert [action.to for action in told if isinstance(action, SendStealingMessage)] == [
+    actions = node.poll()
+    assert [action.to for action in actions if isinstance(action, SendStealingMessage)] == [
         FAST,
         OTHER,
     ]
-    assert node.look() == []
+    assert node.poll() == []
     left = node.share.progress()
     assert left is not None
-    ceded: list[int] = []
+    granted: list[int] = []
     for number, thief in enumerate((FAST, OTHER), start=1):
-        (answer,) = node.hear(thief, StealRequest(*ATTEMPT, number))
+        (answer,) = node.receive(thief, StealRequest(*ATTEMPT, number))
         assert isinstance(answer, SendStealingMessage)
         assert isinstance(answer.message, StealGrant)
-        ceded += range(answer.message.start, answer.message.start + answer.message.units)
-        assert node.hear(thief, StealRequest(*ATTEMPT, number)) == []  # a duplicate request
-    assert len(ceded) == len(set(ceded)) > left.left / 2
-    assert sum(run.units for run in node.share.runs) == SHARE - len(ceded)
+        granted += range(answer.message.start, answer.message.start + answer.message.units)
+        assert node.receive(thief, StealRequest(*ATTEMPT, number)) == []  # a duplicate request
+    assert len(granted) == len(set(granted)) > left.left / 2
+    assert sum(run.units for run in node.share.runs) == SHARE - len(granted)
 
 
 def test_time_to_apply_a_result_does_not_hide_a_straggler() -> None:
@@ -162,7 +164,7 @@ def test_time_to_apply_a_result_does_not_hide_a_straggler() -> None:
     node = Node((applying, *SPEEDS[1:]))
     node.compute(1)
     node.compute(1, slower=4)
-    assert [action.to for action in node.look() if isinstance(action, SendStealingMessage)] == [
+    assert [action.to for action in node.poll() if isinstance(action, SendStealingMessage)] == [
         FAST,
         OTHER,
     ]
@@ -174,7 +176,7 @@ def test_paused_host_gets_no_notice_and_offers_no_units() -> None:
     node = Node(speeds)
     node.compute(4)
     node.compute(1, slower=4)
-    assert [action.to for action in node.look() if isinstance(action, SendStealingMessage)] == [
+    assert [action.to for action in node.poll() if isinstance(action, SendStealingMessage)] == [
         FAST
     ]
 
@@ -182,10 +184,10 @@ def test_paused_host_gets_no_notice_and_offers_no_units() -> None:
 def test_node_that_has_started_all_its_units_grants_none(node: Node) -> None:
     node.compute(4)
     node.compute(1, slower=4)
-    assert node.look()
+    assert node.poll()
     while not node.share.is_closed:
         node.compute(1)
-    assert node.hear(FAST, StealRequest(*ATTEMPT, 1)) == [
+    assert node.receive(FAST, StealRequest(*ATTEMPT, 1)) == [
         SendStealingMessage(FAST, StealGrant(*ATTEMPT, 1, 0, 0))
     ]
 
@@ -193,19 +195,19 @@ def test_node_that_has_started_all_its_units_grants_none(node: Node) -> None:
 def test_faster_node_requests_units_and_adds_them_to_its_share(node: Node) -> None:
     node.compute(4)
     soon, late = (StragglerNotice(*ATTEMPT, us) for us in (UNIT_US, 10 * SHARE * UNIT_US))
-    assert node.hear(OTHER, soon) == []
-    assert node.hear(OTHER, late) == [SendStealingMessage(OTHER, StealRequest(*ATTEMPT, 1))]
-    assert node.hear(FAST, late) == []  # one request at a time
-    assert node.hear(FAST, StealGrant(*ATTEMPT, 1, 200, 8)) == []  # an unsolicited grant
+    assert node.receive(OTHER, soon) == []
+    assert node.receive(OTHER, late) == [SendStealingMessage(OTHER, StealRequest(*ATTEMPT, 1))]
+    assert node.receive(FAST, late) == []  # one request at a time
+    assert node.receive(FAST, StealGrant(*ATTEMPT, 1, 200, 8)) == []  # an unsolicited grant
     assert node.share.runs == [UnitRun(0, SHARE)]
-    assert node.hear(OTHER, StealGrant(*ATTEMPT, 1, 440, 40)) == []
+    assert node.receive(OTHER, StealGrant(*ATTEMPT, 1, 440, 40)) == []
     assert node.share.runs == [UnitRun(0, SHARE), UnitRun(440, 40)]
 
 
 def test_invalid_grant_aborts_attempt_and_names_its_sender(node: Node) -> None:
     node.compute(4)
-    assert node.hear(OTHER, StragglerNotice(*ATTEMPT, 2**62))
-    (found,) = node.hear(OTHER, StealGrant(*ATTEMPT, 1, 470, 2**62))
+    assert node.receive(OTHER, StragglerNotice(*ATTEMPT, 2**62))
+    (found,) = node.receive(OTHER, StealGrant(*ATTEMPT, 1, 470, 2**62))
     assert isinstance(found, AbortStealingAttempt)
     assert found.peer == OTHER.node
     assert node.share.runs == [UnitRun(0, SHARE)]
@@ -215,11 +217,11 @@ def test_missing_reply_aborts_attempt_before_share_is_closed(
     node: Node,
 ) -> None:
     node.compute(4)
-    assert node.hear(OTHER, StragglerNotice(*ATTEMPT, 2**40))
+    assert node.receive(OTHER, StragglerNotice(*ATTEMPT, 2**40))
     node.now_us += REPLY_TIMEOUT_US - 1
-    assert node.look() == []
+    assert node.poll() == []
     node.now_us += 1
-    (found,) = node.look()
+    (found,) = node.poll()
     assert isinstance(found, AbortStealingAttempt)
     assert found.peer == OTHER.node
     node.compute(SHARE)  # more blocks than there are
@@ -235,6 +237,6 @@ def test_messages_from_other_attempts_or_non_participants_are_ignored(node: Node
     node.compute(4)
     lineage, index, _ = ATTEMPT
     stale = StragglerNotice(lineage, index, Ballot(1, ME.node), 2**40)
-    stranger = Member(NodeId("f" * 32), Incarnation(1))
-    assert node.hear(OTHER, stale) == []
-    assert node.hear(stranger, StragglerNotice(*ATTEMPT, 2**40)) == []
+    outsider = Member(NodeId("f" * 32), Incarnation(1))
+    assert node.receive(OTHER, stale) == []
+    assert node.receive(outsider, StragglerNotice(*ATTEMPT, 2**40)) == []

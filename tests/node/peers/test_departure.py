@@ -88,7 +88,7 @@ def _with_newcomers(*, seed: int, refusal: str = "") -> SimCluster:
     cluster.submit(0, epochs=100_000)
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
     for number in (1, 2):
-        cluster.hosts[number].refusal = refusal
+        cluster.hosts[number].refusal_reason = refusal
         cluster.join(number)
     cluster.run_until(lambda: len(cluster.status(0).newcomers) == 2, within_us=20 * SECOND_US)
     return cluster
@@ -195,12 +195,12 @@ def test_leave_counts_as_stuck_without_quorum_but_not_during_a_long_round() -> N
     cluster.run_for(SECOND_US)
     leaving = cluster.hosts[1]
     cluster.leave(1)
-    began_us = cluster.agenda.now_us
+    started_us = cluster.agenda.now_us
     while leaving.is_up:
         assert leaving.node is not None
         assert leaving.node.leave_stuck_us(cluster.agenda.now_us) <= SECOND_US
         cluster.run_for(SECOND_US // 2)
-    assert cluster.agenda.now_us - began_us > 10 * SECOND_US, "the round was short"
+    assert cluster.agenda.now_us - started_us > 10 * SECOND_US, "the round was short"
 
     cluster.crash(2)
     cluster.leave(0)

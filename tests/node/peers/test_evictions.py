@@ -63,7 +63,7 @@ def test_evicting_unknown_name_fails_and_lists_the_members() -> None:
     cluster.hosts[1].name = "nobody"
     cluster.evict(0, 1)
     reply = cluster.hosts[0].replies[-1]
-    assert reply.error.startswith("no member is called nobody; the members are")
+    assert reply.error.startswith("no member is named nobody; the members are")
     assert "host-1" in reply.error
     assert reply.fault is RequestFault.USAGE
 
@@ -106,13 +106,13 @@ def test_node_does_not_evict_itself() -> None:
 
 def test_minority_cannot_evict() -> None:
     cluster = SimCluster.formed(4, seed=7)
-    senior = next(n for n in range(4) if cluster.status(0).members[0].name == f"host-{n}")
-    victims = [n for n in range(4) if n != senior][:2]
-    cluster.crash(senior)
+    oldest = next(n for n in range(4) if cluster.status(0).members[0].name == f"host-{n}")
+    victims = [n for n in range(4) if n != oldest][:2]
+    cluster.crash(oldest)
     cluster.crash(victims[0])
     cluster.run_for(SECOND_US)
     asked = next(n for n in range(4) if cluster.hosts[n].is_up)
-    cluster.evict(asked, senior)
+    cluster.evict(asked, oldest)
     cluster.run_until(lambda: cluster.hosts[asked].replies != [], within_us=30 * SECOND_US)
     assert "does not reach a quorum" in cluster.hosts[asked].replies[-1].error
     assert len(cluster.status(asked).members) == 4
@@ -163,11 +163,11 @@ def test_silent_member_is_removed_automatically_after_two_minutes_and_not_sooner
 
 def test_minority_never_removes_members_automatically() -> None:
     cluster = SimCluster.formed(3, seed=19)
-    senior = next(n for n in range(3) if cluster.status(0).members[0].name == f"host-{n}")
-    for number in {0, 1, 2} - {senior}:
+    oldest = next(n for n in range(3) if cluster.status(0).members[0].name == f"host-{n}")
+    for number in {0, 1, 2} - {oldest}:
         cluster.crash(number)
     cluster.run_for(2 * EVICT_AFTER_US)
-    assert len(cluster.status(senior).members) == 3
+    assert len(cluster.status(oldest).members) == 3
 
 
 @pytest.mark.slow

@@ -28,9 +28,9 @@ def test_members_with_another_version_are_named_and_block_forced_recovery(versio
         host.deliver(events.VersionDiffers(other.node_id, version))
     status = cluster.status(2)
     assert "--force" not in status.advice
-    (concern,) = (c for c in status.concerns if c.subject == "versions")
-    assert concern.text.startswith(summary)
-    assert advice in concern.advice
+    (warning,) = (c for c in status.concerns if c.subject == "versions")
+    assert warning.text.startswith(summary)
+    assert advice in warning.advice
     assert [m.state for m in status.members] == ["other version", "other version", "alive"]
 
     host.deliver(events.Recover(1, is_confirmed=True))

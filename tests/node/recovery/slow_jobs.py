@@ -19,7 +19,7 @@ def round_of(cluster: SimCluster, number: int) -> int:
     return jobs[-1].round if jobs else -1
 
 
-def seniority(cluster: SimCluster) -> list[int]:
+def oldest_first(cluster: SimCluster) -> list[int]:
     """Return the host indexes, oldest member first."""
     names = [host.name for host in cluster.hosts]
     return [names.index(member.name) for member in cluster.status(0).members]
@@ -36,7 +36,7 @@ def training(hosts: int, seed: int, *, epochs: int = 10) -> SimCluster:
     return cluster
 
 
-def ended_well(cluster: SimCluster, numbers: Iterable[int]) -> None:
+def assert_job_finishes(cluster: SimCluster, numbers: Iterable[int]) -> None:
     """Run the job to completion, and check that the digests and lineages agree."""
     living = list(numbers)
     cluster.run_until(

@@ -17,7 +17,15 @@ from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.wire.messages import Ack, NewLineage, RecoveryAck, RecoveryNack
 
-from .slow_jobs import SECOND_US, SLOW_US, ended_well, lineages, round_of, seniority, training
+from .slow_jobs import (
+    SECOND_US,
+    SLOW_US,
+    assert_job_finishes,
+    lineages,
+    oldest_first,
+    round_of,
+    training,
+)
 
 
 def are_members(cluster: SimCluster, *numbers: int) -> bool:
@@ -38,7 +46,7 @@ def ask_to_recover(cluster: SimCluster, number: int, *, confirmed: bool) -> effe
     return next(r for r in cluster.hosts[number].replies if r.request == request)
 
 
-def noted(host: SimHost, event: str) -> list[effects.Note]:
+def notes_of(host: SimHost, event: str) -> list[effects.Note]:
     return [note for note in host.notes if note.event == event]
 
 
@@ -84,7 +92,7 @@ def test_job_of_sole_member_resumes_from_newest_checkpoint() -> None:
     cluster.restart(0)
     cluster.run_until(lambda: round_of(cluster, 0) > 0, within_us=2 * SECOND_US)
     assert 16 <= round_of(cluster, 0) < 21
-    ended_well(cluster, [0])
+    assert_job_finishes(cluster, [0])
 
 
 # -- power loss -----------------------------------------------------------------------------------
@@ -101,7 +109,7 @@ def test_three_nodes_recover_from_power_loss_in_any_restart_order(
         cluster.run_for(cluster.rng.randrange(4 * SECOND_US))
         cluster.restart(number)
     cluster.run_until(lambda: are_members(cluster, 0, 1, 2), within_us=40 * SECOND_US)
-    ended_well(cluster, range(3))
+    assert_job_finishes(cluster, range(3))
     assert cluster.oracle.recovery.count == 1
 
 
@@ -124,7 +132,7 @@ def test_five_nodes_recover_from_power_loss_once_a_quorum_has_restarted(seed: in
     for number in late:
         cluster.restart(number)
     cluster.run_until(lambda: are_members(cluster, *range(5)), within_us=60 * SECOND_US)
-    ended_well(cluster, range(5))
+    assert_job_finishes(cluster, range(5))
     assert cluster.oracle.recovery.count == 1
 
 
@@ -149,15 +157,15 @@ def test_quorum_that_survives_partial_power_loss_keeps_its_lineage() -> None:
     cluster.run_for(SECOND_US)
     for number in (0, 3):
         cluster.restart(number)
-    ended_well(cluster, range(5))
+    assert_job_finishes(cluster, range(5))
     assert lineages(cluster) == old
-    assert not any(noted(host, "recovery begun") for host in cluster.hosts)
+    assert not any(notes_of(host, "recovery begun") for host in cluster.hosts)
 
 
 # -- pitfalls of recovery ---------------------------------------------------------------
 
 
-def give(cluster: SimCluster, number: int, change: Config) -> None:
+def write_accepted_config(cluster: SimCluster, number: int, change: Config) -> None:
     """Write an accepted config change to a host's disk, as a proposer does before sending."""
     disk = cluster.hosts[number].disk
     durable = disk.durable
@@ -183,7 +191,7 @@ def test_partitioned_pair_with_merely_accepted_config_starts_no_lineage() -> Non
     change = Config((cluster.hosts[0].member, cluster.hosts[3].member))
     for number in (0, 3):
         cluster.crash(number)
-        give(cluster, number, change)
+        write_accepted_config(cluster, number, change)
         cluster.restart(number)
     cluster.run_for(5 * RECOVER_AFTER_US)
     assert lineages(cluster) == old
@@ -197,8 +205,8 @@ def test_running_node_reincarnates_when_accepted_smaller_config_blocks_recovery(
     cluster = SimCluster.formed(3, seed=12)
     cluster.run_for(6 * SECOND_US)
     leader = [host.name for host in cluster.hosts].index(cluster.status(0).leader or "")
-    leaver, other = (number for number in seniority(cluster) if number != leader)
-    life = cluster.hosts[leader].member.incarnation
+    leaver, other = (number for number in oldest_first(cluster) if number != leader)
+    incarnation = cluster.hosts[leader].member.incarnation
     cluster.loses = lambda host, send: isinstance(send.message, Ack)
     cluster.leave(leaver)
     cluster.run_for(2 * SECOND_US)
@@ -212,7 +220,7 @@ def test_running_node_reincarnates_when_accepted_smaller_config_blocks_recovery(
     for number in (leaver, other):
         cluster.restart(number)
     cluster.run_until(lambda: are_members(cluster, 0, 1, 2), within_us=60 * SECOND_US)
-    assert cluster.hosts[leader].member.incarnation == life + 1
+    assert cluster.hosts[leader].member.incarnation == incarnation + 1
     assert len(lineages(cluster)) == 1
 
 
@@ -228,14 +236,14 @@ def test_newcomers_reincarnate_when_named_in_an_accepted_config_they_never_recei
         cluster.crash(number)
     for number in (3, 4):
         cluster.join(number)
-    lives = [cluster.hosts[n].member.incarnation for n in (3, 4)]
+    incarnations = [cluster.hosts[n].member.incarnation for n in (3, 4)]
     change = Config(tuple(cluster.hosts[n].member for n in (0, 3, 4)))
-    give(cluster, 0, change)
+    write_accepted_config(cluster, 0, change)
     for number in (0, 1, 2):
         cluster.restart(number)
     cluster.run_until(lambda: are_members(cluster, *range(5)), within_us=120 * SECOND_US)
     after = [cluster.hosts[n].member.incarnation for n in (3, 4)]
-    assert sum(after) > sum(lives)
+    assert sum(after) > sum(incarnations)
     assert len(lineages(cluster)) == 1
 
 
@@ -278,13 +286,14 @@ def test_recovery_proposer_that_crashes_at_any_point_leaves_one_lineage(seed: in
         cluster.restart(number)
     for _ in range(3):
         cluster.run_until(
-            lambda: any(noted(host, "recovery begun") for host in cluster.hosts if host.is_up),
+            lambda: any(notes_of(host, "recovery begun") for host in cluster.hosts if host.is_up),
             within_us=120 * SECOND_US,
             demand=False,
         )
         cluster.run_for(rng.randrange(1_500_000))
         victim = next(
-            (n for n, h in enumerate(cluster.hosts) if noted(h, "recovery begun")), rng.randrange(3)
+            (n for n, h in enumerate(cluster.hosts) if notes_of(h, "recovery begun")),
+            rng.randrange(3),
         )
         if rng.random() < 0.5:
             cluster.lose_power(victim)
@@ -299,23 +308,25 @@ def test_recovery_proposer_that_crashes_at_any_point_leaves_one_lineage(seed: in
 
 def test_full_disk_delays_a_recovery_but_does_not_stop_it() -> None:
     cluster = training(2, seed=15)
-    senior, _junior = seniority(cluster)
-    cluster.crash(senior)
+    oldest, _younger = oldest_first(cluster)
+    cluster.crash(oldest)
     cluster.run_for(5 * SECOND_US)
     for host in cluster.hosts:
         host.disk.full = True
-    cluster.restart(senior)
-    ended_well(cluster, [0, 1])
-    assert any(noted(host, "state not stored before it is gone on from") for host in cluster.hosts)
+    cluster.restart(oldest)
+    assert_job_finishes(cluster, [0, 1])
+    assert any(
+        notes_of(host, "state not stored before it is gone on from") for host in cluster.hosts
+    )
 
 
 # -- forced recovery --------------------------------------------------------------------
 
 
-def bereft(seed: int) -> tuple[SimCluster, int, list[int]]:
+def with_lost_quorum(seed: int) -> tuple[SimCluster, int, list[int]]:
     """Return a cluster of three, its one frozen survivor, and its two crashed hosts."""
     cluster = training(3, seed)
-    left = seniority(cluster)[2]
+    left = oldest_first(cluster)[2]
     gone = [n for n in range(3) if n != left]
     for number in gone:
         cluster.crash(number)
@@ -324,7 +335,7 @@ def bereft(seed: int) -> tuple[SimCluster, int, list[int]]:
 
 
 def test_unconfirmed_forced_recovery_describes_consequences_and_changes_nothing() -> None:
-    cluster, left, gone = bereft(seed=16)
+    cluster, left, gone = with_lost_quorum(seed=16)
     old = lineages(cluster)
     reply = ask_to_recover(cluster, left, confirmed=False)
     assert not reply.error
@@ -332,41 +343,43 @@ def test_unconfirmed_forced_recovery_describes_consequences_and_changes_nothing(
     assert f"from round {round_of(cluster, left)} of" in reply.text
     cluster.run_for(5 * SECOND_US)
     assert lineages(cluster) == old
-    begun = noted(cluster.hosts[left], "recovery begun")
-    assert all(note.severity is effects.Severity.DEBUG for note in begun), "it was only a preview"
+    started = notes_of(cluster.hosts[left], "recovery begun")
+    assert all(note.severity is effects.Severity.DEBUG for note in started), "it was only a preview"
 
 
 def test_forced_recovery_preview_names_members_that_this_incarnation_has_not_met() -> None:
     cluster = training(3, seed=16)
-    left = seniority(cluster)[2]
+    left = oldest_first(cluster)[2]
     for number in range(3):
         cluster.lose_power(number)
     cluster.restart(left)
     cluster.run_for(5 * SECOND_US)
-    told = ask_to_recover(cluster, left, confirmed=False).text
+    preview = ask_to_recover(cluster, left, confirmed=False).text
     gone = sorted(cluster.hosts[n].name for n in range(3) if n != left)
-    behind = next(line for line in told.splitlines() if line.startswith("dropped members: "))
-    names = behind.removeprefix("dropped members: ").removesuffix(
+    dropped_line = next(
+        line for line in preview.splitlines() if line.startswith("dropped members: ")
+    )
+    names = dropped_line.removeprefix("dropped members: ").removesuffix(
         " (progress known only to them is lost)"
     )
     assert sorted(names.split(", ")) == gone
 
 
 def test_forced_recovery_resumes_from_the_surviving_state() -> None:
-    cluster, left, gone = bereft(seed=17)
+    cluster, left, gone = with_lost_quorum(seed=17)
     before = round_of(cluster, left)
     assert ask_to_recover(cluster, left, confirmed=True).error == ""
     cluster.run_until(lambda: are_members(cluster, left), within_us=5 * SECOND_US)
     cluster.run_until(lambda: round_of(cluster, left) > before, within_us=5 * SECOND_US)
     names = sorted(cluster.hosts[n].name for n in gone)
-    [out] = noted(cluster.hosts[left], "members left out")
+    [out] = notes_of(cluster.hosts[left], "members left out")
     assert out.fields["members"] == ", ".join(names)
-    removed = noted(cluster.hosts[left], "member removed")
+    removed = notes_of(cluster.hosts[left], "member removed")
     assert sorted(str(note.fields["member"]) for note in removed) == names
     assert {note.fields["reason"] for note in removed} == {"removed by greedw recover --force"}
     for number in gone:
         cluster.restart(number)
-    ended_well(cluster, range(3))
+    assert_job_finishes(cluster, range(3))
     cluster.run_until(lambda: are_members(cluster, 0, 1, 2), within_us=60 * SECOND_US)
 
 
@@ -419,8 +432,8 @@ def test_both_lineages_continue_and_report_the_split_when_old_quorum_survives() 
         cluster.status(n).lineage for n in rest
     )
     assert are_members(cluster, *group)
-    assert all(noted(cluster.hosts[n], "old history lives") for n in group)
-    assert all(noted(cluster.hosts[n], "history forced apart") for n in rest)
+    assert all(notes_of(cluster.hosts[n], "old history lives") for n in group)
+    assert all(notes_of(cluster.hosts[n], "history forced apart") for n in rest)
     forced, old = cluster.status(0), cluster.status(2)
     assert forced.apart == ("host-2", "host-3", "host-4")
     assert forced.why_apart == "an operator forced a recovery on this side"

@@ -31,12 +31,12 @@ def training(hosts, seed):
 
 def all_restart(cluster, after):
     """Request a restart of all hosts, wait for it, and return their newest checkpoints."""
-    lives = {host.name: host.member.incarnation for host in cluster.hosts}
+    incarnations = {host.name: host.member.incarnation for host in cluster.hosts}
     lineage = cluster.hosts[0].node.lineage
     for host in cluster.hosts:
         host.deliver(events.Restart(after))
     cluster.run_until(
-        lambda: all(host.member.incarnation > lives[host.name] for host in cluster.hosts),
+        lambda: all(host.member.incarnation > incarnations[host.name] for host in cluster.hosts),
         within_us=10 * SECOND_US,
     )
     return [host.disk.newest_checkpoint(lineage) for host in cluster.hosts]
@@ -63,23 +63,24 @@ def test_all_members_restart_after_same_entry_and_job_resumes_within_seconds(hos
 def test_member_waiting_to_restart_restarts_immediately_for_a_past_entry():
     cluster = training(3, seed=7)
     host = cluster.hosts[2]
-    life = host.member.incarnation
+    incarnation = host.member.incarnation
     host.deliver(events.Restart(EntryIndex(1_000_000)))
     cluster.run_for(2 * SECOND_US)
-    assert host.member.incarnation == life
+    assert host.member.incarnation == incarnation
     host.deliver(events.Restart(EntryIndex(0)))
-    cluster.run_until(lambda: host.member.incarnation > life, within_us=10 * SECOND_US)
+    cluster.run_until(lambda: host.member.incarnation > incarnation, within_us=10 * SECOND_US)
 
 
 @pytest.mark.slow
 def test_all_members_restart_when_job_ends_before_the_requested_entry():
     cluster = training(3, seed=8)
-    lives = [host.member.incarnation for host in cluster.hosts]
+    incarnations = [host.member.incarnation for host in cluster.hosts]
     for host in cluster.hosts:
         host.deliver(events.Restart(EntryIndex(1_000_000)))
     cluster.run_until(
         lambda: all(
-            host.member.incarnation > life for host, life in zip(cluster.hosts, lives, strict=True)
+            host.member.incarnation > incarnation
+            for host, incarnation in zip(cluster.hosts, incarnations, strict=True)
         ),
         within_us=120 * SECOND_US,
     )

@@ -9,7 +9,7 @@ SECOND_US = 1_000_000
 SAMPLE_US = 4_000
 
 
-def told(cluster: SimCluster, number: int, event: str) -> list[Note]:
+def notes_of(cluster: SimCluster, number: int, event: str) -> list[Note]:
     return [note for note in cluster.hosts[number].notes if note.event == event]
 
 
@@ -30,11 +30,11 @@ def leader_of(cluster: SimCluster) -> int:
 
 def test_admissions_and_departures_are_reported_with_reasons() -> None:
     cluster = SimCluster.formed(3, seed=21)
-    admitted = [note.fields["member"] for note in told(cluster, 0, "member admitted")]
+    admitted = [note.fields["member"] for note in notes_of(cluster, 0, "member admitted")]
     assert sorted(map(str, admitted)) == ["host-1", "host-2"]
     cluster.leave(2)
     cluster.run_until(lambda: cluster.are_members(0, 1), within_us=20 * SECOND_US)
-    [left] = told(cluster, 0, "member removed")
+    [left] = notes_of(cluster, 0, "member removed")
     assert (left.fields["member"], left.fields["reason"]) == ("host-2", "it left")
     assert left.severity is Severity.INFO
 
@@ -44,10 +44,12 @@ def test_member_with_new_incarnation_is_reported_as_replaced() -> None:
     cluster.crash(3)
     cluster.run_for(SECOND_US)
     cluster.restart(3)
-    cluster.run_until(lambda: bool(told(cluster, 0, "member replaced")), within_us=60 * SECOND_US)
-    [note] = told(cluster, 0, "member replaced")
+    cluster.run_until(
+        lambda: bool(notes_of(cluster, 0, "member replaced")), within_us=60 * SECOND_US
+    )
+    [note] = notes_of(cluster, 0, "member replaced")
     assert note.fields["member"] == "host-3"
-    assert told(cluster, 0, "member removed") == []
+    assert notes_of(cluster, 0, "member removed") == []
 
 
 def test_takeover_is_reported_with_reason_and_excluded_member() -> None:
@@ -74,19 +76,19 @@ def test_tree_and_shares_are_reported_only_on_change_and_with_measurements() -> 
         rounds = cluster.jobs(number)[-1].round
         assert rounds > 50
         trees, shares = (
-            told(cluster, number, "tree changed"),
-            told(cluster, number, "shares changed"),
+            notes_of(cluster, number, "tree changed"),
+            notes_of(cluster, number, "shares changed"),
         )
         assert 0 < len(trees) < 20
         assert 0 < len(shares) < 5
     for slower in (8, 1, 8):  # throughput may still be unknown before the first change
-        before = len(told(cluster, 0, "shares changed"))
+        before = len(notes_of(cluster, 0, "shares changed"))
         cluster.hosts[1].unit_us = SAMPLE_US * slower
         cluster.run_until(
-            lambda before=before: len(told(cluster, 0, "shares changed")) > before,  # type: ignore[misc]
+            lambda before=before: len(notes_of(cluster, 0, "shares changed")) > before,  # type: ignore[misc]
             within_us=20 * SECOND_US,
         )
-    newest = told(cluster, 0, "shares changed")[-1].fields
+    newest = notes_of(cluster, 0, "shares changed")[-1].fields
     assert "host-1 went from " in str(newest["reason"])
     assert "ms per sample" in str(newest["reason"])
     assert "host-1 " in str(newest["shares"])

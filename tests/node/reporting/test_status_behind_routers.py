@@ -45,8 +45,8 @@ def test_cluster_freezes_and_warns_until_its_only_public_machine_restarts(
     cluster.run_for(3 * SECOND_US)
     status = cluster.status(4)
     assert status.state is NodeState.FROZEN
-    (concern,) = status.concerns
-    assert "host-1" in concern.text
+    (warning,) = status.concerns
+    assert "host-1" in warning.text
     cluster.restart(0)
     cluster.run_until(
         lambda: {s.state for s in cluster.statuses()} == {NodeState.MEMBER},

@@ -54,13 +54,13 @@ def test_final_digests_stay_complete_while_later_entries_are_made() -> None:
     cluster.leave(2)
     gone: list[int] = []
 
-    def look() -> bool:
+    def check() -> bool:
         digests = cluster.jobs(0)[-1].digests
         assert {"host-0", "host-1"} <= set(digests)
         gone.append(len(digests))
         return cluster.hosts[2].stopped is not None
 
-    cluster.run_until(look, within_us=20 * SECOND_US)
+    cluster.run_until(check, within_us=20 * SECOND_US)
     assert gone[0] == 3
 
 
@@ -111,9 +111,9 @@ def test_restarted_member_without_quorum_reports_reason_and_advice() -> None:
 def test_reported_quorum_size_depends_on_whether_oldest_member_is_reachable() -> None:
     cluster = formed(4, seed=79)
     assert cluster.status(1).quorum == 2
-    senior = next(n for n in range(4) if cluster.status(1).members[0].name == f"host-{n}")
-    other = next(n for n in range(4) if n != senior)
-    cluster.crash(senior)
+    oldest = next(n for n in range(4) if cluster.status(1).members[0].name == f"host-{n}")
+    other = next(n for n in range(4) if n != oldest)
+    cluster.crash(oldest)
     cluster.run_for(SECOND_US)
     assert cluster.status(other).quorum == 3
 
@@ -128,9 +128,9 @@ def test_job_start_wait_resume_and_peer_departure_are_each_logged_once() -> None
     cluster.leave(2)
     cluster.run_until(lambda: cluster.are_members(0, 1), within_us=20 * SECOND_US)
     cluster.run_for(SECOND_US)
-    told = [note.event for note in cluster.hosts[0].notes]
+    reported = [note.event for note in cluster.hosts[0].notes]
     for event in ("job started", "job waits", "job goes on", "peer left"):
-        assert told.count(event) == 1, told
+        assert reported.count(event) == 1, reported
     assert "host-1 is not responding" in next(
         str(note.fields["reason"]) for note in cluster.hosts[0].notes if note.event == "job waits"
     )
@@ -140,20 +140,20 @@ def test_survivor_of_oldest_member_explains_automatic_and_forced_recovery() -> N
     cluster = formed(2, seed=89)
     cluster.submit(0, epochs=300)
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
-    senior = next(n for n in range(2) if cluster.status(0).members[0].name == f"host-{n}")
-    cluster.crash(senior)
+    oldest = next(n for n in range(2) if cluster.status(0).members[0].name == f"host-{n}")
+    cluster.crash(oldest)
     cluster.run_for(SECOND_US)
-    advice = cluster.status(1 - senior).advice
-    address = cluster.hosts[senior].address
-    assert f"resumes automatically when host-{senior} at {address} is back" in advice
+    advice = cluster.status(1 - oldest).advice
+    address = cluster.hosts[oldest].address
+    assert f"resumes automatically when host-{oldest} at {address} is back" in advice
     assert "greedw recover --force, which resumes from round" in advice
-    cluster.evict(1 - senior, senior)
-    assert "does not reach a quorum" in cluster.hosts[1 - senior].replies[-1].error
-    cluster.restart(senior)
+    cluster.evict(1 - oldest, oldest)
+    assert "does not reach a quorum" in cluster.hosts[1 - oldest].replies[-1].error
+    cluster.restart(oldest)
     cluster.run_for(SECOND_US)
-    assert "are agreeing on how to resume" in cluster.status(1 - senior).advice
+    assert "are agreeing on how to resume" in cluster.status(1 - oldest).advice
     cluster.run_for(10 * SECOND_US)
-    assert cluster.status(1 - senior).advice == ""
+    assert cluster.status(1 - oldest).advice == ""
 
 
 @pytest.mark.slow
@@ -163,7 +163,7 @@ def test_stop_request_at_a_non_member_is_refused() -> None:
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
     leader = next(n for n in range(2) if cluster.status(0).leader == f"host-{n}")
     cluster.crash(1 - leader)
-    cluster.hosts[1 - leader].refusal = "no data"
+    cluster.hosts[1 - leader].refusal_reason = "no data"
     cluster.restart(1 - leader)
     cluster.run_for(3 * SECOND_US)
     cluster.stop_job(1 - leader, JobId(cluster.jobs(leader)[-1].id))
@@ -175,9 +175,9 @@ def test_idle_member_logs_quorum_loss_and_return_once_each() -> None:
     for number in (1, 2):
         cluster.pause(number, for_us=6 * SECOND_US)
     cluster.run_for(12 * SECOND_US)
-    told = [note for note in cluster.hosts[0].notes if note.event in {"frozen", "quorum back"}]
-    assert [note.event for note in told] == ["frozen", "quorum back"]
-    assert told[0].fields == {"reachable": 1, "members": 3, "needed": 2}
+    reported = [note for note in cluster.hosts[0].notes if note.event in {"frozen", "quorum back"}]
+    assert [note.event for note in reported] == ["frozen", "quorum back"]
+    assert reported[0].fields == {"reachable": 1, "members": 3, "needed": 2}
 
 
 def test_share_of_unreachable_member_is_shown_as_redistributed() -> None:
@@ -222,16 +222,16 @@ def test_former_members_learn_which_member_they_must_wait_for() -> None:
 def test_member_load_warning_is_shown_only_where_job_was_submitted() -> None:
     for origin in range(3):
         cluster = SimCluster.formed(3, seed=13)
-        speaker, other = (cluster.hosts[number] for number in range(3) if number != origin)
+        reporter, other = (cluster.hosts[number] for number in range(3) if number != origin)
         other.load_us = 3 * SECOND_US
         job = cluster.submit(origin)
-        cluster.run_until(partial(is_loaded, speaker, job), within_us=5 * SECOND_US)
-        work = speaker.workers[job]
-        speaker.deliver(events.JobLoaded(work.spec, work.digest, "is old"))
+        cluster.run_until(partial(is_loaded, reporter, job), within_us=5 * SECOND_US)
+        work = reporter.workers[job]
+        reporter.deliver(events.JobLoaded(work.spec, work.digest, "is old"))
         cluster.run_until(partial(is_finished, cluster), within_us=20 * SECOND_US)
-        told = [cluster.jobs(number)[-1].warnings for number in range(3)]
-        assert told == [
-            (f"{speaker.name} is old",) if number == origin else () for number in range(3)
+        reported = [cluster.jobs(number)[-1].warnings for number in range(3)]
+        assert reported == [
+            (f"{reporter.name} is old",) if number == origin else () for number in range(3)
         ]
 
 

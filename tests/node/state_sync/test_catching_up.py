@@ -21,13 +21,13 @@ from greedw_p2p.wire.messages import (
     Snapshot,
     Start,
 )
-from tests.node.stats.test_troubles import set_pace
+from tests.node.stats.test_health_warnings import set_sample_time
 
 SECOND_US = 1_000_000
 NEVER_ENDS = 100_000
 
 
-class Watch:
+class MessageRecorder:
     """Recorder of sent messages and of the first commit time of each round or evaluation."""
 
     def __init__(self, cluster: SimCluster) -> None:
@@ -35,18 +35,18 @@ class Watch:
         self.sent: list[tuple[SimHost, effects.Send]] = []
         self.rounds: list[int] = []
         self.starts: list[int] = []
-        self.paces: list[tuple[int, int]] = []
+        self.requested_intervals: list[tuple[int, int]] = []
         self._newest = -1
-        cluster.loses = self._look
+        cluster.loses = self._record
 
-    def _look(self, host: SimHost, send: effects.Send) -> bool:
+    def _record(self, host: SimHost, send: effects.Send) -> bool:
         message = send.message
         self.sent.append((host, send))
         now_us = self.cluster.agenda.now_us
         if isinstance(message, Start) and now_us not in self.starts[-1:]:
             self.starts.append(now_us)
         if isinstance(message, Heartbeat) and message.requests_admission:
-            self.paces.append((now_us, message.min_round_interval_us))
+            self.requested_intervals.append((now_us, message.min_round_interval_us))
         if isinstance(message, Commit) and message.entry.index > self._newest:
             self._newest = message.entry.index
             if message.entry.kind is not EntryKind.CONFIG:
@@ -66,7 +66,14 @@ class Watch:
         return [
             (
                 after - before,
-                max((pace for at, pace in self.paces if before - TICK_US <= at < after), default=0),
+                max(
+                    (
+                        interval
+                        for at, interval in self.requested_intervals
+                        if before - TICK_US <= at < after
+                    ),
+                    default=0,
+                ),
             )
             for before, after in itertools.pairwise(self.starts)
         ]
@@ -88,7 +95,7 @@ def training(
     for number in range(1, members):
         cluster.join(number)
     cluster.run_until(lambda: cluster.are_members(*range(members)), within_us=30 * SECOND_US)
-    set_pace(cluster, unit_us)
+    set_sample_time(cluster, unit_us)
     cluster.submit(0, epochs=epochs)
     cluster.run_until(lambda: cluster.job_state(members - 1) == "running", within_us=20 * SECOND_US)
     cluster.run_for(SECOND_US // 2)
@@ -125,11 +132,11 @@ def fetches_state(cluster: SimCluster, number: int) -> bool:
 def wait_until_it_computes(cluster: SimCluster, number: int, *, within_us: int) -> None:
     """Run until a committed round includes samples from a host."""
     node = cluster.hosts[number].node_id
-    watch = Watch(cluster)
+    recorder = MessageRecorder(cluster)
 
     def computes() -> bool:
         newest: Entry | None = next(
-            (s.message.entry for _, s in reversed(watch.sent) if isinstance(s.message, Commit)),
+            (s.message.entry for _, s in reversed(recorder.sent) if isinstance(s.message, Commit)),
             None,
         )
         return newest is not None and any(p.member.node == node for p in newest.contributions)
@@ -165,15 +172,15 @@ def _waits_before_and_after_admission(seed: int, apply_us: int) -> float:
     cluster = training(3, 4, seed, unit_us=20)
     slow_down(cluster, 3, 10)
     cluster.hosts[3].apply_us = apply_us
-    watch, began_us = Watch(cluster), cluster.agenda.now_us
+    recorder, started_us = MessageRecorder(cluster), cluster.agenda.now_us
     cluster.join(3)
     cluster.run_until(lambda: is_member(cluster, 3), within_us=10 * SECOND_US)
     admitted_us = cluster.agenda.now_us
     cluster.run_for(3 * SECOND_US // 2)
-    alone = watch.gaps_us(began_us, admitted_us)
-    together = watch.gaps_us(admitted_us, cluster.agenda.now_us)
-    assert len(together) > 10
-    return max(alone) / max(together)
+    before_admission = recorder.gaps_us(started_us, admitted_us)
+    after_admission = recorder.gaps_us(admitted_us, cluster.agenda.now_us)
+    assert len(after_admission) > 10
+    return max(before_admission) / max(after_admission)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -182,12 +189,12 @@ def test_round_delayed_for_newcomer_starts_on_time_instead_of_at_next_tick(
 ) -> None:
     cluster = training(3, 4, seed)
     slow_down(cluster, 3, 10)
-    watch = Watch(cluster)
+    recorder = MessageRecorder(cluster)
     cluster.join(3)
     cluster.run_until(lambda: is_member(cluster, 3), within_us=10 * SECOND_US)
-    waited = watch.waits_us()
-    assert sum(pace_us > 30_000 for _, pace_us in waited) > 3, "no round was held back"
-    assert all(gap_us < pace_us + 15_000 for gap_us, pace_us in waited if pace_us)
+    waited = recorder.waits_us()
+    assert sum(interval_us > 30_000 for _, interval_us in waited) > 3, "no round was held back"
+    assert all(gap_us < interval_us + 15_000 for gap_us, interval_us in waited if interval_us)
 
 
 @pytest.mark.slow
@@ -195,17 +202,17 @@ def test_round_delayed_for_newcomer_starts_on_time_instead_of_at_next_tick(
 def test_newcomer_is_admitted_when_a_transfer_takes_hundreds_of_rounds() -> None:
     cluster = training(3, 4, seed=3, unit_us=20)
     slow_down(cluster, 3, 300)
-    watch, began_us = Watch(cluster), cluster.agenda.now_us
+    recorder, started_us = MessageRecorder(cluster), cluster.agenda.now_us
     cluster.join(3)
     cluster.run_until(lambda: is_member(cluster, 3), within_us=60 * SECOND_US)
     admitted_us = cluster.agenda.now_us
     cluster.run_for(15 * SECOND_US)
-    alone = watch.gaps_us(began_us, admitted_us)
-    together = watch.gaps_us(admitted_us, cluster.agenda.now_us)
-    assert sorted(alone)[len(alone) // 2] < 20_000
-    assert max(alone) <= max(together)
-    assert max(alone) > SECOND_US, "the rounds were held back"
-    assert sum(gap > SECOND_US for gap in alone) <= 16
+    before_admission = recorder.gaps_us(started_us, admitted_us)
+    after_admission = recorder.gaps_us(admitted_us, cluster.agenda.now_us)
+    assert sorted(before_admission)[len(before_admission) // 2] < 20_000
+    assert max(before_admission) <= max(after_admission)
+    assert max(before_admission) > SECOND_US, "the rounds were held back"
+    assert sum(gap > SECOND_US for gap in before_admission) <= 16
 
 
 def test_several_newcomers_at_once_are_all_admitted() -> None:
@@ -227,8 +234,8 @@ def test_rounds_are_not_delayed_indefinitely_for_newcomer_that_never_catches_up(
     def loses(host: SimHost, send: effects.Send) -> bool:
         """Deliver the newcomer's heartbeats only until they report that it has the state."""
         nonlocal lost
-        told = send.message
-        hides = host is newcomer and isinstance(told, Heartbeat) and told.capable
+        message = send.message
+        hides = host is newcomer and isinstance(message, Heartbeat) and message.capable
         lost += hides
         return hides
 
@@ -268,11 +275,11 @@ def test_newcomer_asks_the_nearest_member_for_the_state() -> None:
         cluster.network.congestion[other, newcomer.node_id] = times
         cluster.network.congestion[newcomer.node_id, other] = times
     newcomer.load_us = 5 * SECOND_US  # time for the newcomer to measure its links
-    set_pace(cluster, 20_000)
-    watch = Watch(cluster)
+    set_sample_time(cluster, 20_000)
+    recorder = MessageRecorder(cluster)
     cluster.join(3)
     cluster.run_until(lambda: is_member(cluster, 3), within_us=30 * SECOND_US)
-    asked = [to.node for to, said in watch.of(newcomer) if isinstance(said, GetSnapshot)]
+    asked = [to.node for to, message in recorder.of(newcomer) if isinstance(message, GetSnapshot)]
     assert set(asked) == {cluster.hosts[1].node_id}
 
 
@@ -294,7 +301,7 @@ def test_catching_up_ends_cleanly_when_the_job_is_stopped_meanwhile(after_ms: in
 
 def test_newcomer_that_cannot_run_job_reports_why_and_is_admitted_after_it_ends() -> None:
     cluster = training(3, 4, seed=19, epochs=40)
-    cluster.hosts[3].refusal = "there is no data set at /data/mnist"
+    cluster.hosts[3].refusal_reason = "there is no data set at /data/mnist"
     cluster.join(3)
     cluster.run_for(SECOND_US)
     pause = cluster.status(3).pause
@@ -325,21 +332,21 @@ def test_member_paused_for_hundreds_of_rounds_participates_again(sleeper: int) -
     cluster.pause(sleeper, for_us=6 * SECOND_US)
     cluster.run_for(6 * SECOND_US)
     assert cluster.status((sleeper + 1) % 4).committed > before + 100
-    watch = Watch(cluster)
+    recorder = MessageRecorder(cluster)
     cluster.run_for(SECOND_US // 10)
     wait_until_it_computes(cluster, sleeper, within_us=3 * SECOND_US)
     assert "state installed" in events_of(cluster, sleeper)
     # The member does not vote on entries from before the pause, and its log position never
     # decreases.
-    told = [message for _, message in watch.of(cluster.hosts[sleeper])]
-    indices = [message.committed for message in told if isinstance(message, Heartbeat)]
+    messages = [message for _, message in recorder.of(cluster.hosts[sleeper])]
+    indices = [message.committed for message in messages if isinstance(message, Heartbeat)]
     assert indices == sorted(indices)
-    assert all(vote.index > before for vote in told if isinstance(vote, Ack))
+    assert all(vote.index > before for vote in messages if isinstance(vote, Ack))
 
 
 def test_member_that_missed_few_entries_needs_no_snapshot() -> None:
     cluster = training(4, 4, seed=29)
-    set_pace(cluster, 50_000)  # rounds of 0.2 s
+    set_sample_time(cluster, 50_000)  # rounds of 0.2 s
     cluster.run_for(SECOND_US)
     cluster.loses = lambda _host, send: (
         isinstance(send.message, Commit | Entries) and send.to.node == cluster.hosts[3].node_id
@@ -353,7 +360,7 @@ def test_member_that_missed_few_entries_needs_no_snapshot() -> None:
 
 def test_member_that_missed_an_admission_continues_with_only_the_new_member() -> None:
     cluster = training(2, 3, seed=37)
-    set_pace(cluster, 50_000)  # rounds of 0.2 s, so the missed entries are still retained
+    set_sample_time(cluster, 50_000)  # rounds of 0.2 s, so the missed entries are still retained
     for one, other in ((0, 1), (1, 0), (2, 1), (1, 2)):
         cluster.block(one, other)
     missed = cluster.status(1).committed + 1
@@ -391,12 +398,12 @@ def test_member_gets_snapshot_when_missed_results_are_no_longer_retained() -> No
 
 def test_snapshot_is_of_the_state_after_a_committed_entry() -> None:
     cluster = training(3, 4, seed=37)
-    watch = Watch(cluster)
+    recorder = MessageRecorder(cluster)
     cluster.join(3)
     cluster.run_until(lambda: is_member(cluster, 3), within_us=5 * SECOND_US)
-    said = [message for host in cluster.hosts for _, message in watch.of(host)]
-    served = [message.checkpoint for message in said if isinstance(message, Snapshot)]
-    chosen = {m.entry.previous: m.entry for m in said if isinstance(m, Commit)}
+    messages = [message for host in cluster.hosts for _, message in recorder.of(host)]
+    served = [message.checkpoint for message in messages if isinstance(message, Snapshot)]
+    chosen = {m.entry.previous: m.entry for m in messages if isinstance(m, Commit)}
     assert served
     assert all(chosen[found.entry.id()].state == found.state for found in served)
 
@@ -405,15 +412,15 @@ def test_member_without_the_state_serves_no_snapshot() -> None:
     cluster = training(3, 3, seed=41)
     cluster.hosts[1].kill_worker(job_of(cluster), "ValueError: bad")
     cluster.run_for(SECOND_US)
-    asker = cluster.hosts[2].member.id
-    watch = Watch(cluster)
+    requester = cluster.hosts[2].member.id
+    recorder = MessageRecorder(cluster)
     node = cluster.hosts[1].node
     assert node is not None
-    cluster.hosts[1].deliver(events.MessageReceived(asker, node.lineage, GetSnapshot()))
+    cluster.hosts[1].deliver(events.MessageReceived(requester, node.lineage, GetSnapshot()))
     cluster.run_for(SECOND_US)
-    told = [message for _, message in watch.of(cluster.hosts[1])]
-    assert not any(isinstance(message, Snapshot) for message in told)
-    assert any(isinstance(message, Entries) for message in told)
+    messages = [message for _, message in recorder.of(cluster.hosts[1])]
+    assert not any(isinstance(message, Snapshot) for message in messages)
+    assert any(isinstance(message, Entries) for message in messages)
 
 
 # -- workers --------------------------------------------------------------------------------------
@@ -432,7 +439,7 @@ def test_others_continue_during_worker_restart_and_member_participates_again() -
 
 def test_member_whose_worker_is_back_before_the_next_round_needs_no_snapshot() -> None:
     cluster = training(3, 3, seed=47)
-    set_pace(cluster, 100_000)
+    set_sample_time(cluster, 100_000)
     cluster.run_for(SECOND_US)
     cluster.hosts[1].crash_worker(job_of(cluster), "signal 9", restart_after_us=300_000)
     wait_until_it_computes(cluster, 1, within_us=10 * SECOND_US)
@@ -473,7 +480,7 @@ def test_job_starts_without_crashed_member_which_catches_up_after_restart() -> N
 
 def test_job_starts_without_paused_member_which_catches_up_after_resuming() -> None:
     cluster = SimCluster.formed(4, seed=61)
-    set_pace(cluster, 1_000)
+    set_sample_time(cluster, 1_000)
     cluster.pause(3, for_us=8 * SECOND_US)
     cluster.run_for(4 * SECOND_US)
     cluster.submit(1, epochs=NEVER_ENDS)

@@ -16,7 +16,7 @@ SECOND_US = 1_000_000
 JOB_US = 60 * SECOND_US
 
 
-class Orders(FaultHooks):
+class CheckpointRequests(FaultHooks):
     """Recorder of the checkpoints that each host requests, with their times."""
 
     def __init__(self, cluster: SimCluster) -> None:
@@ -41,26 +41,26 @@ def rounds_of(checkpoints: list[Checkpoint]) -> list[int]:
     return [c.entry.job.next_round for c in checkpoints if c.entry.job is not None]
 
 
-def trained(hosts: int, *, epochs: int = 3) -> tuple[SimCluster, Orders]:
+def trained(hosts: int, *, epochs: int = 3) -> tuple[SimCluster, CheckpointRequests]:
     """Return a cluster that has finished a job with four rounds per epoch."""
     cluster = SimCluster.formed(hosts, seed=11)
-    orders = Orders(cluster)
+    requests = CheckpointRequests(cluster)
     cluster.submit(0, epochs=epochs)
     numbers = range(hosts)
     cluster.run_until(
         lambda: all(cluster.job_state(n) == "finished" for n in numbers), within_us=JOB_US
     )
     cluster.run_for(SECOND_US)
-    return cluster, orders
+    return cluster, requests
 
 
 @pytest.mark.parametrize("hosts", [1, 3])
 def test_every_member_writes_checkpoint_after_each_evaluation_and_at_job_end(
     hosts: int,
 ) -> None:
-    cluster, orders = trained(hosts)
+    cluster, requests = trained(hosts)
     for number in range(hosts):
-        written = orders.of(number)
+        written = requests.of(number)
         assert rounds_of(written) == [4, 8, 12]
         assert {c.entry.kind for c in written} == {EntryKind.EVALUATION}
         last = written[-1].entry.job
@@ -68,13 +68,13 @@ def test_every_member_writes_checkpoint_after_each_evaluation_and_at_job_end(
         assert last.phase is JobPhase.FINISHED
         assert written[-1].trail is not None
         assert [(r.first, r.stop, r.samples) for r in written[-1].trail.runs] == [(0, 12, 192)]
-        assert {c.state for c in orders.of(number)} == {c.state for c in orders.of(0)}
+        assert {c.state for c in requests.of(number)} == {c.state for c in requests.of(0)}
         assert cluster.status(number).checkpoint is not None
 
 
 def test_checkpoint_contains_state_digest_and_view_for_next_entry() -> None:
-    cluster, orders = trained(2)
-    for checkpoint in orders.of(1):
+    cluster, requests = trained(2)
+    for checkpoint in requests.of(1):
         assert checkpoint.view.entry == checkpoint.index + 1
         assert checkpoint.view.members == tuple(sorted(h.node_id for h in cluster.hosts))
         assert checkpoint.state
@@ -82,7 +82,7 @@ def test_checkpoint_contains_state_digest_and_view_for_next_entry() -> None:
 
 def test_job_stopped_mid_epoch_is_checkpointed_at_its_last_round() -> None:
     cluster = SimCluster.formed(2, seed=3)
-    orders = Orders(cluster)
+    requests = CheckpointRequests(cluster)
     job = cluster.submit(0, samples=64_000, epochs=1)
     cluster.run_until(lambda: cluster.jobs(0)[-1].round >= 9, within_us=JOB_US)
     cluster.stop_job(1, job)
@@ -90,7 +90,7 @@ def test_job_stopped_mid_epoch_is_checkpointed_at_its_last_round() -> None:
     cluster.run_for(SECOND_US)
     done = cluster.jobs(0)[-1].round
     for number in (0, 1):
-        (written,) = orders.of(number)
+        (written,) = requests.of(number)
         assert rounds_of([written]) == [done]
         assert written.entry.job is not None
         assert written.entry.job.phase is JobPhase.STOPPED
@@ -98,37 +98,37 @@ def test_job_stopped_mid_epoch_is_checkpointed_at_its_last_round() -> None:
 
 def test_long_epoch_is_written_every_thirty_seconds() -> None:
     cluster = SimCluster.formed(2, seed=5)
-    orders = Orders(cluster)
+    requests = CheckpointRequests(cluster)
     cluster.submit(0, samples=100_000_000, batch=100_000, epochs=1)
     cluster.run_for(7 * CHECKPOINT_INTERVAL_US // 2)
     for number in (0, 1):
-        times = orders.times_us(number)
+        times = requests.times_us(number)
         assert len(times) == 3
         gaps = [after - before for before, after in itertools.pairwise(times)]
         # A round takes a second.
         assert all(0 <= gap - CHECKPOINT_INTERVAL_US < 2 * SECOND_US for gap in gaps)
-        assert rounds_of(orders.of(number)) == sorted(rounds_of(orders.of(number)))
+        assert rounds_of(requests.of(number)) == sorted(rounds_of(requests.of(number)))
 
 
 @pytest.mark.parametrize("hosts", [1, 3])
 def test_member_that_leaves_a_running_job_writes_its_state_first(hosts: int) -> None:
     cluster = SimCluster.formed(hosts, seed=7)
-    orders = Orders(cluster)
+    requests = CheckpointRequests(cluster)
     cluster.submit(0, samples=640_000, epochs=1)
     cluster.run_until(lambda: cluster.jobs(0)[-1].round >= 5, within_us=JOB_US)
     before = cluster.jobs(hosts - 1)[-1].round
     cluster.leave(hosts - 1)
     leaver = cluster.hosts[hosts - 1]
     cluster.run_until(lambda: leaver.stopped is not None, within_us=JOB_US)
-    (written,) = orders.of(hosts - 1)
+    (written,) = requests.of(hosts - 1)
     assert rounds_of([written])[0] >= before
 
 
 def test_member_without_a_job_writes_nothing() -> None:
     cluster = SimCluster.formed(2, seed=9)
-    orders = Orders(cluster)
+    requests = CheckpointRequests(cluster)
     cluster.run_for(2 * CHECKPOINT_INTERVAL_US)
-    assert orders.of(0) == orders.of(1) == []
+    assert requests.of(0) == requests.of(1) == []
 
 
 def notes(host: SimHost, event: str) -> list[effects.Note]:
@@ -157,8 +157,8 @@ def test_job_continues_on_full_disk_and_failure_and_recovery_are_reported_once()
         within_us=JOB_US,
     )
     cluster.run_for(SECOND_US)
-    told = [note.severity for note in notes(full, "checkpoint written")]
-    assert told[0] is effects.Severity.INFO
+    severities = [note.severity for note in notes(full, "checkpoint written")]
+    assert severities[0] is effects.Severity.INFO
     status = cluster.status(1).checkpoint
     assert status is not None
     assert (status.job, status.round, status.error) == (again, 4, "")
@@ -166,13 +166,13 @@ def test_job_continues_on_full_disk_and_failure_and_recovery_are_reported_once()
 
 def test_final_checkpoint_may_complete_long_after_job_ends() -> None:
     cluster = SimCluster.formed(1, seed=13)
-    orders = Orders(cluster)
+    requests = CheckpointRequests(cluster)
     (host,) = cluster.hosts
     host.disk.full = True
     job = cluster.submit(0, epochs=2)
     cluster.run_until(lambda: cluster.job_state(0) == "finished", within_us=JOB_US)
     cluster.run_for(CHECKPOINT_INTERVAL_US)
-    host.deliver(events.CheckpointEnded(orders.of(0)[-1].index, ""))
+    host.deliver(events.CheckpointEnded(requests.of(0)[-1].index, ""))
     status = cluster.status(0).checkpoint
     assert status is not None
     assert (status.job, status.round, status.error) == (job, 8, "")
@@ -180,7 +180,7 @@ def test_final_checkpoint_may_complete_long_after_job_ends() -> None:
 
 def test_member_resuming_from_own_checkpoint_keeps_audit_trail_of_earlier_rounds() -> None:
     cluster = SimCluster.formed(2, seed=11)
-    orders = Orders(cluster)
+    requests = CheckpointRequests(cluster)
     for host in cluster.hosts:
         host.unit_us = SECOND_US // 10
     cluster.submit(0, epochs=3)
@@ -193,6 +193,6 @@ def test_member_resuming_from_own_checkpoint_keeps_audit_trail_of_earlier_rounds
     cluster.run_for(SECOND_US)
     sources = [n.fields["source"] for n in cluster.hosts[0].notes if n.event == "state installed"]
     assert sources == ["host-0"]
-    trail = orders.of(0)[-1].trail
+    trail = requests.of(0)[-1].trail
     assert trail is not None
     assert [(run.first, run.stop, run.samples) for run in trail.runs] == [(0, 12, 192)]

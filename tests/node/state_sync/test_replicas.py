@@ -16,7 +16,7 @@ def training(hosts: int, seed: int) -> SimCluster:
     return cluster
 
 
-def spoil(cluster: SimCluster, number: int) -> None:
+def corrupt_state(cluster: SimCluster, number: int) -> None:
     cluster.hosts[number].corrupt_next_state(cluster.jobs(number)[-1].id)
 
 
@@ -43,7 +43,7 @@ def test_member_with_diverged_replica_fetches_correct_state_and_continues(
     cluster = training(hosts, seed)
     leader = leader_of(cluster)
     bad = leader if leads else (leader + 1) % hosts
-    spoil(cluster, bad)
+    corrupt_state(cluster, bad)
     cluster.run_until(lambda: "state installed" in events_of(cluster, bad), within_us=5 * SECOND_US)
     assert events_of(cluster, bad).count("replica diverged") == 1
     cluster.run_until(lambda: computes(cluster, bad), within_us=2 * SECOND_US)
@@ -51,8 +51,8 @@ def test_member_with_diverged_replica_fetches_correct_state_and_continues(
     cluster.run_until(lambda: cluster.oracle.rounds > reached + 5, within_us=5 * SECOND_US)
     assert not cluster.hosts[bad].is_corrupted
     assert all(host.is_up for host in cluster.hosts)
-    (concern,) = cluster.status(bad).concerns
-    assert f"host-{bad} has discarded its replica" in concern.text
+    (warning,) = cluster.status(bad).concerns
+    assert f"host-{bad} has discarded its replica" in warning.text
     assert [cluster.status(n).concerns for n in range(hosts) if n != bad] == [()] * (hosts - 1)
 
 
@@ -60,7 +60,7 @@ def test_second_divergence_ends_job_on_that_member_but_not_its_daemon() -> None:
     cluster = training(3, seed=3)
     bad = (leader_of(cluster) + 1) % 3
     for times in (1, 2):
-        spoil(cluster, bad)
+        corrupt_state(cluster, bad)
         cluster.run_until(
             lambda times=times: events_of(cluster, bad).count("replica diverged") == times,
             within_us=5 * SECOND_US,
@@ -68,8 +68,8 @@ def test_second_divergence_ends_job_on_that_member_but_not_its_daemon() -> None:
         cluster.run_for(2 * SECOND_US)
     assert "worker failed" in events_of(cluster, bad)
     assert not computes(cluster, bad)
-    (concern,) = cluster.status(bad).concerns
-    assert f"has ended on host-{bad}" in concern.text
+    (warning,) = cluster.status(bad).concerns
+    assert f"has ended on host-{bad}" in warning.text
     reached = cluster.oracle.rounds
     cluster.run_until(lambda: cluster.oracle.rounds > reached + 5, within_us=5 * SECOND_US)
     assert cluster.are_members(0, 1, 2)

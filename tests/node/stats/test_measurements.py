@@ -14,18 +14,20 @@ pytestmark = pytest.mark.usefixtures("full_size_probes")
 SECOND_US = 1_000_000
 
 
-class Overheard(SimCluster):
+class RecordingCluster(SimCluster):
     """A cluster that records the nodes named in link gossip, and the time of each probe."""
 
     def __init__(self, hosts: int, seed: int) -> None:
         super().__init__(hosts, seed)
-        self.told: set[NodeId] = set()
+        self.gossiped_nodes: set[NodeId] = set()
         self.probes: list[tuple[int, NodeId, NodeId]] = []
 
     def send_control(self, host: SimHost, effect: effects.Send) -> None:
         match effect.message:
             case Gossip(links=links):
-                self.told.update(node for cell in links for node in (cell.writer, cell.peer))
+                self.gossiped_nodes.update(
+                    node for cell in links for node in (cell.writer, cell.peer)
+                )
             case ProbeChunk(number=0):
                 self.probes.append((self.agenda.now_us, host.node_id, effect.to.node))
             case _:
@@ -33,9 +35,9 @@ class Overheard(SimCluster):
         super().send_control(host, effect)
 
 
-def formed(hosts: int, seed: int) -> Overheard:
+def formed(hosts: int, seed: int) -> RecordingCluster:
     """Return a cluster in which all hosts are members and all links are measured."""
-    cluster = Overheard(hosts, seed)
+    cluster = RecordingCluster(hosts, seed)
     cluster.found()
     cluster.run_for(300_000)
     for number in range(1, hosts):
@@ -48,15 +50,17 @@ def formed(hosts: int, seed: int) -> Overheard:
 def test_links_of_departed_node_are_dropped_from_gossip() -> None:
     cluster = formed(4, seed=61)
     leaver = cluster.hosts[2].node_id
-    assert leaver in cluster.told
+    assert leaver in cluster.gossiped_nodes
     cluster.leave(2)
     cluster.run_until(lambda: cluster.hosts[2].stopped is not None, within_us=20 * SECOND_US)
     for number in (0, 1, 3):
         cluster.drop_connection(2, number)
     cluster.run_for(30 * SECOND_US)
-    cluster.told.clear()
+    cluster.gossiped_nodes.clear()
     cluster.run_for(30 * SECOND_US)
-    assert cluster.told == {host.node_id for n, host in enumerate(cluster.hosts) if n != 2}
+    assert cluster.gossiped_nodes == {
+        host.node_id for n, host in enumerate(cluster.hosts) if n != 2
+    }
 
 
 def test_links_of_restarted_member_are_probed_again_from_both_ends() -> None:

@@ -21,7 +21,7 @@ from greedw_p2p.node.open_entry import Attempt, OpenEntry
 from greedw_p2p.node.stats.measurements import JOBS_KEPT, ROUNDS_KEPT, Measurements
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.prediction import FIXED_NS
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.view import RoundReport, Stripe, Tree, ViewDelta
 
@@ -71,7 +71,7 @@ class Log:
             previous=NO_ENTRY,
             state=NO_STATE,
             result=NO_CONTENT,
-            outcome=Tally(3, 0.0, 3),
+            outcome=MetricSums(3, 0.0, 3),
             contributions=tuple(Contribution(m.id, n, 1) for n, m in enumerate(MEMBERS)),
             config=self.ledger.config,
             leader=NODES[0],
@@ -116,10 +116,12 @@ def test_following_evaluation_completes_the_measurements_of_a_round() -> None:
 
 def test_round_prediction_includes_overhead_measured_in_previous_evaluation() -> None:
     log = Log()
-    told = tuple(msgspec.structs.replace(r, compute_us=3_000 + n) for n, r in enumerate(reports(1)))
+    reported = tuple(
+        msgspec.structs.replace(r, compute_us=3_000 + n) for n, r in enumerate(reports(1))
+    )
     for number in (1, 2):
         log.commit(EntryKind.ROUND, state_of("job-1", number))
-        log.commit(EntryKind.EVALUATION, state_of("job-1", number), told, took_us=9_002)
+        log.commit(EntryKind.EVALUATION, state_of("job-1", number), reported, took_us=9_002)
     first, second = log.kept.rounds_of(JobId("job-1"), -1, name_of)
     assert first.predicted_s == log.plan.predicted_ns / 1e9
     assert second.predicted_s == (log.plan.predicted_ns + 6_000_000 - FIXED_NS) / 1e9
@@ -137,8 +139,8 @@ def test_later_round_does_not_overwrite_reported_times() -> None:
 def test_wrong_result_is_attributed_to_the_node_that_reported_it() -> None:
     log = Log()
     log.commit(EntryKind.ROUND, state_of("job-1", 1))
-    told = (*reports(5_000)[:2], *reports(5_000, correct=0)[2:])
-    log.commit(EntryKind.EVALUATION, state_of("job-1", 1), told)
+    reported = (*reports(5_000)[:2], *reports(5_000, correct=0)[2:])
+    log.commit(EntryKind.EVALUATION, state_of("job-1", 1), reported)
     (found,) = log.kept.rounds_of(JobId("job-1"), -1, name_of)
     assert {name: part.correct for name, part in found.nodes.items()} == {
         "lab-0": 1,
@@ -152,9 +154,9 @@ def test_node_reports_no_time_for_round_without_its_participation() -> None:
     log.commit(EntryKind.ROUND, state_of("job-1", 1))
     log.commit(EntryKind.ROUND, state_of("job-1", 2), takes_part=False)
     assert log.kept.round_us == 0
-    told = msgspec.structs.replace(reports(5_000)[1], round_us=0)
-    log.commit(EntryKind.ROUND, state_of("job-1", 3), (reports(5_000)[0], told))
-    log.commit(EntryKind.EVALUATION, state_of("job-1", 3), (reports(5_000)[0], told))
+    reported = msgspec.structs.replace(reports(5_000)[1], round_us=0)
+    log.commit(EntryKind.ROUND, state_of("job-1", 3), (reports(5_000)[0], reported))
+    log.commit(EntryKind.EVALUATION, state_of("job-1", 3), (reports(5_000)[0], reported))
     assert log.rounds() == [0, 2], "this node has no plan for the round that it missed"
     assert list(log.kept.rounds_of(JobId("job-1"), 0, name_of)[0].nodes) == ["lab-0"]
 
@@ -194,14 +196,14 @@ def test_only_the_newest_rounds_of_the_newest_jobs_are_kept() -> None:
 def test_every_node_knows_the_round_times_of_all_nodes() -> None:
     cluster = SimCluster.formed(3, seed=91)
     job = cluster.submit(0, samples=16 * 10, epochs=1, batch=16)
-    began_us = cluster.agenda.now_us
+    started_us = cluster.agenda.now_us
     cluster.run_until(lambda: cluster.jobs(0)[-1].state == "finished", within_us=60 * SECOND_US)
-    seconds = (cluster.agenda.now_us - began_us) / 1e6
-    told = [host.node.measurements(job, -1) for host in cluster.hosts if host.node is not None]
-    assert [found.number for found in told[0]] == list(range(9)), (
+    seconds = (cluster.agenda.now_us - started_us) / 1e6
+    reported = [host.node.measurements(job, -1) for host in cluster.hosts if host.node is not None]
+    assert [found.number for found in reported[0]] == list(range(9)), (
         "the last round's times are never reported"
     )
-    for found in told[0]:
+    for found in reported[0]:
         assert sorted(found.nodes) == sorted(host.name for host in cluster.hosts)
         assert all(0 < part.round_s < seconds / 5 for part in found.nodes.values())
-    assert told[1] == told[2] == told[0]
+    assert reported[1] == reported[2] == reported[0]

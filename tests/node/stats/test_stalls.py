@@ -52,7 +52,7 @@ def errors_of(cluster: SimCluster, number: int) -> list[str]:
     return [reply.error for reply in cluster.hosts[number].replies]
 
 
-class Losing:
+class DropFirst:
     """Message hook that drops the first messages of one type between each pair of hosts."""
 
     def __init__(self, kind: type, count: int = 1) -> None:
@@ -132,19 +132,19 @@ def test_node_churn_does_not_grow_gossip_beyond_message_limit() -> None:
         return False
 
     cluster.loses = measure
-    life = cluster.hosts[1].member
+    member = cluster.hosts[1].member
     for batch in range(4):
-        rumours = tuple(
+        updates = tuple(
             GossipUpdate(
-                Member(NodeId(f"{batch:02x}{number:030x}"), Incarnation(1), "gone", life.address),
+                Member(NodeId(f"{batch:02x}{number:030x}"), Incarnation(1), "gone", member.address),
                 0,
                 Liveness.LEFT,
             )
             for number in range(150)
         )
-        message = Gossip(rumours, (), requests_reply=False)
+        message = Gossip(updates, (), requests_reply=False)
         lineage = LineageId(cluster.status(0).lineage)
-        cluster.hosts[0].deliver(events.MessageReceived(life.id, lineage, message))
+        cluster.hosts[0].deliver(events.MessageReceived(member.id, lineage, message))
         cluster.run_for(SECOND_US)
     cluster.run_for(15 * SECOND_US)
     assert 32 < longest <= MEMBERS_MAX
@@ -157,7 +157,7 @@ def test_node_churn_does_not_grow_gossip_beyond_message_limit() -> None:
 @pytest.mark.parametrize("kind", [Start, Accept, Commit, PrepareJob])
 def test_round_ends_though_the_first_messages_of_a_kind_are_lost(kind: type) -> None:
     cluster = SimCluster.formed(4, seed=8)
-    cluster.loses = Losing(kind, 2)
+    cluster.loses = DropFirst(kind, 2)
     cluster.submit(1)
     cluster.run_until(lambda: finished(cluster, *range(4)), within_us=60 * SECOND_US)
 
@@ -165,7 +165,7 @@ def test_round_ends_though_the_first_messages_of_a_kind_are_lost(kind: type) -> 
 @pytest.mark.parametrize("pair", [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)])
 def test_failed_attempt_is_retried_although_failure_report_is_lost(pair: tuple[int, int]) -> None:
     cluster = training(4, seed=17)
-    cluster.loses = Losing(AttemptFailureReport)
+    cluster.loses = DropFirst(AttemptFailureReport)
     cluster.run_for(50_000)
     cluster.drop_bulk(*pair)
     cluster.run_until(lambda: finished(cluster, *range(4)), within_us=60 * SECOND_US)
@@ -289,7 +289,7 @@ def test_stop_waits_for_a_long_round() -> None:
     assert cluster.job_state(2) == "stopped"
 
 
-def ask(cluster: SimCluster, action: str, number: int, victim: int) -> None:
+def send_request(cluster: SimCluster, action: str, number: int, victim: int) -> None:
     if action == "stop":
         cluster.stop_job(number, cluster.hosts[number].node.ledger.job.spec.id)
     elif action == "leave":
@@ -316,29 +316,29 @@ def in_a_long_round() -> tuple[SimCluster, int, list[int]]:
 def test_request_waits_for_a_long_round_even_across_a_takeover(
     action: str, leader_dies: bool
 ) -> None:
-    cluster, leader, (other, *_, asker) = in_a_long_round()
+    cluster, leader, (other, *_, requester) = in_a_long_round()
     victim = leader if leader_dies else other
     cluster.crash(victim)
     cluster.run_for(12 * SECOND_US)
-    ask(cluster, action, asker, victim)
-    asked_us, before = cluster.agenda.now_us, len(errors_of(cluster, asker))
-    ledger = cluster.hosts[asker].node.ledger
+    send_request(cluster, action, requester, victim)
+    requested_us, before = cluster.agenda.now_us, len(errors_of(cluster, requester))
+    ledger = cluster.hosts[requester].node.ledger
     rounds = ledger.job.next_round
-    cluster.run_until(lambda: errors_of(cluster, asker)[before:], within_us=200 * SECOND_US)
+    cluster.run_until(lambda: errors_of(cluster, requester)[before:], within_us=200 * SECOND_US)
     assert ledger.job.next_round == rounds + 1
-    assert errors_of(cluster, asker)[before:] == [""]
-    assert cluster.agenda.now_us - asked_us > 15 * SECOND_US, "the request did not have to wait"
+    assert errors_of(cluster, requester)[before:] == [""]
+    assert cluster.agenda.now_us - requested_us > 15 * SECOND_US, "the request did not have to wait"
 
 
 @pytest.mark.parametrize("action", ["stop", "leave", "evict"])
 def test_request_fails_when_leader_is_running_but_unreachable(action: str) -> None:
-    cluster, leader, (other, *_, asker) = in_a_long_round()
+    cluster, leader, (other, *_, requester) = in_a_long_round()
     cluster.crash(other)
-    cluster.block(leader, asker)
-    cluster.block(asker, leader)
+    cluster.block(leader, requester)
+    cluster.block(requester, leader)
     cluster.run_for(12 * SECOND_US)
-    ask(cluster, action, asker, other)
-    cluster.run_until(lambda: any(errors_of(cluster, asker)), within_us=16 * SECOND_US)
+    send_request(cluster, action, requester, other)
+    cluster.run_until(lambda: any(errors_of(cluster, requester)), within_us=16 * SECOND_US)
 
 
 def test_stop_that_has_failed_is_not_carried_out_by_a_later_leader() -> None:
@@ -347,22 +347,22 @@ def test_stop_that_has_failed_is_not_carried_out_by_a_later_leader() -> None:
     cluster.run_for(8 * SECOND_US)
     owner = cluster.hosts[others[0]].node._voting.open.active_ballot.owner
     successor = next(n for n in others if cluster.hosts[n].node_id == owner)
-    other, *_, asker = (n for n in others if n != successor)
-    cluster.block(successor, asker)
-    cluster.block(asker, successor)
+    other, *_, requester = (n for n in others if n != successor)
+    cluster.block(successor, requester)
+    cluster.block(requester, successor)
     cluster.run_for(5 * SECOND_US)
-    ask(cluster, "stop", asker, leader)
-    cluster.run_until(lambda: any(errors_of(cluster, asker)), within_us=200 * SECOND_US)
+    send_request(cluster, "stop", requester, leader)
+    cluster.run_until(lambda: any(errors_of(cluster, requester)), within_us=200 * SECOND_US)
     cluster.run_for(240 * SECOND_US)
     assert cluster.job_state(other) == "running"
 
 
 def test_second_job_does_not_wait_for_the_round_of_a_dead_leader() -> None:
-    cluster, leader, (*_, asker) = in_a_long_round()
+    cluster, leader, (*_, requester) = in_a_long_round()
     cluster.crash(leader)
     cluster.run_for(8 * SECOND_US)
-    cluster.submit(asker)
-    cluster.run_until(lambda: any(errors_of(cluster, asker)), within_us=16 * SECOND_US)
+    cluster.submit(requester)
+    cluster.run_until(lambda: any(errors_of(cluster, requester)), within_us=16 * SECOND_US)
 
 
 @pytest.mark.parametrize("stopper", [0, 1, 2])
@@ -382,9 +382,9 @@ def test_job_that_is_only_preparing_can_be_stopped(stopper: int) -> None:
 
 def test_refused_job_is_unloaded_everywhere_although_declined_message_is_lost() -> None:
     cluster = SimCluster.formed(4, seed=5)
-    cluster.hosts[1].refusal = "no data"
+    cluster.hosts[1].refusal_reason = "no data"
     cluster.hosts[1].load_us = SECOND_US
-    cluster.loses = Losing(Declined)
+    cluster.loses = DropFirst(Declined)
     cluster.submit(2)
     cluster.run_until(lambda: errors_of(cluster, 2) != [], within_us=20 * SECOND_US)
     assert errors_of(cluster, 2) == [
@@ -413,9 +413,9 @@ def test_job_is_refused_when_a_worker_dies_before_the_start(victim: int) -> None
     # The refusal is delayed briefly, because the slow member may also refuse.
     cluster.run_until(lambda: errors_of(cluster, 0) != [], within_us=3 * SECOND_US)
     # The node at which the job was submitted cannot be excluded.
-    way_out = f"\nOr train without it: --without host-{victim}" if victim else ""
+    hint = f"\nOr train without it: --without host-{victim}" if victim else ""
     why = f"host-{victim} cannot run it: worker died: signal 9"
-    assert errors_of(cluster, 0) == [f"{why}{way_out}"]
+    assert errors_of(cluster, 0) == [f"{why}{hint}"]
     assert cluster.oracle.rounds == 0
 
 
@@ -453,12 +453,12 @@ def test_leaving_node_does_not_wait_indefinitely_for_unreachable_members() -> No
 def test_entries_are_not_sent_to_a_paused_member_after_it_is_suspected() -> None:
     cluster = training(3, seed=5, epochs=1000)
     sleeper = next(number for number in range(3) if number != leader_of(cluster))
-    told: list[int] = []
+    sent_at_us: list[int] = []
 
     def count(host: SimHost, send: Send) -> bool:
         is_entry = isinstance(send.message, Accept | Commit)
         if is_entry and send.to == cluster.hosts[sleeper].member.id:
-            told.append(cluster.agenda.now_us)
+            sent_at_us.append(cluster.agenda.now_us)
         return False
 
     cluster.loses = count
@@ -466,6 +466,6 @@ def test_entries_are_not_sent_to_a_paused_member_after_it_is_suspected() -> None
     cluster.pause(sleeper, for_us=10 * SECOND_US)
     cluster.run_for(10 * SECOND_US)
     assert cluster.status(leader_of(cluster)).committed > before + 100
-    assert not [at for at in told if at > asleep_us + 4 * SECOND_US]
+    assert not [at for at in sent_at_us if at > asleep_us + 4 * SECOND_US]
     name = cluster.hosts[sleeper].name
     cluster.run_until(lambda: has_share(cluster, name), within_us=3 * SECOND_US)

@@ -10,18 +10,22 @@ from greedw_p2p.links.scale import cost_ns_per_mib
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib, crossing_ns_per_mib
 from greedw_p2p.plan.costs.cuts import Cuts
 from greedw_p2p.plan.costs.network import Network
-from tests.plan.beds import CUT_MBIT, bed, bed_cells, cells_of, code_of, ids
+from tests.plan.testbeds import CUT_MBIT, bed, bed_cells, cells_of, code_of, ids
 
 NODES = ids(8)
 CUT_NS = cost_ns_per_mib(code_of(CUT_MBIT))
 
 
 def _changed(
-    cells: Iterable[LinkCell], source: int, target: int, code: int, told_by: Source = Source.PROBE
+    cells: Iterable[LinkCell],
+    source: int,
+    target: int,
+    code: int,
+    measured_by: Source = Source.PROBE,
 ) -> list[LinkCell]:
     """Return the cells with the cost from ``source`` to ``target`` replaced."""
     return [
-        msgspec.structs.replace(cell, cost=code, source=told_by)
+        msgspec.structs.replace(cell, cost=code, source=measured_by)
         if (cell.peer, cell.writer) == (NODES[source], NODES[target])
         else cell
         for cell in cells
@@ -96,12 +100,12 @@ def test_cuts_of_a_site_add_up_in_the_bound() -> None:
 
 
 def test_node_capacity_comes_from_its_node_cell_or_else_its_best_pair() -> None:
-    told = Network.of(NODES, cells_of([200] * 7 + [50], [200] * 8))
-    assert told.upload[7] == cost_ns_per_mib(code_of(50))
-    assert told.download[7] == cost_ns_per_mib(code_of(200))
-    silent = [cell for cell in cells_of([200] * 7 + [50], [200] * 8) if not cell.is_node_cell]
-    assert Network.of(NODES, silent).upload == told.upload
-    assert Network.of(NODES, silent).download == told.download
+    reported = Network.of(NODES, cells_of([200] * 7 + [50], [200] * 8))
+    assert reported.upload[7] == cost_ns_per_mib(code_of(50))
+    assert reported.download[7] == cost_ns_per_mib(code_of(200))
+    pair_cells = [cell for cell in cells_of([200] * 7 + [50], [200] * 8) if not cell.is_node_cell]
+    assert Network.of(NODES, pair_cells).upload == reported.upload
+    assert Network.of(NODES, pair_cells).download == reported.download
 
 
 def test_cpu_bound_nodes_all_have_the_same_cost() -> None:

@@ -10,7 +10,7 @@ from greedw_p2p.view import Speed
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(8))
 
-PACES = st.tuples(st.integers(0, 50), st.integers(1, 40))
+COSTS = st.tuples(st.integers(0, 50), st.integers(1, 40))
 """Pairs of ``fixed_ns`` and ``unit_ns``, kept small so that ties are common."""
 
 
@@ -24,16 +24,16 @@ def _splits(units: int, count: int) -> Iterator[list[int]]:
             yield [first, *rest]
 
 
-@given(st.lists(PACES, min_size=1, max_size=4), st.integers(0, 8))
+@given(st.lists(COSTS, min_size=1, max_size=4), st.integers(0, 8))
 def test_shares_finish_as_early_as_the_best_of_all_splits(
-    paces: list[tuple[int, int]], extra: int
+    costs: list[tuple[int, int]], extra: int
 ) -> None:
-    units = len(paces) + extra
-    best = min(makespan_ns(paces, shares) for shares in _splits(units, len(paces)))
-    shares = split(paces, units)
+    units = len(costs) + extra
+    best = min(makespan_ns(costs, shares) for shares in _splits(units, len(costs)))
+    shares = split(costs, units)
     assert sum(shares) == units
     assert min(shares) >= 1
-    assert makespan_ns(paces, shares) == best
+    assert makespan_ns(costs, shares) == best
 
 
 @given(
@@ -41,27 +41,27 @@ def test_shares_finish_as_early_as_the_best_of_all_splits(
     st.integers(0, 5_000),
 )
 def test_shares_of_any_size_add_up_and_no_unit_would_finish_earlier_elsewhere(
-    paces: list[tuple[int, int]], units: int
+    costs: list[tuple[int, int]], units: int
 ) -> None:
-    shares = split(paces, units)
+    shares = split(costs, units)
     assert sum(shares) == units
-    finish = [fixed + share * unit for (fixed, unit), share in zip(paces, shares, strict=True)]
-    if units >= len(paces):
+    finish = [fixed + share * unit for (fixed, unit), share in zip(costs, shares, strict=True)]
+    if units >= len(costs):
         assert min(shares) >= 1
-        soonest = min(end + unit for end, (_, unit) in zip(finish, paces, strict=True))
+        soonest = min(end + unit for end, (_, unit) in zip(finish, costs, strict=True))
         last = max((end for end, share in zip(finish, shares, strict=True) if share > 1), default=0)
         assert last <= soonest
 
 
-@given(st.lists(PACES, min_size=2, max_size=8), st.data())
+@given(st.lists(COSTS, min_size=2, max_size=8), st.data())
 def test_with_fewer_units_than_nodes_the_fastest_get_one_each(
-    paces: list[tuple[int, int]], data: st.DataObject
+    costs: list[tuple[int, int]], data: st.DataObject
 ) -> None:
-    units = data.draw(st.integers(0, len(paces) - 1))
-    shares = split(paces, units)
-    assert sorted(shares, reverse=True) == [1] * units + [0] * (len(paces) - units)
-    busy = [sum(pace) for pace, share in zip(paces, shares, strict=True) if share]
-    idle = [sum(pace) for pace, share in zip(paces, shares, strict=True) if not share]
+    units = data.draw(st.integers(0, len(costs) - 1))
+    shares = split(costs, units)
+    assert sorted(shares, reverse=True) == [1] * units + [0] * (len(costs) - units)
+    busy = [sum(cost) for cost, share in zip(costs, shares, strict=True) if share]
+    idle = [sum(cost) for cost, share in zip(costs, shares, strict=True) if not share]
     assert max(busy, default=0) <= min(idle)
 
 
@@ -95,7 +95,7 @@ def test_node_with_a_fixed_cost_gets_fewer_units() -> None:
 
 
 def test_a_node_of_unknown_speed_counts_as_the_median_of_the_known() -> None:
-    speeds = [Speed(node, pace, 0, 0, 0) for node, pace in zip(NODES, (10, 20, 40), strict=False)]
+    speeds = [Speed(node, cost, 0, 0, 0) for node, cost in zip(NODES, (10, 20, 40), strict=False)]
     quotas = allocate(NODES[:4], 9_000, speeds)
     assert quotas[3].units == quotas[1].units
     assert [q.units for q in allocate(NODES[4:8], 8, speeds)] == [2, 2, 2, 2]
@@ -193,16 +193,16 @@ def test_node_four_times_as_fast_gets_four_times_the_micro_batches() -> None:
 # -- share limits ---------------------------------------------------------------------------------
 
 
-@given(st.lists(PACES, min_size=1, max_size=6), st.integers(0, 60), st.integers(1, 100))
+@given(st.lists(COSTS, min_size=1, max_size=6), st.integers(0, 60), st.integers(1, 100))
 def test_no_share_exceeds_the_limit_unless_the_limited_shares_cannot_cover_all_units(
-    paces: list[tuple[int, int]], units: int, most_percent: int
+    costs: list[tuple[int, int]], units: int, max_percent: int
 ) -> None:
-    shares = split(paces, units, most_percent)
-    most = max(-(-units * most_percent // 100), -(-units // len(paces)))
+    shares = split(costs, units, max_percent)
+    limit = max(-(-units * max_percent // 100), -(-units // len(costs)))
     assert sum(shares) == units
-    assert max(shares) <= most
-    if max(split(paces, units)) <= most:
-        assert shares == split(paces, units)
+    assert max(shares) <= limit
+    if max(split(costs, units)) <= limit:
+        assert shares == split(costs, units)
 
 
 def test_units_above_the_limit_go_to_the_other_nodes_by_speed() -> None:

@@ -15,11 +15,11 @@ from greedw_p2p.plan.prediction import loads_of
 from greedw_p2p.plan.stripe_selection import scored_candidates
 from greedw_p2p.plan.trees.baselines import BASELINES
 from greedw_p2p.plan.trees.stripes import even_stripes, separate_trees, striped_trees
-from greedw_p2p.view import Stripe, Traffic
-from tests.plan.beds import LARGE, MIDDLING, SMALL, assert_whole, bed, cells_of, ids
+from greedw_p2p.view import Stripe, Workload
+from tests.plan.testbeds import LARGE, MEDIUM, SMALL, assert_valid_stripes, bed, cells_of, ids
 
 rates = st.integers(10, 2_000)
-sizes = st.sampled_from([1_000, SMALL, MIDDLING, LARGE])
+sizes = st.sampled_from([1_000, SMALL, MEDIUM, LARGE])
 
 
 def _network(up: Sequence[int], down: Sequence[int] | None = None) -> Network:
@@ -27,7 +27,7 @@ def _network(up: Sequence[int], down: Sequence[int] | None = None) -> Network:
 
 
 @st.composite
-def lopsided(draw: st.DrawFn) -> Network:
+def asymmetric_networks(draw: st.DrawFn) -> Network:
     count = draw(st.integers(2, 12))
     up, down = (draw(st.lists(rates, min_size=count, max_size=count)) for _ in range(2))
     return _network(up, down)
@@ -51,20 +51,20 @@ def test_striped_trees_are_within_one_stripe_of_the_bound(up: list[int], count: 
     trees = striped_trees(network, network.cost, count)
     assert trees is not None
     stripes = even_stripes([(tree, tree) for tree in trees])
-    assert_whole(stripes, len(up))
+    assert_valid_stripes(stripes, len(up))
     load = loads_of(stripes, network).bottleneck_ns_per_mib(network)
     assert load * count <= (count + 1) * bound_ns_per_mib(network)
 
 
 @settings(max_examples=40)
-@given(network=lopsided(), count=st.sampled_from([1, 2, 4]))
+@given(network=asymmetric_networks(), count=st.sampled_from([1, 2, 4]))
 def test_separate_trees_are_within_one_stripe_of_the_bound_on_asymmetric_links(
     network: Network, count: int
 ) -> None:
     pairs = separate_trees(network, count)
     assert pairs is not None
     stripes = even_stripes(pairs)
-    assert_whole(stripes, len(network))
+    assert_valid_stripes(stripes, len(network))
     load = loads_of(stripes, network).bottleneck_ns_per_mib(network)
     assert load * count <= (count + 1) * bound_ns_per_mib(network)
 
@@ -105,7 +105,7 @@ def test_four_trees_of_equal_nodes_are_double_stars_with_equal_loads() -> None:
 # -- candidate selection --------------------------------------------------------------------------
 
 networks = st.one_of(
-    st.lists(rates, min_size=2, max_size=12).map(_network), lopsided(), with_sites()
+    st.lists(rates, min_size=2, max_size=12).map(_network), asymmetric_networks(), with_sites()
 )
 
 
@@ -114,14 +114,14 @@ networks = st.one_of(
 def test_best_candidate_is_predicted_between_the_bound_and_every_baseline(
     network: Network, nbytes: int
 ) -> None:
-    found = scored_candidates(network, Traffic(nbytes))
+    found = scored_candidates(network, Workload(nbytes))
     for option in found:
-        assert_whole(option.stripes, len(network))
+        assert_valid_stripes(option.stripes, len(network))
     best = min(option.predicted_ns for option in found)
     assert best >= bound_ns_per_mib(network) * nbytes // MIB
     for style in BASELINES:
-        (option,) = scored_candidates(network, Traffic(nbytes, style))
-        assert_whole(option.stripes, len(network))
+        (option,) = scored_candidates(network, Workload(nbytes, style))
+        assert_valid_stripes(option.stripes, len(network))
         assert best <= option.predicted_ns
 
 
@@ -131,10 +131,10 @@ def test_greedy_style_has_one_stripe_and_striped_style_has_several(
     network: Network, nbytes: int
 ) -> None:
     assert all(
-        len(o.stripes) == 1 for o in scored_candidates(network, Traffic(nbytes, PlanStyle.GREEDY))
+        len(o.stripes) == 1 for o in scored_candidates(network, Workload(nbytes, PlanStyle.GREEDY))
     )
     assert all(
-        len(o.stripes) >= 2 for o in scored_candidates(network, Traffic(nbytes, PlanStyle.STRIPED))
+        len(o.stripes) >= 2 for o in scored_candidates(network, Workload(nbytes, PlanStyle.STRIPED))
     )
 
 
@@ -143,7 +143,7 @@ def _edges(parents: Sequence[int]) -> set[tuple[int, int]]:
 
 
 def _only(network: Network, style: PlanStyle) -> tuple[Stripe, ...]:
-    (option,) = scored_candidates(network, Traffic(MIDDLING, style))
+    (option,) = scored_candidates(network, Workload(MEDIUM, style))
     return option.stripes
 
 
@@ -188,7 +188,7 @@ def test_small_messages_get_flat_trees_and_large_ones_do_not() -> None:
     network = _network([200] * 12)
     found = {
         nbytes: min(
-            scored_candidates(network, Traffic(nbytes, PlanStyle.GREEDY)),
+            scored_candidates(network, Workload(nbytes, PlanStyle.GREEDY)),
             key=lambda o: o.predicted_ns,
         ).stripes[0]
         for nbytes in (1_000, LARGE)
@@ -201,7 +201,7 @@ def test_nodes_with_slow_uploads_are_parents_only_in_the_reduce_tree() -> None:
     # Half of the nodes have fast uploads and the other half fast downloads, so one tree for both
     # directions takes twice as long.
     network = _network([400] * 4 + [50] * 4, [50] * 4 + [400] * 4)
-    found = scored_candidates(network, Traffic(LARGE, PlanStyle.GREEDY))
+    found = scored_candidates(network, Workload(LARGE, PlanStyle.GREEDY))
     best = min(found, key=lambda option: option.predicted_ns)
     assert best.name == "trees up and down"
     assert best.predicted_ns * 10 < found[0].predicted_ns * 6

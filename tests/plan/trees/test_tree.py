@@ -23,9 +23,9 @@ from greedw_p2p.plan.costs.rooted_trees import (
 from greedw_p2p.plan.trees import growth
 from greedw_p2p.plan.trees import tree as tree_module
 from greedw_p2p.plan.trees.growth import grow
-from greedw_p2p.plan.trees.repair import repaired
+from greedw_p2p.plan.trees.repair import repair_tree
 from greedw_p2p.plan.trees.tree import build_tree, caps_within, optimal_degrees
-from tests.plan.effort import lines_run
+from tests.plan.line_count import lines_run
 
 Edges = tuple[tuple[int, int], ...]
 
@@ -41,9 +41,9 @@ def _network(
     pairs = np.zeros((count, count), np.int64) if slow is None else np.array(slow, np.int64)
     nodes = tuple(NodeId(f"{number:032x}") for number in range(count))
     cost = tuple(costs)
-    none_shut, all_together = np.zeros((count, count), np.bool_), (tuple(range(count)),)
+    unreachable, groups = np.zeros((count, count), np.bool_), (tuple(range(count)),)
     site = one_site(count)
-    return Network(nodes, cost, cost, cost, hop_us, pairs, site, none_shut, all_together)
+    return Network(nodes, cost, cost, cost, hop_us, pairs, site, unreachable, groups)
 
 
 # -- the oracle --------------------------------------------------------------------------------
@@ -219,7 +219,7 @@ def test_grown_and_repaired_trees_respect_caps_and_budget(network: Network) -> N
     grown = grow(network, caps, budget)
     if grown is None:
         return
-    better = repaired(grown, network, caps, budget)
+    better = repair_tree(grown, network, caps, budget)
     for parents in (grown, better):
         _assert_spans(parents)
         assert bottleneck_ns_per_mib(parents, network) <= budget

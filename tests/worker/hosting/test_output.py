@@ -19,14 +19,14 @@ def test_lines_are_logged_whole_and_overlong_line_is_truncated() -> None:
 def test_lines_over_rate_limit_are_only_counted() -> None:
     now_s = 0.0
     with structlog.testing.capture_logs() as logged:
-        said: list[str] = []
-        output = WorkerOutput(JobId("tiny-1"), lambda: now_s, on_line=said.append)
+        forwarded: list[str] = []
+        output = WorkerOutput(JobId("tiny-1"), lambda: now_s, on_line=forwarded.append)
         output.feed(b"more\n" * (LINES_MAX + 5))
         now_s = 60.0
         output.feed(b"again\n" * (LINES_MAX + 3))
         output.flush()
-    assert len(logged) == len(said) == 2 * LINES_MAX + 2
-    figures = [line["lines"] for line in logged if "lines" in line]
-    assert figures == [5, 3]
-    assert said[LINES_MAX : LINES_MAX + 2] == ["(5 more lines)", "again"]
-    assert said[-1] == "(3 more lines)"
+    assert len(logged) == len(forwarded) == 2 * LINES_MAX + 2
+    dropped_counts = [line["lines"] for line in logged if "lines" in line]
+    assert dropped_counts == [5, 3]
+    assert forwarded[LINES_MAX : LINES_MAX + 2] == ["(5 more lines)", "again"]
+    assert forwarded[-1] == "(3 more lines)"

@@ -138,14 +138,14 @@ class Worker:
         self.has_raised = False
         """Whether the job's code raised an exception, which another worker would raise too."""
 
-        self.note = ""
+        self.warning = ""
         """Warning about this machine for the job's user, worded to follow the machine's name."""
 
         self._job = job
         self._listener = listener
         self._loop = asyncio.get_running_loop()
-        self._ended: asyncio.Future[None] = self._loop.create_future()
-        self._awaited: deque[asyncio.Future[Reply]] = deque()
+        self._exit_future: asyncio.Future[None] = self._loop.create_future()
+        self._pending_replies: deque[asyncio.Future[Reply]] = deque()
         self._is_stopping = False
         self._is_reaped = False
         self._failure: WorkerError | None = None
@@ -158,13 +158,13 @@ class Worker:
         # ``opened`` undoes the earlier steps if a later one fails. ``child_ends`` closes this
         # process's copies of the child's socket and pipe ends.
         with ExitStack() as opened, ExitStack() as child_ends:
-            self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self._channel, child_channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             opened.callback(self._channel.close)
-            child_ends.callback(theirs.close)
+            child_ends.callback(child_channel.close)
             self._stderr, stderr = os.pipe()
             opened.callback(os.close, self._stderr)
             child_ends.callback(os.close, stderr)
-            descriptors = theirs.fileno(), memory.descriptor, stderr
+            descriptors = child_channel.fileno(), memory.descriptor, stderr
             self._process = spawn(*descriptors, threads, resources)
             opened.callback(self._process.wait)
             opened.callback(self._process.kill)
@@ -226,14 +226,14 @@ class Worker:
         except WorkerError as error:
             if configured.python is None:
                 raise
-            last = error.detail.strip().rpartition("\n")[2] or str(error)
-            raise interpreter_error(configured.python, f"cannot run greedw: {last}") from error
+            last_line = error.detail.strip().rpartition("\n")[2] or str(error)
+            raise interpreter_error(configured.python, f"cannot run greedw: {last_line}") from error
         if configured.python is not None:
             log.info("worker started", job=job, python=started.python, greedw=started.build)
             if started.build != installation.running:
                 await worker.stop()
-                what = f"has greedw {started.build}, and this daemon runs {installation.running}"
-                raise interpreter_error(configured.python, what)
+                problem = f"has greedw {started.build}, and this daemon runs {installation.running}"
+                raise interpreter_error(configured.python, problem)
         return worker
 
     # -- requests ------------------------------------------------------------------------------
@@ -288,7 +288,7 @@ class Worker:
         self.memory.fixed_cost = FixedCost(opened.fixed_units, opened.apply_units)
         self.memory.can_speculate = opened.can_speculate
         self.memory.round_us = opened.round_us
-        self.note = opened.warning
+        self.warning = opened.warning
         return opened.state if initialise else None
 
     async def resume(self, spec: JobSpec, copy: int) -> None:
@@ -371,7 +371,7 @@ class Worker:
             self._reap()
 
     async def _ends_within(self, seconds: float) -> bool:
-        await asyncio.wait((self._ended,), timeout=seconds)
+        await asyncio.wait((self._exit_future,), timeout=seconds)
         return self._is_reaped
 
     def _report_survivor(self) -> None:
@@ -379,7 +379,7 @@ class Worker:
 
     def _mark_stopping(self) -> None:
         self._is_stopping = True
-        self._fail_awaited(WorkerError(f"worker of job {self._job} was stopped"))
+        self._fail_pending_replies(WorkerError(f"worker of job {self._job} was stopped"))
 
     # -- reports and output --------------------------------------------------------------------
 
@@ -390,11 +390,11 @@ class Worker:
         """
         if self.has_ended:
             raise WorkerError(f"worker of job {self._job} has ended")
-        answer: asyncio.Future[Reply] = self._loop.create_future()
-        self._awaited.append(answer)
+        reply_future: asyncio.Future[Reply] = self._loop.create_future()
+        self._pending_replies.append(reply_future)
         if request is not None:
             self.send(request)
-        reply = await answer
+        reply = await reply_future
         assert isinstance(reply, kind)
         return reply
 
@@ -435,13 +435,13 @@ class Worker:
             return
         match report:
             case Started() | DataProbed() | StepTimed() | JobOpened():
-                answer = self._awaited.popleft()
-                if not answer.done():  # the caller may have been canceled
-                    answer.set_result(report)
+                reply_future = self._pending_replies.popleft()
+                if not reply_future.done():  # the caller may have been canceled
+                    reply_future.set_result(report)
             case DataRefused(message=message, hint=hint):
-                answer = self._awaited.popleft()
-                if not answer.done():
-                    answer.set_exception(DataSetError(message, hint=hint))
+                reply_future = self._pending_replies.popleft()
+                if not reply_future.done():
+                    reply_future.set_exception(DataSetError(message, hint=hint))
             case SoloJobFinished():
                 state, self._attached_memory = self._attached_memory, None
                 if state is not None:  # otherwise the host lacked a descriptor or memory for it
@@ -487,15 +487,15 @@ class Worker:
             self._descriptors.close()
             if self._kill_timer is not None:
                 self._kill_timer.cancel()
-            if not self._loop.is_closed() and not self._ended.done():
-                self._ended.set_result(None)
+            if not self._loop.is_closed() and not self._exit_future.done():
+                self._exit_future.set_result(None)
             self._report_exit()
 
     def _report_exit(self) -> None:
         lines = self._stderr_tail.decode(errors="replace").splitlines()[-STDERR_TAIL_LINES_MAX:]
-        ending = ProcessExit(self._process.returncode, "\n".join(lines))
-        error = self._failure or self._error(str(ending), ending.last_lines)
-        if not self._is_stopping and not self._fail_awaited(error):
+        process_exit = ProcessExit(self._process.returncode, "\n".join(lines))
+        error = self._failure or self._error(str(process_exit), process_exit.last_lines)
+        if not self._is_stopping and not self._fail_pending_replies(error):
             self._is_stopping = True
             reason = f"{error}\n{error.detail}".strip()
             self._listener.on_exit(reason, has_raised=self.has_raised)
@@ -504,17 +504,19 @@ class Worker:
         if not self._loop.is_closed():
             self._loop.remove_reader(descriptor)
 
-    def _fail_awaited(self, error: GreedwError) -> bool:
+    def _fail_pending_replies(self, error: GreedwError) -> bool:
         """Fail all awaited replies with an error, and return whether there were any."""
-        waiting = [answer for answer in self._awaited if not answer.done()]
-        self._awaited.clear()
-        for answer in waiting:
-            answer.set_exception(error)
+        waiting = [
+            reply_future for reply_future in self._pending_replies if not reply_future.done()
+        ]
+        self._pending_replies.clear()
+        for reply_future in waiting:
+            reply_future.set_exception(error)
         return bool(waiting)
 
-    def _error(self, what: str, detail: str) -> WorkerError:
+    def _error(self, problem: str, detail: str) -> WorkerError:
         """Return an error whose message and detail together fit into one protocol text field."""
-        message = f"worker of job {self._job} {what}"[: TEXT_CHARS_MAX // 2]
+        message = f"worker of job {self._job} {problem}"[: TEXT_CHARS_MAX // 2]
         return WorkerError(message, detail=truncate_text(detail)[-TEXT_CHARS_MAX // 2 + 1 :])
 
 

@@ -31,8 +31,8 @@ class WorkerOutput:
         self._on_line = on_line
         self._clock = clock
         self._partial_line = b""
-        self._lines = self._dropped = 0
-        self._since_s = clock()
+        self._lines = self._dropped_lines = 0
+        self._window_start_s = clock()
 
     def feed(self, data: bytes) -> None:
         """Log the complete lines, each truncated to ``LINE_BYTES_MAX``."""
@@ -50,12 +50,12 @@ class WorkerOutput:
 
     def _log(self, line: bytes) -> None:
         now_s = self._clock()
-        if now_s - self._since_s >= _WINDOW_S:
+        if now_s - self._window_start_s >= _WINDOW_S:
             self._log_dropped()
-            self._since_s, self._lines = now_s, 0
+            self._window_start_s, self._lines = now_s, 0
         self._lines += 1
         if self._lines > LINES_MAX:
-            self._dropped += 1
+            self._dropped_lines += 1
             return
         text = line[:LINE_BYTES_MAX].decode(errors="replace").rstrip()
         if text:
@@ -64,7 +64,7 @@ class WorkerOutput:
 
     def _log_dropped(self) -> None:
         """Log the number of dropped lines."""
-        if self._dropped:
-            log.info("worker said more", job=self._job, lines=self._dropped)
-            self._on_line(f"({self._dropped:,} more lines)")
-            self._dropped = 0
+        if self._dropped_lines:
+            log.info("worker said more", job=self._job, lines=self._dropped_lines)
+            self._on_line(f"({self._dropped_lines:,} more lines)")
+            self._dropped_lines = 0

@@ -59,7 +59,9 @@ class ProcessExit:
 
 
 def worker_environment(
-    threads: int, resources: WorkerResources | None = None, daemon: Mapping[str, str] = os.environ
+    threads: int,
+    resources: WorkerResources | None = None,
+    daemon_environment: Mapping[str, str] = os.environ,
 ) -> dict[str, str]:
     """Return a worker's environment, which limits BLAS and numba to ``threads`` threads.
 
@@ -67,7 +69,9 @@ def worker_environment(
     may number its words by iterating over a set. Output is unbuffered, because workers exit without
     flushing.
     """
-    environment = {name: v for name, v in daemon.items() if name not in _SERVICE_VARIABLES}
+    environment = {
+        name: v for name, v in daemon_environment.items() if name not in _SERVICE_VARIABLES
+    }
     if resources is not None and resources.python is not None:  # as in an activated environment
         environment["PATH"] = (
             f"{Path(resources.python).parent}:{environment.get('PATH', os.defpath)}"
@@ -120,12 +124,14 @@ def _requirement() -> str:
     if (directory / "pyproject.toml").is_file():  # running from a source tree
         return str(directory)
     try:
-        found = distribution(DISTRIBUTION)
+        installed_package = distribution(DISTRIBUTION)
     except PackageNotFoundError:  # an upgrade is replacing the package
         return DISTRIBUTION
     # direct_url.json (PEP 610) records where pip found the package, unless that was an index.
-    url = urlsplit(str(json.loads(found.read_text("direct_url.json") or "{}").get("url", "")))
+    url = urlsplit(
+        str(json.loads(installed_package.read_text("direct_url.json") or "{}").get("url", ""))
+    )
     source = Path(unquote(url.path))
     if url.scheme == "file" and source.exists():
         return str(source)
-    return f"{DISTRIBUTION}=={found.version}"
+    return f"{DISTRIBUTION}=={installed_package.version}"

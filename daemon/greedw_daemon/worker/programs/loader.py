@@ -47,12 +47,12 @@ class Loader:
         self.pending: Final[deque[MicroBatch]] = deque()
         """Requested micro-batches that the worker has not received yet, whether read or not."""
 
-        self._since_s = 0.0
+        self._read_start_s = 0.0
         """Latest possible start time of the loader's current micro-batch."""
 
-        self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._channel, child_channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         parent = os.getpid()
-        with theirs, warnings.catch_warnings():
+        with child_channel, warnings.catch_warnings():
             # Python warns about forking with threads. A worker's threads hold no locks that the
             # child needs.
             warnings.simplefilter("ignore", DeprecationWarning)
@@ -62,17 +62,17 @@ class Loader:
                 self._channel.close()
                 raise
             if self._pid == 0:
-                _run_loader(theirs, read, parent)
+                _run_loader(child_channel, read, parent)
 
-    def request(self, part: MicroBatch) -> None:
+    def request(self, micro_batch: MicroBatch) -> None:
         """Queue a request for a micro-batch."""
         if not self.pending:
-            self._since_s = time.monotonic()
-        self.pending.append(part)
+            self._read_start_s = time.monotonic()
+        self.pending.append(micro_batch)
         with suppress(ConnectionError):  # the exit is detected when a reply is expected
-            self._channel.send(_REQUEST.pack(*part))
+            self._channel.send(_REQUEST.pack(*micro_batch))
 
-    def take(self, part: MicroBatch, timeout_s: float) -> Batch:
+    def take(self, micro_batch: MicroBatch, timeout_s: float) -> Batch:
         """Return a requested micro-batch, discarding the earlier replies.
 
         Raises:
@@ -80,7 +80,7 @@ class Loader:
                 ``timeout_s`` for a reply.
         """
         try:
-            while (reply := self._next_reply(timeout_s))[0] != part:
+            while (reply := self._next_reply(timeout_s))[0] != micro_batch:
                 reply[1].close()
         except TimeoutError:
             raise _timeout_error(timeout_s) from None
@@ -96,10 +96,10 @@ class Loader:
             try:
                 self._next_reply(0)[1].close()
             except BlockingIOError:
-                if time.monotonic() - self._since_s > timeout_s:
+                if time.monotonic() - self._read_start_s > timeout_s:
                     raise _timeout_error(timeout_s) from None
                 return False
-        return all(part in wanted for part in self.pending)
+        return all(micro_batch in wanted for micro_batch in self.pending)
 
     def kill(self) -> None:
         """Kill the loader. It may remain a zombie until the worker exits."""
@@ -118,7 +118,7 @@ class Loader:
             message, descriptors = b"", []
         if not message:
             raise LoaderError("its process has exited")
-        self._since_s = time.monotonic()
+        self._read_start_s = time.monotonic()
         return self.pending.popleft(), _Reply(message.decode(errors="replace"), descriptors)
 
 
@@ -167,9 +167,9 @@ def _run_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
         os._exit(0)
 
 
-def _read_one(channel: socket.socket, read: Read, part: MicroBatch) -> None:
+def _read_one(channel: socket.socket, read: Read, micro_batch: MicroBatch) -> None:
     try:
-        descriptor = batch_memory.write(read(part))
+        descriptor = batch_memory.write(read(micro_batch))
     except Exception as error:  # noqa: BLE001 - the worker retries after any error
         message = f"{type(error).__name__}: {error}".encode(errors="replace")[:_MESSAGE_BYTES]
         channel.send(message)

@@ -48,7 +48,7 @@ class LoaderPool:
         self._read = read
         self._max_loaders = max_loaders
         self._loaders: list[Loader] = []
-        self._longest_s = 0.0
+        self._slowest_read_s = 0.0
         self._waits_ns: list[int] = []
         self._worked_ns = 0
 
@@ -56,11 +56,11 @@ class LoaderPool:
         self, requested: Sequence[MicroBatch], upcoming: Iterable[MicroBatch]
     ) -> Iterator[Batch]:
         """Yield the requested micro-batches in order, while loaders prefetch the following ones."""
-        coming = [*requested, *islice(upcoming, _DEPTH * self._max_loaders)]
-        for position, part in enumerate(requested):
+        read_order = [*requested, *islice(upcoming, _DEPTH * self._max_loaders)]
+        for position, micro_batch in enumerate(requested):
             started_ns = time.perf_counter_ns()
-            self._prefetch(coming[position : position + 1 + _DEPTH * len(self._loaders)])
-            batch = self._batch(part)
+            self._prefetch(read_order[position : position + 1 + _DEPTH * len(self._loaders)])
+            batch = self._batch(micro_batch)
             ready_ns = time.perf_counter_ns()
             yield batch
             del batch  # free its memory before the next one arrives
@@ -73,57 +73,58 @@ class LoaderPool:
             loader.kill()
         self._loaders.clear()
 
-    def _batch(self, part: MicroBatch) -> Batch:
-        holder = next((loader for loader in self._loaders if part in loader.pending), None)
+    def _batch(self, micro_batch: MicroBatch) -> Batch:
+        holder = next((loader for loader in self._loaders if micro_batch in loader.pending), None)
         if holder is None:
-            return self._read_locally(part)
+            return self._read_locally(micro_batch)
         try:
-            return holder.take(part, self._timeout_s)
+            return holder.take(micro_batch, self._timeout_s)
         except LoaderError as error:
-            batch = self._read_locally(part)  # if this raises too, the loader is not at fault
+            batch = self._read_locally(
+                micro_batch
+            )  # if this raises too, the loader is not at fault
             self._remove(holder, str(error))
             return batch
 
     @property
     def _timeout_s(self) -> float:
-        return max(_TIMEOUT_S_MIN, _TIMEOUT_FACTOR * self._longest_s)
+        return max(_TIMEOUT_S_MIN, _TIMEOUT_FACTOR * self._slowest_read_s)
 
-    def _read_locally(self, part: MicroBatch) -> Batch:
+    def _read_locally(self, micro_batch: MicroBatch) -> Batch:
         started_s = time.perf_counter()
-        batch = self._read(part)
-        self._longest_s = max(self._longest_s, time.perf_counter() - started_s)
+        batch = self._read(micro_batch)
+        self._slowest_read_s = max(self._slowest_read_s, time.perf_counter() - started_s)
         return batch
 
     def _prefetch(self, upcoming: Sequence[MicroBatch]) -> None:
         """Request all but the first of the micro-batches from loaders with spare capacity."""
-        free: list[Loader] = []
+        available_loaders: list[Loader] = []
         for loader in tuple(self._loaders):
             try:
                 if loader.discard_unwanted(upcoming, self._timeout_s):
-                    free.append(loader)
+                    available_loaders.append(loader)
             except LoaderError as error:
                 self._remove(loader, str(error))
-        for part in upcoming[1:]:
-            if any(part in loader.pending for loader in self._loaders):
+        for micro_batch in upcoming[1:]:
+            if any(micro_batch in loader.pending for loader in self._loaders):
                 continue
-            least = min(free, key=lambda loader: len(loader.pending), default=None)
-            if least is None or len(least.pending) >= _DEPTH:
+            least_busy = min(
+                available_loaders, key=lambda loader: len(loader.pending), default=None
+            )
+            if least_busy is None or len(least_busy.pending) >= _DEPTH:
                 return
-            least.request(part)
+            least_busy.request(micro_batch)
 
-    def _record_timing(self, waited_ns: int, worked_ns: int) -> None:
+    def _record_timing(self, wait_ns: int, worked_ns: int) -> None:
         """Record a micro-batch's timing, and start another loader if that is worthwhile."""
-        self._waits_ns.append(waited_ns)
+        self._waits_ns.append(wait_ns)
         self._worked_ns += worked_ns
         count = len(self._waits_ns)
         if count < _CHECK_INTERVAL + 2 * len(self._loaders):
             return
-        waited_ns, worked_ns = sum(self._waits_ns) - max(self._waits_ns), self._worked_ns
+        wait_ns, worked_ns = sum(self._waits_ns) - max(self._waits_ns), self._worked_ns
         self._waits_ns, self._worked_ns = [], 0
-        if (
-            waited_ns < _WAIT_FRACTION_MIN * (waited_ns + worked_ns)
-            or waited_ns < _WAIT_NS_MIN * count
-        ):
+        if wait_ns < _WAIT_FRACTION_MIN * (wait_ns + worked_ns) or wait_ns < _WAIT_NS_MIN * count:
             return
         if len(self._loaders) < self._max_loaders:
             try:

@@ -28,10 +28,13 @@ def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> N
     Raises:
         ProgramError: the model is too large. The message has the needed and the free memory.
     """
-    needed = footprint_bytes(spec)
-    if needed > (available := free()):
+    needed_bytes = footprint_bytes(spec)
+    if needed_bytes > (available := free()):
         raise _too_large(
-            spec, needed, available, "train with --optimizer sgd, which keeps no optimizer state"
+            spec,
+            needed_bytes,
+            available,
+            "train with --optimizer sgd, which keeps no optimizer state",
         )
 
 
@@ -44,8 +47,8 @@ def check_micro_batch(
         ProgramError: a micro-batch is too large. The message has the needed and the free memory.
     """
     micro_batch_size = spec.micro_batch_size if spec.local is None else spec.local.micro_batch_size
-    whole = min(micro_batch_size, spec.batch, spec.samples)
-    few = min(_TRIAL_SAMPLES, whole)
+    full_samples = min(micro_batch_size, spec.batch, spec.samples)
+    trial_samples = min(_TRIAL_SAMPLES, full_samples)
 
     def bytes_used_by(samples: int) -> int:
         return _peak_growth(
@@ -54,19 +57,24 @@ def check_micro_batch(
             )
         )
 
-    used = bytes_used_by(few)
+    trial_bytes = bytes_used_by(trial_samples)
     # Linear scaling is an upper bound, because some memory does not depend on the sample count.
-    if used * whole <= (available := free()) * few:
+    if trial_bytes * full_samples <= (available := free()) * trial_samples:
         return
-    needed = 2 * used
-    if needed <= available and 2 * few <= whole:
-        more = bytes_used_by(2 * few)
-        needed = more + (more - used) * (whole - 2 * few) // few
-    if needed > available:
-        hint = f"use a smaller micro-batch: --micro-batch {few}"
+    needed_bytes = 2 * trial_bytes
+    if needed_bytes <= available and 2 * trial_samples <= full_samples:
+        double_trial_bytes = bytes_used_by(2 * trial_samples)
+        needed_bytes = (
+            double_trial_bytes
+            + (double_trial_bytes - trial_bytes)
+            * (full_samples - 2 * trial_samples)
+            // trial_samples
+        )
+    if needed_bytes > available:
+        hint = f"use a smaller micro-batch: --micro-batch {trial_samples}"
         if spec.program and spec.program.findings and not spec.program.findings.is_splittable:
             hint = "its loss needs whole batches, so choose a smaller --batch"
-        raise _too_large(spec, needed, available, hint)
+        raise _too_large(spec, needed_bytes, available, hint)
 
 
 def memory_headroom(work: Callable[[], object]) -> float:
@@ -74,13 +82,15 @@ def memory_headroom(work: Callable[[], object]) -> float:
     return available_bytes() / max(_peak_growth(work), 1)
 
 
-def _too_large(spec: JobSpec, needed: int, available: int, hint: str) -> ProgramError:
+def _too_large(spec: JobSpec, needed_bytes: int, available: int, hint: str) -> ProgramError:
     free = f"{available / MIB:,.0f} MiB are free"
     hint += (
         "; it needs less with train --together, or if it is resumed on this machine"
         * spec.reserves_state_results
     )
-    return ProgramError(f"it needs about {needed / MIB:,.0f} MiB of memory, and {free}", hint=hint)
+    return ProgramError(
+        f"it needs about {needed_bytes / MIB:,.0f} MiB of memory, and {free}", hint=hint
+    )
 
 
 def _peak_growth(work: Callable[[], object]) -> int:

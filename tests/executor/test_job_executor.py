@@ -1,0 +1,373 @@
+"""The job executor's state machine, event by event."""
+
+from greedw_p2p.executor import events as ev
+from greedw_p2p.executor.job_executor import JobExecutor
+from greedw_p2p.executor.requests import (
+    Adopt,
+    Applied,
+    Apply,
+    BeginSpeculation,
+    BucketArrived,
+    Compute,
+    DigestState,
+    Evaluate,
+    Flip,
+    StateDigested,
+)
+from greedw_p2p.ids import ContentDigest, EntryIndex
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.node.effects import FetchResult, FlipState
+from greedw_p2p.node.events import (
+    ResultFetched,
+    ResultNotFetched,
+    StateApplied,
+    WorkerFailed,
+)
+from greedw_p2p.reduction.parts import UnitRun
+from greedw_p2p.view import Speed
+
+from .conftest import (
+    AFTER,
+    FIRST_STATE,
+    LATER,
+    LONG_US,
+    ME,
+    OTHER,
+    SECOND_US,
+    A,
+    B,
+    apply,
+    attempt_started,
+    computed,
+    entry,
+    finish_round,
+    finished,
+    kinds,
+    loaded,
+    only,
+    ready,
+)
+
+# -- shares ---------------------------------------------------------------------------------------
+
+
+def test_share_is_computed_forwarded_by_bucket_and_reported_when_complete() -> None:
+    executor = loaded()
+    effects = executor.handle(attempt_started((0, 3), (5, 1)))
+    runs = UnitRun(0, 3), UnitRun(5, 1)
+    assert only(effects, Compute).ranges == runs
+    joined = only(effects, ev.JoinAttempt)
+    assert joined.own_vector == only(effects, Compute).own_vector
+    assert executor.handle(ready(0)) == [ev.OwnBucketReady(0)]
+    reported = only(executor.handle(computed(4)), ev.AddOwnMetrics)
+    assert reported.runs == runs
+    assert reported.metrics.metric_sums.samples == 4
+    assert reported.metrics.is_representative
+
+
+def test_next_attempt_reuses_a_computed_share_and_adds_the_missing_samples() -> None:
+    executor = loaded()
+    own = only(executor.handle(attempt_started((0, 3))), Compute).own_vector
+    executor.handle(ready(0))
+    executor.handle(computed(3))
+    again = executor.handle(attempt_started((0, 1), (1, 2), ballot=1))
+    assert kinds(again) == [ev.JoinAttempt, ev.OwnBucketReady, ev.AddOwnMetrics]
+    more = only(executor.handle(attempt_started((0, 5), ballot=2)), Compute)
+    assert (more.ranges, more.extends, more.own_vector) == ((UnitRun(3, 2),), True, own)
+    assert executor.handle(ready(0)) == [ev.OwnBucketReady(0)]
+    assert only(executor.handle(computed(2)), ev.AddOwnMetrics).metrics.metric_sums.samples == 5
+
+
+def test_buckets_of_a_share_that_is_being_extended_are_not_final() -> None:
+    executor = loaded()
+    executor.handle(attempt_started((0, 3)))
+    executor.handle(attempt_started((0, 5), ballot=1))
+    assert executor.handle(ready(0)) == []
+    assert kinds(executor.handle(computed(3))) == [Compute]
+    assert executor.handle(ready(0)) == [ev.OwnBucketReady(0)]
+
+
+def test_share_is_recomputed_if_it_drops_samples_or_belongs_to_another_round() -> None:
+    executor = loaded()
+    executor.handle(attempt_started((0, 3)))
+    executor.handle(computed(3))
+    assert not only(executor.handle(attempt_started((1, 3), ballot=1)), Compute).extends
+    executor.handle(computed(3))
+    assert not only(
+        executor.handle(attempt_started((1, 3), index=2, round_number=1)), Compute
+    ).extends
+
+
+def test_replies_for_an_abandoned_share_are_not_attributed_to_the_next() -> None:
+    """Two lineages may have an attempt at the same entry with the same ballot."""
+    executor = loaded()
+    executor.handle(attempt_started((0, 3)))
+    executor.handle(attempt_started((4, 3)))
+    assert executor.handle(ready(0)) == []
+    assert only(executor.handle(computed(3)), Compute).ranges == (UnitRun(4, 3),)
+    assert executor.handle(ready(0)) == [ev.OwnBucketReady(0)]
+    assert kinds(executor.handle(computed(3))) == [ev.AddOwnMetrics]
+
+
+def test_slow_host_skips_the_shares_of_attempts_that_it_missed() -> None:
+    executor = loaded()
+    executor.handle(attempt_started((0, 3)))
+    for ballot in range(1, 5):
+        assert Compute not in kinds(
+            executor.handle(attempt_started((10 * ballot, 3), ballot=ballot))
+        )
+    assert only(executor.handle(computed(3)), Compute).ranges == (UnitRun(40, 3),)
+
+
+def test_share_not_started_before_its_round_commits_is_not_computed() -> None:
+    executor = loaded()
+    executor.handle(attempt_started((0, 3)))
+    executor.handle(attempt_started((4, 3), ballot=1))
+    executor.handle(finished(A, ballot=1))
+    assert executor.handle(apply(1, A)) == []
+    assert kinds(executor.handle(FlipState(entry(1)))) == [Apply, Flip]
+    assert executor.handle(computed(3)) == []
+
+
+def test_evaluation_uses_no_result_region_and_is_not_treated_as_a_round() -> None:
+    executor = loaded()
+    finish_round(executor)
+    effects = executor.handle(attempt_started((0, 8), index=2, kind=EntryKind.EVALUATION))
+    assert only(effects, Evaluate).ranges == (UnitRun(0, 8),)
+    assert executor.region_of(A) is not None
+
+
+def test_stealable_share_is_reported_with_its_final_runs() -> None:
+    executor = loaded()
+    speeds = tuple(Speed(member.node, 10_000_000, 0, 0, 0) for member in (ME, OTHER))
+    effects = executor.handle(attempt_started((0, 8), speeds=speeds))
+    blocks = only(effects, Compute).blocks
+    assert blocks is not None
+    assert only(effects, ev.OfferShare).ticket == blocks.ticket
+    assert kinds(effects).index(ev.OfferShare) < kinds(effects).index(Compute)
+    assert executor.handle(computed(9)) == [ev.CloseShare()]
+    runs = UnitRun(0, 7), UnitRun(12, 2)
+    reported = only(executor.handle(ev.ShareClosed(runs)), ev.AddOwnMetrics)
+    assert reported.runs == runs
+    assert not reported.metrics.is_representative
+
+
+# -- results --------------------------------------------------------------------------------------
+
+
+def test_accepted_result_is_not_overwritten_until_it_is_applied() -> None:
+    executor = loaded()
+    finish_round(executor)
+    region = executor.region_of(A)
+    assert only(executor.handle(apply(1, A)), Apply).result == region
+    for ballot in range(1, 9):
+        effects = executor.handle(attempt_started((0, 8), ballot=ballot))
+        assert only(effects, ev.JoinAttempt).region != region
+        executor.handle(finished(ContentDigest(bytes([ballot]) * 16), ballot=ballot))
+    executor.handle(FlipState(entry(1)))
+    for ballot in range(9, 19):  # committed, but not yet applied
+        effects = executor.handle(attempt_started((0, 8), index=2, ballot=ballot))
+        assert only(effects, ev.JoinAttempt).region != region
+
+
+def test_results_are_fetched_one_at_a_time_into_a_separate_region() -> None:
+    executor = loaded()
+    running = only(executor.handle(attempt_started((0, 8))), ev.JoinAttempt).region
+    first, second = (FetchResult(EntryIndex(1), digest, OTHER.node) for digest in (A, B))
+    assert only(executor.handle(first), ev.FetchInto).region != running
+    assert only(executor.handle(second), ev.FetchInto).region != running
+    assert executor.handle(ResultFetched(EntryIndex(1), A)) == [], "the fetch was abandoned"
+    reported = ResultFetched(EntryIndex(1), B)
+    assert executor.handle(reported) == [reported]
+    assert executor.region_of(A) is None
+    assert executor.handle(second) == [reported], "the result is already in memory"
+    missing = ResultNotFetched(EntryIndex(1), A, OTHER.node, "gone")
+    executor.handle(first)
+    assert executor.handle(missing) == [missing]
+
+
+def test_result_that_is_not_in_memory_is_never_applied() -> None:
+    failed = only(loaded().handle(apply(1, A)), WorkerFailed)
+    assert "the accepted result is not in the job's memory" in failed.reason
+
+
+# -- state copies ----------------------------------------------------------------------------------
+
+
+def test_copies_swap_after_both_the_commit_and_the_apply_in_either_order() -> None:
+    for commit_first in (True, False):
+        executor = loaded()
+        finish_round(executor)
+        executor.handle(apply(1, A))
+        steps = [FlipState(entry(1)), Applied(entry(1), AFTER)]
+        first, second = steps if commit_first else reversed(steps)
+        executor.handle(first)
+        assert (executor.copy, executor.state) == (0, FIRST_STATE)
+        executor.handle(second)
+        assert (executor.copy, executor.state) == (1, AFTER)
+
+
+def test_commit_of_an_entry_other_than_the_applied_one_is_ignored() -> None:
+    executor = loaded()
+    finish_round(executor)
+    assert executor.handle(FlipState(entry(1))) == []
+    executor.handle(apply(1, A))
+    executor.handle(Applied(entry(1), AFTER))
+    assert executor.handle(FlipState(entry(2))) == []
+    assert executor.handle(FlipState(entry(1))) == [Flip(entry(1))]
+    assert executor.handle(FlipState(entry(1))) == []
+
+
+def test_only_the_latest_apply_counts_even_for_the_same_entry() -> None:
+    executor = loaded()
+    finish_round(executor)
+    for number in (1, 2, 1):
+        executor.handle(apply(number, A))
+    executor.handle(FlipState(entry(1)))
+    assert executor.handle(Applied(entry(1), AFTER)) == [], "its copy is about to be overwritten"
+    assert executor.handle(Applied(entry(2), LATER)) == []
+    assert executor.copy == 0
+    assert executor.handle(Applied(entry(1), AFTER)) == [StateApplied(entry(1), AFTER)]
+    assert executor.copy == 1
+
+
+def test_copy_being_read_is_not_written_and_later_requests_wait() -> None:
+    executor = loaded()
+    finish_round(executor)
+    executor.handle(ev.ReadStarted(1))
+    assert executor.handle(apply(1, A)) == []
+    assert Compute not in kinds(executor.handle(attempt_started((0, 5), index=2, round_number=1)))
+    for _ in range(20):  # the wait does not count as a worker stall
+        assert executor.handle(ev.TimePassed(SECOND_US)) == []
+    assert kinds(executor.handle(ev.ReadEnded(1))) == [Apply, Compute]
+
+
+def test_state_is_installed_once_the_worker_and_readers_release_the_copy() -> None:
+    executor = loaded()
+    executor.handle(ev.ReadStarted(1))
+    assert executor.handle(ev.StateReceived(AFTER)) == [DigestState()]
+    assert executor.handle(StateDigested(FIRST_STATE)) == []
+    assert executor.handle(ev.ReadEnded(1)) == [ev.WriteCopy(1, AFTER)]
+    assert executor.handle(ev.CopyWritten(AFTER)) == [Adopt(), ev.Installed(AFTER)]
+    assert (executor.copy, executor.state) == (1, AFTER)
+
+
+def test_state_is_installed_while_a_committed_result_is_still_being_applied() -> None:
+    """The copies swap when the apply finishes, so the new state goes into the other copy."""
+    executor = loaded()
+    finish_round(executor)
+    executor.handle(apply(1, A))
+    executor.handle(FlipState(entry(1)))
+    executor.handle(ev.StateReceived(LATER))
+    assert executor.handle(Applied(entry(1), AFTER)) == []
+    assert executor.copy == 1
+    assert executor.handle(StateDigested(AFTER)) == [ev.WriteCopy(0, LATER)]
+    executor.handle(ev.CopyWritten(LATER))
+    assert (executor.copy, executor.state) == (0, LATER)
+
+
+def test_later_state_replaces_one_that_is_being_installed() -> None:
+    executor = loaded()
+    executor.handle(ev.StateReceived(AFTER))
+    executor.handle(ev.StateReceived(LATER))
+    assert executor.handle(StateDigested(FIRST_STATE)) == []
+    assert executor.handle(ev.CopyWritten(AFTER)) == []
+    assert executor.handle(StateDigested(FIRST_STATE)) == [ev.WriteCopy(1, LATER)]
+
+
+# -- speculative rounds ----------------------------------------------------------------------------
+
+
+def with_speculation(*arrived: int) -> tuple[JobExecutor, BeginSpeculation]:
+    executor = loaded()
+    executor.handle(attempt_started((0, 8)))
+    for bucket in arrived:
+        assert executor.handle(ev.ResultBucket(bucket)) == []
+    effects = executor.handle(computed(compute_us=LONG_US))
+    assert kinds(effects) == [BeginSpeculation, ev.AddOwnMetrics]
+    return executor, only(effects, BeginSpeculation)
+
+
+def test_speculative_round_starts_on_the_arriving_result_with_a_separate_vector() -> None:
+    executor, speculation = with_speculation(0, 1)
+    assert speculation.arrived == (0, 1)
+    assert speculation.samples == UnitRun(8, 8)
+    assert speculation.own_vector != executor.own_vector
+    assert executor.handle(ev.ResultBucket(2)) == [BucketArrived(speculation.ticket, 2)]
+    executor.handle(finished(A))
+    assert speculation.result == executor.region_of(A)
+    assert only(executor.handle(apply(1, A)), Apply).speculation_ticket == speculation.ticket
+    executor.handle(FlipState(entry(1)))
+    executor.handle(Applied(entry(1), AFTER))
+    following = only(executor.handle(attempt_started((0, 8), index=2, round_number=1)), Compute)
+    assert following.own_vector == speculation.own_vector
+
+
+def test_result_other_than_the_speculated_one_is_applied_normally() -> None:
+    executor, _ = with_speculation()
+    executor.handle(finished(A))
+    executor.handle(FetchResult(EntryIndex(1), B, OTHER.node))
+    executor.handle(ResultFetched(EntryIndex(1), B))
+    assert only(executor.handle(apply(1, B)), Apply).speculation_ticket == 0
+
+
+def test_result_already_in_memory_is_applied_from_its_region_without_speculation() -> None:
+    """The region of the second copy may be overwritten while the worker still reads it."""
+    executor = loaded()
+    finish_round(executor, compute_us=LONG_US)
+    executor.handle(apply(1, A))
+    executor.handle(Applied(entry(1), AFTER))
+    executor.handle(ev.StateReceived(LATER))  # the round is repeated from another state
+    executor.handle(StateDigested(FIRST_STATE))
+    executor.handle(ev.CopyWritten(LATER))
+    executor.handle(attempt_started((0, 8), ballot=1))
+    assert BeginSpeculation in kinds(executor.handle(computed(compute_us=LONG_US)))
+    executor.handle(finished(A, ballot=1))
+    assert only(executor.handle(apply(2, A)), Apply).speculation_ticket == 0
+
+
+def test_speculation_covers_only_samples_that_cannot_be_stolen() -> None:
+    executor = loaded()
+    speeds = tuple(Speed(member.node, 10_000_000, 0, 0, 0) for member in (ME, OTHER))
+    effects = executor.handle(attempt_started((0, 8), speeds=speeds))
+    blocks = only(effects, Compute).blocks
+    assert blocks is not None
+    assert blocks.last_block_units < 8
+    executor.handle(computed(compute_us=LONG_US))
+    effects = executor.handle(ev.ShareClosed((UnitRun(0, 8),)))
+    assert only(effects, BeginSpeculation).samples == UnitRun(8, blocks.last_block_units)
+
+
+def test_no_speculation_if_it_gains_nothing_or_the_host_is_throttled() -> None:
+    executor = loaded()
+    executor.handle(attempt_started((0, 8), allowed_percent=50))
+    assert kinds(executor.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
+    executor.handle(attempt_started((0, 3), ballot=1, next_samples=None))
+    assert kinds(executor.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
+    assert only(executor.handle(attempt_started((4, 4), ballot=2)), ev.JoinAttempt).reports_buckets
+    assert kinds(executor.handle(computed(compute_us=1000))) == [ev.AddOwnMetrics]
+    # Result buckets are not reported while shares are short.
+    assert not only(
+        executor.handle(attempt_started((0, 3), ballot=3)), ev.JoinAttempt
+    ).reports_buckets
+
+
+def test_no_speculation_while_the_other_copy_is_in_use() -> None:
+    executor = loaded()
+    finish_round(executor)
+    executor.handle(apply(1, A))
+    executor.handle(Applied(entry(1), AFTER))
+    executor.handle(attempt_started((0, 4), ballot=1))
+    assert kinds(executor.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
+    reading = loaded()
+    reading.handle(attempt_started((0, 8)))
+    reading.handle(ev.ReadStarted(1))
+    assert kinds(reading.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
+
+
+def test_speculation_that_the_shell_skipped_is_discarded() -> None:
+    executor, speculation = with_speculation()
+    executor.handle(ev.SpeculationSkipped(speculation.ticket))
+    assert executor.handle(ev.ResultBucket(0)) == []
+    executor.handle(finished(A))
+    assert only(executor.handle(apply(1, A)), Apply).speculation_ticket == 0

@@ -1,0 +1,67 @@
+"""Excluding members from a job with ``--without``, and rejecting invalid exclusions."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer
+
+from greedw_cli.jobs.job_options import build_request
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.submissions import resolve_excluded_nodes
+from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.ids import Incarnation, NodeId
+
+NODES = [NodeId(letter * 32) for letter in "dbca"]
+NAMES = ["lab-1", "lab-2", "lab-3", "lab-4"]
+
+
+def members(count: int, here: int = 0) -> tuple[list[dict[str, Any]], Config]:
+    """Return the first ``count`` members as status entries and as a config."""
+    ids_and_names = list(zip(NODES, NAMES, strict=True))[:count]
+    statuses = [
+        {"id": id_, "name": name, "is_self": name == NAMES[here]} for id_, name in ids_and_names
+    ]
+    address = Address("192.0.2.1", 7946)
+    return statuses, Config(
+        tuple(Member(id_, Incarnation(1), name, address) for id_, name in ids_and_names)
+    )
+
+
+def test_members_are_resolved_by_name_or_id_and_added_to_earlier_exclusions() -> None:
+    statuses, config = members(4)
+    assert resolve_excluded_nodes(["lab-2"], (), statuses, config) == (NODES[1],)
+    assert resolve_excluded_nodes([NODES[1], "lab-2"], (), statuses, config) == (NODES[1],)
+    with pytest.raises(DaemonError, match="2 of 4 members would be left, and a job needs 3"):
+        resolve_excluded_nodes(["lab-2"], (NODES[0],), *members(4, here=2))
+    gone = NodeId("e" * 32)
+    assert resolve_excluded_nodes(["lab-2"], (gone,), statuses, config) == (NODES[1], gone)
+
+
+@pytest.mark.parametrize(
+    ("excluded", "count", "here", "message", "hint"),
+    [
+        ("lab-9", 3, 0, "no member is named 'lab-9'", "the members are lab-1, lab-2, lab-3"),
+        ("lab-1", 3, 0, "the job is submitted on lab-1", "on a member that takes part"),
+        ("lab-1", 2, 1, "needs 2, or half with lab-1", "greedw invite"),
+    ],
+)
+def test_invalid_exclusion_is_rejected_with_hint(
+    excluded: str, count: int, here: int, message: str, hint: str
+) -> None:
+    with pytest.raises(DaemonError, match=message) as refused:
+        resolve_excluded_nodes([excluded], (), *members(count, here))
+    assert hint in refused.value.hint
+    assert refused.value.exit_code == 2
+
+
+def test_job_file_lists_excluded_members_and_options_override_it(tmp_path: Path) -> None:
+    file = tmp_path / "job.toml"
+    file.write_text('kind = "mnist-2nn"\nwithout = ["lab-2", "lab-3"]\n', encoding="utf-8")
+    assert JobRequest.parse(build_request({}, file)).without == ("lab-2", "lab-3")
+    assert build_request({"without": ["lab-4"]}, file)["without"] == ["lab-4"]
+    for wrong in ('"lab-2"', "[2]", '[" "]'):
+        file.write_text(f'kind = "mnist-2nn"\nwithout = {wrong}\n', encoding="utf-8")
+        with pytest.raises(typer.BadParameter, match="list of member names"):
+            build_request({}, file)

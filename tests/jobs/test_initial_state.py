@@ -1,0 +1,31 @@
+"""Each node generates a job's initial state, and fetches it only if the digest differs."""
+
+import numpy as np
+import pytest
+
+from greedw_p2p.jobs.registry import layout_of, open_job
+from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.kernels.arrays import aligned_floats
+
+from .conftest import HOLDER, digest_of, loaded_job, run
+
+
+@pytest.mark.parametrize("is_generated", [True, False])
+def test_initial_state_is_fetched_only_if_it_cannot_be_generated_from_the_spec(
+    spec: JobSpec, is_generated: bool
+) -> None:
+    state = aligned_floats(layout_of(spec).state_bytes // 4).view(np.uint8)
+    if is_generated:
+        open_job(spec).initial_state(state)
+    else:
+        state[:] = 1
+
+    async def test() -> None:
+        async with loaded_job(spec, state.tobytes()) as harness:
+            assert harness.state() == state.tobytes()
+            assert harness.active_job.state == digest_of(state.tobytes())
+            assert harness.node.fetches == (
+                [] if is_generated else [(HOLDER, harness.active_job.state)]
+            )
+
+    run(test())

@@ -1,0 +1,81 @@
+"""Prestarting a worker for a job that another member is about to submit."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import psutil
+import pytest
+
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.prestart import LIFETIME_US
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.ids import NO_STATE, JobId
+from greedw_p2p.node.effects import LoadJob
+from greedw_p2p.node.events import JobLoaded
+from greedw_p2p.wire.messages import JobExpected
+
+from .conftest import HOLDER, FakeNode, JobHarness, run
+
+
+async def until(condition):
+    while not condition():  # noqa: ASYNC110 - the node receives no event for this
+        await asyncio.sleep(0.005)
+
+
+@asynccontextmanager
+async def prestarted(spec):
+    node = FakeNode()
+    try:
+        node.jobs.prestart(JobExpected(spec.id, spec.kind))
+        active_job = node.jobs._prestarted._job
+        await until(lambda: active_job._worker)
+        worker = active_job._worker
+        yield node, worker
+    finally:
+        await node.jobs.close()
+    assert worker.has_ended
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_job_uses_the_prestarted_worker_or_a_new_one_if_it_died(spec, dies):
+    async def test():
+        async with prestarted(spec) as (node, worker):
+            if dies:
+                psutil.Process(worker.pid).kill()
+                await until(lambda: worker.has_ended)
+            assert not node.events
+            node.jobs.load(LoadJob(spec, NO_STATE, HOLDER))
+            await node.next(JobLoaded)
+            assert (JobHarness(node, spec).pid != worker.pid) == dies
+
+    run(test())
+
+
+@pytest.mark.parametrize("why", ["withdrawn", "expired", "replaced", "daemon stops"])
+def test_prestarted_worker_exits_if_its_job_is_not_loaded(spec, why):
+    async def test():
+        async with prestarted(spec) as (node, worker):
+            match why:
+                case "withdrawn":
+                    node.jobs.prestart(JobExpected(spec.id, ""))
+                case "expired":
+                    node.jobs.tick(LIFETIME_US)
+                case "replaced":
+                    node.jobs.prestart(JobExpected(JobId("other-1"), "an unknown kind"))
+                case _:
+                    await node.jobs.close()
+            await until(lambda: not psutil.pid_exists(worker.pid))
+            assert not node.events
+
+    run(test())
+
+
+def test_announcement_is_withdrawn_if_the_job_cannot_be_prepared(tmp_path):
+    async def test():
+        node = FakeNode()
+        with pytest.raises(DaemonError):
+            await node.jobs.prepare(JobRequest("mnist-2nn", str(tmp_path)))
+        announcement, withdrawal = node.announced
+        assert (announcement.kind, withdrawal) == ("mnist-2nn", JobExpected(announcement.job, ""))
+
+    run(test())

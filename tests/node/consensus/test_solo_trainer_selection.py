@@ -1,0 +1,94 @@
+"""Solo training moves to the best machine, although only the trainer reports throughput."""
+
+import pytest
+
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.testing.cluster import SimCluster
+
+SECOND_US = 1_000_000
+
+
+def training(*unit_us: int, members: int = 0, seed: int = 2) -> SimCluster:
+    cluster, members = SimCluster(len(unit_us), seed), members or len(unit_us)
+    for host, us in zip(cluster.hosts, unit_us, strict=True):
+        host.unit_us = us
+    cluster.found()
+    cluster.run_for(SECOND_US)
+    for number in range(1, members):
+        cluster.join(number)
+    cluster.run_until(lambda: cluster.are_members(*range(members)), within_us=30 * SECOND_US)
+    cluster.run_for(3 * SECOND_US)
+    cluster.submit(0, samples=6_400, epochs=1_000_000, alone=True)
+    return cluster
+
+
+def wait_for_trainer(cluster: SimCluster, number: int) -> None:
+    """Run until a host has trained a solo segment, and check that it remains the trainer."""
+    host = cluster.hosts[number]
+
+    def has_trained() -> bool:
+        entry = host.node.ledger and host.node.ledger.entry
+        is_segment = entry and entry.kind is EntryKind.SEGMENT
+        return bool(is_segment) and entry.contributions[0].member.node == host.node_id
+
+    cluster.run_until(has_trained, within_us=20 * SECOND_US)
+    index = host.node.ledger.index
+    cluster.run_for(7 * SECOND_US)
+    assert has_trained()
+    assert 2 <= host.node.ledger.index - index <= 5, "expected solo segments and few other entries"
+
+
+@pytest.mark.parametrize("action", ["stop", "pause", "trainer leaves", "another leaves"])
+def test_request_ends_the_current_segment_early(action: str) -> None:
+    cluster = training(100, 300, 900)
+    wait_for_trainer(cluster, 0)
+    ledger = cluster.hosts[1].node.ledger
+    index = ledger.index
+    cluster.run_until(lambda: ledger.index > index, within_us=3 * SECOND_US)
+    rounds = ledger.job.next_round
+    if action == "stop":
+        cluster.stop_job(1, ledger.job.spec.id)
+    elif action == "pause":
+        cluster.hosts[0].allowed_percent = 0
+    else:
+        cluster.leave(0 if action == "trainer leaves" else 2)
+    cluster.run_until(lambda: ledger.job.next_round > rounds, within_us=SECOND_US)
+
+
+def test_job_can_be_stopped_in_first_segment_after_trainer_crashes() -> None:
+    cluster = training(50, 100, 100)
+    wait_for_trainer(cluster, 0)
+    cluster.crash(0)
+    cluster.run_for(SECOND_US // 2)
+    ledger = cluster.hosts[2].node.ledger
+    cluster.stop_job(2, ledger.job.spec.id)
+    cluster.run_until(lambda: ledger.running_job is None, within_us=SECOND_US)
+
+
+@pytest.mark.parametrize("members", [1, 2])
+def test_a_faster_newcomer_takes_over(members: int) -> None:
+    cluster = training(400, 900, 100, members=members)
+    wait_for_trainer(cluster, 0)
+    cluster.join(2)
+    wait_for_trainer(cluster, 2)
+
+
+def test_training_returns_to_a_host_after_its_pause() -> None:
+    cluster = training(100, 300, 900)
+    wait_for_trainer(cluster, 0)
+    cluster.hosts[0].allowed_percent = 0
+    wait_for_trainer(cluster, 1)
+    cluster.hosts[0].allowed_percent = 100
+    wait_for_trainer(cluster, 0)
+
+
+@pytest.mark.parametrize("unit_us", [(600, 50, 600, 200), (600, 50, 200, 600)])
+def test_second_fastest_host_takes_over_when_fastest_crashes(unit_us: tuple[int, ...]) -> None:
+    cluster = training(*unit_us)
+    wait_for_trainer(cluster, 1)
+    cluster.crash(1)
+    wait_for_trainer(cluster, unit_us.index(200))
+    (job,) = cluster.hosts[0].node.jobs(cluster.agenda.now_us)
+    assert job.ways.alone == cluster.hosts[unit_us.index(200)].node.status(0).name
+    cluster.restart(1)
+    wait_for_trainer(cluster, 1)

@@ -1,0 +1,137 @@
+"""Members excluded from a job never load it, but still vote on other entries."""
+
+import pytest
+
+from greedw_p2p.ids import ContentDigest, JobId
+from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.node import events
+from greedw_p2p.node.status import NodeState
+from greedw_p2p.testing.cluster import INITIAL_STATE, SimCluster
+from greedw_p2p.wire.messages import RequestFault
+
+SECOND_US = 1_000_000
+REQUEST = 77
+JOB = JobId("sim-without")
+
+
+def submit(cluster: SimCluster, number: int, *left_out: int, epochs: int = 2) -> None:
+    """Submit a job with slow rounds at host ``number``, excluding the hosts ``left_out``."""
+    for host in cluster.hosts:
+        host.unit_us = SECOND_US // 10
+    spec = JobSpec(
+        id=JOB,
+        kind="mnist-2nn",
+        data_dir="",
+        data_digest=ContentDigest(b"data"),
+        samples=64,
+        held_out=8,
+        epochs=epochs,
+        batch=16,
+        learning_rate=0.1,
+        momentum=0.9,
+        seed=1,
+        excluded_nodes=tuple(sorted(cluster.hosts[n].node_id for n in left_out)),
+    )
+    cluster.hosts[number].load_for_submission(spec, INITIAL_STATE)
+    cluster.hosts[number].deliver(events.SubmitJob(REQUEST, spec, INITIAL_STATE))
+
+
+@pytest.mark.parametrize("left_out", range(3))
+def test_job_finishes_without_excluded_member_regardless_of_leader(left_out: int) -> None:
+    cluster = SimCluster.formed(3, seed=11)
+    others = [number for number in range(3) if number != left_out]
+    cluster.hosts[left_out].refusal_reason = "it was asked"
+    submit(cluster, others[0], left_out)
+    cluster.run_until(lambda: cluster.job_state(left_out) == "finished", within_us=60 * SECOND_US)
+    cluster.run_for(SECOND_US)
+    assert not any(note.event == "job refused here" for note in cluster.hosts[left_out].notes)
+    digests = cluster.jobs(left_out)[-1].digests
+    assert sorted(digests) == [f"host-{number}" for number in others]
+    assert len(set(digests.values())) == 1
+    # The excluded member participates normally in the next job.
+    cluster.hosts[left_out].refusal_reason = ""
+    cluster.submit(left_out)
+    cluster.run_until(
+        lambda: len(cluster.jobs(others[0])[-1].digests) == 3, within_us=60 * SECOND_US
+    )
+
+
+def test_excluded_member_is_shown_in_status_and_causes_no_warnings() -> None:
+    cluster = SimCluster.formed(4, seed=3)
+    submit(cluster, 1, 2, epochs=10_000)
+    cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
+    cluster.run_for(65 * SECOND_US)
+    for number in range(4):
+        status = cluster.status(number)
+        assert [member.name for member in status.members if member.left_out] == ["host-2"]
+        assert (status.concerns, status.pause, status.catching_up) == ((), "", "")
+        assert sorted(status.topology.shares) == ["host-0", "host-1", "host-3"]
+        assert sum(status.topology.shares.values()) == 16
+
+
+def test_excluded_member_reports_status_when_no_participant_is_reachable() -> None:
+    cluster = SimCluster.formed(3, seed=3)
+    submit(cluster, 1, 2, epochs=10_000)
+    cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
+    cluster.crash(0)
+    cluster.crash(1)
+    cluster.run_for(10 * SECOND_US)
+    status = cluster.status(2)
+    assert status.state is NodeState.FROZEN
+    assert sorted(status.topology.unreachable) == ["host-0", "host-1"]
+    assert status.topology.shares == {}
+    assert [member.share for member in status.members] == [0, 0, 0]
+
+
+def test_excluded_member_reports_status_while_all_participants_leave() -> None:
+    cluster = SimCluster.formed(3, seed=3)
+    submit(cluster, 1, 2, epochs=10_000)
+    cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
+    cluster.leave(0)
+    cluster.leave(1)
+    for _ in range(400):
+        cluster.run_for(SECOND_US // 10)
+        assert "host-2" in [member.name for member in cluster.status(2).members]
+    job = cluster.jobs(2)[-1]
+    assert (job.state, job.reason) == ("failed", "host-2 is left out (--without)")
+
+
+def test_job_that_excludes_a_quorum_is_refused_with_member_counts() -> None:
+    cluster = SimCluster.formed(3, seed=5)
+    submit(cluster, 1, 0, 2)
+    cluster.run_until(lambda: cluster.hosts[1].replies != [], within_us=20 * SECOND_US)
+    reply = cluster.hosts[1].replies[-1]
+    assert reply.fault is RequestFault.USAGE
+    assert reply.error == (
+        "without host-0 and host-2, 1 of 3 members would be left, and a job needs 2"
+    )
+
+
+def test_excluded_member_votes_on_evictions_and_on_stopping_the_job() -> None:
+    cluster = SimCluster.formed(3, seed=9)
+    submit(cluster, 0, 2, epochs=10_000)
+    cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
+    cluster.crash(1)
+    cluster.run_for(5 * SECOND_US)
+    assert "host-2 is left out" in cluster.status(0).pause
+    cluster.evict(0, 1)
+    cluster.run_until(lambda: len(cluster.status(0).members) == 2, within_us=60 * SECOND_US)
+    before = cluster.jobs(0)[-1].round
+    cluster.run_until(lambda: cluster.jobs(0)[-1].round > before, within_us=60 * SECOND_US)
+    cluster.stop_job(2, JOB)
+    cluster.run_until(lambda: cluster.job_state(2) == "stopped", within_us=60 * SECOND_US)
+
+
+def test_restarted_excluded_member_waits_for_job_to_end_and_reports_why() -> None:
+    cluster = SimCluster.formed(4, seed=21)
+    cluster.hosts[3].refusal_reason = "it was asked"
+    submit(cluster, 0, 3, epochs=12)
+    cluster.run_until(lambda: cluster.job_state(3) == "running", within_us=20 * SECOND_US)
+    cluster.crash(3)
+    cluster.run_for(SECOND_US)
+    cluster.restart(3)
+    cluster.run_until(lambda: "without" in cluster.status(3).pause, within_us=20 * SECOND_US)
+    assert "when job sim-without has ended" in cluster.status(3).pause
+    cluster.run_until(lambda: cluster.status(3).state is NodeState.MEMBER, within_us=90 * SECOND_US)
+    assert cluster.job_state(0) == "finished"
+    assert not any(note.event == "worker failed" for note in cluster.hosts[3].notes)

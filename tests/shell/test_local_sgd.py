@@ -1,0 +1,108 @@
+"""Local SGD on real daemons: each node takes many steps between all-reduces."""
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from greedw_daemon.emulation.conditions import NodeConditions
+from greedw_daemon.harness.cluster import LocalCluster
+from greedw_daemon.harness.lab import set_conditions
+from tests.support.training import Training
+
+from .ordeal import FaultScenario
+
+SLOW = {"a": 20.0, "b": 20.0, "c": 40.0, "d": 20.0}
+"""Worker slowdowns: a round takes seconds, and one worker has half the throughput."""
+
+REQUEST = {"optimizer": "adamw", "learning_rate": 0.001, "momentum": None, "batch": 16}
+ROUNDS_S = 60.0
+
+
+@pytest.mark.slow
+def test_replicas_match_and_samples_count_once_when_one_node_dies_and_another_joins(
+    prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
+) -> None:
+    cluster = prepare(*"abcd")
+    set_conditions(cluster, {n: NodeConditions(slowdown=slow) for n, slow in SLOW.items()})
+    cluster.start()
+    cluster.form(names="abc")
+    a, b, c, d = cluster.daemons.values()
+    request = REQUEST | {"local_steps": 30, "epochs": 3, "evaluate_every": 3}
+    job = Training.start(cluster, a, **request)
+    job.wait_for_rounds((a, b, c), 2, ROUNDS_S)
+    b.kill()  # during its local steps, so the others compute its samples
+    job.wait_for_rounds((a, c), 1, ROUNDS_S)
+    cluster.join("d", by="a")
+
+    def computes() -> bool:
+        rounds = a.call("measurements", job=job.id)["rounds"]
+        return any("d" in one["nodes"] for one in rounds)
+
+    cluster.wait_for(computes, ROUNDS_S, "d to compute", log_source=d)
+    ended = job.wait_for_end((a, c, d), 3 * ROUNDS_S)
+    assert {report["state"] for report in ended.values()} == {"finished"}
+    assert len({report["digests"][name] for name, report in ended.items()}) == 1
+    assert ended["a"]["accuracy"] > 0.9
+    audit = greedw("jobs", "audit", job.id, "--json", "--state-dir", a.state_dir).json()
+    assert (audit["complete"], audit["missing"], audit["doubled"]) == (True, [], [])
+
+
+@pytest.mark.slow
+def test_int8_local_sgd_survives_a_join_a_stall_and_a_restart_of_all_nodes(
+    networked: Callable[..., LocalCluster], greedw: Callable[..., Any]
+) -> None:
+    cluster = networked(*"abc", members="ab", slowdown=10)
+    a, b, c = cluster.daemons.values()
+    request = REQUEST | {"local_steps": 50, "reduction": "int8", "epochs": 100_000}
+    scenario = FaultScenario(cluster, Training.start(cluster, a, **request))
+    scenario.wait_until_training("ab")
+    cluster.join("c", by="a")
+    scenario.wait_until_training("abc")
+    b.freeze()
+    scenario.job.wait_for_rounds((a, c), 3, ROUNDS_S)
+    b.thaw()
+    scenario.wait_until_training("abc")
+    for daemon in (a, b, c):
+        daemon.kill()
+    cluster.start()
+    scenario.wait_until_training("abc")
+    scenario.stop_and_verify(greedw)
+
+
+def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
+    prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
+) -> None:
+    cluster = prepare(*"ab")
+    # Local SGD wins if an all-reduce takes from 0.25 to 6 steps. Aim for the middle of that range.
+    slow = NodeConditions(200.0, 200.0, slowdown=40.0)
+    conditions = set_conditions(cluster, dict.fromkeys("ab", slow))
+    cluster.start()
+    cluster.form()
+    here = "--json", "--state-dir", cluster.first.state_dir
+    trained = greedw("train", "mnist-2nn", "--epochs", 2, "--local-steps", "auto", *here)
+    job = trained.json()["job"]
+    assert "local SGD: " in trained.err
+    why = re.search(
+        r"An all-reduce takes (.+) ms and a step .+: using \d+ steps? per round\.", trained.err
+    )
+    assert why, trained.err
+    assert (
+        float(why[1]) > 25
+    )  # 0.8 MB take 32 ms at this bandwidth; the first probe, a burst, suggests about 6 ms.
+    assert job["rounds"] >= 30
+    resumed = greedw("resume", "--epochs", 3, "--local-steps", 50, *here).json()["job"]
+    assert (resumed["batch"], resumed["rounds"]) == (50 * 32 * 2, 9)
+    assert (resumed["first_round"], resumed["state"]) == (6, "finished")
+    # The shares depend on timing, and so does the loss. Three rounds from scratch would not reach
+    # this accuracy.
+    assert min(job["accuracy"], resumed["accuracy"]) > 0.9
+
+    for name in "ab":  # relative to fast machines, the same links are slow
+        conditions.set(name, NodeConditions(200.0, 200.0))
+    trained = greedw("train", "mnist-2nn", "--epochs", 1, "--local-steps", "auto", *here)
+    job = trained.json()["job"]
+    assert re.search(r"^[ab] alone: .+ per step, local SGD: ", trained.err, re.MULTILINE)
+    assert (job["batch"], job["state"]) == (32, "finished")
+    assert job["accuracy"] > 0.85

@@ -1,0 +1,474 @@
+"""Project conventions that no linter checks, and tests that each check can fail."""
+
+import ast
+import re
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parent.parent
+FUNCTION_LINES_MAX = 100
+LONG_FILE = 300
+SUBJECT_LINES = 60
+"""Minimum size, in lines, at which an unconnected part of a long file counts as a subject."""
+
+FRAGMENT_LINES = 40
+ENTRY_MODULES = {"greedw_cli.app"}
+"""Modules that are deliberately short because they run before anything else is imported."""
+
+PACKAGES = ("greedw_p2p", "daemon/greedw_daemon", "cli/greedw_cli")
+IMPURE = ("data", "jobs", "kernels", "models", "optim", "programs")
+"""The library's numerical packages. The rest of the library is the core."""
+
+INTEGERS_ONLY = ("config.py", "ids.py", "view.py", "log", "plan")
+"""Modules that must not use floats. Their results must be equal on every host, or nodes would build
+different trees."""
+
+EXECUTES_DATA = {"cloudpickle", "code", "dill", "joblib", "marshal", "pickle", "shelve", "yaml"}
+VAGUE_NAMES = {
+    "base", "common", "helper", "helpers", "manager", "misc", "shared", "stuff", "tools", "util",
+    "utils",
+}  # fmt: skip
+ORDER_DOES_NOT_MATTER = {
+    "all", "any", "bool", "frozenset", "len", "max", "min", "set", "sorted", "sum",
+}  # fmt: skip
+
+Finding = tuple[int, str]
+
+
+def python_files(*directories: str) -> list[Path]:
+    return sorted(path for directory in directories for path in (ROOT / directory).rglob("*.py"))
+
+
+def core_files() -> list[Path]:
+    library = ROOT / "greedw_p2p"
+    return [
+        path
+        for path in python_files("greedw_p2p")
+        if path.relative_to(library).parts[0] not in IMPURE
+    ]
+
+
+@cache
+def parsed(path: Path) -> ast.Module:
+    return ast.parse(path.read_text(encoding="utf-8"))
+
+
+def check(files: Iterable[Path], rule: Callable[[ast.Module], Iterator[Finding]]) -> list[str]:
+    return [
+        f"{path.relative_to(ROOT)}:{line}: {what}"
+        for path in files
+        for line, what in rule(parsed(path))
+    ]
+
+
+# -- rules -------------------------------------------------------------------------------------
+
+
+def executes_data(tree: ast.Module) -> Iterator[Finding]:
+    """Find constructs that can execute bytes from a peer or a file as code."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Import(names=names):
+                modules = [alias.name for alias in names]
+            case ast.ImportFrom(module=str(module)):
+                modules = [module]
+            case ast.Call(func=ast.Name(id="eval" | "exec" | "compile" | "__import__" as name)):
+                yield node.lineno, f"calls {name}"
+                continue
+            case ast.keyword(arg="allow_pickle", value=ast.Constant(value=True)):
+                yield node.lineno, "allows pickle"
+                continue
+            case _:
+                continue
+        yield from (
+            (node.lineno, f"imports {module}")
+            for module in modules
+            if module.partition(".")[0] in EXECUTES_DATA
+        )
+
+
+def unseeded_randomness(tree: ast.Module) -> Iterator[Finding]:
+    """Find uses of ``random`` other than a seeded ``random.Random``."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.ImportFrom(module="random", names=names):
+                for alias in names:
+                    if alias.name != "Random":
+                        yield node.lineno, f"imports random.{alias.name}"
+            case ast.Attribute(value=ast.Name(id="random"), attr=attr) if attr != "Random":
+                yield node.lineno, f"uses random.{attr}"
+            case ast.Call(
+                func=ast.Attribute(value=ast.Name(id="random"), attr="Random")
+                | ast.Name(id="Random"),
+                args=[],
+            ):
+                yield node.lineno, "creates a Random without a seed"
+            case _:
+                pass
+
+
+def depends_on_the_process(tree: ast.Module) -> Iterator[Finding]:
+    """Find values that differ between two processes with equal data."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(func=ast.Name(id="hash" | "id" as name)):
+                yield node.lineno, f"calls {name}()"
+            case _:
+                pass
+
+
+def floats(tree: ast.Module) -> Iterator[Finding]:
+    """Find float literals, conversions and true division. Annotations are allowed."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Constant(value=float(value)):
+                yield node.lineno, f"the float {value}"
+            case ast.BinOp(op=ast.Div()) | ast.AugAssign(op=ast.Div()):
+                yield node.lineno, "true division"
+            case ast.Call(func=ast.Name(id="float")):
+                yield node.lineno, "a conversion to float"
+            case _:
+                pass
+
+
+def iterates_a_set(tree: ast.Module) -> Iterator[Finding]:
+    """Find iteration over an evident set where the order is observable.
+
+    Recognizes literals, comprehensions, ``set(...)``, set operators on these, and names that the
+    same file binds or annotates as sets. This is a heuristic; other tests compare plans across
+    processes with different hash seeds.
+    """
+    names = set(_names_of_sets(tree))
+    harmless = set(_in_order_free_calls(tree))
+    for node in ast.walk(tree):
+        iterated: list[ast.expr] = []
+        match node:
+            case ast.For(iter=over):
+                iterated = [over]
+            case ast.ListComp() | ast.DictComp() | ast.GeneratorExp() if node not in harmless:
+                iterated = [generator.iter for generator in node.generators]
+            case ast.Call(
+                func=ast.Name(id="list" | "tuple" | "iter" | "enumerate" | "next" | "zip" | "map")
+            ):
+                iterated = node.args
+            case ast.Call(func=ast.Attribute(attr="pop", value=over), args=[]):
+                iterated = [over]
+            case ast.Starred(value=over):
+                iterated = [over]
+            case _:
+                continue
+        yield from (
+            (over.lineno, f"iterates the set {ast.unparse(over)}")
+            for over in iterated
+            if _is_set(over, names)
+        )
+
+
+def _names_of_sets(tree: ast.Module) -> Iterator[str]:
+    for node in ast.walk(tree):
+        match node:
+            case ast.Assign(targets=targets, value=value) if _is_set(value, set()):
+                yield from (ast.unparse(target) for target in targets)
+            case ast.AnnAssign(target=target, annotation=annotation) if _is_set_annotation(
+                annotation
+            ):
+                yield ast.unparse(target)
+            case ast.arg(arg=name, annotation=ast.expr() as annotation) if _is_set_annotation(
+                annotation
+            ):
+                yield name
+            case _:
+                pass
+
+
+def _is_set_annotation(annotation: ast.expr) -> bool:
+    return re.match(r"(Abstract)?(frozen)?[sS]et\b", ast.unparse(annotation)) is not None
+
+
+def _is_set(node: ast.expr, names: set[str]) -> bool:
+    match node:
+        case ast.Set() | ast.SetComp():
+            return True
+        case ast.Call(func=ast.Name(id="set" | "frozenset")):
+            return True
+        case ast.Name() | ast.Attribute():
+            return ast.unparse(node) in names
+        case ast.BinOp(op=ast.BitOr() | ast.BitAnd() | ast.BitXor() | ast.Sub()):
+            return _is_set(node.left, names) or _is_set(node.right, names)
+        case _:
+            return False
+
+
+def _in_order_free_calls(tree: ast.Module) -> Iterator[ast.expr]:
+    """Yield the sole arguments of calls whose result does not depend on iteration order."""
+    for node in ast.walk(tree):
+        match node:
+            # With a key, the first of equal items wins, so the order is observable.
+            case ast.Call(func=ast.Name(id=name), args=[only], keywords=keywords) if (
+                name in ORDER_DOES_NOT_MATTER and not keywords
+            ):
+                yield only
+            case _:
+                pass
+
+
+def long_functions(tree: ast.Module) -> Iterator[Finding]:
+    """Find functions longer than ``FUNCTION_LINES_MAX`` lines, excluding the docstring."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            body = node.body[1:] if ast.get_docstring(node) else node.body
+            lines = body[-1].end_lineno - body[0].lineno + 1 if body else 0
+            if lines > FUNCTION_LINES_MAX:
+                yield node.lineno, f"{node.name} has {lines} lines"
+
+
+def several_subjects(tree: ast.Module) -> Iterator[Finding]:
+    """Find long files with several unconnected parts, each large enough for its own file."""
+    if max((node.end_lineno or 0 for node in tree.body), default=0) <= LONG_FILE:
+        return
+    defined = _defined(tree)
+    groups: list[tuple[set[str], list[ast.stmt]]] = []
+    for node in tree.body:
+        if isinstance(node, ast.Import | ast.ImportFrom | ast.Expr | ast.If):
+            continue
+        names = {n.id for n in ast.walk(node) if isinstance(n, ast.Name)}
+        names |= {n.name for n in [node] if isinstance(n, ast.ClassDef | ast.FunctionDef)}
+        # Quoted annotations also refer to names.
+        names |= {str(n.value) for n in ast.walk(node) if isinstance(n, ast.Constant)}
+        names &= defined
+        nodes = [node]
+        for group in [group for group in groups if group[0] & names]:
+            names, nodes = names | group[0], [*group[1], *nodes]
+            groups.remove(group)
+        groups.append((names, nodes))
+    sizes = {min(n.lineno for n in nodes): sum(map(_lines, nodes)) for _, nodes in groups}
+    large = {line: size for line, size in sizes.items() if size >= SUBJECT_LINES}
+    if len(large) > 1:
+        yield from ((line, f"a separate subject of {size} lines") for line, size in large.items())
+
+
+def _lines(node: ast.stmt) -> int:
+    return (node.end_lineno or node.lineno) - node.lineno + 1
+
+
+def _defined(tree: ast.Module) -> set[str]:
+    found = {n.id for s in tree.body for n in ast.walk(s) if _is_bound(s, n)}
+    return found | {n.name for n in tree.body if isinstance(n, ast.ClassDef | ast.FunctionDef)}
+
+
+def _is_bound(statement: ast.stmt, node: ast.AST) -> bool:
+    is_constant = isinstance(statement, ast.Assign | ast.AnnAssign)
+    return is_constant and isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
+
+
+Imports = dict[str, tuple[int, set[str]]]
+"""Line count and imported modules of each module, including imports inside functions."""
+
+
+def imports_of(files: Iterable[Path]) -> Imports:
+    trees = {_module(path): parsed(path) for path in files}
+    return {
+        module: (_lines_of(tree), set(_imported(tree, set(trees))) - {module})
+        for module, tree in trees.items()
+    }
+
+
+def _module(path: Path) -> str:
+    parts = path.relative_to(ROOT).with_suffix("").parts
+    start = next(i for i, part in enumerate(parts) if part.startswith("greedw_"))
+    return ".".join(parts[start:]).removesuffix(".__init__")
+
+
+def _lines_of(tree: ast.Module) -> int:
+    return max((node.end_lineno or 0 for node in tree.body), default=0)
+
+
+def _imported(tree: ast.Module, known: set[str]) -> Iterator[str]:
+    for_types = {
+        id(node)
+        for block in tree.body
+        if isinstance(block, ast.If) and ast.unparse(block.test) == "TYPE_CHECKING"
+        for node in ast.walk(block)
+    }
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom) and node.module and id(node) not in for_types:
+            for alias in node.names:
+                full = f"{node.module}.{alias.name}"
+                yield from {full if full in known else node.module} & known
+
+
+def fragments(imports: Imports) -> list[str]:
+    """Find short modules whose only importer is in the same package and should absorb them."""
+    users: dict[str, list[str]] = {module: [] for module in imports}
+    for module, (_, imported) in imports.items():
+        for each in imported:
+            users[each].append(module)
+    return [
+        f"{module} belongs in {users[module][0]}"
+        for module, (lines, _) in imports.items()
+        if lines < FRAGMENT_LINES
+        and len(users[module]) == 1
+        and module.rpartition(".")[0] == users[module][0].rpartition(".")[0]
+        and module not in ENTRY_MODULES
+    ]
+
+
+def import_cycles(imports: Imports) -> list[str]:
+    """Return the modules that are part of an import cycle."""
+    left = {module: set(imported) for module, (_, imported) in imports.items()}
+    while free := [module for module, imported in left.items() if not imported & left.keys()]:
+        for module in free:
+            del left[module]
+    while free := [m for m in left if not any(m in imported for imported in left.values())]:
+        for module in free:
+            del left[module]
+    return sorted(left)
+
+
+# -- the project follows the rules -------------------------------------------------------------
+
+
+def test_functions_fit_on_two_screens() -> None:
+    assert check(python_files(*PACKAGES), long_functions) == []
+
+
+def test_long_files_have_one_subject() -> None:
+    assert check(python_files(*PACKAGES), several_subjects) == []
+
+
+def test_no_file_is_a_fragment_of_another() -> None:
+    assert fragments(imports_of(python_files(*PACKAGES))) == []
+
+
+def test_imports_have_no_cycle() -> None:
+    assert import_cycles(imports_of(python_files(*PACKAGES))) == []
+
+
+def test_public_class_names_are_unique() -> None:
+    homes: dict[str, list[str]] = {}
+    for path in python_files(*PACKAGES):
+        for node in parsed(path).body:
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                homes.setdefault(node.name, []).append(str(path.relative_to(ROOT)))
+    assert {name: where for name, where in homes.items() if len(where) > 1} == {}
+
+
+def test_modules_have_descriptive_names() -> None:
+    names = {path.relative_to(ROOT): path.stem for path in python_files(*PACKAGES)}
+    assert [path for path, name in names.items() if name in VAGUE_NAMES] == []
+
+
+def test_no_code_executes_data() -> None:
+    assert check(python_files(*PACKAGES), executes_data) == []
+
+
+def test_core_uses_only_seeded_random_generators() -> None:
+    assert check(core_files(), unseeded_randomness) == []
+
+
+def test_core_uses_no_value_that_differs_between_processes() -> None:
+    assert check(core_files(), depends_on_the_process) == []
+
+
+def test_core_never_iterates_a_set() -> None:
+    assert check(core_files(), iterates_a_set) == []
+
+
+def test_agreed_values_are_computed_in_integers() -> None:
+    files = [
+        path
+        for path in core_files()
+        if path.relative_to(ROOT / "greedw_p2p").parts[0] in INTEGERS_ONLY
+    ]
+    assert len(files) > len(INTEGERS_ONLY)
+    assert check(files, floats) == []
+
+
+def test_code_has_no_todo_markers() -> None:
+    marks = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
+    found = [
+        path.relative_to(ROOT)
+        for path in python_files(*PACKAGES)
+        if marks.search(path.read_text(encoding="utf-8"))
+    ]
+    assert found == []
+
+
+# -- each check can fail -----------------------------------------------------------------------
+
+
+def _call_chain(name: str) -> str:
+    """Return source for a chain of functions, long enough that two chains are two subjects."""
+    return "".join(f"def {name}{i}():\n    {name}{i + 1}()\n" for i in range(LONG_FILE // 4 + 1))
+
+
+def test_import_cycle_is_found() -> None:
+    cycle = {"a": (9, {"b"}), "b": (9, {"c", "d"}), "c": (9, {"b"}), "d": (9, set())}
+    assert import_cycles(cycle) == ["b", "c"]
+    assert import_cycles(cycle | {"c": (9, {"d"})}) == []
+
+
+def test_short_file_with_one_user_is_a_fragment() -> None:
+    one: Imports = {"p.a": (99, {"p.b"}), "p.b": (9, set())}
+    assert fragments(one) == ["p.b belongs in p.a"]
+    assert fragments(one | {"p.c": (99, {"p.b"})}) == []
+    assert fragments({"q.a": (99, {"p.b"}), "p.b": (9, set())}) == []
+
+
+@pytest.mark.parametrize(
+    ("rule", "source"),
+    [
+        (executes_data, "import pickle"),
+        (long_functions, "def long():\n" + "    step()\n" * (FUNCTION_LINES_MAX + 1)),
+        (several_subjects, _call_chain("a") + _call_chain("b")),
+        (executes_data, "from yaml import load"),
+        (executes_data, "import concurrent.futures, dill"),
+        (executes_data, "eval(text)"),
+        (executes_data, "numpy.load(path, allow_pickle=True)"),
+        (unseeded_randomness, "random.shuffle(nodes)"),
+        (unseeded_randomness, "from random import choice"),
+        (unseeded_randomness, "rng = random.Random()"),
+        (depends_on_the_process, "key = hash(node)"),
+        (depends_on_the_process, "key = id(node)"),
+        (floats, "share = units / 2"),
+        (floats, "units /= 2"),
+        (floats, "rate = 0.3 * old"),
+        (floats, "rate = float(old)"),
+        (iterates_a_set, "for node in {1, 2}: use(node)"),
+        (iterates_a_set, "for node in set(nodes): use(node)"),
+        (iterates_a_set, "first = next(iter(set(nodes)))"),
+        (iterates_a_set, "rest = set(nodes)\nfor node in rest - used: use(node)"),
+        (iterates_a_set, "self.rest: set[int] = make()\nlist(self.rest)"),
+        (iterates_a_set, "def plan(nodes: frozenset[int]): return [n for n in nodes]"),
+        (iterates_a_set, "best = min((n for n in {1, 2}), key=cost)"),
+        (iterates_a_set, "def plan(nodes: set[int]): return (*nodes,)"),
+        (iterates_a_set, "def plan(nodes: set[int]): return nodes.pop()"),
+    ],
+)
+def test_rule_violation_is_found(
+    rule: Callable[[ast.Module], Iterator[Finding]], source: str
+) -> None:
+    assert list(rule(ast.parse(source))) != []
+
+
+@pytest.mark.parametrize(
+    ("rule", "source"),
+    [
+        (executes_data, "evaluate(text)\nimport codecs"),
+        (unseeded_randomness, "def node(rng: random.Random): return rng.random()"),
+        (unseeded_randomness, "rng = random.Random(seed)"),
+        (depends_on_the_process, "entry.id()"),
+        (floats, "share: float = units // 2"),
+        (iterates_a_set, "for node in sorted(set(nodes)): use(node)"),
+        (iterates_a_set, "least = min((cost[n], n) for n in {1, 2})"),
+        (iterates_a_set, "known = {n for n in set(nodes)}"),
+        (iterates_a_set, "queue: list[int] = []\nqueue.pop()"),
+    ],
+)
+def test_conforming_code_is_not_reported(
+    rule: Callable[[ast.Module], Iterator[Finding]], source: str
+) -> None:
+    assert list(rule(ast.parse(source))) == []

@@ -1,0 +1,265 @@
+"""Solo training in the worker: segment results, training ahead, and cancellation."""
+
+import dataclasses
+import math
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+import numpy as np
+import pytest
+from threadpoolctl import threadpool_limits
+
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.worker.messages import (
+    Applied,
+    Apply,
+    CancelComputation,
+    DigestState,
+    FinishSegment,
+    Flip,
+    Report,
+    SegmentTrained,
+    SoloJobFinished,
+    StageReached,
+    StateDigested,
+    TrainSegment,
+)
+from greedw_daemon.worker.solo_trainer import SoloTrainer, job_ends_soon
+from greedw_p2p.ids import NO_CONTENT, EntryId, JobId
+from greedw_p2p.jobs.job import Job, StateBytes
+from greedw_p2p.jobs.kinds import TEXT_CNN
+from greedw_p2p.jobs.registry import open_data, open_job
+from greedw_p2p.jobs.spec import JobPhase, JobSpec
+from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.log.entry import unpack_floats
+from greedw_p2p.models.text_settings import TextUse
+from greedw_p2p.reduction.content import content_digest, state_digest
+from greedw_p2p.reduction.parts import MetricSums
+
+from .conftest import InProcessJob, only, share
+
+LONG_US = 3_600_000_000
+REGION = 2
+ENTRY = EntryId(b"1" * 16)
+
+
+@pytest.fixture(scope="module")
+def solo(spec: JobSpec) -> Iterator[InProcessJob]:
+    """Yield a job of six rounds that is evaluated after round four and at the end."""
+    with threadpool_limits(1):
+        in_process = InProcessJob(msgspec.structs.replace(spec, batch=1400, evaluate_rounds=4))
+        yield in_process
+        in_process.close()
+
+
+def train(opened: InProcessJob, request: TrainSegment | None = None) -> list[Report]:
+    """Request the segment, if one is given, and step the worker until it is idle."""
+    reports = opened.send(request) if request is not None else []
+    while opened.runner.has_solo_work:
+        opened.runner.step_solo()
+    return reports + opened.send()
+
+
+def state_after(spec: JobSpec, state: StateBytes, first: int, stop: int) -> StateBytes:
+    """Return the state after a plain training loop has run the given rounds."""
+    job = open_job(spec)
+    current, spare = (aligned_floats(state.size // 4).view(np.uint8) for _ in range(2))
+    current[:] = state
+    own = aligned_floats(job.layout.gradient.elements)
+    for number in range(first, stop):
+        start, end = spec.batch_range(number)
+        job.compute(current, number, start, end - start, gradient=own, ready=lambda _: None)
+        job.apply(current, number, own / np.float32(end - start), spare)
+        current, spare = spare, current
+    return current
+
+
+def test_segment_is_bit_identical_to_plain_loop_and_has_all_evaluations(
+    solo: InProcessJob,
+) -> None:
+    first = solo.reset()
+    (segment,) = only(train(solo, TrainSegment(1, 0, 0, LONG_US, REGION)), SegmentTrained)
+    expected = state_after(solo.spec, first, 0, 6)
+    assert segment.rounds == 6
+    assert np.float32(segment.last_loss).tobytes() == segment.losses[-4:]
+    assert segment.metric_sums.samples == solo.spec.samples
+    assert [found.rounds_done for found in segment.evaluations] == [4, 6]
+    assert [found.metrics.samples for found in segment.evaluations] == [solo.spec.held_out] * 2
+    assert solo.memory.state_results[REGION].tobytes() == expected.tobytes()
+    assert segment.result == content_digest(expected.data)
+    reports = solo.send(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY), DigestState())
+    assert only(reports, Applied) == [Applied(ENTRY, state_digest(expected.data))]
+    assert only(reports, StateDigested) == [StateDigested(state_digest(expected.data))]
+
+
+def test_segment_trained_in_place_keeps_committed_state(tmp_path: Path) -> None:
+    path = tmp_path / "texts.tsv"
+    path.write_text("".join(f"{n % 2}\tword{n % 7} word{n % 31}\n" for n in range(100)))
+    job_request = JobRequest(TEXT_CNN, str(path), epochs=2, batch=16, seed=5)
+    spec = job_request.spec(JobId("job-1"), open_data(TEXT_CNN, str(path), TextUse(2, 16, 5)))
+    with closing(InProcessJob(spec)) as in_process:
+        first = in_process.reset()
+        train(in_process, TrainSegment(1, 0, 0, LONG_US, REGION))
+        expected = state_after(spec, first, 0, spec.rounds)
+        assert in_process.memory.state_results[REGION].tobytes() == expected.tobytes()
+        digests = only(in_process.send(DigestState()), StateDigested)
+        assert digests == [StateDigested(state_digest(first.data))]
+
+
+def test_next_segment_continues_from_rounds_trained_ahead(solo: InProcessJob) -> None:
+    first = solo.reset()
+    train(solo, TrainSegment(1, 0, 0, 0, REGION))  # one round, then ahead to the end
+    solo.send(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY))
+    solo.memory.sums[0][:] = np.nan  # nothing is computed again
+    reports = solo.send(TrainSegment(2, 1, 1, LONG_US, REGION + 1))
+    assert not reports
+    solo.runner.step_solo()
+    (segment,) = solo.send()
+    assert isinstance(segment, SegmentTrained)
+    assert segment.rounds == 5
+    expected = state_after(solo.spec, first, 0, 6)
+    assert solo.memory.state_results[REGION + 1].tobytes() == expected.tobytes()
+
+
+def test_job_end_is_reported_once_and_includes_uncommitted_segment(
+    solo: InProcessJob,
+) -> None:
+    solo.reset()
+    reports = train(solo, TrainSegment(1, 0, 0, 0, REGION))  # one round, then ahead to the end
+    solo.send(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY))
+    reports += train(solo, TrainSegment(2, 1, 1, LONG_US, REGION + 1))
+    (end,), (first, last) = only(reports, SoloJobFinished), only(reports, SegmentTrained)
+    assert (end.job.phase, end.job.next_round, end.job.loss) == (
+        JobPhase.FINISHED,
+        6,
+        last.last_loss,
+    )
+    assert (end.losses, end.evaluations) == (first.losses + last.losses, last.evaluations)
+
+
+def test_final_state_reaches_daemon(spec: JobSpec, run_loop, start_worker):
+    short = msgspec.structs.replace(spec, batch=1400, epochs=9, target_accuracy=0.01)
+
+    async def main() -> None:
+        async with start_worker() as (worker, recorder):
+            await worker.prepare(short, initialise=True)
+            first = np.frombuffer(worker.memory.state(0), np.uint8)
+            worker.send(TrainSegment(1, 0, 0, LONG_US, REGION))
+            await recorder.until(lambda: recorder.final_states)
+            ((end, state),) = recorder.final_states
+            assert end.job.next_round == short.rounds_per_epoch, (
+                "the job reached its target accuracy"
+            )
+            assert state == state_after(short, first, 0, end.job.next_round).tobytes()
+
+    run_loop(main())
+
+
+def test_segment_finished_on_request_loses_no_round(solo: InProcessJob) -> None:
+    first = solo.reset()
+    solo.send(TrainSegment(1, 0, 0, LONG_US, REGION))
+    solo.runner.step_solo()
+    solo.runner.step_solo()
+    solo.send(FinishSegment())
+    (segment,) = only(train(solo), SegmentTrained)
+    assert segment.result == content_digest(state_after(solo.spec, first, 0, 2).data)
+    assert not solo.send(FinishSegment()), "a late request is ignored"
+
+
+def test_cancellation_stops_training_ahead(solo: InProcessJob) -> None:
+    solo.reset()
+    solo.send(TrainSegment(1, 0, 0, 0, REGION))
+    solo.runner.step_solo()  # trains one round
+    solo.runner.step_solo()  # reports the segment
+    assert solo.runner.has_solo_work
+    solo.send(CancelComputation())
+    assert not solo.runner.has_solo_work
+
+
+def test_no_state_is_transferred_shortly_before_final_state() -> None:
+    """Rounds take 10 ms, and the other members need one second to fetch a state."""
+    assert job_ends_soon(200, 2_000_000, 99, 2_000_000)
+    assert not job_ends_soon(200, 2_000_000, 101, 2_000_000)
+    assert not job_ends_soon(1, 10_000, 1, 0)
+
+
+@pytest.mark.parametrize("follows", [(0, 1), (7, 1), (1, 2)])
+def test_segment_that_does_not_follow_previous_one_starts_from_committed_state(
+    solo: InProcessJob, follows: tuple[int, int]
+) -> None:
+    first = solo.reset()
+    train(solo, TrainSegment(1, 0, 0, 0, REGION))
+    ticket, round_number = follows
+    (segment,) = only(train(solo, TrainSegment(2, ticket, round_number, 0, REGION)), SegmentTrained)
+    assert segment.rounds >= 1
+    stop = round_number + segment.rounds
+    expected = state_after(solo.spec, first, round_number, stop)
+    assert solo.memory.state_results[REGION].tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize("asked", [CancelComputation(), DigestState(), share((0, 8))])
+def test_other_request_cancels_segment_and_is_answered_afterward(
+    solo: InProcessJob, asked: CancelComputation | DigestState
+) -> None:
+    solo.reset()
+    solo.send(TrainSegment(1, 0, 0, LONG_US, REGION))
+    solo.runner.step_solo()
+    first, *rest = [r for r in solo.send(asked) if not isinstance(r, StageReached)]
+    assert first == SegmentTrained(0, msgspec.structs.replace(first.metric_sums), NO_CONTENT, 0, 0)
+    assert first.metric_sums.samples == 0
+    assert math.isfinite(first.metric_sums.loss_sum)
+    assert bool(rest) == (asked != CancelComputation())
+    assert not solo.runner.has_solo_work
+
+
+def test_non_finite_first_round_gives_empty_segment(
+    solo: InProcessJob,
+) -> None:
+    solo.reset()
+    solo.memory.states[0].view(np.float32)[:] = np.nan
+    (segment,) = only(train(solo, TrainSegment(1, 0, 0, LONG_US, REGION)), SegmentTrained)
+    assert segment.rounds == 0
+    assert math.isnan(segment.metric_sums.loss_sum)
+    assert segment.result == NO_CONTENT
+
+
+class AmendedJob:
+    """A job wrapper that modifies metrics. The round is None for held-out samples."""
+
+    def __init__(self, job: Job, amend: Callable[[int | None, MetricSums], MetricSums]) -> None:
+        self._job, self._amend = job, amend
+        self.layout, self.apply = job.layout, job.apply
+
+    def compute(self, state: StateBytes, number: int, *samples: int, **more: Any) -> MetricSums:
+        return self._amend(number, self._job.compute(state, number, *samples, **more))
+
+    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
+        return self._amend(None, self._job.evaluate(state, start, count))
+
+
+def test_segments_report_weights_skipped_held_out_samples_and_exception(solo: InProcessJob) -> None:
+    def amend(number: int | None, metric_sums: MetricSums) -> MetricSums:
+        if number == 5:
+            return MetricSums(metric_sums.samples, math.nan, 0, fault="sample 3: OSError: \udcff")
+        return MetricSums(metric_sums.samples, 12.0, 0, weight=4.0, skipped=int(number is None))
+
+    state, reports = solo.reset(), list[Report]()
+    opened = solo.runner._require_share_computer().opened
+    opened = dataclasses.replace(opened, job=cast("Job", AmendedJob(opened.job, amend)))
+    trainer = SoloTrainer(opened, reports.append, lambda *_: None, state, 0)
+    for request in (TrainSegment(1, 0, 0, LONG_US, REGION), TrainSegment(2, 1, 5, LONG_US, REGION)):
+        trainer.request_segment(request)
+        while trainer.pending_request is not None:
+            trainer.step()
+    trained, failed = only(reports, SegmentTrained)
+    assert (unpack_floats(trained.losses), unpack_floats(trained.weights)) == (
+        (3.0,) * 5,
+        (4.0,) * 5,
+    )
+    assert [(one.metrics.mean_loss, one.metrics.skipped) for one in trained.evaluations] == [
+        (3.0, 1)
+    ]
+    assert (failed.rounds, failed.metric_sums.fault) == (0, "sample 3: OSError: \\udcff")
