@@ -26,7 +26,7 @@ log = get_logger()
 
 
 class Exclusions:
-    """One node's set of evicted nodes. ``write`` persists changes before they take effect."""
+    """One node's set of evicted nodes. ``write`` persists additions before they take effect."""
 
     def __init__(
         self,

@@ -70,11 +70,11 @@ def _keeps_the_acceptor(ledger: Ledger, member: MemberId) -> OpenEntry:
     return opened
 
 
-_original_serve: Final = MessageFilter.on_catch_up
+_original_on_catch_up: Final = MessageFilter.on_catch_up
 
 
 def _serves_accepted_entry(self: MessageFilter, sender: MemberId, message: CatchUp) -> None:
-    _original_serve(self, sender, message)
+    _original_on_catch_up(self, sender, message)
     opened, ledger = self._voting.open, self._context.ledger
     accepted = None if opened is None else opened.acceptor.accepted
     if accepted is not None and ledger is not None and message.committed >= ledger.index - 1:

@@ -95,12 +95,12 @@ _original_flip: Final = StateCopies.flip
 def _adopts_state_only_with_worker(self: StateCopies, use: PendingApply) -> None:
     """Discard a computed state if the worker is down, so the next worker recomputes it."""
     if self._queue.has_worker:
-        _original_adopt_state(self, use)
+        _original_swap_if_ready(self, use)
     else:
         use.state = None
 
 
-_original_adopt_state: Final = StateCopies._swap_if_ready
+_original_swap_if_ready: Final = StateCopies._swap_if_ready
 
 
 def _ignores_readers(self: StateCopies, copy: int) -> None:
@@ -114,11 +114,11 @@ def _applies_state_as_gradient(self: JobExecutor, request: ApplyResult) -> None:
     _original_apply(self, msgspec.structs.replace(request, is_state=False))
 
 
-_original_release: Final = SoloTraining.release_region
+_original_release_region: Final = SoloTraining.release_region
 
 
 def _always_releases_region(self: SoloTraining, region: int) -> bool:
-    _original_release(self, region)
+    _original_release_region(self, region)
     return True
 
 

@@ -19,27 +19,27 @@ from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 
 def _restarts_after_exceptions(self: JobExecutor, reason: str, *, is_permanent: bool) -> None:
     del is_permanent
-    _original_lose_worker(self, reason, is_permanent=False)
+    _original_on_worker_exited(self, reason, is_permanent=False)
 
 
 def _does_not_count_restarts(self: JobExecutor, reason: str, *, is_permanent: bool) -> None:
     before = self._restarts_left
-    _original_lose_worker(self, reason, is_permanent=is_permanent)
+    _original_on_worker_exited(self, reason, is_permanent=is_permanent)
     self._restarts_left = before
 
 
-_original_lose_worker: Final = JobExecutor._on_worker_exited
+_original_on_worker_exited: Final = JobExecutor._on_worker_exited
 
 
 def _abandons_job_after_one_mismatch(self: ReplicaChecker, theirs: StateDigest | None) -> None:
-    _original_drop(self, theirs)
+    _original_discard_state(self, theirs)
     assert self._last_discard is not None, "the replica has just discarded its state"
     job, times, _ = self._last_discard
     if times == 1:
         self._end_job(job, "its state differed")
 
 
-_original_drop: Final = ReplicaChecker.discard_state
+_original_discard_state: Final = ReplicaChecker.discard_state
 
 
 def _applies_non_finite_round(self: Leading, entry: OpenEntry, event: AttemptFinished) -> None:

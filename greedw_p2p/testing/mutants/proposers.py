@@ -13,7 +13,7 @@ from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 # ruff: noqa: SLF001 - mutants patch private members
 
 _original_on_promise: Final = Proposer.on_promise
-_original_value_found: Final = Proposer._highest_accepted
+_original_highest_accepted: Final = Proposer._highest_accepted
 _original_start_higher: Final = Proposer.start_higher
 
 
@@ -44,7 +44,7 @@ def _adopts_lowest_ballot(self: Proposer) -> tuple[Entry | None, NodeId]:
 
 
 def _names_itself_leader(self: Proposer) -> tuple[Entry | None, NodeId]:
-    entry, holder = _original_value_found(self)
+    entry, holder = _original_highest_accepted(self)
     if entry is None or entry.config.find(self._me) is None:
         return entry, holder
     return msgspec.structs.replace(entry, leader=self._me), holder

@@ -96,7 +96,7 @@ def _keeps_any_state(self: SimWorker, state: StateDigest) -> None:
     self.kept_states.append(state)
 
 
-_original_wake: Final = Voting._process_pending
+_original_process_pending: Final = Voting._process_pending
 
 
 def _acknowledges_without_state(self: Voting) -> None:
@@ -104,13 +104,13 @@ def _acknowledges_without_state(self: Voting) -> None:
     entry, context = self.open, self._context
     pending = None if entry is None or entry.waiting_commit is not None else entry.waiting_accept
     if entry is None or pending is None or context.state is not None:
-        _original_wake(self)
+        _original_process_pending(self)
         return
     sender, message = pending
     value = message.entry
     refuses = entry.acceptor.refuses(message.ballot) or context.id not in self._ledger().config
     if value.kind is not EntryKind.ROUND or refuses:
-        _original_wake(self)
+        _original_process_pending(self)
         return
     entry.waiting_accept = None
     self._persist_before_ack(entry, message)
@@ -140,15 +140,15 @@ def _applies_newest_result(self: JobExecutor, request: ApplyResult) -> None:
     _original_apply(self, request)
 
 
-_original_spans_after: Final = allocation.spans_for_attempt
+_original_spans_for_attempt: Final = allocation.spans_for_attempt
 
 
 def _reassigns_share_twice(
     lists: Sequence[Sequence[NodeId]], units: int, speeds: Sequence[Speed], *limits: int
 ) -> tuple[NodeUnits, ...]:
     """Reassign a failed node's share to two other nodes."""
-    spans = _original_spans_after(lists, units, speeds, *limits)
-    planned = _original_spans_after(lists[:1], units, speeds, *limits)
+    spans = _original_spans_for_attempt(lists, units, speeds, *limits)
+    planned = _original_spans_for_attempt(lists[:1], units, speeds, *limits)
     lost = next((span for span in planned if span.node not in lists[-1] and span.units), None)
     if lost is None:
         return spans
