@@ -19,14 +19,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from greedw_p2p.executor import events as ev
+from greedw_p2p.executor.reports import Computed, SegmentTrained
 from greedw_p2p.executor.request_queue import WorkerQueue, WorkerState
 from greedw_p2p.executor.requests import (
     BeginSpeculation,
     BucketArrived,
     Compute,
-    Computed,
     Evaluate,
-    SegmentTrained,
     ShareBlocks,
 )
 from greedw_p2p.executor.results import ResultRing

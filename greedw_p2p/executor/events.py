@@ -7,7 +7,8 @@ include requests for the worker and events for the node.
 
 import msgspec
 
-from greedw_p2p.executor.requests import Report, Request, SegmentTrained
+from greedw_p2p.executor.reports import Report, SegmentTrained
+from greedw_p2p.executor.requests import Request
 from greedw_p2p.executor.shares import Runs, ShareMetrics
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.spec import JobSpec

@@ -16,13 +16,10 @@ from typing import Final
 
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.attempt_executor import AttemptExecutor
-from greedw_p2p.executor.request_queue import WorkerQueue
-from greedw_p2p.executor.request_queue import WorkerState as WorkerState
-from greedw_p2p.executor.requests import (
+from greedw_p2p.executor.reports import (
     Applied,
     BucketReady,
     Computed,
-    FinishSegment,
     Report,
     SegmentTrained,
     SpeculationReport,
@@ -30,6 +27,9 @@ from greedw_p2p.executor.requests import (
     StageReached,
     StateDigested,
 )
+from greedw_p2p.executor.request_queue import WorkerQueue
+from greedw_p2p.executor.request_queue import WorkerState as WorkerState
+from greedw_p2p.executor.requests import FinishSegment
 from greedw_p2p.executor.results import ResultRing
 from greedw_p2p.executor.state_copies import StateCopies
 from greedw_p2p.ids import JobId, NodeId, StateDigest

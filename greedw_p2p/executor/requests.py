@@ -1,26 +1,23 @@
-"""Requests to a worker that has opened its job, and its reports.
+"""Requests to a worker that has opened its job.
 
 The worker executes requests one at a time, in order. Gradients, results and states are never part
 of a message: they are in shared memory, and messages refer to their regions by index.
 """
 
-from enum import StrEnum
 from typing import Annotated, Final
 
 import msgspec
 
 from greedw_p2p.ids import (
     Ballot,
-    ContentDigestField,
     Counter,
     EntryIdField,
     EntryIndexField,
-    StateDigestField,
 )
 from greedw_p2p.limits import ENTRIES_KEPT
-from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Evaluations, Losses
+from greedw_p2p.log.entry import CONTRIBUTIONS_MAX
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.parts import FaultText, MetricSums, UnitRun
+from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.view import Percent
 
 RANGES_MAX: Final = CONTRIBUTIONS_MAX
@@ -45,22 +42,6 @@ class ShareBlocks(Record, frozen=True):
     ticket: Counter
     block_units: Annotated[int, msgspec.Meta(ge=1)]
     last_block_units: Annotated[int, msgspec.Meta(ge=1)]
-
-
-class Stage(StrEnum):
-    """A worker's current stage in a job."""
-
-    LOADING = "loading"
-    COMPILING = "compiling"
-    READY = "ready"
-    COMPUTING = "computing"
-    """The worker is computing a share, and reports this periodically until it is done."""
-
-    SCORING = "scoring"
-    """The worker is evaluating within a solo segment, and is silent until it has finished."""
-
-
-# -- requests ---------------------------------------------------------------------------------
 
 
 class DigestState(Record, frozen=True, tag="digest-state"):
@@ -200,103 +181,4 @@ Request = (
     | TrainSegment
     | FinishSegment
     | CancelComputation
-)
-
-# -- reports ----------------------------------------------------------------------------------
-
-
-class StageReached(Record, frozen=True, tag="stage-reached"):
-    """The worker reached a stage. The report is repeated during long sleeps and shares."""
-
-    stage: Stage
-
-
-class StateDigested(Record, frozen=True, tag="state-digested"):
-    """The digest of the current copy of the state."""
-
-    state: StateDigestField
-
-
-class BucketReady(Record, frozen=True, tag="bucket-ready"):
-    """A bucket of this node's partial sum is final."""
-
-    index: EntryIndexField
-    ballot: Ballot
-    bucket: Counter
-
-
-class Computed(Record, frozen=True, tag="computed"):
-    """A computation has finished; the fields are its metrics (``MetricSums``) and timings.
-
-    ``apply_us`` is the time to apply the newest result, or 0 if none arrived since the last share.
-    ``compute_us`` includes ``run_queue_us``, the time spent waiting for a CPU; ``apply_us``
-    includes no such wait.
-    """
-
-    index: EntryIndexField
-    ballot: Ballot
-    samples: Counter
-    loss_sum: float
-    correct: Counter
-    compute_us: Counter
-    apply_us: Counter = 0
-    run_queue_us: Counter = 0
-    weight: float = 0.0
-    skipped: Counter = 0
-    fault: FaultText = ""
-
-    @property
-    def metric_sums(self) -> MetricSums:
-        """The metrics without the timings."""
-        sums = self.samples, self.loss_sum, self.correct
-        return MetricSums(*sums, self.weight, self.skipped, self.fault)
-
-
-class Applied(Record, frozen=True, tag="applied"):
-    """The spare copy holds the state after ``entry_id``, whose digest is ``state``."""
-
-    entry_id: EntryIdField
-    state: StateDigestField
-
-
-class SegmentTrained(Record, frozen=True, tag="trained-alone"):
-    """A solo segment has finished; the metrics cover the samples of all its rounds.
-
-    ``result`` is the digest of the state in the region. With zero rounds there is no state: the
-    segment was canceled, or the first round's loss or gradient was not finite, which the metrics
-    show. ``compute_us`` includes ``run_queue_us``, the time spent waiting for a CPU. Both exclude
-    the scheduled evaluations within the segment. ``last_loss`` is the last of ``losses``,
-    unrounded.
-    """
-
-    rounds: Counter
-    metric_sums: MetricSums
-    result: ContentDigestField
-    compute_us: Counter
-    run_queue_us: Counter
-    evaluations: Evaluations = ()
-    losses: Losses = b""
-    last_loss: float = 0.0
-    weights: Losses = b""
-
-
-class SpeculationReport(Record, frozen=True, tag="worked-early"):
-    """The time spent on a speculative round, and whether its work was kept.
-
-    ``busy_intervals`` holds (start, duration) pairs in microseconds on the host's clock. The worker
-    was idle between these intervals.
-    """
-
-    busy_intervals: tuple[tuple[Counter, Counter], ...]
-    is_kept: bool
-
-
-Report = (
-    StageReached
-    | StateDigested
-    | BucketReady
-    | Computed
-    | Applied
-    | SegmentTrained
-    | SpeculationReport
 )

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from greedw_p2p.executor.requests import Computed
+from greedw_p2p.executor.reports import Computed
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 

@@ -14,8 +14,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from greedw_p2p.executor.events import AttemptStarted
+from greedw_p2p.executor.reports import SegmentTrained
 from greedw_p2p.executor.request_queue import WorkerQueue
-from greedw_p2p.executor.requests import CancelComputation, SegmentTrained, TrainSegment
+from greedw_p2p.executor.requests import CancelComputation, TrainSegment
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.node.effects import BeginAttempt
 

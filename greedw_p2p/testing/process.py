@@ -12,26 +12,28 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from greedw_p2p.executor.requests import (
-    Adopt,
+from greedw_p2p.executor.reports import (
     Applied,
-    Apply,
-    BeginSpeculation,
-    BucketArrived,
     BucketReady,
-    CancelComputation,
-    Compute,
     Computed,
-    DigestState,
-    Evaluate,
-    FinishSegment,
-    Flip,
     Report,
-    Request,
     SegmentTrained,
     Stage,
     StageReached,
     StateDigested,
+)
+from greedw_p2p.executor.requests import (
+    Adopt,
+    Apply,
+    BeginSpeculation,
+    BucketArrived,
+    CancelComputation,
+    Compute,
+    DigestState,
+    Evaluate,
+    FinishSegment,
+    Flip,
+    Request,
     TrainSegment,
 )
 from greedw_p2p.ids import NO_CONTENT, Ballot, EntryId, EntryIndex, JobId, NodeId, StateDigest

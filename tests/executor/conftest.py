@@ -4,7 +4,7 @@ from typing import Any, Final, TypeVar
 
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor
-from greedw_p2p.executor.requests import BucketReady, Computed
+from greedw_p2p.executor.reports import BucketReady, Computed
 from greedw_p2p.ids import (
     Ballot,
     ContentDigest,

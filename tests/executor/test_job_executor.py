@@ -2,9 +2,9 @@
 
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor
+from greedw_p2p.executor.reports import Applied, StateDigested
 from greedw_p2p.executor.requests import (
     Adopt,
-    Applied,
     Apply,
     BeginSpeculation,
     BucketArrived,
@@ -12,7 +12,6 @@ from greedw_p2p.executor.requests import (
     DigestState,
     Evaluate,
     Flip,
-    StateDigested,
 )
 from greedw_p2p.ids import ContentDigest, EntryIndex
 from greedw_p2p.log.entry import EntryKind

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greedw_p2p.executor.requests import Computed
+from greedw_p2p.executor.reports import Computed
 from greedw_p2p.executor.shares import Runs, Share, ShareMetrics, missing_runs
 from greedw_p2p.ids import Ballot, EntryIndex, NodeId
 from greedw_p2p.log.entry import EntryKind

@@ -6,14 +6,8 @@ import msgspec
 
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor
-from greedw_p2p.executor.requests import (
-    Applied,
-    Apply,
-    CancelComputation,
-    Compute,
-    SegmentTrained,
-    TrainSegment,
-)
+from greedw_p2p.executor.reports import Applied, SegmentTrained
+from greedw_p2p.executor.requests import Apply, CancelComputation, Compute, TrainSegment
 from greedw_p2p.ids import NO_CONTENT, ContentDigest, EntryIndex
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import ApplyResult, FetchResult, FlipState

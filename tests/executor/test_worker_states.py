@@ -4,17 +4,8 @@ import pytest
 
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import RESTARTS_MAX, JobExecutor, WorkerState
-from greedw_p2p.executor.requests import (
-    Adopt,
-    Applied,
-    Apply,
-    Compute,
-    DigestState,
-    Flip,
-    Stage,
-    StageReached,
-    StateDigested,
-)
+from greedw_p2p.executor.reports import Applied, Stage, StageReached, StateDigested
+from greedw_p2p.executor.requests import Adopt, Apply, Compute, DigestState, Flip
 from greedw_p2p.ids import EntryIndex
 from greedw_p2p.node.effects import FetchResult, FlipState, LoadJob
 from greedw_p2p.node.events import (

@@ -19,7 +19,7 @@ from greedw_p2p.node.effects import InstallState
 from greedw_p2p.node.events import AttemptFinished, StateApplied, StateInstalled
 
 from .conftest import BATCH, HOLDER, JobHarness, digest_of, loaded_job, run
-from .test_hosted import entry
+from .test_active_job import entry
 
 
 @pytest.fixture(autouse=True)

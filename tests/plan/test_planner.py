@@ -21,7 +21,7 @@ from greedw_p2p.record import pack, unpack
 from greedw_p2p.testing.views import view_of
 from greedw_p2p.view import View, ViewDelta, Workload
 
-from .effort import lines_run
+from .line_count import lines_run
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(16))
 

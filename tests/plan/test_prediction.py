@@ -16,7 +16,7 @@ from greedw_p2p.plan.trees import growth
 from greedw_p2p.plan.trees.candidates import striped_candidates
 from greedw_p2p.view import Stripe, Workload
 
-from .beds import LARGE, MEDIUM, SHAPED, SMALL, bed, bound_s, cells_of, ids
+from .testbeds import LARGE, MEDIUM, SHAPED, SMALL, bed, bound_s, cells_of, ids
 
 # Median seconds, measured with a prototype and static plans: ring stripes, four trees, or else one
 # greedy tree.

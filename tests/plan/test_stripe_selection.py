@@ -25,7 +25,7 @@ from greedw_p2p.plan.stripe_selection import (
 )
 from greedw_p2p.view import View, ViewDelta, Workload
 
-from .beds import LARGE, MEDIUM, SHAPED, bed, bed_cells, cells_of, ids
+from .testbeds import LARGE, MEDIUM, SHAPED, bed, bed_cells, cells_of, ids
 
 NODES = ids(8)
 RUNNING = Workload(MEDIUM)

@@ -236,10 +236,10 @@ def test_an_ordinary_program_has_no_note(make_program: MakeProgram) -> None:
 def test_options_without_an_effect_are_refused_or_noted(make_program: MakeProgram) -> None:
     groups = "def param_groups(model): return [{'params': list(model), 'lr': 0.1}]"
     path = make_program(TINY + groups)
-    assert "--lr has no effect" in notes_of(path, options=("lr", "weight-decay"))
-    assert "--weight-decay" not in notes_of(path, options=("lr", "weight-decay"))
+    assert "--lr has no effect" in notes_of(path, option_names=("lr", "weight-decay"))
+    assert "--weight-decay" not in notes_of(path, option_names=("lr", "weight-decay"))
     with pytest.raises(ProgramError, match="--target-accuracy can never be reached"):
-        notes_of(path, options=("target-accuracy",))
+        notes_of(path, option_names=("target-accuracy",))
     with pytest.raises(ProgramError, match="--precision is PyTorch's autocast"):
         notes_of(path, precision=Precision.BFLOAT16)
 

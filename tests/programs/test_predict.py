@@ -114,7 +114,7 @@ def test_predict_handles_held_out_samples_files_and_standard_input(
         "predictions": pytest.approx(expected[:6].tolist()),
     }
     array = tmp_path / "said.npy"
-    answer = json_output(predict("-", "-o", array, "--json", given=second.read_text()))
+    answer = json_output(predict("-", "-o", array, "--json", stdin_text=second.read_text()))
     assert answer == {
         "schema": 1, "job": "train-1", "round": 2, "output": str(array), "shape": [1],
     }  # fmt: skip

@@ -17,7 +17,7 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from tests.support.commit_log import LoggedCommit, commits_of, parse_commits, round_s, since
 
-from .ordeal import PROGRESS_S, FaultScenario
+from .fault_scenario import PROGRESS_S, FaultScenario
 
 NAMES: Final = "abcde"
 FOUNDER: Final = "a"

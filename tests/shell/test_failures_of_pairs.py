@@ -9,7 +9,7 @@ import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 
-from .ordeal import PROGRESS_S, FaultScenario
+from .fault_scenario import PROGRESS_S, FaultScenario
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from tests.support.commit_log import commits_of, longest_pause_s, round_s
 
-from .ordeal import PROGRESS_S, FaultScenario
+from .fault_scenario import PROGRESS_S, FaultScenario
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 
-from .ordeal import PROGRESS_S, ROUNDS_PER_EPOCH, FaultScenario
+from .fault_scenario import PROGRESS_S, ROUNDS_PER_EPOCH, FaultScenario
 
 Run = Callable[..., Any]
 

@@ -11,7 +11,7 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
 from tests.support.training import Training
 
-from .ordeal import FaultScenario
+from .fault_scenario import FaultScenario
 
 SLOW = {"a": 20.0, "b": 20.0, "c": 40.0, "d": 20.0}
 """Worker slowdowns: a round takes seconds, and one worker has half the throughput."""

@@ -10,7 +10,7 @@ from greedw_daemon.harness.lab import set_conditions
 from tests.support.training import Training
 
 from .conftest import CommandResult
-from .ordeal import PROGRESS_S
+from .fault_scenario import PROGRESS_S
 
 SLOWDOWN = 40.0
 """Worker slowdown that makes compute outlast communication between the fast nodes on any host."""

@@ -10,7 +10,7 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from tests.support.training import Training
 
-from .ordeal import PROGRESS_S, FaultScenario
+from .fault_scenario import PROGRESS_S, FaultScenario
 
 pytestmark = pytest.mark.slow
 

@@ -76,7 +76,7 @@ def _struct(info: types.StructType) -> st.SearchStrategy[Any]:
     if info.cls is View:
         nodes = st.sets(_hex_ids, max_size=3)
         fields["members"] = nodes.map(lambda chosen: tuple(sorted(chosen)))
-        fields["since"] = fields["entry"]
+        fields["link_updated_at"] = fields["entry"]
         return st.builds(_view, **fields)
     if info.cls is JobSpec:  # a job has at least one round and cannot start after its last
         fields["first_round"] = st.integers(0, 1)
@@ -92,5 +92,5 @@ def _struct(info: types.StructType) -> st.SearchStrategy[Any]:
 
 
 def _view(*, links: tuple[LinkCell, ...], since: EntryIndex, **others: Any) -> View:
-    """Return a view with one ``since`` entry per link."""
+    """Return a view with one ``link_updated_at`` entry per link."""
     return View(links=links, link_updated_at=(since,) * len(links), **others)

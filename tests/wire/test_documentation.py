@@ -27,7 +27,7 @@ def test_wire_protocol_page_says_when_each_message_is_sent() -> None:
 
 
 def test_site_lists_the_fields_of_each_message_and_of_each_record_in_it() -> None:
-    listed = runpy.run_path(str(DOCS / "wire_messages.py"))["listed"]()
+    listed = runpy.run_path(str(DOCS / "wire_messages.py"))["message_reference"]()
     heads = re.findall(r"(?m)^### (\d+) (\w+) \(", listed)
     assert heads == [(str(kind), of.__name__) for of, kind in sorted(KIND_OF.items(), key=_kind)]
     records = set(re.findall(r"(?m)^### (\w+)$", listed))

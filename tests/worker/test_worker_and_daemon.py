@@ -156,7 +156,8 @@ from greedw_p2p.ids import Ballot, EntryIndex, JobId, NodeId
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.parts import UnitRun
-from greedw_p2p.executor.requests import BucketReady, Compute
+from greedw_p2p.executor.reports import BucketReady
+from greedw_p2p.executor.requests import Compute
 
 class Printer:
     def on_report(self, report):

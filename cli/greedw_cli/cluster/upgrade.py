@@ -206,7 +206,7 @@ def _wait_for_rejoin(
         if is_active_member and is_working and ready <= {member.id for member in node.members}:
             return node
     raise DaemonError(
-        f"timed out waiting for the machines to rejoin and the job to resume after {REJOIN_S:.0f} s",
+        f"the machines have not all rejoined and resumed the job after {REJOIN_S:.0f} s",
         hint="greedw status shows what it is waiting for; nothing is lost",
         exit_code=Exit.UNREACHABLE,
     )

@@ -96,7 +96,7 @@ def audit_lines(report: AuditReport, terms: JobTerms = TRAINING) -> Iterator[str
         skipped = formatting.plural(report.skipped, terms.unit)
         yield f"missing     {skipped} in skipped local steps"
     if report.missing:
-        yield f"missing     {_rounds(report.missing)}"
+        yield f"missing     rounds {_rounds(report.missing)}"
         if not report.faults:
             yield f"{_INDENT}this node may not have received them; {_other_member_hint(report.job)}"
     for number, fault in enumerate(report.faults):

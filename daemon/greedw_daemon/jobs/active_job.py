@@ -42,7 +42,8 @@ from greedw_daemon.worker.messages import Preload, SoloJobFinished
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
-from greedw_p2p.executor.requests import BeginSpeculation, Report, StageReached
+from greedw_p2p.executor.reports import Report, StageReached
+from greedw_p2p.executor.requests import BeginSpeculation
 from greedw_p2p.ids import NO_STATE, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo
 from greedw_p2p.jobs.kinds import PROGRAM

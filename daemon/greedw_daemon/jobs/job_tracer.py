@@ -2,17 +2,14 @@
 
 from greedw_daemon.events.spans import SpanKind, SpanRecorder
 from greedw_daemon.system.clock import monotonic_us
-from greedw_p2p.executor.requests import (
-    Apply,
+from greedw_p2p.executor.reports import (
     BucketReady,
-    Compute,
     Computed,
-    Evaluate,
     Report,
-    Request,
     SegmentTrained,
     SpeculationReport,
 )
+from greedw_p2p.executor.requests import Apply, Compute, Evaluate, Request
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import BeginAttempt, FetchResult
 from greedw_p2p.node.events import AttemptFinished

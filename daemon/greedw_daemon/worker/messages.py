@@ -18,28 +18,28 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.executor.reports import Applied as Applied
+from greedw_p2p.executor.reports import BucketReady as BucketReady
+from greedw_p2p.executor.reports import Computed as Computed
+from greedw_p2p.executor.reports import Report as WorkReport
+from greedw_p2p.executor.reports import SegmentTrained as SegmentTrained
+from greedw_p2p.executor.reports import SpeculationReport as SpeculationReport
+from greedw_p2p.executor.reports import Stage as Stage
+from greedw_p2p.executor.reports import StageReached as StageReached
+from greedw_p2p.executor.reports import StateDigested as StateDigested
 from greedw_p2p.executor.requests import RANGES_MAX
 from greedw_p2p.executor.requests import Adopt as Adopt
-from greedw_p2p.executor.requests import Applied as Applied
 from greedw_p2p.executor.requests import Apply as Apply
 from greedw_p2p.executor.requests import BeginSpeculation as BeginSpeculation
 from greedw_p2p.executor.requests import BucketArrived as BucketArrived
-from greedw_p2p.executor.requests import BucketReady as BucketReady
 from greedw_p2p.executor.requests import CancelComputation as CancelComputation
 from greedw_p2p.executor.requests import Compute as Compute
-from greedw_p2p.executor.requests import Computed as Computed
 from greedw_p2p.executor.requests import DigestState as DigestState
 from greedw_p2p.executor.requests import Evaluate as Evaluate
 from greedw_p2p.executor.requests import FinishSegment as FinishSegment
 from greedw_p2p.executor.requests import Flip as Flip
-from greedw_p2p.executor.requests import Report as WorkReport
 from greedw_p2p.executor.requests import Request as WorkRequest
-from greedw_p2p.executor.requests import SegmentTrained as SegmentTrained
 from greedw_p2p.executor.requests import ShareBlocks as ShareBlocks
-from greedw_p2p.executor.requests import SpeculationReport as SpeculationReport
-from greedw_p2p.executor.requests import Stage as Stage
-from greedw_p2p.executor.requests import StageReached as StageReached
-from greedw_p2p.executor.requests import StateDigested as StateDigested
 from greedw_p2p.executor.requests import TrainSegment as TrainSegment
 from greedw_p2p.ids import ContentDigestField, Counter, StateDigestField
 from greedw_p2p.jobs.job import DataOptions

@@ -76,7 +76,7 @@ def test_pagerank_audit_counts_edge_blocks_and_rounds() -> None:
 def test_incomplete_audit_lists_missing_and_doubled_rounds() -> None:
     lines = list(audit_lines(report([0, 1, 2, 5, 6, 6, 6, 7, 8, 9, 10, 11])))
     assert lines[0].startswith("audit       NOT complete")
-    assert "missing     4 to 5" in lines
+    assert "missing     rounds 4 to 5" in lines
     assert "wrong       round 7 in entry 6: doubled, it was counted before" in lines
     assert "epochs      1: 750 of 1,000 samples   <- differs" in lines
     assert "            2: 1,250 of 1,000 samples   <- differs" in lines
@@ -134,7 +134,7 @@ def test_command_exits_with_1_unless_the_audit_is_complete(
         assert found["missing"] == [{"first": 3, "last": 3}]
     text = greedw("jobs", "audit", *here)
     assert (text.code, text.err) == (Exit.FAILED, "")
-    assert "missing     3" in text.out
+    assert "missing     rounds 3" in text.out
     unknown_job = greedw("jobs", "audit", "mnist-9", *here)
     assert unknown_job.code == Exit.FAILED
     assert "run greedw jobs audit mnist-9 on another member" in " ".join(unknown_job.err.split())

@@ -49,7 +49,7 @@ from greedw_daemon.worker.messages import (
 from greedw_daemon.worker.resources import WorkerResources, resolve_threads
 from greedw_daemon.worker.run_queue import CpuContention
 from greedw_p2p.errors import DataSetError, GreedwError, MalformedMessageError, WorkerError
-from greedw_p2p.executor.requests import Report
+from greedw_p2p.executor.reports import Report
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo, JobLayout
 from greedw_p2p.jobs.spec import JobSpec
