@@ -16,7 +16,8 @@ _SECOND_FACTOR: Final = 0x94D049BB133111EB
 _FEISTEL_ROUNDS: Final = 6
 
 SORTED_SAMPLES_MAX: Final = 2**22
-"""Programs with more samples use ``permuted``. Sorting this many takes 100 MB and 0.5 s."""
+"""Maximum number of samples that a program shuffles by sorting, which then takes 100 MB and 0.5 s.
+Larger data sets use ``permuted``."""
 
 
 def epoch_permutation(seed: int, epoch: int, samples: int) -> NDArray[np.int64]:
@@ -33,11 +34,11 @@ def epoch_permutation(seed: int, epoch: int, samples: int) -> NDArray[np.int64]:
 
 
 def permuted(seed: int, epoch: int, samples: int, positions: range) -> NDArray[np.int64]:
-    """Return the samples at ``positions`` of an epoch, in memory independent of ``samples``.
+    """Return the samples at ``positions`` of an epoch, without building the whole permutation.
 
-    The order differs from that of ``epoch_permutation``. A Feistel network permutes the integers
-    below the next power of four. It is applied again to out-of-range results until they are in
-    range.
+    The order differs from the one that ``epoch_permutation`` returns. A Feistel network permutes
+    the integers below the next power of four. It is applied again to out-of-range results until
+    they are in range.
 
     Source: J. Black, P. Rogaway, CT-RSA 2002, doi 10.1007/3-540-45760-7_9 (cycle walking).
     """
@@ -70,25 +71,25 @@ def hashed(counters: NDArray[np.uint64], stream: int) -> NDArray[np.uint64]:
 class EpochOrders:
     """The sample orders of a job's epochs; the most recently requested one is cached."""
 
-    def __init__(self, seed: int, samples: int, *, is_sorted: bool = True) -> None:
-        self._seed, self._samples, self._is_sorted = seed, samples, is_sorted
+    def __init__(self, seed: int, samples: int, *, shuffles_by_sorting: bool = True) -> None:
+        self._seed, self._samples, self._shuffles_by_sorting = seed, samples, shuffles_by_sorting
         self._epoch = -1
         self._order = np.empty(0, np.int64)
 
     @classmethod
     def of_program(cls, seed: int, samples: int) -> Self:
         """Return the orders for a program, whose data set may have billions of samples."""
-        return cls(seed, samples, is_sorted=samples <= SORTED_SAMPLES_MAX)
+        return cls(seed, samples, shuffles_by_sorting=samples <= SORTED_SAMPLES_MAX)
 
     def at(self, epoch: int, positions: range) -> list[int]:
         """Return the samples at the given positions of an epoch."""
-        if self._is_sorted:
+        if self._shuffles_by_sorting:
             return list(self.of(epoch)[positions.start : positions.stop].tolist())
         return list(permuted(self._seed, epoch, self._samples, positions).tolist())
 
     def of(self, epoch: int) -> NDArray[np.int64]:
         """Return the epoch's permutation."""
-        assert self._is_sorted
+        assert self._shuffles_by_sorting
         if epoch != self._epoch:
             self._order = epoch_permutation(self._seed, epoch, self._samples)
             self._epoch = epoch

@@ -7,7 +7,8 @@ include requests for the worker and events for the node.
 
 import msgspec
 
-from greedw_p2p.executor.requests import Report, Request, SegmentTrained
+from greedw_p2p.executor.reports import Report, SegmentTrained
+from greedw_p2p.executor.requests import Request
 from greedw_p2p.executor.shares import Runs, ShareMetrics
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.spec import JobSpec
@@ -55,7 +56,7 @@ class Loaded(msgspec.Struct, frozen=True):
 
 
 class AttemptStarted(msgspec.Struct, frozen=True):
-    """The node joined an attempt. The previous attempt has ended, and so has its stealable share.
+    """The node joined an attempt. The previous attempt and its work stealing have ended.
 
     ``fixed_units`` is this node's overhead per computation, expressed in samples.
     ``allowed_percent`` is its CPU limit.

@@ -4,8 +4,8 @@ Rules:
 
 1. This package makes every decision about which region of the job's memory is written, read or
    retained. ``state_copies.py`` manages the state copies, ``attempt_executor.py`` and
-   ``results.py`` the other regions, and ``request_queue.py`` the requests to the worker. The shell
-   executes the effects in order, before the next event.
+   ``results.py`` the other regions, and ``request_queue.py`` the requests to the worker. The caller
+   (the daemon or the simulator) performs the effects in order, before the next event.
 2. Unanswered requests that still matter are reissued to a replacement worker. A worker whose job
    code raised an exception is not replaced, because the replacement would raise it too.
 3. A lost or stalled worker is reported to the node immediately, so that the other members can
@@ -16,13 +16,10 @@ from typing import Final
 
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.attempt_executor import AttemptExecutor
-from greedw_p2p.executor.request_queue import WorkerQueue
-from greedw_p2p.executor.request_queue import WorkerState as WorkerState
-from greedw_p2p.executor.requests import (
+from greedw_p2p.executor.reports import (
     Applied,
     BucketReady,
     Computed,
-    FinishSegment,
     Report,
     SegmentTrained,
     SpeculationReport,
@@ -30,6 +27,9 @@ from greedw_p2p.executor.requests import (
     StageReached,
     StateDigested,
 )
+from greedw_p2p.executor.request_queue import WorkerQueue
+from greedw_p2p.executor.request_queue import WorkerState as WorkerState
+from greedw_p2p.executor.requests import FinishSegment
 from greedw_p2p.executor.results import ResultRing
 from greedw_p2p.executor.state_copies import StateCopies
 from greedw_p2p.ids import JobId, NodeId, StateDigest
@@ -77,7 +77,7 @@ class JobExecutor:
 
     @property
     def progress(self) -> int:
-        """A counter that grows with the worker's reports and while it computes on time."""
+        """A counter that grows with the worker's reports and computing time, until it stalls."""
         return self._queue.watchdog.progress
 
     @property
@@ -111,7 +111,7 @@ class JobExecutor:
     # -- events ---------------------------------------------------------------------------------
 
     def handle(self, event: ev.Event) -> list[ev.Effect]:
-        """Apply one event and return what the shell must do, in order."""
+        """Handle one event and return the effects that the caller must perform, in order."""
         out = self._queue.out = []
         attempts, copies = self._attempts, self._copies
         match event:
@@ -126,7 +126,7 @@ class JobExecutor:
             ):
                 self._on_report(event)
             case ev.ResultBucket(bucket):
-                attempts.result_arrived(bucket)
+                attempts.on_result_bucket(bucket)
             case ev.AttemptStarted():
                 attempts.begin(event)
             case AttemptFinished():
@@ -192,7 +192,7 @@ class JobExecutor:
         was_silent = queue.state is WorkerState.SILENT
         match report:
             case BucketReady(bucket=bucket):
-                self._attempts.bucket_ready(bucket)
+                self._attempts.on_bucket_ready(bucket)
             case Computed(compute_us=compute_us):
                 self._attempts.on_computed(queue.on_reply(compute_us), report)
             case SegmentTrained(rounds=rounds, compute_us=compute_us):
@@ -216,9 +216,9 @@ class JobExecutor:
         queue, watchdog = self._queue, self._queue.watchdog
         if not queue.has_worker:
             return
-        hangs = watchdog.tick(elapsed_us)
+        is_hung = watchdog.tick(elapsed_us)
         silent_s, allowed_s = watchdog.silent_us / 1e6, watchdog.hang_timeout_us / 1e6
-        if hangs:
+        if is_hung:
             reason = f"it did not respond for {silent_s:.0f} s; the limit is {allowed_s:.0f} s"
             queue.out.append(ev.EndWorker(reason))
         elif watchdog.is_stalled and queue.state is not WorkerState.SILENT:
@@ -260,7 +260,7 @@ class JobExecutor:
         """Handle a worker's exit: restart it, unless the restart limit is reached."""
         queue, had_worker = self._queue, self._queue.has_worker
         if self._spec is None or queue.state is WorkerState.FAILED:
-            return  # the opener of the job gets the error, or the job has already failed
+            return  # the code that opens the job handles the error, or the job has already failed
         queue.reset()
         self._copies.on_worker_lost()
         self._attempts.on_worker_lost()

@@ -1,26 +1,23 @@
-"""Requests to a worker that has opened its job, and its reports.
+"""Requests to a worker that has opened its job.
 
 The worker executes requests one at a time, in order. Gradients, results and states are never part
 of a message: they are in shared memory, and messages refer to their regions by index.
 """
 
-from enum import StrEnum
 from typing import Annotated, Final
 
 import msgspec
 
 from greedw_p2p.ids import (
     Ballot,
-    ContentDigestField,
     Counter,
     EntryIdField,
     EntryIndexField,
-    StateDigestField,
 )
 from greedw_p2p.limits import ENTRIES_KEPT
-from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Evaluations, Losses
+from greedw_p2p.log.entry import CONTRIBUTIONS_MAX
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.parts import FaultText, Tally, UnitRun
+from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.view import Percent
 
 RANGES_MAX: Final = CONTRIBUTIONS_MAX
@@ -47,22 +44,6 @@ class ShareBlocks(Record, frozen=True):
     last_block_units: Annotated[int, msgspec.Meta(ge=1)]
 
 
-class Stage(StrEnum):
-    """A worker's current stage in a job."""
-
-    LOADING = "loading"
-    COMPILING = "compiling"
-    READY = "ready"
-    COMPUTING = "computing"
-    """The worker is computing a share, and reports this periodically until it is done."""
-
-    SCORING = "scoring"
-    """The worker is evaluating within a solo segment, and is silent until it has finished."""
-
-
-# -- requests ---------------------------------------------------------------------------------
-
-
 class DigestState(Record, frozen=True, tag="digest-state"):
     """Hash the current copy of the state; answered by StateDigested."""
 
@@ -71,9 +52,9 @@ class Compute(Record, frozen=True, tag="compute"):
     """Compute the gradient of a share; answered by BucketReady for each bucket, then Computed.
 
     With ``extends`` the gradient is added to the vector ``own_vector``, and the reply's metrics
-    cover only the addition. The other vector is overwritten too. Without ``blocks`` each range is
-    computed in one piece. The worker enforces the CPU limit ``allowed_percent`` with duty-cycle
-    sleeps.
+    cover only the added samples. The other partial-sum vector may be overwritten as scratch memory.
+    Without ``blocks`` each range is computed in one piece. The worker enforces the CPU limit
+    ``allowed_percent`` with duty-cycle sleeps.
     """
 
     index: EntryIndexField
@@ -95,7 +76,7 @@ class Evaluate(Record, frozen=True, tag="evaluate"):
 
 
 class Apply(Record, frozen=True, tag="apply"):
-    """Compute the state after ``entry_id`` into the other copy; answered by Applied.
+    """Compute the state after ``entry_id`` into the spare copy; answered by Applied.
 
     ``result`` is the region that holds the entry's result. ``speculation_ticket`` is the ticket of
     the speculative round that was started on this result, or 0. ``is_state`` means that the result
@@ -116,7 +97,7 @@ class Flip(Record, frozen=True, tag="flip"):
 
 
 class Adopt(Record, frozen=True, tag="adopt"):
-    """Make the other copy, which the daemon has filled, the current one. No reply."""
+    """Make the spare copy, which already holds a complete state, the current one. No reply."""
 
 
 class BeginSpeculation(Record, frozen=True, tag="begin-early"):
@@ -146,7 +127,7 @@ class BeginSpeculation(Record, frozen=True, tag="begin-early"):
         )
 
     def remainder_of(self, share: Compute) -> tuple[UnitRun, ...]:
-        """Return the ranges of such a share that remain after the speculative samples."""
+        """Return a share's ranges without the speculative samples; requires ``is_prefix_of``."""
         first, done = share.ranges[0], self.samples.units
         rest = UnitRun(first.start + done, first.units - done)
         return (rest, *share.ranges[1:]) if rest.units else share.ranges[1:]
@@ -200,101 +181,4 @@ Request = (
     | TrainSegment
     | FinishSegment
     | CancelComputation
-)
-
-# -- reports ----------------------------------------------------------------------------------
-
-
-class StageReached(Record, frozen=True, tag="stage-reached"):
-    """The worker reached a stage. It repeats this during long sleeps and computations."""
-
-    stage: Stage
-
-
-class StateDigested(Record, frozen=True, tag="state-digested"):
-    """The digest of the current copy of the state."""
-
-    state: StateDigestField
-
-
-class BucketReady(Record, frozen=True, tag="bucket-ready"):
-    """A bucket of this node's partial sum is final."""
-
-    index: EntryIndexField
-    ballot: Ballot
-    bucket: Counter
-
-
-class Computed(Record, frozen=True, tag="computed"):
-    """A computation has finished: the fields of its ``Tally``, and its duration.
-
-    ``apply_us`` is the time to apply the newest result, or 0 if none arrived since the last share.
-    ``compute_us`` includes the run-queue wait ``waited_us``; ``apply_us`` includes no such wait.
-    """
-
-    index: EntryIndexField
-    ballot: Ballot
-    samples: Counter
-    loss_sum: float
-    correct: Counter
-    compute_us: Counter
-    apply_us: Counter = 0
-    waited_us: Counter = 0
-    weight: float = 0.0
-    skipped: Counter = 0
-    fault: FaultText = ""
-
-    @property
-    def tally(self) -> Tally:
-        """The metrics without the timings."""
-        sums = self.samples, self.loss_sum, self.correct
-        return Tally(*sums, self.weight, self.skipped, self.fault)
-
-
-class Applied(Record, frozen=True, tag="applied"):
-    """The other copy holds the state after ``entry_id``, with this digest."""
-
-    entry_id: EntryIdField
-    state: StateDigestField
-
-
-class SegmentTrained(Record, frozen=True, tag="trained-alone"):
-    """A solo segment has finished: its number of rounds, and the tally of all their samples.
-
-    ``result`` is the digest of the state in the region. With zero rounds there is no state: the
-    segment was canceled, or the first round's loss or gradient was not finite, which the tally
-    shows. ``compute_us`` includes the run-queue wait ``waited_us``. Both exclude the scheduled
-    evaluations within the segment. ``last_loss`` is the last of ``losses``, unrounded.
-    """
-
-    rounds: Counter
-    tally: Tally
-    result: ContentDigestField
-    compute_us: Counter
-    waited_us: Counter
-    evaluations: Evaluations = ()
-    losses: Losses = b""
-    last_loss: float = 0.0
-    weights: Losses = b""
-
-
-class SpeculationReport(Record, frozen=True, tag="worked-early"):
-    """The time spent on a speculative round, and whether its work was kept.
-
-    ``busy_intervals`` are the busy intervals as (start, duration) in microseconds on the host's
-    clock. The worker waited between them.
-    """
-
-    busy_intervals: tuple[tuple[Counter, Counter], ...]
-    is_kept: bool
-
-
-Report = (
-    StageReached
-    | StateDigested
-    | BucketReady
-    | Computed
-    | Applied
-    | SegmentTrained
-    | SpeculationReport
 )

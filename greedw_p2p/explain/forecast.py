@@ -48,7 +48,7 @@ GAIN_PERCENT: Final = 5
 with full overlap of computation and all-reduce."""
 
 SUSPECTS_MAX: Final = 2
-"""Maximum number of nodes at a limiting link or site for them to be suspected individually."""
+"""Maximum number of nodes at the limiting link or site that are each tried as the bottleneck."""
 
 SNAPSHOTS_REQUIRED: Final = 3
 SNAPSHOT_INTERVAL_S: Final = 10.0
@@ -80,7 +80,7 @@ def forecast(snapshot: ClusterSnapshot, changes: Sequence[str]) -> ForecastStatu
     snapshot = replace(snapshot, names={**snapshot.names, **names})
     check_connected(snapshot, after)
     same_members = after.members == view.members
-    kept_ns = predict(snapshot.stripes, network_of(after), view.traffic) if same_members else None
+    kept_ns = predict(snapshot.stripes, network_of(after), view.workload) if same_members else None
     outbound_only, estimates = (
         outbound_only_members(view),
         estimate_modes(after, snapshot.local_units),

@@ -96,7 +96,7 @@ class _Tile:
             simd.store(builder, total, cell, self._mask)
 
     def _add_row(self, values: Sequence[Value]) -> Sequence[Value]:
-        """Emit the products of one r.
+        """Emit the products for one value of the index r.
 
         ``values`` holds the weight pointer, the window pointers and the accumulators.
         """
@@ -108,7 +108,7 @@ class _Tile:
         ]
 
     def _add_step(self, values: Sequence[Value]) -> Sequence[Value]:
-        """Emit the products of one (r, s)."""
+        """Emit the products for one pair of indices (r, s)."""
         builder = self._builder
         weights, *pointers = values[: 1 + self._pointers]
         pointers = [simd.opaque(builder, address) for address in pointers]
@@ -185,8 +185,12 @@ def _contract(windows: Floats, weights: Floats, out: Floats, accumulate: bool) -
                 window = window_of_image + row * row_bytes + step * step_bytes
                 channel = 0
                 while channel < channels:
-                    left = channels - channel
-                    width = TILE_CHANNELS if left >= TILE_CHANNELS else min(left, LANES)
+                    channels_left = channels - channel
+                    width = (
+                        TILE_CHANNELS
+                        if channels_left >= TILE_CHANNELS
+                        else min(channels_left, LANES)
+                    )
                     for line in range(lines):
                         position = 0
                         for tiles_left in range(tiles, 0, -1):

@@ -3,13 +3,13 @@
 Estimates are floats that stay local. They are published as integer codes with a dead band
 (hysteresis), so that noise does not change the view.
 
-A sample is *firm* if its transfer took long enough. A short transfer may be a burst, so it is
-provisional and is replaced by larger samples. Of the first samples of one size the fastest is used,
-because a stall can make any single one too slow.
+A sample is *firm* if its transfer took at least ``TRUSTED_US``. A shorter transfer may be a burst,
+so its sample is provisional and is replaced by larger samples. Of the first samples of one size the
+fastest is used, because a stall can make any single one too slow.
 
 The bandwidth of round traffic is only a lower bound, because the sender may have waited for its own
-children. If the link is identified as the bottleneck (``links.blame``), that bandwidth becomes the
-estimate until the next probe.
+children. If the link is identified as the bottleneck (``links.attribution``), that bandwidth
+becomes the estimate until the next probe.
 
 A node publishes its total upload and download capacity in a cell about itself.
 """
@@ -49,8 +49,8 @@ RTT_SAMPLES_MIN: Final = 3
 WAKE_UP_US: Final = 3_000
 """Maximum excess of the heartbeats' minimum round-trip time over the kernel's.
 
-Within this margin, both measure the path to the same process. Once that has been observed, the
-kernel's value stays trusted, however busy the machines become.
+Within this margin, both values measure the path to the same process. Once they have agreed that
+closely, the kernel's value stays trusted, however busy the machines become.
 """
 
 SMOOTHING: Final = 0.2
@@ -163,22 +163,22 @@ class _BandwidthEstimate:
         self.source = Source.TRAFFIC
 
     def _smooth(self, codes: float, weight: float) -> None:
-        off = codes - self.codes
-        side = 0 if abs(off) <= OUTLIER_CODES else 1 if off > 0 else -1
+        deviation = codes - self.codes
+        side = 0 if abs(deviation) <= OUTLIER_CODES else 1 if deviation > 0 else -1
         if side and side == self.outlier_side:
             self.codes, self.outlier_side = codes, 0
             return
         if not side:
             # Machine load can only slow a transfer down, so a clearly faster sample shows that the
             # earlier ones were delayed.
-            self.codes += off if off < -CLEARLY_FASTER_CODES else weight * off
+            self.codes += deviation if deviation < -CLEARLY_FASTER_CODES else weight * deviation
         self.outlier_side = side
 
 
 @dataclass(slots=True)
 class _LinkState:
     round_trip: _RoundTripMinimum | None = None
-    rate: _BandwidthEstimate | None = None
+    bandwidth: _BandwidthEstimate | None = None
     published: LinkCell | None = None
 
 
@@ -207,8 +207,9 @@ class LinkEstimator:
     def record_kernel_rtt(self, peer: NodeId, rtt_us: int) -> None:
         """Record the kernel's minimum round-trip time to ``peer``.
 
-        It is more accurate than that of heartbeats, which includes a process wake-up at each end.
-        If it is much shorter, it is ignored: a proxy in between terminates the connection.
+        It is more accurate than a heartbeat's round-trip time, which includes a process wake-up at
+        each end. A much shorter kernel value is ignored, because it indicates that a proxy
+        terminates the connection.
         """
         link = self._links.get(peer)
         if link is not None and link.round_trip is not None:
@@ -219,39 +220,41 @@ class LinkEstimator:
         link = self._links.setdefault(peer, _LinkState())
         codes = rate_codes(nbytes, elapsed_us)
         firm = elapsed_us >= TRUSTED_US
-        if link.rate is None:
-            link.rate = _BandwidthEstimate(codes, nbytes, firm)
+        if link.bandwidth is None:
+            link.bandwidth = _BandwidthEstimate(codes, nbytes, firm)
         else:
-            link.rate.add(codes, nbytes, firm=firm)
+            link.bandwidth.add(codes, nbytes, firm=firm)
 
     def record_preliminary(self, peer: NodeId, codes: float) -> None:
         """Record a preliminary measurement of the link from ``peer``; it may be far too fast."""
         link = self._links.setdefault(peer, _LinkState())
-        if link.rate is None or (link.rate.source is Source.AT_LEAST and not link.rate.nbytes):
-            self._links[peer].rate = _BandwidthEstimate(
+        if link.bandwidth is None or (
+            link.bandwidth.source is Source.AT_LEAST and not link.bandwidth.nbytes
+        ):
+            self._links[peer].bandwidth = _BandwidthEstimate(
                 codes, 0, firm=False, source=Source.AT_LEAST
             )
 
     def record_lower_bound(self, peer: NodeId, codes: float) -> None:
         """Record a bandwidth observed from ``peer`` as a lower bound for the link."""
         link = self._links.setdefault(peer, _LinkState())
-        if link.rate is None:
+        if link.bandwidth is None:
             # Zero the sample size, so that any probe replaces this estimate.
-            link.rate = _BandwidthEstimate(codes, 0, firm=False, source=Source.AT_LEAST)
+            link.bandwidth = _BandwidthEstimate(codes, 0, firm=False, source=Source.AT_LEAST)
         else:
-            link.rate.record_lower_bound(codes)
+            link.bandwidth.record_lower_bound(codes)
 
     def record_limit(self, peer: NodeId, level: BandwidthLevel) -> None:
         """Record the bandwidth of a flow from ``peer`` whose bottleneck was the link."""
         self.record_lower_bound(peer, level.codes)
-        rate = self._links[peer].rate
+        rate = self._links[peer].bandwidth
         assert rate is not None
         rate.record_limit(level)
 
     def pair_codes(self, peer: NodeId) -> float | None:
         """Return the estimated cost code of the link from ``peer``, or None if unknown."""
         link = self._links.get(peer)
-        return None if link is None or link.rate is None else link.rate.codes
+        return None if link is None or link.bandwidth is None else link.bandwidth.codes
 
     def cells(
         self, table: LinkTable, unreachable: Collection[NodeId] = (), *, dials_only: bool = False
@@ -283,7 +286,7 @@ class LinkEstimator:
 
     def _update_best_links(self, table: LinkTable) -> None:
         """Update the fastest link of the download and of the upload capacity."""
-        rates = [link.rate for link in self._links.values() if link.rate is not None]
+        rates = [link.bandwidth for link in self._links.values() if link.bandwidth is not None]
         outgoing = (table.get(writer=peer, peer=self._me) for peer in sorted(self._links))
         cells = [cell for cell in outgoing if cell is not None and cell.cost != CODE_UNKNOWN]
         self.down.best_link_codes = _fastest_link([(rate.codes, rate.source) for rate in rates])
@@ -298,14 +301,14 @@ class LinkEstimator:
         )
         cost = code_to_publish(
             CODE_UNKNOWN if before is None else before.cost,
-            None if link.rate is None else link.rate.codes,
+            None if link.bandwidth is None else link.bandwidth.codes,
             DEAD_BAND_CODES,
         )
         if before is None and latency == cost == CODE_UNKNOWN and not is_unreachable:
             return None
         published = None if before is None else (before.latency, before.cost, before.is_unreachable)
         if (latency, cost, is_unreachable) != published:
-            source = Source.NONE if link.rate is None else link.rate.source
+            source = Source.NONE if link.bandwidth is None else link.bandwidth.source
             link.published = LinkCell(
                 self._me,
                 peer,

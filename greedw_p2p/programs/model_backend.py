@@ -14,10 +14,10 @@ from greedw_p2p.programs.settings import LossKind
 from greedw_p2p.programs.splitting import LossCall, Observation
 
 FROZEN_TOLERANCE: Final = 1e-4
-"""Tolerance for ``ModelBackend.frozen``. Weights of another revision differ by more, and those from
-another kind of processor by far less."""
+"""Tolerance for ``ModelBackend.frozen_projection``. Weights of another revision differ by more, and
+weights initialized on another kind of processor by far less."""
 
-NOT_REPEATABLE: Final = (
+NOT_REPEATABLE_NOTE: Final = (
     "the same samples gave another loss when they were computed again. State that loss() keeps"
     " belongs in the model, and random numbers should come from random, numpy.random or torch;"
     " otherwise each machine has its own"
@@ -54,11 +54,12 @@ class ModelBackend(Protocol):
         ...
 
     @property
-    def frozen(self) -> float:
-        """A projection of the tensors that are not in the state, or 0 if there are none.
+    def frozen_projection(self) -> float:
+        """A scalar projection of the tensors that are not in the state; 0 if there are none.
 
-        It is insensitive to differences in the last bits, such as random initialization produces on
-        different kinds of processors.
+        Machines compare it to check that they loaded the same frozen weights. It is insensitive to
+        differences in the last bits, such as random initialization produces on different kinds of
+        processors.
         """
         ...
 
@@ -91,16 +92,8 @@ class ModelBackend(Protocol):
         """Set how the loss is scaled."""
         ...
 
-    def bind_state(
-        self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
-    ) -> None:
-        """Switch to these state arrays. The backend never writes to them.
-
-        Args:
-            arrays: the arrays, in index order.
-            rounds: the number of rounds applied so far.
-            needs: called with an array's index before it is read; None if all are available.
-        """
+    def bind_state(self, arrays: Sequence[Floats], rounds: int) -> None:
+        """Switch to the state after ``rounds`` rounds. The backend never writes to its arrays."""
         ...
 
     def collate(self, samples: list[object]) -> Batch:
@@ -122,7 +115,7 @@ class ModelBackend(Protocol):
         ...
 
     def observing(self) -> AbstractContextManager[Observer]:
-        """Return a context for inspecting the loss. On exit, the initial state is in use."""
+        """Return a context for inspecting the loss. On exit, the initial state is restored."""
         ...
 
     def model_file(self, locations: Sequence[ArrayLocation]) -> ModelFile:

@@ -27,7 +27,7 @@ _Name = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
 
 
 class Fault(Record, frozen=True):
-    """An error, the location of its first occurrence, and the names of the machines that had it."""
+    """An error, the location of its first occurrence, and the machines on which it occurred."""
 
     cause: _Text
     location: _Text = ""
@@ -65,7 +65,7 @@ class Fault(Record, frozen=True):
         return f"{line}\n{self.details}" if self.details else line
 
 
-def grouped(faults: Iterable[Fault]) -> tuple[Fault, ...]:
+def group_by_cause(faults: Iterable[Fault]) -> tuple[Fault, ...]:
     """Merge faults with the same cause. Exceptions come before non-finite values."""
     by_cause: dict[str, Fault] = {}
     for fault in faults:

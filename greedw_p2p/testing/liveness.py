@@ -56,9 +56,9 @@ class LivenessCheck:
 
         These members are running and unpaused, reach all other such members, and have the data and
         no failed worker. At least one has the job's state, which the others can fetch. They know
-        the newest entry or can learn it, which matters because that entry may be what made them a
-        quorum. The set is empty while a hanging worker is undetected, because detection takes a
-        silence much longer than usual.
+        the newest entry or can learn it, which matters because that entry's config may be the first
+        in which they are a quorum. The set is empty while a hanging worker is undetected, because
+        detecting a hang takes much longer than a round.
         """
         newest = self._newest_entry()
         job = running_job(newest)
@@ -83,8 +83,8 @@ class LivenessCheck:
         is_quorum = has_state and newest.config.is_quorum(members)
         committed_index = self._highest_committed(connected)
         is_known = committed_index is None or history.can_be_voted_on(committed_index, members)
-        is_found = is_quorum and is_known and self._can_learn_newest(connected)
-        return members if is_found else frozenset()
+        can_continue = is_quorum and is_known and self._can_learn_newest(connected)
+        return members if can_continue else frozenset()
 
     def can_spare(self, host: SimHost) -> bool:
         """Return whether the running job could continue without a host."""
@@ -174,9 +174,10 @@ class LivenessCheck:
         history = self._histories[self._recovery.newest]
         incarnations = {host.node_id: host.member.incarnation for host in up}
         committed_index = self._highest_committed(up)
-        found = self._recovery.can_be_discovered(history.lineage, up)
-        return found and (
-            committed_index is None or history.can_be_decided(committed_index, incarnations)
+        is_discoverable = self._recovery.can_be_discovered(history.lineage, up)
+        return is_discoverable and (
+            committed_index is None
+            or history.can_be_chosen_or_recovered(committed_index, incarnations)
         )
 
     def _highest_committed(self, up: list[SimHost]) -> EntryIndex | None:
@@ -191,6 +192,6 @@ class LivenessCheck:
 
 
 def _has_abandoned(host: SimHost, job: JobId) -> bool:
-    """Return whether a host has abandoned a job. Only a member has to announce that."""
+    """Return whether a host has abandoned a job, which a non-member does not announce."""
     worker = host.workers.get(job)
     return job in host.failed_jobs or (worker is not None and worker.memory.divergences > 1)

@@ -22,7 +22,7 @@ from greedw_p2p.ids import (
     short,
 )
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import Durable
+from greedw_p2p.log.durable import DurableState
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import genesis
 from greedw_p2p.node import effects
@@ -71,7 +71,7 @@ class Oracle:
         """Rounds whose gradients were not finite on some host."""
 
         self._has_checkpoint: set[NodeId] = set()
-        self._durable: dict[NodeId, Durable] = {}
+        self._durable: dict[NodeId, DurableState] = {}
         self.recovery = RecoveryOracle(self._histories, hosts, self._require, self.id_of)
         self.liveness = LivenessCheck(
             hosts, self._histories, self._committed, self.recovery, is_unreachable_pair
@@ -167,9 +167,9 @@ class Oracle:
     def on_checkpoint_written(self, host: SimHost, index: EntryIndex) -> None:
         """Check that a checkpoint that was reported as written is durable."""
         self._has_checkpoint.add(host.node_id)
-        found = host.disk.newest_durable_index()
+        durable_index = host.disk.newest_durable_index()
         self._require(
-            found is not None and found >= index,
+            durable_index is not None and durable_index >= index,
             f"the checkpoint of {host.name} after entry {index} would not survive a power loss",
         )
 
@@ -371,22 +371,21 @@ class Oracle:
             raise self._violation(
                 f"{host.name} reports a wrong state after entry {heartbeat.committed}"
             )
-        # A node that jumps to a later entry because it lacks those in between emits no commit.
+        # A node that skips to a later entry, without the entries in between, emits no commit.
         me, position = host.member.id, (history.lineage, heartbeat.committed)
         last = self._committed.get(me)
         if last is None or last[0] != history.lineage or last[1] < heartbeat.committed:
             self._committed[me] = position
 
-    def _check_propose(
-        self, host: SimHost, _history_of: LineageHistory, message: m.Propose
-    ) -> None:
+    def _check_propose(self, host: SimHost, _history: LineageHistory, message: m.Propose) -> None:
         """Check that a node abandons a job only with cause, and record that it did."""
         if message.kind is not m.RequestKind.FAIL_JOB or message.job in host.failed_jobs:
             return
         worker = host.workers.get(message.job)
         has_diverged = worker is not None and worker.memory.divergences > 1
         self._require(
-            has_diverged or bool(host.refusal), f"{host.name} abandons {message.job} without cause"
+            has_diverged or bool(host.refusal_reason),
+            f"{host.name} abandons {message.job} without cause",
         )
         host.failed_jobs.add(message.job)
 
@@ -399,19 +398,19 @@ class Oracle:
         self._check_committed_state(host, history, effect.checkpoint, "a checkpoint")
 
     def _check_committed_state(
-        self, host: SimHost, history: LineageHistory, found: Checkpoint, description: str
+        self, host: SimHost, history: LineageHistory, checkpoint: Checkpoint, description: str
     ) -> None:
         """Check that a snapshot or checkpoint holds the state after a chosen entry."""
-        if found.lineage != history.lineage:
-            history = self._history_of(found.lineage)
-        self._check_chosen(host, history, found.entry, f"creates {description} of")
-        entry_id = self.id_of(found.entry)
-        job = found.entry.job
+        if checkpoint.lineage != history.lineage:
+            history = self._history_of(checkpoint.lineage)
+        self._check_chosen(host, history, checkpoint.entry, f"creates {description} of")
+        entry_id = self.id_of(checkpoint.entry)
+        job = checkpoint.entry.job
         self._require(
-            found.state == history.states[entry_id]
-            or (job is None and not found.state)
+            checkpoint.state == history.states[entry_id]
+            or (job is None and not checkpoint.state)
             or host.is_corrupted,
-            f"{host.name} creates {description} with a wrong state after entry {found.index}",
+            f"{host.name} creates {description} with a wrong state after entry {checkpoint.index}",
         )
 
     def _check_commit(
@@ -502,7 +501,7 @@ class Oracle:
         last = self._committed.get(me)
         if last is None or last[0] != history.lineage:
             return
-        removed = next(
+        removal_index = next(
             (
                 index
                 for index in sorted(history.chosen)
@@ -513,18 +512,18 @@ class Oracle:
         )
         config = history.config_after(history.newest)
         assert config is not None, "a lineage has a genesis entry"
-        if removed is None:
+        if removal_index is None:
             known = history.config_after(last[1]) or ()
             self._require(
-                # A node that is admitted while it is leaving cannot know about it.
+                # A node that is admitted while it is leaving may not know of its admission.
                 me not in config or me not in known or len(config.members) == 1,
                 f"{host.name} stops while it is still a member",
             )
-        elif history.newest == removed:
+        elif history.newest == removal_index:
             informed = [
                 member
                 for member, (lineage, index) in self._committed.items()
-                if lineage == history.lineage and index >= removed
+                if lineage == history.lineage and index >= removal_index
             ]
             self._require(
                 # A partitioned node need not wait forever: the others learn the entry anyway.

@@ -79,8 +79,8 @@ def check(
     unknown = unknown_variables(list(all_settings()), environment)
     for warning in (*unknown, *_warnings(settings)):
         print_stderr(f"warning: {warning}")
-    read = " and ".join(map(str, settings_files(environment))) or "no file, only the defaults"
-    print_line(f"The settings are valid: {read}.")
+    files_text = " and ".join(map(str, settings_files(environment))) or "no file, only the defaults"
+    print_line(f"The settings are valid: {files_text}.")
 
 
 def paths(context: typer.Context, *, as_json: AsJson = False, state_dir: StateDir = None) -> None:
@@ -101,7 +101,7 @@ def paths(context: typer.Context, *, as_json: AsJson = False, state_dir: StateDi
 
 
 def _warnings(settings: Settings) -> Iterator[str]:
-    """Warn about addresses that this machine lacks; the file may be meant for another one."""
+    """Warn about addresses that this machine lacks; the file may be for another machine."""
     for name, address in (("listen", settings.listen), ("metrics-listen", settings.metrics_listen)):
         if address is not None and not is_local_address(address[0]):
             yield (

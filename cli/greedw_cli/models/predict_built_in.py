@@ -53,19 +53,22 @@ class ModelSource:
 
 
 def checkpoint_source(
-    loaded: LoadedCheckpoint, inputs: PredictionInputs, *, is_newest: bool
+    loaded: LoadedCheckpoint, inputs: PredictionInputs, *, is_default_job: bool
 ) -> ModelSource:
-    """Return a checkpoint's model; ``is_newest`` means that the user did not select it."""
+    """Return a checkpoint's model.
+
+    ``is_default_job`` is true if the user named no job. Errors then name the job that was used.
+    """
     state = loaded.job
     spec = state.spec
 
     def load() -> "TrainedModel":
         from greedw_p2p.jobs.built_in.trained import model_from_state  # noqa: PLC0415
 
-        return model_from_state(spec, loaded.state, loaded.legend, inputs.data)
+        return model_from_state(spec, loaded.state, loaded.model_labels, inputs.data)
 
     def with_hint(error: GreedwError) -> GreedwError:
-        if not is_newest:
+        if not is_default_job:
             return error
         hint = "select another job with --job JOB (greedw jobs lists them), or fix the file"
         if isinstance(error, ConfigError) and error.hint:
@@ -88,19 +91,23 @@ def export_source(file: Path, inputs: PredictionInputs) -> ModelSource:
     """
     from greedw_daemon.checkpoints.exported import read_export  # noqa: PLC0415 - it imports numpy
 
-    found = read_export(file)
+    exported = read_export(file)
 
     def load() -> "TrainedModel":
         from greedw_p2p.jobs.built_in.trained import model_from_arrays, read_text_labels  # noqa: PLC0415
 
-        legend = read_text_labels(inputs.data) if inputs.data else found.legend
-        return model_from_arrays(found.kind, found.arrays, legend)
+        model_labels = read_text_labels(inputs.data) if inputs.data else exported.model_labels
+        return model_from_arrays(exported.kind, exported.arrays, model_labels)
 
-    name = path_text(file) if found.job is None else f"{found.job} after round {found.round:,}"
-    return ModelSource(name, found.kind, found.job, found.round, load, lambda error: error)
+    name = (
+        path_text(file)
+        if exported.job is None
+        else f"{exported.job} after round {exported.round:,}"
+    )
+    return ModelSource(name, exported.kind, exported.job, exported.round, load, lambda error: error)
 
 
-def answer(source: ModelSource, inputs: PredictionInputs, *, as_json: bool) -> None:
+def predict_and_print(source: ModelSource, inputs: PredictionInputs, *, as_json: bool) -> None:
     """Run a model on the inputs and print its predictions."""
     _check(source, inputs)
     # Imported lazily: it loads numba, which would slow down other commands.
@@ -109,19 +116,19 @@ def answer(source: ModelSource, inputs: PredictionInputs, *, as_json: bool) -> N
     labels = "" if inputs.labels is None else str(inputs.labels)
     try:
         trained = source.load()
-        is_typed = inputs.files == (STANDARD_INPUT,) and source.kind == TEXT_CNN
-        if is_typed and not as_json and sys.stdin.isatty():
+        reads_stdin_texts = inputs.files == (STANDARD_INPUT,) and source.kind == TEXT_CNN
+        if reads_stdin_texts and not as_json and sys.stdin.isatty():
             _predict_interactively(source, lambda text: next(predict_texts(trained, (text,))))
             return
         notes: Notes = []
-        answers = list(predict_files(trained, inputs.files, labels, notes))
+        predictions = list(predict_files(trained, inputs.files, labels, notes))
         for note in dict.fromkeys(notes):
             print_stderr(note)
         if inputs.texts:
-            answers += predict_texts(trained, inputs.texts)
+            predictions += predict_texts(trained, inputs.texts)
     except (DataSetError, JobError) as error:
         raise source.with_hint(error) from error
-    _print(source, answers, as_json=as_json)
+    _print(source, predictions, as_json=as_json)
 
 
 def json_header(job: str | None, rounds: int | None) -> dict[str, Any]:
@@ -172,22 +179,26 @@ def _predict_interactively(
                 print_stderr(str(error))
 
 
-def _print(source: ModelSource, answers: "Sequence[SamplePrediction]", *, as_json: bool) -> None:
+def _print(
+    source: ModelSource, predictions: "Sequence[SamplePrediction]", *, as_json: bool
+) -> None:
     correct = [
-        answer.label == answer.true_label for answer in answers if answer.true_label is not None
+        prediction.label == prediction.true_label
+        for prediction in predictions
+        if prediction.true_label is not None
     ]
     accuracy = sum(correct) / len(correct) if correct else None
     if as_json:
-        entries = [_entry(answer) for answer in answers]
-        found = {"accuracy": accuracy, "predictions": entries}
-        print_json(json_header(source.job, source.round) | found)
+        entries = [_entry(prediction) for prediction in predictions]
+        fields = {"accuracy": accuracy, "predictions": entries}
+        print_json(json_header(source.job, source.round) | fields)
         return
-    for line in _preprocessing_lines(answers):
+    for line in _preprocessing_lines(predictions):
         print_stderr(line)
     if accuracy is None:
         print_stderr(f"Predictions of {source.name}:")
-        for answer in answers:
-            print_line(_line(answer))
+        for prediction in predictions:
+            print_line(_line(prediction))
     else:
         print_line(
             f"{sum(correct):,} of {formatting.plural(len(correct), 'sample')} correct: accuracy "
@@ -195,23 +206,27 @@ def _print(source: ModelSource, answers: "Sequence[SamplePrediction]", *, as_jso
         )
 
 
-def _entry(answer: "SamplePrediction") -> dict[str, Any]:
-    entry: dict[str, Any] = {"label": answer.label, "probability": answer.probability}
-    return entry | {"file": answer.file, "changes": answer.changes} if answer.file else entry
+def _entry(prediction: "SamplePrediction") -> dict[str, Any]:
+    entry: dict[str, Any] = {"label": prediction.label, "probability": prediction.probability}
+    return (
+        entry | {"file": prediction.file, "changes": prediction.changes}
+        if prediction.file
+        else entry
+    )
 
 
-def _line(answer: "SamplePrediction") -> str:
-    line = f"{single_line(answer.label)}\t{answer.probability:.4f}"
-    return f"{line}\t{single_line(answer.file)}" if answer.file else line
+def _line(prediction: "SamplePrediction") -> str:
+    line = f"{single_line(prediction.label)}\t{prediction.probability:.4f}"
+    return f"{line}\t{single_line(prediction.file)}" if prediction.file else line
 
 
-def _preprocessing_lines(answers: "Iterable[SamplePrediction]") -> list[str]:
+def _preprocessing_lines(predictions: "Iterable[SamplePrediction]") -> list[str]:
     """Describe the preprocessing of images, one line per distinct set of changes."""
-    counts = Counter(answer.changes for answer in answers if answer.file)
+    counts = Counter(prediction.changes for prediction in predictions if prediction.file)
     total = counts.total()
     lines: list[str] = []
     for changes, count in counts.items():
-        what = ", ".join(changes) or "used unchanged"
+        preprocessing = ", ".join(changes) or "used unchanged"
         images = formatting.plural(total, "image")
-        lines.append(f"{images if count == total else f'{count:,} of {images}'}: {what}")
+        lines.append(f"{images if count == total else f'{count:,} of {images}'}: {preprocessing}")
     return lines

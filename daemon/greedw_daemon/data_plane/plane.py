@@ -47,7 +47,7 @@ from greedw_p2p.limits import TICK_US
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.node.events import AttemptBroken, AttemptFinished
 from greedw_p2p.node.peers.probing import STALL_THRESHOLD_US
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.codec import BULK_TYPES, decode
 from greedw_p2p.wire.messages import BulkMessage, StreamOpen
@@ -106,16 +106,16 @@ class DataPlane:
         self._is_closing = False
         self._sent_by_lost_links = 0
         self._received_by_lost_links = 0
-        self._sent_before = 0
+        self._sent_bytes_at_last_finish = 0
         self._last_sent_bytes = 0
         self._last_transfer_us = 0
         self._last_wait_us = 0
-        self._ticked_s: float | None = None
+        self._last_tick_s: float | None = None
 
     # -- attempts -------------------------------------------------------------------------------
 
     def abort_running(self) -> None:
-        """Abort any running attempt, so that the next attempt's memory is no longer read."""
+        """Abort any running attempt, so that it stops using the memory of the next attempt."""
         self._abort()
 
     def begin(
@@ -124,9 +124,10 @@ class DataPlane:
         regions: AttemptMemory,
         on_bucket: Callable[[int], None] | None = None,
     ) -> None:
-        """Start an attempt, which must be newer than all previous ones.
+        """Start an attempt, which must be newer than all previous ones of its lineage.
 
-        ``on_bucket`` is called for each result bucket that is complete on this node (``Arrivals``).
+        ``on_bucket`` is called for each result bucket that is complete on this node
+        (``BucketTracker``).
         """
         if self._is_closing:
             return
@@ -146,8 +147,8 @@ class DataPlane:
             recorder=self.recorder,
             name_of=self._name_of,
             is_awake=self._is_awake,
-            on_finished=self._finished,
-            on_fault=self._faulted,
+            on_finished=self._handle_finished,
+            on_fault=self._handle_fault,
             on_bucket=on_bucket,
         )
         self._find_links(self._running)
@@ -164,14 +165,14 @@ class DataPlane:
         index: EntryIndex,
         ballot: Ballot,
         contributions: tuple[Contribution, ...],
-        outcome: Tally,
+        metrics: MetricSums,
         report: RoundReport,
         links: Sequence[LinkCell],
     ) -> None:
         """Add the local metrics after the last bucket, if that attempt is running."""
         running = self._running_attempt(index, ballot)
         if running is not None and not self._was_suspended():
-            running.own_finished(contributions, outcome, report, links)
+            running.own_finished(contributions, metrics, report, links)
 
     def cancel(self, index: EntryIndex, ballot: Ballot) -> None:
         """End the attempt if it is running, notifying no one; later frames are discarded."""
@@ -197,7 +198,7 @@ class DataPlane:
     def tick(self, now_us: int) -> None:
         """Check for stalled connections and drop those that no attempt needs."""
         self._is_awake()
-        self._ticked_s = boot_time_s()
+        self._last_tick_s = boot_time_s()
         for link in self._all_links:
             run_isolated("checking a connection", partial(self._drop_if_stalled, link, now_us))
 
@@ -217,7 +218,7 @@ class DataPlane:
         return IDLE if self._running is None else self._running.phase()
 
     def last_transfer_us(self) -> int:
-        """Return the last finished attempt's time from the end of local computation to its end."""
+        """Return the last finished attempt's duration after local computation ended."""
         return self._last_transfer_us
 
     def last_wait_us(self) -> int:
@@ -301,7 +302,7 @@ class DataPlane:
             # The result would have to use this stalled link. The peer redials and loses nothing.
             raise PeerError("data sent to it earlier is not being acknowledged")
         try:
-            return running.announced(link, message, body_bytes)
+            return running.validate_frame(link, message, body_bytes)
         except ViewMismatchError as error:
             # The peer follows the protocol and may be right, so break only the attempt.
             self._break(running, link.peer, str(error))
@@ -311,7 +312,7 @@ class DataPlane:
         """Pass the completed frame to the running attempt."""
         assert self._running is not None, "the frame was to be skipped when the attempt ended"
         if self._is_awake():
-            self._running.received(link)
+            self._running.handle_frame(link)
 
     def link_lost(self, link: BulkLink, reason: str) -> None:
         """Remove a lost link; redial or break the attempt if it depends on the link."""
@@ -340,7 +341,7 @@ class DataPlane:
             link.drop(PeerError("data sent to it is not being acknowledged"))
 
     def _switch_lineage(self, lineage: LineageId) -> None:
-        """Switch to the lineage of future attempts; those of older lineages have ended."""
+        """Switch to a new lineage; all attempts of older lineages count as ended."""
         if lineage == self._lineage:
             return
         if self._lineage is not None:
@@ -365,7 +366,7 @@ class DataPlane:
         running = self._running
         return running if running is not None and running.key == (index, ballot) else None
 
-    def _finished(self, running: AllReduce, finished: AttemptFinished) -> None:
+    def _handle_finished(self, running: AllReduce, finished: AttemptFinished) -> None:
         """Record the attempt's timing and traffic, and report its completion."""
         if running is not self._running:
             return
@@ -373,10 +374,13 @@ class DataPlane:
         self._last_transfer_us = running.transfer_us
         self._last_wait_us = running.wait_us
         sent = self._sent_bytes()
-        self._last_sent_bytes, self._sent_before = sent - self._sent_before, sent
+        self._last_sent_bytes, self._sent_bytes_at_last_finish = (
+            sent - self._sent_bytes_at_last_finish,
+            sent,
+        )
         self._on_finished(finished)
 
-    def _faulted(
+    def _handle_fault(
         self, running: AllReduce, stripe: StripeReduce, link: BulkLink | None, error: PeerError
     ) -> None:
         """End an attempt in which a peer violated the plan."""
@@ -384,8 +388,8 @@ class DataPlane:
             return
         if isinstance(error, ContributionError):
             children = stripe.spec.up_children
-            blamed = self._me.node if error.child is None else children[error.child]
-            self._break(running, blamed, str(error))
+            faulty_peer = self._me.node if error.child is None else children[error.child]
+            self._break(running, faulty_peer, str(error))
         else:
             assert link is not None, f"no link to attribute the error to: {error}"
             link.drop(error)
@@ -409,8 +413,11 @@ class DataPlane:
         self._retry_all()
 
     def _was_suspended(self) -> bool:
-        """Return whether the tick is so late that the others have continued without this node."""
-        return self._ticked_s is not None and boot_time_s() - self._ticked_s > SUSPEND_THRESHOLD_S
+        """Return whether the tick is so late that the peers have continued without this node."""
+        return (
+            self._last_tick_s is not None
+            and boot_time_s() - self._last_tick_s > SUSPEND_THRESHOLD_S
+        )
 
     def _is_awake(self) -> bool:
         """Return whether the process ran continuously; if not, abort before anything is sent."""
@@ -422,9 +429,9 @@ class DataPlane:
     def _abort_after_suspend(self) -> None:
         """Abort an attempt that continued without this node, and drop the links it used.
 
-        Downstream neighbors are waiting for this node to forward the result. Nothing else notifies
-        them, and without the result they cannot join the next entry, which would stall the cluster
-        for 5 s.
+        Downstream neighbors are waiting for this node to forward the result, and only the dropped
+        links notify them. Without the result they cannot take part in the next entry, which would
+        stall the cluster for 5 s.
         """
         running = self._running
         self._end()
@@ -480,8 +487,8 @@ class DataPlane:
                 self._dialer.stop(key)
                 running.use_link(link)
             else:
-                found = partial(self._dial_succeeded, running, key)
-                self._dialer.start(key, found, partial(self._dial_failed, running, key))
+                on_connected = partial(self._dial_succeeded, running, key)
+                self._dialer.start(key, on_connected, partial(self._dial_failed, running, key))
 
     def _dial_succeeded(
         self, running: AllReduce, key: LinkKey, transport: asyncio.Transport

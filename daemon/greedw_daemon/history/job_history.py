@@ -70,7 +70,7 @@ class JobHistoryStore:
             del self._data_descriptions[next(iter(self._data_descriptions))]
 
     def data_description(self, job: JobId) -> list[str]:
-        """Return the description of a job's data, or nothing if it was submitted elsewhere."""
+        """Return the description of a job's data; empty if the job was submitted elsewhere."""
         found = self._data_descriptions.get(job)
         return [] if found is None else list(found.lines)
 
@@ -102,9 +102,11 @@ class JobHistoryStore:
                 f"this node does not know the job {job!r}",
                 hint="greedw jobs lists the jobs known to this node; or try another member",
             )
-        before = self._records.get(JobId(job))
+        stored_record = self._records.get(JobId(job))
         report: dict[str, Any] = msgspec.to_builtins(
-            audit(found if before is None else _prefer_complete(before, found), name_of)
+            audit(
+                found if stored_record is None else _prefer_complete(stored_record, found), name_of
+            )
         )
         return report
 

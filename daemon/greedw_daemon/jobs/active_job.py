@@ -42,7 +42,8 @@ from greedw_daemon.worker.messages import Preload, SoloJobFinished
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
-from greedw_p2p.executor.requests import BeginSpeculation, Report, StageReached
+from greedw_p2p.executor.reports import Report, StageReached
+from greedw_p2p.executor.requests import BeginSpeculation
 from greedw_p2p.ids import NO_STATE, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo
 from greedw_p2p.jobs.kinds import PROGRAM
@@ -100,10 +101,10 @@ class ActiveJob:
         """A state waiting to be copied into shared memory, and the future that signals completion.
         """
 
-        self._preloading: asyncio.Task[None] | None = None
-        self._installing: asyncio.Task[None] | None = None
-        self._writing: asyncio.Task[None] | None = None
-        self._fetching: asyncio.Task[None] | None = None
+        self._preload_task: asyncio.Task[None] | None = None
+        self._install_task: asyncio.Task[None] | None = None
+        self._write_task: asyncio.Task[None] | None = None
+        self._fetch_task: asyncio.Task[None] | None = None
         self._tasks = TaskSet()
 
     @property
@@ -123,10 +124,7 @@ class ActiveJob:
 
     @property
     def progress(self) -> int:
-        """Progress counter.
-
-        It grows with worker reports and during computations not yet overdue.
-        """
+        """Counter that grows with worker reports and while a computation is not yet overdue."""
         return self._executor.progress
 
     # -- start and stop ------------------------------------------------------------------------
@@ -146,11 +144,11 @@ class ActiveJob:
     def preload(self, kind: str) -> None:
         """Start the worker before the spec is known. Errors are ignored and recur in ``load``."""
 
-        async def begin_attempt() -> None:
+        async def start_worker() -> None:
             with suppress(DataSetError, WorkerError):
                 (await self.start(kind)).send(Preload(kind))
 
-        self._preloading = self._tasks.start(begin_attempt(), f"prestart {self.id}")
+        self._preload_task = self._tasks.start(start_worker(), f"prestart {self.id}")
 
     async def probe_data(
         self, kind: str, data_dir: str, use: DataOptions | None = None
@@ -212,8 +210,8 @@ class ActiveJob:
                 self.lacks_program = True
                 await self._context.programs.ensure_stored(spec, request.holder)
                 self.lacks_program = False
-            if self._preloading is not None:
-                await self._preloading
+            if self._preload_task is not None:
+                await self._preload_task
             await self.start(spec.kind)
             local_state = await self._open(
                 spec, request.holder, initialise=can_initialize_locally(request)
@@ -227,8 +225,8 @@ class ActiveJob:
         except (DataSetError, WorkerError, PeerError) as error:
             refusal = refusal_reason(error)
             if self.lacks_program and isinstance(error, DataSetError):
-                unchecked = f"{error}, so packages and data were not checked yet"
-                refusal = refusal_reason(DataSetError(unchecked, hint=error.hint))
+                message = f"{error}, so packages and data were not checked yet"
+                refusal = refusal_reason(DataSetError(message, hint=error.hint))
         else:
             if request.state in {NO_STATE, local_state}:
                 self.dispatch(ev.Loaded(request.state))
@@ -325,9 +323,9 @@ class ActiveJob:
             case ev.AddOwnMetrics(attempt=attempt):
                 me, cost = self._context.me, self._require_memory().fixed_cost
                 report = build_round_report(self._context, effect, cost)
-                parts, tally = contributions_of(me, effect), effect.metrics.tally
+                contributions, metrics = contributions_of(me, effect), effect.metrics.metric_sums
                 plane.own_finished(
-                    attempt.index, attempt.ballot, parts, tally, report, attempt.links
+                    attempt.index, attempt.ballot, contributions, metrics, report, attempt.links
                 )
             case ev.OwnShareLost(attempt):
                 plane.own_failed(attempt.index, attempt.ballot, WORKER_LOST_REASON)
@@ -340,9 +338,9 @@ class ActiveJob:
             case ev.CloseShare():
                 self._close_share()
             case ev.FetchInto():
-                self._fetching = self._replace_task(self._fetching, self._fetch_result(effect))
+                self._fetch_task = self._replace_task(self._fetch_task, self._fetch_result(effect))
             case ev.WriteCopy():
-                self._writing = self._replace_task(self._writing, self._write_copy(effect))
+                self._write_task = self._replace_task(self._write_task, self._write_copy(effect))
             case ev.Installed():
                 if self._pending_state is not None and not self._pending_state[1].done():
                     self._pending_state[1].set_result(None)
@@ -397,7 +395,7 @@ class ActiveJob:
     # -- results -------------------------------------------------------------------------------
 
     def on_attempt_finished(self, event: AttemptFinished) -> None:
-        """Handle the completion of an attempt's result."""
+        """Handle the arrival of an attempt's complete result."""
         self._tracer.on_attempt_finished(event)
         self.dispatch(event)
 
@@ -421,7 +419,7 @@ class ActiveJob:
 
     def install(self, request: InstallState) -> None:
         """Install a state as the committed copy and notify the node. Cancels an earlier install."""
-        self._installing = self._replace_task(self._installing, self._install(request))
+        self._install_task = self._replace_task(self._install_task, self._install(request))
 
     def cache_state(self) -> None:
         """Cache a copy of the committed state for peers."""
@@ -510,7 +508,7 @@ class ActiveJob:
         assert self._worker is not None, "the worker was started"
         self.spec = spec
         state = await self._worker.prepare(await self._localize_spec(spec), initialise=initialise)
-        self._machine_warning = self._worker.note
+        self._machine_warning = self._worker.warning
         if self._machine_warning:
             log.warning("this machine differs", job=self.id, text=self._machine_warning)
         self._context.data_sets.offer(spec)

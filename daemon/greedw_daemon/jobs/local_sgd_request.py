@@ -31,7 +31,7 @@ ROUNDS_MIN: Final = 30
 nodes would average their parameters too rarely."""
 
 RECOMMENDED_SPEEDUP_MIN: Final = 2
-"""Local SGD is recommended if training without it takes more than this multiple of its time."""
+"""Local SGD is recommended if its speedup over the best other mode exceeds this factor."""
 
 
 def check_local_sgd_supported(kind: str, reduction: Reduction) -> None:
@@ -141,9 +141,15 @@ class ModeChoice(msgspec.Struct, frozen=True):
     @property
     def local_sgd_speedup(self) -> float:
         """Speedup of local SGD over the best other mode, or 0 if too small to recommend."""
-        plain = min(ms for name, ms in self.takes_ms.items() if name is not ModeName.LOCAL_SGD)
-        local = self.takes_ms[ModeName.LOCAL_SGD]
-        return plain / local if plain > RECOMMENDED_SPEEDUP_MIN * local else 0.0
+        best_other_ms = min(
+            ms for name, ms in self.takes_ms.items() if name is not ModeName.LOCAL_SGD
+        )
+        local_sgd_ms = self.takes_ms[ModeName.LOCAL_SGD]
+        return (
+            best_other_ms / local_sgd_ms
+            if best_other_ms > RECOMMENDED_SPEEDUP_MIN * local_sgd_ms
+            else 0.0
+        )
 
 
 def compare_modes(
@@ -158,31 +164,33 @@ def compare_modes(
     """Compare local SGD with the other execution modes, by the time for the samples of one step.
 
     The other modes learn slightly more from the same samples, so local SGD must beat the best of
-    them by the margin of ``plan.mode``.
+    them by the switching margin in ``greedw_p2p.plan.mode``.
 
     Args:
-        spec: the job; its ``grain`` is the batch of a local step.
+        spec: the job; its ``micro_batch_size`` is the batch size of a local step.
         speeds: each participant's speed relative to this machine, by name.
         all_reduce_ns: the duration of one all-reduce.
         step_ns: the duration of one step on this machine.
-        batch: the samples of a data-parallel round.
+        batch: the number of samples in a data-parallel round.
         allow_solo: whether the job permits single-node mode.
     """
     members, fastest = len(speeds), max(speeds, key=lambda name: (speeds[name], name))
     compute_ns = int(step_ns / sum(speeds.values()))
-    chosen = choose_local_steps(
+    steps_choice = choose_local_steps(
         spec, members, all_reduce_ns=all_reduce_ns, step_ns=compute_ns * members
     )
     local, solo = Mode(is_local_sgd=True), Mode(solo=NodeId(fastest))
     costs = {Mode(): compute_ns + all_reduce_ns * spec.micro_batch_size // batch}
     if allow_solo:
         costs[solo] = int(step_ns / speeds[fastest])
-    plain = select(None, costs)
-    costs[local] = compute_ns + all_reduce_ns // (members * chosen.steps)
+    best_other_mode = select(None, costs)
+    costs[local] = compute_ns + all_reduce_ns // (members * steps_choice.steps)
     mode_names = {local: ModeName.LOCAL_SGD, Mode(): ModeName.DATA_PARALLEL, solo: ModeName.SOLO}
     takes_ms = {name: costs[mode] / 1e6 for mode, name in mode_names.items() if mode in costs}
-    best = mode_names[select(plain, costs)]
-    return ModeChoice(best, chosen.steps, chosen.sending_ms, chosen.step_ms, takes_ms, fastest)
+    best = mode_names[select(best_other_mode, costs)]
+    return ModeChoice(
+        best, steps_choice.steps, steps_choice.sending_ms, steps_choice.step_ms, takes_ms, fastest
+    )
 
 
 def with_resized_rounds(spec: JobSpec, steps: int, members: int) -> JobSpec:

@@ -3,7 +3,7 @@
 The set needs no consensus, because grow-only sets can be merged in any order. A node that learns of
 an eviction persists it, closes its connections to the evicted node and notifies its connected
 peers. Other peers are notified when they connect. An eviction thus takes effect as soon as one
-member announces it, even before the others have decided an entry without the evicted node.
+member announces it, even before the others have committed an entry without the evicted node.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -26,7 +26,7 @@ log = get_logger()
 
 
 class Exclusions:
-    """One node's set of evicted nodes. ``write`` persists changes before they take effect."""
+    """One node's set of evicted nodes. ``write`` persists additions before they take effect."""
 
     def __init__(
         self,
@@ -70,14 +70,17 @@ class Evictor:
         exclusions: Exclusions,
         mesh: Mesh,
         send: Callable[[MemberId, Evicted], None],
-        lost: Callable[[NodeId, str], None],
+        on_evicted: Callable[[NodeId, str], None],
         alarm: IdentityAlarm,
     ) -> None:
-        """Use ``lost`` to end other work with an evicted node, and ``alarm`` if it is this node."""
+        """Set up the evictor. ``on_evicted`` is called to end all other work with an evicted node.
+
+        ``alarm`` is raised if this node itself is evicted.
+        """
         self._exclusions = exclusions
         self._mesh = mesh
         self._send = send
-        self._lost = lost
+        self._on_evicted = on_evicted
         self._alarm = alarm
 
     def evict(self, nodes: Collection[NodeId]) -> None:
@@ -94,18 +97,18 @@ class Evictor:
             member = self._mesh.member_of(node)
             if member is not None:
                 self._mesh.disconnect(member.id, "it was evicted")
-            self._lost(node, "it was evicted")
+            self._on_evicted(node, "it was evicted")
 
-    def connected(self, peer: MemberId) -> None:
+    def peer_connected(self, peer: MemberId) -> None:
         """Send all known evictions to a newly connected peer."""
         known = tuple(self._exclusions)
         if known:
             self._send(peer, Evicted(known))
 
-    def received(self, message: Evicted) -> None:
+    def handle_message(self, message: Evicted) -> None:
         """Apply the evictions that a peer announces."""
         if self._mesh.me.node in message.nodes:
-            self._alarm.conflict("the cluster", EVICTED, is_mine=True)
+            self._alarm.report_conflict("the cluster", EVICTED, is_mine=True)
         try:
             self.evict(message.nodes)
         except StateDirError as error:

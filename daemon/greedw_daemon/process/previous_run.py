@@ -1,7 +1,7 @@
 """Facts about the previous run of the daemon: its ports, and whether it ended for an upgrade.
 
-They come from the event record, which version 0.2.0 writes too, so they are available directly
-after an upgrade from it. All of them are hints: the daemon also starts without them.
+The facts come from the event log, which version 0.2.0 also writes, so they are available directly
+after an upgrade from that version. They are only hints: the daemon also starts without them.
 """
 
 from collections.abc import Awaitable, Callable
@@ -14,8 +14,8 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.config import Address
 from greedw_p2p.errors import ConfigError, DaemonError
 
-STARTED: Final = "daemon started"
-RESTARTS: Final = "daemon restarts"
+STARTED_EVENT: Final = "daemon started"
+RESTART_EVENT: Final = "daemon restarts"
 
 _PORT_MAX: Final = 65_535
 
@@ -32,25 +32,27 @@ class PreviousRun:
 
 
 def previous_run(feed: EventFeed, directory: StateDir) -> PreviousRun:
-    """Read the previous run from a feed to which this process has not added its start yet.
+    """Read the previous run from the feed, before this process records its own start.
 
     Raises:
         StateDirError: the directory cannot be read, or is damaged.
     """
-    marks = [event for event in feed.newest_first() if event.event in {STARTED, RESTARTS}]
-    with_ports = [event.fields for event in marks if "listening" in event.fields]
+    lifecycle_events = [
+        event for event in feed.newest_first() if event.event in {STARTED_EVENT, RESTART_EVENT}
+    ]
+    with_ports = [event.fields for event in lifecycle_events if "listening" in event.fields]
     fields = with_ports[0] if with_ports else {}
     return PreviousRun(
         port=_port_in(fields.get("listening")) or _port_in_config(directory),
         metrics_port=_port_in(fields.get("metrics")),
-        ended_for_upgrade=bool(marks) and marks[0].event == RESTARTS,
+        ended_for_upgrade=bool(lifecycle_events) and lifecycle_events[0].event == RESTART_EVENT,
     )
 
 
 async def listen_on_previous_port(
     listen: Callable[[str, int], Awaitable[Address]], endpoint: tuple[str, int], previous_port: int
 ) -> Address:
-    """Listen at a host and port. Port 0 means the previous port if it is free, else any.
+    """Listen at a host and port. Port 0 means the previous port if free, else any port.
 
     Peers know only the previous port: if all members took new ones, none could dial another.
 
@@ -72,7 +74,7 @@ def _port_in(address: object) -> int:
 
 
 def _port_in_config(directory: StateDir) -> int:
-    """Return the port that peers dial: the event record may have dropped the last start."""
+    """Return this node's port in the config, in case the event log lacks the last start."""
     durable = directory.consensus_state()
     config = None if durable is None else durable.config
     member = None if config is None else config.find(directory.identity.node)

@@ -1,9 +1,9 @@
 """Calibration of a computation's fixed cost: timed at job load, and refined during rounds.
 
-Shares that follow only the time per sample never converge if much of a round's time is fixed: a
-node with few samples appears slow per sample, and gets even fewer. A worker therefore times several
-batch sizes in several passes, and fits a line. The result is the ratio of fixed time to time per
-sample, which a slower clock or a busy host changes less than either term.
+Shares that are sized only by the time per sample never converge if much of a round's time is fixed:
+a node with few samples appears slow per sample, and gets even fewer. A worker therefore times
+several batch sizes in several passes, and fits a line. The result is the ratio of fixed time to
+time per sample, which a slower clock or a busy host changes less than either term.
 
 Workers on one host load their jobs simultaneously, which distorts the fit in two ways. If some
 computations are delayed, the minimum times across passes are accurate. If the host is briefly
@@ -14,8 +14,8 @@ blocks that are too large for work stealing.
 If the host was busy throughout, the estimate is wrong and shares oscillate. The oscillation yields
 timings for very different share sizes, which correct the estimate.
 
-A node must also apply each round's result before it starts the next round. That time does not
-depend on its share, so a slow machine must get fewer samples to compensate.
+A node must also apply each round's result before it starts the next round. The time to apply it
+does not depend on the node's share, so a slow machine must get fewer samples to compensate.
 """
 
 import math
@@ -36,7 +36,7 @@ SAMPLES_MAX: Final = 128
 
 PASSES_MAX: Final = 9
 BUDGET_NS: Final = 250_000_000
-"""Time budget for the timing. The two smallest sizes are always timed."""
+"""Time budget for measuring a job's computations. The two smallest sizes are always timed."""
 
 SIZE_RATIO_MIN: Final = 2
 """Minimum ratio of the largest to the smallest share for refitting the fixed cost."""
@@ -55,9 +55,9 @@ APPLY_BUDGET_NS: Final = 100_000_000
 class ShareCost:
     """Timing of one share.
 
-    ``fixed_us`` is the part that does not depend on the samples, and ``apply_us`` is the time to
-    apply the previous round's result. ``waited_us`` is the run-queue wait. Only ``compute_us``
-    includes that wait.
+    ``fixed_us`` is the part of ``compute_us`` that does not depend on the number of samples, and
+    ``apply_us`` is the time to apply the previous round's result. ``waited_us`` is the run-queue
+    wait, which is included in ``compute_us`` but not in the other two.
     """
 
     compute_us: int
@@ -139,13 +139,13 @@ def calibrate_job(
     memory: SharedMemory,
     spec: JobSpec,
     now_ns: Callable[[], int],
-    waited_ns: Callable[[], int] = lambda: 0,
+    run_queue_ns: Callable[[], int] = lambda: 0,
 ) -> JobCost:
     """Time a loaded and compiled job on a state prepared by ``fill_for_timing``.
 
-    ``now_ns`` is the clock. ``waited_ns`` returns this thread's total run-queue wait, which is
-    subtracted. A program with a non-finite loss gets no cost, because it has not yet shown that it
-    works on this machine.
+    ``now_ns`` is the clock. ``run_queue_ns`` returns this thread's total run-queue wait, which is
+    subtracted. For a program with a non-finite loss the cost is reported as unknown, because the
+    program has not yet shown that it works on this machine.
     """
     if is_benchmark(spec.kind):
         return JobCost()
@@ -154,14 +154,14 @@ def calibrate_job(
 
     def timed(work: Callable[[], object]) -> int:
         # This order ensures that the measured wait lies within the elapsed time.
-        started, before = now_ns(), waited_ns()
+        started, before = now_ns(), run_queue_ns()
         work()
-        waited = waited_ns() - before
-        return now_ns() - started - waited
+        wait_ns = run_queue_ns() - before
+        return now_ns() - started - wait_ns
 
     def compute(count: int) -> None:
-        tally = job.compute(state, 0, 0, count, gradient=gradient, ready=lambda _bucket: None)
-        losses.append(tally.loss_sum)
+        metrics = job.compute(state, 0, 0, count, gradient=gradient, ready=lambda _bucket: None)
+        losses.append(metrics.loss_sum)
 
     def time_of(count: int) -> int:
         return timed(lambda: compute(count))
@@ -189,8 +189,10 @@ def fit_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int 
     """
     largest = min(samples, SAMPLES_MAX)
     # Skip size 1: a matrix-vector product may take a different code path than a batch.
-    parts = {largest // divisor // micro_batch_size * micro_batch_size for divisor in (8, 4, 2, 1)}
-    sizes = sorted(size for size in parts if size > 1)
+    candidate_sizes = {
+        largest // divisor // micro_batch_size * micro_batch_size for divisor in (8, 4, 2, 1)
+    }
+    sizes = sorted(size for size in candidate_sizes if size > 1)
     if len(sizes) < 2:
         return JobCost()
     passes = _timed_passes(time_of, sizes)
@@ -218,12 +220,12 @@ def measure_apply_ns(time_of: Callable[[], int]) -> int:
 
 def _min_time(time_of: Callable[[], int], passes: int, budget_ns: int) -> int:
     """Return the minimum time of several passes, stopping early when the budget is spent."""
-    fastest = spent = time_of()
+    fastest = spent_ns = time_of()
     for _ in range(passes - 1):
-        if spent >= budget_ns:
+        if spent_ns >= budget_ns:
             break
         elapsed = time_of()
-        spent += elapsed
+        spent_ns += elapsed
         fastest = min(fastest, elapsed)
     return fastest
 
@@ -231,24 +233,25 @@ def _min_time(time_of: Callable[[], int], passes: int, budget_ns: int) -> int:
 def _timed_passes(
     time_of: Callable[[int], int], sizes: Sequence[int]
 ) -> list[list[tuple[int, int]]]:
-    """Return passes of (size, nanoseconds) over at least two sizes that can be timed often.
+    """Time the sizes repeatedly, and return a list of (size, nanoseconds) for each pass.
 
-    A large size that is timed only once or twice reflects the host's load more than the job.
+    Beyond the two smallest, sizes that are too slow to repeat within the budget are dropped. A
+    large size that is timed only once or twice reflects the host's load more than the job.
     """
-    first: list[tuple[int, int]] = []
-    spent = 0
+    first_pass: list[tuple[int, int]] = []
+    spent_ns = 0
     for size in sizes:
-        if len(first) >= 2 and spent >= BUDGET_NS:
+        if len(first_pass) >= 2 and spent_ns >= BUDGET_NS:
             break
         elapsed = time_of(size)
-        spent += elapsed
-        if len(first) >= 2 and elapsed * PASSES_MAX > BUDGET_NS // 2:
+        spent_ns += elapsed
+        if len(first_pass) >= 2 and elapsed * PASSES_MAX > BUDGET_NS // 2:
             break
-        first.append((size, elapsed))
-    passes = [first]
-    while len(passes) < PASSES_MAX and spent < BUDGET_NS:
-        passes.append([(size, time_of(size)) for size, _ in first])
-        spent += sum(elapsed for _, elapsed in passes[-1])
+        first_pass.append((size, elapsed))
+    passes = [first_pass]
+    while len(passes) < PASSES_MAX and spent_ns < BUDGET_NS:
+        passes.append([(size, time_of(size)) for size, _ in first_pass])
+        spent_ns += sum(elapsed for _, elapsed in passes[-1])
     return passes
 
 

@@ -27,7 +27,7 @@ from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.log.proposer import BallotPhase, Promised
+from greedw_p2p.log.proposer import BallotPhase, ReceivedPromise
 from greedw_p2p.node.consensus.admissions import Admissions
 from greedw_p2p.node.consensus.attempt_plan import plan_attempt
 from greedw_p2p.node.consensus.first_voters import FirstVoters
@@ -145,8 +145,8 @@ class Leading:
         self._takeover.tick(
             has_no_work=has_no_work, round_interval_us=self._admissions.min_round_interval_us()
         )
-        # A node that is still fetching a chosen result cannot judge this: members that are no
-        # longer capable may have finished the job.
+        # A node that is still fetching a chosen result cannot judge whether a round is possible:
+        # members that report being incapable may have finished the job.
         is_behind = entry is None or (entry.waiting_commit is not None and bool(entry.fetching))
         self._context.no_round_reason = (
             "" if is_behind else self._participant_selection.no_round_reason()
@@ -199,7 +199,7 @@ class Leading:
             return
         if message.ballot == entry.proposer.ballot:
             entry.campaign.promised.add(sender)
-        promised = Promised(message.accepted_ballot, message.accepted)
+        promised = ReceivedPromise(message.accepted_ballot, message.accepted)
         if not entry.proposer.on_promise(sender, message.ballot, promised):
             return
         if entry.proposer.value is not None:

@@ -6,14 +6,14 @@ Rules:
    the view and the audit trail.
 2. A checkpoint is written at the end of each epoch, at the end of the job, every 30 s in between,
    and when this node starts to leave. A node that starts a new incarnation writes its state
-   separately (``rebirth``).
+   separately (``reincarnation.py``).
 3. If a checkpoint is scheduled while the state is still being computed, it is written as soon as
    the state is ready.
-4. Benchmark jobs write no checkpoints, which would disturb the measurement.
-5. Nothing is written while a job's newest rounds are being skipped, or when the job pauses because
-   of that. If the state causes the non-finite gradients, it must not replace a good checkpoint.
-6. A failing disk does not delay the job. The node logs the first failure and the recovery. The
-   final state of an ended job may still be written after the recovery.
+4. Benchmark jobs write no checkpoints, because writing would disturb the measurement.
+5. Nothing is written while a job's newest rounds are being skipped, or when skipped rounds pause
+   the job. If the state causes the non-finite gradients, it must not replace a good checkpoint.
+6. A failing disk does not delay the job. The node logs the first failure, and the first successful
+   write after it. The final state of an ended job may still be written once the disk works again.
 """
 
 from greedw_p2p.ids import NO_STATE, EntryIndex, StateDigest
@@ -38,13 +38,13 @@ class CheckpointScheduler:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._is_pending = False
-        self._newest: EntryIndex | None = None
+        self._last_requested_index: EntryIndex | None = None
         self._requested_us = context.now_us
         self._writes_in_progress: dict[EntryIndex, Checkpoint] = {}
         self._unwritten: Checkpoint | None = None
         """The newest final state of a job that could not be written yet."""
 
-        self._written: tuple[Checkpoint, int] | None = None
+        self._last_written: tuple[Checkpoint, int] | None = None
         self._error = ""
 
     def tick(self) -> None:
@@ -58,7 +58,7 @@ class CheckpointScheduler:
         self.advance()
 
     def committed(self, entry: Entry) -> None:
-        """Write a checkpoint at the end of an epoch, but none before the job's first round."""
+        """Write a checkpoint after an epoch or an evaluation, but not before the first round."""
         job = entry.job
         if job is None or job.next_round == job.spec.first_round:
             self._is_pending = False
@@ -97,7 +97,7 @@ class CheckpointScheduler:
 
     def final_state(self, job: JobState) -> StateDigest:
         """Return the digest of a job's final state if it is on this disk, else an empty digest."""
-        written = None if self._written is None else self._written[0]
+        written = None if self._last_written is None else self._last_written[0]
         known = (written, self._context.boot.checkpoint)
         return next((c.state for c in known if c is not None and c.entry.job == job), NO_STATE)
 
@@ -133,24 +133,24 @@ class CheckpointScheduler:
             if event.error != error_before:
                 self._log(Severity.WARNING, "checkpoint failed", job, event.error)
             return
-        self._written = (checkpoint, self._context.now_us)
+        self._last_written = (checkpoint, self._context.now_us)
         severity = Severity.INFO if error_before else Severity.DEBUG
         self._log(severity, "checkpoint written", job, "")
 
     def status(self) -> CheckpointStatus | None:
         """Return the human-readable checkpoint status; None before the first write."""
-        if self._written is None:
+        if self._last_written is None:
             return CheckpointStatus(None, 0, 0, self._error) if self._error else None
-        checkpoint, written_us = self._written
+        checkpoint, written_us = self._last_written
         job = checkpoint.entry.job
         assert job is not None, "every checkpoint belongs to a job"
         age_ms = (self._context.now_us - written_us) // 1000
         return CheckpointStatus(job.spec.id, job.next_round, age_ms, self._error)
 
     def _write(self, ledger: Ledger, state: StateDigest) -> None:
-        if self._newest == ledger.index:
+        if self._last_requested_index == ledger.index:
             return
-        self._newest = ledger.index
+        self._last_requested_index = ledger.index
         checkpoint = Checkpoint(ledger.entry, ledger.view, state, ledger.trail)
         self._writes_in_progress[ledger.index] = checkpoint
         self._context.out.emit(WriteCheckpoint(checkpoint))

@@ -7,8 +7,8 @@ differs has suffered a compute or memory error. Rules:
 2. It discards its state once such an entry is chosen.
 3. It also discards its state if a quorum of the others has another state after the same entry,
    because they can continue without it. It cannot withdraw a vote for an entry that starts from its
-   own state. In that case it stays passive until the others have decided: it neither proposes,
-   computes nor promises.
+   own state. In that case it stays passive until the others have chosen an entry: it neither
+   proposes, computes nor promises.
 4. If no state has a quorum because members are down, the proposer's state wins. A node that has
    rejected it for ``MISMATCH_TIMEOUT_US`` discards its own.
 5. A node that has discarded its state fetches it from another member and rejoins, once per job.
@@ -48,13 +48,13 @@ class ReplicaChecker:
         """Callback that ends the job on this node only."""
 
         self._send_heartbeats = send_heartbeats
-        """Callback that sends heartbeats immediately, because peers plan by this node's abilities.
-        """
+        """Callback that sends heartbeats immediately, so that peers learn whether this node can
+        compute."""
 
         self._reported_peers: set[MemberId] = set()
-        self._discarded: tuple[JobId, int, int] | None = None
-        """The newest job whose state was discarded, the number of times, and the last such round.
-        """
+        self._last_discard: tuple[JobId, int, int] | None = None
+        """The newest job whose state was discarded, the number of discards, and the round of the
+        last one."""
 
     def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
         """Log an error, once per peer, if a replica has another state after the same entry."""
@@ -101,9 +101,9 @@ class ReplicaChecker:
         """Return a health warning about a discarded state while its job is running."""
         context, ledger = self._context, self._context.ledger
         job = None if ledger is None else ledger.running_job
-        if self._discarded is None or job is None or job.spec.id != self._discarded[0]:
+        if self._last_discard is None or job is None or job.spec.id != self._last_discard[0]:
             return ()
-        name, (_, times, after) = context.my_name, self._discarded
+        name, (_, times, after) = context.my_name, self._last_discard
         if times > 1:
             text = f"job {job.spec.id} has ended on {name}: {_mismatch_reason(after, again=True)}"
             advice = (
@@ -127,9 +127,9 @@ class ReplicaChecker:
         job = None if ledger is None else ledger.running_job
         assert ledger is not None, "only members compare states"
         assert job is not None, "comparing states requires a running job"
-        known = self._discarded
+        known = self._last_discard
         times = known[1] + 1 if known is not None and known[0] == job.spec.id else 1
-        self._discarded = job.spec.id, times, job.next_round
+        self._last_discard = job.spec.id, times, job.next_round
         self._reported_peers.clear()
         context.is_outvoted = False
         other = "the other replicas" if theirs is None else short(theirs)

@@ -33,7 +33,7 @@ _Exchange: TypeAlias = tuple[_Value, tuple[int, int], tuple[int, int]]
 """The resulting objective value, the edge to remove and the edge to add."""
 
 
-def repaired(parents: Parents, network: Network, caps: Sequence[int], budget: int) -> Parents:
+def repair_tree(parents: Parents, network: Network, caps: Sequence[int], budget: int) -> Parents:
     """Return a tree that is no worse, with the same root, ``caps`` and ``budget``."""
     if len(network) > REPAIR_NODES_MAX:
         return parents
@@ -117,7 +117,7 @@ class _Repair:
         return (slow_after, int(longest[row, column])), edge, (int(near[row]), int(far[column]))
 
     def _half(self, start: int) -> tuple[NDArray[np.int64], NDArray[np.int64], int]:
-        """Return the nodes of the half containing ``start``, their eccentricities, and the max."""
+        """Return the nodes of ``start``'s subtree, their eccentricities, and its diameter."""
         from_start = distances(self.adjacent, self._hop_rows, start)
         one = from_start.index(max(from_start))
         from_one = distances(self.adjacent, self._hop_rows, one)

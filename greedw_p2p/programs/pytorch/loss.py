@@ -39,13 +39,13 @@ class LossFunction:
         # Pass a copy, because the loss may modify its batch and may be called on it again.
         with self._program.wrap_errors("loss()"), self._autocast():
             found = self._program.loss(self._model, copy_batch(batch))
-        value_count: list[Any] = list(found) if is_list_or_tuple(found) and found else [found]
-        if self.value_count and len(value_count) != self.value_count:
+        values: list[Any] = list(found) if is_list_or_tuple(found) and found else [found]
+        if self.value_count and len(values) != self.value_count:
             raise ProgramError(
                 f"loss() in {name} returned a weight for some batches only",
                 hint="return (sum, weight) for all of them, or always the mean",
             )
-        self.value_count, loss = len(value_count), value_count[0]
+        self.value_count, loss = len(values), values[0]
         if not isinstance(loss, torch.Tensor) or not loss.is_floating_point():
             raise ProgramError(
                 f"loss() in {name} returned {type(loss).__name__}, not a number that PyTorch"
@@ -57,9 +57,9 @@ class LossFunction:
                 f"loss() in {name} returned {loss.numel()} numbers, shape {tuple(loss.shape)}",
                 hint="return their mean, or (sum, weight)",
             )
-        second = _number(value_count[1]) if len(value_count) == 2 else None
+        second = _number(values[1]) if len(values) == 2 else None
         self.returns_pair = second is not None
-        self.second_has_gradient = bool(getattr(value_count[-1], "requires_grad", False))
+        self.second_has_gradient = bool(getattr(values[-1], "requires_grad", False))
         if self.kind is LossKind.WEIGHTED and (second is None or not 0 <= second < math.inf):
             raise ProgramError(f"loss() in {name} returned the weight {second}")
         return loss, second
@@ -109,13 +109,13 @@ def _number(value: Any) -> float | None:  # noqa: ANN401
 
 def leaves_of(loss: Tensor) -> list[Tensor]:
     """Return the leaf tensors of a loss's autograd graph."""
-    found: list[Tensor] = []
+    leaves: list[Tensor] = []
     pending, seen = [loss.grad_fn], {None, loss.grad_fn}
     while pending and pending[-1] is not None:
         node = pending.pop()
         if hasattr(node, "variable"):
-            found.append(node.variable)
+            leaves.append(node.variable)
         following = {after for after, _ in node.next_functions} - seen
         seen |= following
         pending += following
-    return found
+    return leaves

@@ -32,7 +32,11 @@ class Role(Enum):
 
 @dataclass(slots=True, eq=False)
 class TensorSlot:
-    """A tensor and the attribute that holds it. The program may replace it or its ``data``."""
+    """A tensor and the attribute ``key`` of ``owner`` that holds it.
+
+    The program may replace the tensor or its ``data``, so ``tensor`` and ``storage`` keep the
+    originals.
+    """
 
     name: str
     role: Role
@@ -86,12 +90,17 @@ class TensorSlot:
             tensor.detach_()
         if not tensor.is_set_to(self.storage):
             tensor.data = self.storage
-        self.storage.copy_(values)  # bumps no version, which a tensor's slices share
+        self.storage.copy_(
+            values
+        )  # does not bump the version counter, which all views of a tensor share
 
 
 def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> list[TensorSlot]:
-    """Return a program's tensors, the model's first. ``listed`` are those of ``param_groups()``."""
-    found, shapes = (
+    """Return a program's tensors, the model's first.
+
+    ``listed`` are the tensors that ``param_groups()`` lists.
+    """
+    slots, shapes = (
         list(_module_slots(model, "")),
         {p.shape for p in model.parameters() if not torch.nn.parameter.is_lazy(p)},
     )
@@ -99,26 +108,27 @@ def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> 
         value, kind = variable.value, type(variable.value)  # pyright: ignore[reportUnknownVariableType]
         where = variable.owner, variable.key, value
         if issubclass(kind, torch.nn.Module):
-            found += _module_slots(value, variable.name)
+            slots += _module_slots(value, variable.name)
         elif issubclass(kind, torch.Tensor) and value.requires_grad and value.is_leaf:
-            found.append(TensorSlot(variable.name, Role.PARAMETER, *where, is_in_model=False))
+            slots.append(TensorSlot(variable.name, Role.PARAMETER, *where, is_in_model=False))
         elif kind in {torch.Tensor, torch.nn.Parameter} and not value.requires_grad:
-            found.append(TensorSlot(variable.name, Role.ATTRIBUTE, *where, variable.is_in_model))
-    found = [
+            slots.append(TensorSlot(variable.name, Role.ATTRIBUTE, *where, variable.is_in_model))
+    slots = [
         slot
-        for slot in found
+        for slot in slots
         if slot.role is not Role.ATTRIBUTE
         or slot.tensor.numel() <= _ATTRIBUTE_ELEMENTS_MAX
         or slot.tensor.shape in shapes
     ]
-    found += (
+    slots += (
         TensorSlot(f"param_groups.{number}", Role.PARAMETER, None, "", tensor, is_in_model=False)
         for number, tensor in enumerate(listed)
     )
     by_name: dict[str, TensorSlot] = {}
     seen: set[int] = set()
-    for slot in sorted(found, key=lambda slot: slot.role is Role.ATTRIBUTE):
-        # A buffer that two modules of the model share can be replaced in either.
+    for slot in sorted(slots, key=lambda slot: slot.role is Role.ATTRIBUTE):
+        # Keep both slots of a buffer that two modules share, as the program can replace it in
+        # either.
         if id(slot.tensor) not in seen or (slot.role is Role.BUFFER and slot.is_in_model):
             seen.add(id(slot.tensor))
             while slot.name in by_name:

@@ -8,7 +8,7 @@ Rules:
 3. The program's own writes to tensors are sent as changes (``replicated_tensors.py``).
 """
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Final
@@ -24,7 +24,6 @@ from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, ArrayLocation, Gradient
 from greedw_p2p.programs.model_backend import BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Batch, Program
-from greedw_p2p.programs.pytorch.fetching import ParameterFetcher
 from greedw_p2p.programs.pytorch.fixed_draws import DrawRecording, FixedDraws, uncompiled
 from greedw_p2p.programs.pytorch.gradient_sums import GradientSums
 from greedw_p2p.programs.pytorch.replicated_tensors import (
@@ -36,7 +35,7 @@ from greedw_p2p.programs.pytorch.saving import describe_model
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, floats_of, torch
 from greedw_p2p.programs.pytorch.trial import ModelTrial
 from greedw_p2p.programs.settings import LossKind, Precision
-from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subset
+from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subsample
 
 
 class TorchBackend:
@@ -64,7 +63,7 @@ class TorchBackend:
         trial = self._trial = ModelTrial(program, module, samples, seed, precision, is_from_0_2)
         self._loss: Final = trial.loss
         self.trained: Final[Sequence[TrainedArray]] = trial.arrays
-        self.frozen: Final = trial.frozen
+        self.frozen_projection: Final = trial.frozen_projection
         self.notes: Final = trial.notes
         self.declared_kind: Final = LossKind.WEIGHTED if trial.loss.returns_pair else LossKind.MEAN
         self.initialises: Final = trial.writes.initialises
@@ -75,12 +74,11 @@ class TorchBackend:
             for slot in trial.replicated
         ]
         numbers = {slot: len(trial.replicated) + n for n, slot in enumerate(trial.trained)}
-        self._sources: Final = [numbers.get(slot, n) for n, slot in enumerate(trial.replicated)]
+        self._source_indices: Final = [
+            numbers.get(slot, n) for n, slot in enumerate(trial.replicated)
+        ]
         """For each replicated tensor, the index of the state array that holds its values."""
 
-        self._not_statistics: Final = [
-            n for n, s in enumerate(trial.replicated) if not is_statistic(s)
-        ]
         self.buffers: Final[Shapes] = tuple(
             (slot.name + CHANGE_SUFFIX * (slot in numbers), tuple(slot.storage.shape))
             for slot in trial.replicated
@@ -93,13 +91,11 @@ class TorchBackend:
             *map(floats_of, self._parameters),
         ]
         self._guard: Final = WriteGuard(trial.guarded)
-        self._fetcher: Final = ParameterFetcher(trial.model, trial.trained, self._guard.accept)
         self._sums: Final = GradientSums(self._parameters)
         self._state: Sequence[Floats] = ()
         self._rounds = 0
-        self._needs: Callable[[int], None] | None = None
-        self._added = [0] * len(self._parameters)
-        self._multi_part: set[int] = set()
+        self._accumulation_counts = [0] * len(self._parameters)
+        self._multi_part_gradients: set[int] = set()
         self._backward_target: tuple[float, GradientWriter | None] | None = None
         """The gradients' scale factor and destination, set only during greedw's own backward pass.
         """
@@ -107,21 +103,11 @@ class TorchBackend:
         self._scores_with_gradients = False
         for number, parameter in enumerate(self._parameters):
             parameter.register_post_accumulate_grad_hook(partial(self._on_grad_accumulated, number))
-        self._trace_access_order(trial.batch, seed)
+        self._find_multi_part_gradients(trial.batch, seed)
         del trial.batch
 
-    def _trace_access_order(self, batch: Batch, seed: int) -> None:
-        """Find parameters that are read early, and gradients that are accumulated in parts."""
-        counts_steps = not all(map(is_statistic, self._trial.writes.step_counters))
-        # A model that counts its steps may read any parameter at a later step.
-        if counts_steps or not set(self._trial.replicated).isdisjoint(self._trial.trained):
-            self._fetcher.fetch_all_first()
-        self.bind_state(self.initial, 0)
-        with uncompiled():
-            first = len(self._replicated)
-            self._fetcher.find_early_reads(
-                self.initial[first:], lambda: self._forward(batch, seed)[0]
-            )
+    def _find_multi_part_gradients(self, batch: Batch, seed: int) -> None:
+        """Run one backward pass to find the gradients that are accumulated in several parts."""
         self.bind_state(self.initial, 0)
         self._backward(self._forward(batch, seed)[0], 1.0, None)
         self._guard.check()
@@ -131,14 +117,13 @@ class TorchBackend:
         """Set how the loss is scaled."""
         self._loss.kind = kind
 
-    def bind_state(
-        self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
-    ) -> None:
-        """Switch to these state arrays."""
-        self._state, self._rounds, self._needs = arrays, rounds, needs
+    def bind_state(self, arrays: Sequence[Floats], rounds: int) -> None:
+        """Switch to this state. Parameters are copied, so the program cannot write to the state."""
+        self._state, self._rounds = arrays, rounds
         self._sums.clear()
-        first = len(self._replicated)
-        self._fetcher.use(arrays[first:], None if needs is None else lambda n: needs(first + n))
+        for slot, values in zip(self._trial.trained, arrays[len(self._replicated) :], strict=True):
+            slot.set(torch.from_numpy(values))
+            self._guard.accept(slot)
 
     # -- training ----------------------------------------------------------------------------------
 
@@ -157,11 +142,7 @@ class TorchBackend:
         batch = to_device(batch, self._trial.device)
         loss, second = self._forward(batch, seed)
         changes = self._changes()
-        while self._fetcher.used_stale_parameter(loss) or self._may_have_read_stale(changes):
-            self._sums.discard()
-            loss, second = self._forward(batch, seed)
-            changes = self._changes()
-        scored = self._scored(loss, second, samples)
+        scored = self._batch_score(loss, second, samples)
         # The root of the all-reduce divides by the round's sample count.
         factors = {LossKind.MEAN: samples, LossKind.SUM: round_samples}
         # Gradient hooks must see the gradient of sum / weight, as in a plain loop.
@@ -192,55 +173,49 @@ class TorchBackend:
 
     def _reset(self) -> None:
         """Reset the tensors that the program may write to the state's values."""
-        self._fetcher.before_loss()
-        for replicated, source in zip(self._replicated, self._sources, strict=True):
-            if self._needs is not None:
-                self._needs(source)
+        for replicated, source in zip(self._replicated, self._source_indices, strict=True):
             replicated.set(self._state[source])
         for counter in self._trial.round_counters:
             counter.tensor.fill_(self._rounds)
 
     def _changes(self) -> list[Floats]:
-        pairs = zip(self._replicated, self._sources, strict=True)
+        pairs = zip(self._replicated, self._source_indices, strict=True)
         return [replicated.change(self._state[source]) for replicated, source in pairs]
 
-    def _may_have_read_stale(self, changes: Sequence[Floats]) -> bool:
-        """Return whether a write may have copied a parameter that had not arrived.
-
-        The autograd graph does not show such a read. After the first occurrence, all parameters are
-        fetched before the loss.
-        """
-        is_written = any(changes[number].any() for number in self._not_statistics)
-        return is_written and self._fetcher.fetch_all_first() and self._needs is not None
-
-    def _scored(self, loss: Tensor, second: float | None, samples: int) -> BatchScore:
+    def _batch_score(self, loss: Tensor, second: float | None, samples: int) -> BatchScore:
         value, kind = float(loss.detach()), self._loss.kind
         if kind is LossKind.WEIGHTED:
             return BatchScore(value, weight=second or 0.0)
         return BatchScore(value * samples if kind is LossKind.MEAN else value)
 
     def _backward(self, loss: Tensor, factor: float, out: GradientWriter | None) -> None:
-        self._backward_target, self._added = (factor, out), [0] * len(self._parameters)
+        self._backward_target, self._accumulation_counts = (
+            (factor, out),
+            [0] * len(self._parameters),
+        )
         try:
             self._loss.backward(loss)
         finally:
             self._backward_target = None
 
     def _on_grad_accumulated(self, number: int, _parameter: Tensor) -> None:
-        """Add a gradient to its sum, and send the sum if final. Multi-part gradients wait."""
+        """Add a gradient to its sum, and send the sum if it is final.
+
+        A gradient that is accumulated in several parts is sent only after the backward pass.
+        """
         if self._backward_target is None:
             return
         factor, out = self._backward_target
         self._sums.add(number, factor)
-        self._added[number] += 1
-        if self._added[number] > 1 and number not in self._multi_part:
-            self._multi_part.add(number)
+        self._accumulation_counts[number] += 1
+        if self._accumulation_counts[number] > 1 and number not in self._multi_part_gradients:
+            self._multi_part_gradients.add(number)
             if out is not None and out.is_last:
                 raise ProgramError(
                     f"the gradient of {self.trained[number].name} came in parts for the first time",
                     hint="torch.utils.checkpoint does that unless it has use_reentrant=False",
                 )
-        if out is not None and out.is_last and number not in self._multi_part:
+        if out is not None and out.is_last and number not in self._multi_part_gradients:
             self._send(number, out)
 
     def _send(self, number: int, out: GradientWriter) -> None:
@@ -264,16 +239,16 @@ class TorchBackend:
     def _score(self, batch: Batch, samples: int, seed: int) -> BatchScore:
         self._reset()
         with self._trial.modes.evaluating(), torch.set_grad_enabled(self._scores_with_gradients):
-            scored = self._scored(*self._loss(batch, seed), samples)
+            scored = self._batch_score(*self._loss(batch, seed), samples)
             return BatchScore(scored.loss_sum, self._loss.correct(batch, samples), scored.weight)
 
     # -- inspection and export ---------------------------------------------------------------------
 
     @contextmanager
     def observing(self) -> Generator[Observer]:
-        """Yield a function that computes losses near the initial state, with fixed draws."""
+        """Yield a function that computes losses at a perturbed initial state, with fixed draws."""
         first = len(self._replicated)
-        near = [*self.initial[:first], *perturbed(self.initial[first:])]
+        perturbed_state = [*self.initial[:first], *perturbed(self.initial[first:])]
         precision = self._loss.precision
         if all(
             slot.tensor.dtype not in {torch.float16, torch.bfloat16} for slot in self._trial.slots
@@ -281,14 +256,14 @@ class TorchBackend:
             self._loss.precision = Precision.FLOAT32
         try:
             with uncompiled():
-                yield partial(self._observe, near, DrawRecording())
+                yield partial(self._observe, perturbed_state, DrawRecording())
         finally:
             self._loss.precision = precision
             self.bind_state(self.initial, 0)
 
     def _observe(
         self,
-        near: Sequence[Floats],
+        perturbed_state: Sequence[Floats],
         recording: DrawRecording,
         batch: Batch,
         samples: int,
@@ -297,19 +272,19 @@ class TorchBackend:
         first, seed, state = (
             len(self._replicated),
             call.seed,
-            list(self.initial if call.is_initial else near),
+            list(self.initial if call.is_initial else perturbed_state),
         )
         if call.is_negated:
-            state[first:] = (np.asarray(-array) for array in near[first:])
+            state[first:] = (np.asarray(-array) for array in perturbed_state[first:])
         for number, replicated in enumerate(self._replicated):
             if replicated.slot in self._trial.writes.step_counters:
-                state[number] = np.asarray(near[number] + np.float32(call.steps))
+                state[number] = np.asarray(perturbed_state[number] + np.float32(call.step_offset))
         if call.part is None:
             recording.samples, recording.draws, recording.is_usable = samples, [], True
         draws = FixedDraws(self._trial.model, recording, call.part)
         self.bind_state(state, 0)
         self._reset()
-        for slot, values in self._trial.writes.unsaturated.items():
+        for slot, values in self._trial.writes.pre_saturation_values.items():
             slot.set(values)
         before = [floats_of(replicated.slot.current) for replicated in self._replicated]
         with draws.active():
@@ -322,7 +297,7 @@ class TorchBackend:
             total = np.zeros(array.shape, np.float32)
             if (write := self._sums.pop(number)) is not None:
                 write(total)
-            gradients.append(subset(total))
+            gradients.append(subsample(total))
         writes = {
             replicated.slot.name: (values, floats_of(replicated.slot.current))
             for replicated, values in zip(self._replicated, before, strict=True)

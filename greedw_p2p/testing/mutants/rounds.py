@@ -19,7 +19,7 @@ from greedw_p2p.plan import planner
 from greedw_p2p.plan.plan import NodeUnits
 from greedw_p2p.plan.shares import allocation
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt, SimStripe
-from greedw_p2p.testing.data_plane import SimBulk
+from greedw_p2p.testing.data_plane import SimDataPlane
 from greedw_p2p.testing.mutants.mutant import Mutant, combine_patches, patch_attribute
 from greedw_p2p.testing.worker import SimWorker
 from greedw_p2p.view import Speed
@@ -28,10 +28,12 @@ from greedw_p2p.wire.messages import Ack, Snapshot
 # pyright: reportPrivateUsage=false
 # ruff: noqa: SLF001 - mutants patch private members
 
-_original_on_item: Final = SimBulk.on_item
+_original_on_item: Final = SimDataPlane.on_item
 
 
-def _ignores_ballot_of_item(self: SimBulk, sender: NodeId, key: AttemptKey, item: BulkItem) -> None:
+def _ignores_ballot_of_item(
+    self: SimDataPlane, sender: NodeId, key: AttemptKey, item: BulkItem
+) -> None:
     """Match an item to the running attempt by lineage and entry index only."""
     running = self._attempt
     if running is not None and running.key[:2] == key[:2]:
@@ -94,7 +96,7 @@ def _keeps_any_state(self: SimWorker, state: StateDigest) -> None:
     self.kept_states.append(state)
 
 
-_original_wake: Final = Voting._process_pending
+_original_process_pending: Final = Voting._process_pending
 
 
 def _acknowledges_without_state(self: Voting) -> None:
@@ -102,13 +104,13 @@ def _acknowledges_without_state(self: Voting) -> None:
     entry, context = self.open, self._context
     pending = None if entry is None or entry.waiting_commit is not None else entry.waiting_accept
     if entry is None or pending is None or context.state is not None:
-        _original_wake(self)
+        _original_process_pending(self)
         return
     sender, message = pending
     value = message.entry
     refuses = entry.acceptor.refuses(message.ballot) or context.id not in self._ledger().config
     if value.kind is not EntryKind.ROUND or refuses:
-        _original_wake(self)
+        _original_process_pending(self)
         return
     entry.waiting_accept = None
     self._persist_before_ack(entry, message)
@@ -138,15 +140,15 @@ def _applies_newest_result(self: JobExecutor, request: ApplyResult) -> None:
     _original_apply(self, request)
 
 
-_original_spans_after: Final = allocation.spans_for_attempt
+_original_spans_for_attempt: Final = allocation.spans_for_attempt
 
 
 def _reassigns_share_twice(
     lists: Sequence[Sequence[NodeId]], units: int, speeds: Sequence[Speed], *limits: int
 ) -> tuple[NodeUnits, ...]:
     """Reassign a failed node's share to two other nodes."""
-    spans = _original_spans_after(lists, units, speeds, *limits)
-    planned = _original_spans_after(lists[:1], units, speeds, *limits)
+    spans = _original_spans_for_attempt(lists, units, speeds, *limits)
+    planned = _original_spans_for_attempt(lists[:1], units, speeds, *limits)
     lost = next((span for span in planned if span.node not in lists[-1] and span.units), None)
     if lost is None:
         return spans
@@ -159,7 +161,7 @@ ROUNDS: Final = (
     Mutant(
         "sums-not-keyed-by-ballot",
         "partial sums of an earlier attempt are used in the current attempt",
-        patch_attribute(SimBulk, "on_item", _ignores_ballot_of_item),
+        patch_attribute(SimDataPlane, "on_item", _ignores_ballot_of_item),
     ),
     Mutant(
         "child-added-twice",

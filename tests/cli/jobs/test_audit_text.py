@@ -76,7 +76,7 @@ def test_pagerank_audit_counts_edge_blocks_and_rounds() -> None:
 def test_incomplete_audit_lists_missing_and_doubled_rounds() -> None:
     lines = list(audit_lines(report([0, 1, 2, 5, 6, 6, 6, 7, 8, 9, 10, 11])))
     assert lines[0].startswith("audit       NOT complete")
-    assert "missing     4 to 5" in lines
+    assert "missing     rounds 4 to 5" in lines
     assert "wrong       round 7 in entry 6: doubled, it was counted before" in lines
     assert "epochs      1: 750 of 1,000 samples   <- differs" in lines
     assert "            2: 1,250 of 1,000 samples   <- differs" in lines
@@ -93,10 +93,10 @@ def test_audit_of_a_resumed_job_names_the_previous_job() -> None:
 
 
 def test_audit_lists_rounds_that_this_node_did_not_witness() -> None:
-    told = msgspec.structs.replace(
+    partial = msgspec.structs.replace(
         record(list(range(12))), unwitnessed=(Rounds(0, 4), Rounds(6, 7))
     )
-    (line,) = [line for line in audit_lines(audit(told, str)) if line.startswith("witness")]
+    (line,) = [line for line in audit_lines(audit(partial, str)) if line.startswith("witness")]
     assert line.endswith(": 1 to 4, 7")
 
 
@@ -119,10 +119,10 @@ def test_command_exits_with_1_unless_the_audit_is_complete(
     cluster: LocalCluster, greedw: Callable[..., Any]
 ) -> None:
     daemon = cluster.first
-    whole = record(list(range(12)))
+    complete = record(list(range(12)))
     gap = record([0, 1, 3], done=4, id=JobId("mnist-2nn-abcdef"))
     with StateDir.open(daemon.state_dir) as directory:
-        directory.write_history(JobHistory((whole, gap)))
+        directory.write_history(JobHistory((complete, gap)))
     cluster.start()
     here = ("--state-dir", daemon.state_dir)
     assert greedw("jobs", "audit", "mnist-2nn-3", *here).code == Exit.DONE
@@ -134,8 +134,8 @@ def test_command_exits_with_1_unless_the_audit_is_complete(
         assert found["missing"] == [{"first": 3, "last": 3}]
     text = greedw("jobs", "audit", *here)
     assert (text.code, text.err) == (Exit.FAILED, "")
-    assert "missing     3" in text.out
-    stranger = greedw("jobs", "audit", "mnist-9", *here)
-    assert stranger.code == Exit.FAILED
-    assert "run greedw jobs audit mnist-9 on another member" in " ".join(stranger.err.split())
+    assert "missing     rounds 3" in text.out
+    unknown_job = greedw("jobs", "audit", "mnist-9", *here)
+    assert unknown_job.code == Exit.FAILED
+    assert "run greedw jobs audit mnist-9 on another member" in " ".join(unknown_job.err.split())
     assert greedw("jobs", *here).out.splitlines()[1].startswith("mnist-2nn-3f09ac  finished  12/12")
