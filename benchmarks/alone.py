@@ -132,7 +132,7 @@ class SoloComparison(msgspec.Struct, frozen=True):
 
 HEAD: Final = (
     "topology", "job", "runs", "best machine alone", "all machines", "difference", "time ratio",
-    "at equal speed", "scaling efficiency", "nodes that computed", "on a quorum after",
+    "at equal speed", "scaling efficiency", "nodes that computed", "time to quorum",
     "accuracies",
 )  # fmt: skip
 

@@ -31,7 +31,7 @@ GOAL: Final = 1.1
 """Minimum speedup over the faster alternative that justifies the mechanism."""
 
 STANDBY: Final = "default options"
-HEAD: Final = ("run", "job time", "time over default", "nodes that computed")
+HEAD: Final = ("run", "job time", "ratio to default", "nodes that computed")
 
 
 def measure(topology: Topology, job: str, runs: int) -> dict[str, list[JobTimes]]:

@@ -13,8 +13,8 @@ LinkKey: TypeAlias = tuple[NodeId, NodeId]
 def _rank(cell: LinkCell) -> tuple[int, ...]:
     """Return the sort key that orders the cells of one link.
 
-    The values break ties between cells that a cloned writer published under the same version: a
-    total order keeps the merge commutative even then.
+    The values break ties between cells that a node with a copied identity published under the same
+    version: a total order keeps the merge commutative even then.
     """
     values = (
         cell.latency,

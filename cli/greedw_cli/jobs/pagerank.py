@@ -88,7 +88,7 @@ def pagerank(
             "-o",
             metavar="FILE",
             show_default=False,
-            help="Write all ranks: a table with exact names (.tsv), a table for spreadsheets "
+            help="Write all ranks: a table with unescaped names (.tsv), a table for spreadsheets "
             "(.csv), or arrays (.npz, .safetensors).",
         ),
     ] = None,

@@ -37,7 +37,7 @@ Extra = Annotated[
         show_default=False,
         rich_help_panel=PANEL,
         help=(
-            "An extra file or directory that the program needs, from the program's directory. "
+            "An extra file or directory that the program needs, inside its directory. "
             "Modules that it imports from there are included automatically."
         ),
     ),

@@ -184,7 +184,10 @@ def train(
         typer.Option(
             show_default=False,
             rich_help_panel=_OPTIMIZER,
-            help="The optimizer. Default: momentum; adam for text-cnn.",
+            help=(
+                "The optimizer. Default: momentum; adam for text-cnn, adamw for programs and "
+                "local SGD."
+            ),
         ),
     ] = None,
     momentum: Annotated[

@@ -16,8 +16,8 @@ SCHEMA: Final = 1
 def warm(context: typer.Context, *, as_json: AsJson = False) -> None:
     """Compile all kernels before the first job. No running daemon is needed.
 
-    The machine code is cached for this user and processor type. Otherwise, the first job that needs
-    a kernel waits for it to compile.
+    The machine code is cached for this user and processor type. Without this command, the first job
+    that needs a kernel waits for it to compile.
     """
     # Imported lazily, because these modules load numba, which would slow down every command.
     from greedw_daemon.process import warming  # noqa: PLC0415

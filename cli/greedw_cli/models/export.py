@@ -52,7 +52,8 @@ def export(
             metavar="FILE",
             help=(
                 "File to write. The extension selects the format: .safetensors, or .npz for "
-                "numpy; .pt for a PyTorch program; for ranks also .tsv (exact names) or .csv (for "
+                "numpy; .pt for a PyTorch program; for ranks also .tsv (unescaped names) or .csv "
+                "(for "
                 "spreadsheets)."
             ),
         ),

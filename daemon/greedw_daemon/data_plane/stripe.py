@@ -92,7 +92,7 @@ class StripeOwner(Protocol):
         ...
 
     def is_awake(self) -> bool:
-        """Return whether the process has run continuously; if not, abort the attempt."""
+        """Return whether the attempt may continue; abort it if the process was suspended."""
         ...
 
     def stripe_finished(self, stripe: "StripeReduce") -> None:
@@ -102,7 +102,7 @@ class StripeOwner(Protocol):
     def stripe_failed(
         self, stripe: "StripeReduce", link: BulkLink | None, error: PeerError
     ) -> None:
-        """Handle a peer's violation; ``link``, if given, leads to the peer at fault."""
+        """Handle a peer's protocol violation; ``link``, if given, leads to the peer at fault."""
         ...
 
 
@@ -352,7 +352,7 @@ class StripeReduce:
         return _NO_BODY
 
     def handle_frame(self, link: BulkLink) -> None:
-        """Process the frame that was last announced on this link."""
+        """Process the frame that was last validated on this link."""
         stream = self._streams[link]
         message, stream.incoming_message = stream.incoming_message, None
         match message:
@@ -449,7 +449,7 @@ class StripeReduce:
             self._resume()
 
     def _resume(self) -> None:
-        """Resume the held children in a loop; recursion overflows the stack in a large star."""
+        """Resume reading from paused children in a loop; recursion overflows the stack in a large star."""
         self._is_resuming = True
         try:
             while self._links_to_resume and not self._owner.has_ended:

@@ -137,7 +137,7 @@ def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> 
 def open_job(
     request: OpenJob, descriptor: int, threads: int, report: Callable[[Report], None]
 ) -> tuple[OpenedJob, JobOpened]:
-    """Open a job in empty memory. Return the job and the report for the daemon.
+    """Open a job in new shared memory. Return the job and the report for the daemon.
 
     Args:
         request: the job to open.
@@ -171,7 +171,7 @@ def open_job(
     fill_for_timing(job, spec, memory.states[0])
     cost = _calibrate(job, memory, spec)
     if is_program and not is_finite(memory.sums[0]):
-        cost = JobCost()  # same as for a non-finite loss
+        cost = JobCost()  # discard the timing, as for a non-finite loss
     digest = NO_STATE
     if request.initialise:
         job.initial_state(memory.states[0])
@@ -206,7 +206,7 @@ def _load(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> Job:
     """Read the job's data, and set the number of compute threads."""
     if current_lab_node() is not None:
         threads = 1  # a lab derives the slower machine's time from one thread's CPU time
-    # The environment limits the known libraries, including numba. This call also limits a BLAS that
+    # Environment variables limit most libraries, including numba. This call also limits a BLAS that
     # ignores those variables. Each of greedw's threads may call that BLAS.
     threadpoolctl.threadpool_limits(threads if spec.kind == kinds.PROGRAM else 1)
     if PROCESS_DEFAULTS.thread_pool.threads != threads:

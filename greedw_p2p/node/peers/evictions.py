@@ -4,10 +4,10 @@ Rules:
 
 1. Only an unreachable member can be evicted. Before its removal is proposed, a quorum of the config
    that includes the proposer must report it as unreachable.
-2. The member is removed automatically after ``EVICT_AFTER_US`` in that condition, and immediately
-   on an operator's request. It must also be unreachable from the node that receives the request.
-   Therefore, if ``find`` allows the eviction, the daemon first closes all connections to the member
-   and has the other members do the same.
+2. The member is removed automatically after ``EVICT_AFTER_US`` of unreachability, and immediately
+   on an operator's request. The member must also be unreachable from the node that receives the
+   request. Therefore, if ``find`` allows the eviction, the daemon first closes all connections to
+   the member and has the other members do the same.
 3. The removal is proposed by the leader, or by the member that takes over from a failed leader.
 4. The entry removes one incarnation. The log treats a returning machine as a joining node. A
    machine that an operator evicted is rejected before it can ask to join.
@@ -176,7 +176,7 @@ class Evictions:
         return member
 
     def evictable(self, name_or_id: str) -> tuple[NodeId, ...]:
-        """Return the member with the given name or id if it may be evicted, else an empty tuple."""
+        """Return a tuple of the named member's node id; empty if it cannot be evicted."""
         member = self.find(name_or_id)
         return (member.node,) if isinstance(member, Member) else ()
 

@@ -44,7 +44,7 @@ class HealthMonitor:
         """
 
     def tick(self) -> None:
-        """Update the detectors with the time and whether the running job can make progress."""
+        """Update the detection of slow rounds, idle members and stalls."""
         context, attempt = self._context, None
         if self._voting.open is not None:
             attempt = self._voting.open.attempt
