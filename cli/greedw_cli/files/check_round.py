@@ -38,11 +38,11 @@ def main(request: bytes) -> TrialResult:
 
 def _run_trial(trial: RoundTrial) -> TrialResult:
     PROGRAM_HOST.measure_headroom, options = memory_headroom, trial.use
-    facts = open_data(PROGRAM, trial.path, options)
+    data_info = open_data(PROGRAM, trial.path, options)
     request = JobRequest(
         PROGRAM,
         data_dir=trial.path,
-        batch=min(options.batch, facts.samples),
+        batch=min(options.batch, data_info.samples),
         seed=options.seed,
         optimizer=trial.optimizer,
         program="0" * 32,
@@ -50,7 +50,7 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
         micro_batch=options.micro_batch,
         precision=options.precision,
     )
-    spec = request.spec(JobId("check-1"), facts)
+    spec = request.spec(JobId("check-1"), data_info)
     # Imported lazily: they load numba, which would delay reporting a program's import error.
     from greedw_daemon.worker.shared_memory import SharedMemory, create_memory  # noqa: PLC0415
     from greedw_p2p.jobs.programs.program import open_job  # noqa: PLC0415
@@ -84,14 +84,14 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
     job.apply(state, 0, memory.sums[0], new_state)
     job.evaluate(new_state, 0, min(spec.held_out, spec.micro_batch_size))
     return TrialResult(
-        digest=facts.digest.hex(),
+        digest=data_info.digest.hex(),
         parameters=job.parameter_count,
         samples=spec.samples,
         held_out=spec.held_out,
         round_bytes=job.layout.gradient.nbytes,
         memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KIB,
         batch_ms=round(1000 * batch_s, 3),
-        notes=tuple(line.removeprefix("note: ") for line in facts.description),
+        notes=tuple(line.removeprefix("note: ") for line in data_info.description),
     )
 
 

@@ -45,7 +45,7 @@ class AllReduce:
         *,
         recorder: SpanRecorder,
         name_of: Callable[[NodeId], str],
-        is_awake: Callable[[], bool],
+        check_not_suspended: Callable[[], bool],
         on_finished: Callable[["AllReduce", AttemptFinished], None],
         on_fault: Callable[["AllReduce", StripeReduce, BulkLink | None, PeerError], None],
         on_bucket: Callable[[int], None] | None = None,
@@ -58,7 +58,7 @@ class AllReduce:
         """Whether the attempt has ended, after which no work may be done for it."""
 
         self.name_of: Final = name_of
-        self.is_awake: Final = is_awake
+        self.check_not_suspended: Final = check_not_suspended
         self._on_finished = on_finished
         self._on_fault = on_fault
         own_bytes, result_bytes = bytes_of(own), bytes_of(result)

@@ -146,7 +146,7 @@ class DataPlane:
             self._slots,
             recorder=self.recorder,
             name_of=self._name_of,
-            is_awake=self._is_awake,
+            check_not_suspended=self._check_not_suspended,
             on_finished=self._handle_finished,
             on_fault=self._handle_fault,
             on_bucket=on_bucket,
@@ -197,7 +197,7 @@ class DataPlane:
 
     def tick(self, now_us: int) -> None:
         """Check for stalled connections and drop those that no attempt needs."""
-        self._is_awake()
+        self._check_not_suspended()
         self._last_tick_s = boot_time_s()
         for link in self._all_links:
             run_isolated("checking a connection", partial(self._drop_if_stalled, link, now_us))
@@ -311,7 +311,7 @@ class DataPlane:
     def frame_received(self, link: BulkLink) -> None:
         """Pass the completed frame to the running attempt."""
         assert self._running is not None, "the frame was to be skipped when the attempt ended"
-        if self._is_awake():
+        if self._check_not_suspended():
             self._running.handle_frame(link)
 
     def link_lost(self, link: BulkLink, reason: str) -> None:
@@ -419,7 +419,7 @@ class DataPlane:
             and boot_time_s() - self._last_tick_s > SUSPEND_THRESHOLD_S
         )
 
-    def _is_awake(self) -> bool:
+    def _check_not_suspended(self) -> bool:
         """Return whether the process ran continuously; if not, abort before anything is sent."""
         was_suspended = self._was_suspended()
         if was_suspended:

@@ -91,7 +91,7 @@ class StripeOwner(Protocol):
         """Return a node's human-readable name."""
         ...
 
-    def is_awake(self) -> bool:
+    def check_not_suspended(self) -> bool:
         """Return whether the attempt may continue; abort it if the process was suspended."""
         ...
 
@@ -224,7 +224,7 @@ class StripeReduce:
             case AttemptPhase.COMPUTE:
                 return f"compute: waiting for {expected} of this node"
             case AttemptPhase.REDUCE:
-                pending_children = [self.spec.up_children[place] for place in waiting.children]
+                pending_children = [self.spec.up_children[index] for index in waiting.children]
                 return f"reduce: waiting for {expected} of {self._names(pending_children)}"
             case AttemptPhase.BROADCAST:
                 parent = self.spec.down_parent
@@ -315,7 +315,7 @@ class StripeReduce:
 
     def chunk_ended(self, link: BulkLink) -> None:
         """Process a completely received chunk."""
-        if not self._owner.is_awake():
+        if not self._owner.check_not_suspended():
             return
         stream = self._streams[link]
         if stream.is_receiving_result:
@@ -449,7 +449,7 @@ class StripeReduce:
             self._resume()
 
     def _resume(self) -> None:
-        """Resume reading from paused children in a loop; recursion overflows the stack in a large star."""
+        """Resume paused children in a loop; recursion overflows the stack in a large star."""
         self._is_resuming = True
         try:
             while self._links_to_resume and not self._owner.has_ended:
@@ -485,11 +485,11 @@ class StripeReduce:
         """Sum one chunk into the result region if there is anything to add, and send it."""
         if self._is_sum:
             slot = span.index % self._slots.shape[1]
-            place = slot, span.start, span.stop
+            slot_and_range = slot, span.start, span.stop
             if self._is_integer:
-                sum_integer_slots(self._result, self._own, self._slots, *place)
+                sum_integer_slots(self._result, self._own, self._slots, *slot_and_range)
             else:
-                self._sum(self._result, self._own, self._slots, *place, self._divisor)
+                self._sum(self._result, self._own, self._slots, *slot_and_range, self._divisor)
         if self._is_root:
             self._record_result_chunk(span)
             self._send_result(span)

@@ -75,21 +75,21 @@ def preload(kind: str) -> None:
     summation.warm()
     finite.warm()
     if defaults := kinds.DEFAULTS.get(kind):
-        facts = registry.open_data(kind, "")
+        data_info = registry.open_data(kind, "")
         spec = JobSpec(
             id=JobId(kind),
             kind=kind,
             data_dir="",
-            data_digest=facts.digest,
-            samples=facts.samples,
-            held_out=facts.held_out,
+            data_digest=data_info.digest,
+            samples=data_info.samples,
+            held_out=data_info.held_out,
             epochs=defaults.epochs,
             batch=defaults.batch,
             learning_rate=defaults.learning_rate,
             momentum=defaults.momentum,
             seed=defaults.seed,
             optimizer=OptimizerSettings(defaults.optimizer),
-            text=facts.text,
+            text=data_info.text,
         )
         registry.open_job(spec).warm()
 

@@ -336,8 +336,8 @@ class LeaderTakeover:
         ids = ledger.config.ids
         start = ledger.config.nodes.index(ledger.leader)
         places = [
-            (self._cannot_compute(member), place)
-            for place, member in enumerate((*ids[start:], *ids[:start]))
+            (self._cannot_compute(member), rank)
+            for rank, member in enumerate((*ids[start:], *ids[:start]))
             if member == context.id
             or (
                 member != current
