@@ -91,6 +91,6 @@ def _struct(info: types.StructType) -> st.SearchStrategy[Any]:
     return st.builds(info.cls, **fields)
 
 
-def _view(*, links: tuple[LinkCell, ...], since: EntryIndex, **others: Any) -> View:
+def _view(*, links: tuple[LinkCell, ...], link_updated_at: EntryIndex, **others: Any) -> View:
     """Return a view with one ``link_updated_at`` entry per link."""
-    return View(links=links, link_updated_at=(since,) * len(links), **others)
+    return View(links=links, link_updated_at=(link_updated_at,) * len(links), **others)
