@@ -1,4 +1,4 @@
-"""Measure what a job gains when a member with a slow link goes on standby.
+"""Measure what a job gains when a member with a slow link is put on standby.
 
     python benchmarks/standby.py
 

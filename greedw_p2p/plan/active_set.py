@@ -26,7 +26,7 @@ from greedw_p2p.plan.trees.tree import build_tree
 from greedw_p2p.view import ActiveMembers, Speed, Stripe, View, Workload
 
 GAP_PERCENT: Final = 25
-"""Members whose link costs or latencies are within this percentage go on standby together."""
+"""Members with link costs or latencies within this percentage are put on standby together."""
 
 SEARCH_WORK_MAX: Final = 25_000
 """Limit on candidates times members squared: about 16 candidates for 40 members."""

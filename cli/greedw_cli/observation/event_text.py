@@ -62,6 +62,7 @@ _FORMATS: Final = {
     "result replaced": (
         "the last rounds of job {job} were retrained with a different result; export it again"
     ),
+    # Only version 0.2 emits this event, but its event files are still read.
     "result not handed over": "only this machine has the result of job {job}: {reason}",
     "leaving": "this node is leaving",
     "left the cluster": "this node left the cluster {cluster}",
