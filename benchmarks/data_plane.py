@@ -32,7 +32,7 @@ from greedw_daemon.data_plane.plane import AttemptMemory, AttemptSpec, DataPlane
 from greedw_daemon.system.log_setup import configure
 from greedw_p2p.ids import Ballot, EntryIndex, Incarnation, LineageId, MemberId, NodeId
 from greedw_p2p.kernels import summation
-from greedw_p2p.node.events import AttemptBroken, AttemptFinished
+from greedw_p2p.node.events import AttemptAborted, AttemptFinished
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport
@@ -147,7 +147,7 @@ class BenchNode:
     def __init__(self, number: int, setting: Setting, pipe: "Connection[Any, Any]") -> None:
         self.number, self.setting, self.pipe = number, setting, pipe
         self.ports: list[int] = []
-        self.ended: asyncio.Future[AttemptFinished | AttemptBroken]
+        self.ended: asyncio.Future[AttemptFinished | AttemptAborted]
         # Sums of small integers are exact in any order. Touch the memory before measuring.
         own = np.full(setting.elements, number + 1, np.float32)
         own[:: setting.nodes] = -number
@@ -157,7 +157,7 @@ class BenchNode:
             dial=self._dial,
             name_of=lambda node: str(int(node, 16)),
             on_finished=self._end,
-            on_broken=self._end,
+            on_aborted=self._end,
         )
 
     async def run(self) -> None:
@@ -225,7 +225,7 @@ class BenchNode:
         whole = len(result) // nodes * nodes
         assert (result[:whole].reshape(-1, nodes) == expected).all(), "the sum is wrong"
 
-    def _end(self, event: AttemptFinished | AttemptBroken) -> None:
+    def _end(self, event: AttemptFinished | AttemptAborted) -> None:
         self.ended.set_result(event)
 
     async def _next(self) -> Any:  # noqa: ANN401 - ports or a command

@@ -25,13 +25,13 @@ class JobDetails(JobStatus, frozen=True, kw_only=True):
     smoothed: SmoothedLoss | None = None
     about: tuple[str, ...] = ()
     guess: MajorityBaseline | None = None
-    """The constant-classifier baseline; None for programs, graphs and old jobs."""
+    """Accuracy and loss of the best constant prediction; None for programs, graphs and old jobs."""
 
     learnt: bool | None = None
     """Whether the ended job beats the baseline; None if that cannot be determined."""
 
     lesson: str = ""
-    """Advice for a job that does not beat the baseline."""
+    """Warning with tuning advice if the job does not beat the baseline; otherwise empty."""
 
     saving: bool = False
     """Whether the job has ended but is shown as running until its last checkpoint is written."""

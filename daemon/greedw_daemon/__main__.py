@@ -35,7 +35,7 @@ _TRANSIENT_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, err
 """Disk errors that may be transient, after which the service manager should restart the daemon."""
 
 LOCK_S: Final = 10.0
-"""Maximum wait for a command that holds the lock while it prepares the state directory."""
+"""Timeout for acquiring the state directory's lock, which ``greedw init`` or ``join`` may hold."""
 
 _LOCK_POLL_S: Final = 0.02
 
@@ -118,7 +118,7 @@ def _open_directory(settings: Settings) -> StateDir:
 
 
 def _reexec() -> NoReturn:
-    """Re-execute as the installed build, keeping the process id and the options."""
+    """Replace this process with the installed greedwd version, keeping the PID and arguments."""
     cache_dirs.clear_fallback_directory()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
 
@@ -126,8 +126,8 @@ def _reexec() -> NoReturn:
 def _exit_with_parent() -> None:
     """Shut down gracefully when the parent dies, if requested, so a demo leaves no daemons.
 
-    The variable contains the parent's process id, because the parent may already be dead. The value
-    1 means the current parent.
+    The environment variable ``DIE_WITH_PARENT`` holds the parent's PID, because the parent may have
+    exited before this call. The value 1 selects the current parent.
     """
     requested = os.environ.pop(DIE_WITH_PARENT, "")
     if not requested:

@@ -144,7 +144,7 @@ class NodeRuntime:
             dial=self.mesh.dial_bulk,
             name_of=self._name_of,
             on_finished=self._attempt_finished,
-            on_broken=self._attempt_broken,
+            on_aborted=self._attempt_aborted,
         )
         exclusions, lost = authenticator.exclusions, self.data_plane.peer_lost
         self._evictor = Evictor(exclusions, self.mesh, self._send_content, lost, self._alarm)
@@ -547,9 +547,9 @@ class NodeRuntime:
         self._jobs.on_attempt_finished(finished)
         self.post(finished)
 
-    def _attempt_broken(self, broken: events.AttemptBroken) -> None:
+    def _attempt_aborted(self, failure: events.AttemptAborted) -> None:
         self._sampler.finish()
-        self.post(broken)
+        self.post(failure)
 
     def _name_of(self, node: NodeId) -> str:
         if node == self.me.node:

@@ -3,9 +3,9 @@
 Estimates are floats that stay local. They are published as integer codes with a dead band
 (hysteresis), so that noise does not change the view.
 
-A sample is *firm* if its transfer took at least ``TRUSTED_US``. A shorter transfer may be a burst,
-so its sample is provisional and is replaced by larger samples. Of the first samples of one size the
-fastest is used, because a stall can make any single one too slow.
+A sample is *trusted* if its transfer took at least ``TRUSTED_US``. A shorter transfer may be a
+burst, so its sample is provisional and is replaced by larger samples. Of the first samples of one
+size the fastest is used, because a stall can make any single one too slow.
 
 The bandwidth of round traffic is only a lower bound, because the sender may have waited for its own
 children. If the link is identified as the bottleneck (``links.attribution``), that bandwidth
@@ -112,25 +112,25 @@ class _BandwidthEstimate:
 
     codes: float
     nbytes: int
-    firm: bool
+    trusted: bool
     samples: int = 1
     outlier_side: int = 0
     limited_windows: int = 0
     source: Source = Source.PROBE
 
-    def add(self, codes: float, nbytes: int, *, firm: bool) -> None:
-        if self.source is Source.TRAFFIC and not firm and nbytes < PROBE_BYTES_MAX // 2:
+    def add(self, codes: float, nbytes: int, *, trusted: bool) -> None:
+        if self.source is Source.TRAFFIC and not trusted and nbytes < PROBE_BYTES_MAX // 2:
             return  # a burst does not override a whole attempt's measurement
         self.source = Source.PROBE
-        if nbytes > self.nbytes and not self.firm:
-            self.codes, self.nbytes, self.firm, self.samples = codes, nbytes, firm, 1
+        if nbytes > self.nbytes and not self.trusted:
+            self.codes, self.nbytes, self.trusted, self.samples = codes, nbytes, trusted, 1
         elif nbytes == self.nbytes and self.samples < PROBES_OF_LAST_SIZE:
             self.samples += 1
             if codes < self.codes:
-                self.codes, self.firm = codes, firm
-        elif firm:
+                self.codes, self.trusted = codes, trusted
+        elif trusted:
             self._smooth(codes, SMOOTHING)
-        elif nbytes >= self.nbytes and (codes < self.codes or not self.firm):
+        elif nbytes >= self.nbytes and (codes < self.codes or not self.trusted):
             self._smooth(codes, SMOOTHING if codes < self.codes else DECAY)
 
     def record_lower_bound(self, codes: float) -> None:
@@ -156,7 +156,7 @@ class _BandwidthEstimate:
             self.record_lower_bound(level.codes)
         elif self.limited_windows >= CONFIRMATION_WINDOWS:
             # Zero the sample size, so that any probe replaces this estimate.
-            self.codes, self.nbytes, self.firm, self.samples = level.codes, 0, False, 1
+            self.codes, self.nbytes, self.trusted, self.samples = level.codes, 0, False, 1
             self.limited_windows = 0
         else:
             return
@@ -219,11 +219,11 @@ class LinkEstimator:
         """Record a transfer from ``peer`` to this node that only the link limited."""
         link = self._links.setdefault(peer, _LinkState())
         codes = rate_codes(nbytes, elapsed_us)
-        firm = elapsed_us >= TRUSTED_US
+        trusted = elapsed_us >= TRUSTED_US
         if link.bandwidth is None:
-            link.bandwidth = _BandwidthEstimate(codes, nbytes, firm)
+            link.bandwidth = _BandwidthEstimate(codes, nbytes, trusted)
         else:
-            link.bandwidth.add(codes, nbytes, firm=firm)
+            link.bandwidth.add(codes, nbytes, trusted=trusted)
 
     def record_preliminary(self, peer: NodeId, codes: float) -> None:
         """Record a preliminary measurement of the link from ``peer``; it may be far too fast."""
@@ -232,7 +232,7 @@ class LinkEstimator:
             link.bandwidth.source is Source.AT_LEAST and not link.bandwidth.nbytes
         ):
             self._links[peer].bandwidth = _BandwidthEstimate(
-                codes, 0, firm=False, source=Source.AT_LEAST
+                codes, 0, trusted=False, source=Source.AT_LEAST
             )
 
     def record_lower_bound(self, peer: NodeId, codes: float) -> None:
@@ -240,7 +240,7 @@ class LinkEstimator:
         link = self._links.setdefault(peer, _LinkState())
         if link.bandwidth is None:
             # Zero the sample size, so that any probe replaces this estimate.
-            link.bandwidth = _BandwidthEstimate(codes, 0, firm=False, source=Source.AT_LEAST)
+            link.bandwidth = _BandwidthEstimate(codes, 0, trusted=False, source=Source.AT_LEAST)
         else:
             link.bandwidth.record_lower_bound(codes)
 

@@ -1,7 +1,8 @@
 """Gossip dissemination: piggybacked updates, each transmitted a bounded number of times.
 
-Source: A. Das, I. Gupta, A. Motivala, "SWIM", DSN 2002. An update that is transmitted lambda x log
-n times reaches every node with high probability. The least transmitted updates are sent first.
+Source: A. Das, I. Gupta, A. Motivala, "SWIM", DSN 2002. If each of n nodes retransmits an update
+O(log n) times, it reaches every node with high probability. Updates with the fewest transmissions
+are sent first.
 """
 
 from collections import deque
@@ -13,8 +14,8 @@ RETRANSMIT_FACTOR = 3
 RETRANSMITS_MAX = 12
 """Maximum number of times that a node transmits an item.
 
-If every node transmits an item 12 times, a given node misses it with probability e⁻¹². Even in the
-largest cluster, about one item in a thousand then misses any node.
+If every node transmits an item 12 times, a given node misses it with probability e⁻¹². With 200
+nodes, the maximum, about one item in a thousand fails to reach all of them.
 """
 
 STALE_MAX = 64

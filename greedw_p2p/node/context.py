@@ -109,7 +109,7 @@ class Context:
     worker_down: JobId | None = None
     """The job whose worker died and is being restarted; its state is still in memory."""
 
-    is_outvoted: bool = False
+    has_minority_state: bool = False
     """Whether a quorum of the others has a different state while this node is bound by its vote for
     its own. The node then neither proposes, computes nor promises."""
 
@@ -224,7 +224,7 @@ class Context:
             and job.spec.id != self.worker_down
             and not self.awaits_state
             and not self.is_behind
-            and not self.is_outvoted
+            and not self.has_minority_state
         )
 
     def drop_state(self) -> None:

@@ -27,7 +27,7 @@ from greedw_p2p.node.consensus.message_filter import InstanceMessage, MessageFil
 from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Boot, Context
 from greedw_p2p.node.effects import Effect, Severity
-from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataSettled
+from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataWaitEnded
 from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.outbox import Outbox
 from greedw_p2p.node.peers.connections import PeerConnections
@@ -204,7 +204,7 @@ class Node:
         self._context.now_us = max(now_us, self._context.now_us)
         return self._link_monitor.has_provisional_links()
 
-    def standstill(self, now_us: int) -> str:
+    def submission_blocker(self, now_us: int) -> str:
         """Return why this node cannot start a job, or "" if it can."""
         self._context.now_us = max(now_us, self._context.now_us)
         return submission_blocker(self._context, self._voting.open)
@@ -263,8 +263,8 @@ class Node:
                 self._leading.on_result(event)
             case events.ResultFetched():
                 self._voting.on_fetched(event)
-            case events.AttemptBroken():
-                self._voting.on_broken(event)
+            case events.AttemptAborted():
+                self._voting.on_aborted(event)
             case events.TrafficSeen():
                 self._link_monitor.record_traffic(event)
                 self._connections.publish_measurements()
@@ -325,7 +325,7 @@ class Node:
                 self._voting.on_worker_failed(event.job)
             case events.JobMayLoad(job):
                 self._submission.lost_workers.retry_load(job)
-            case DataMissing() | DataProgress() | DataNotFetched() | DataSettled():
+            case DataMissing() | DataProgress() | DataNotFetched() | DataWaitEnded():
                 self._submission.data.handle(event)
                 return
             case events.StateInstalled():

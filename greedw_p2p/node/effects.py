@@ -85,7 +85,7 @@ class LoadJob(msgspec.Struct, frozen=True):
 class FetchData(msgspec.Struct, frozen=True):
     """Fetch a job's data from ``holder``. If it is None, no node serves the data: see ``reason``.
 
-    Answered by DataNotFetched, or by DataSettled once a worker has opened the data.
+    Answered by DataNotFetched, or by DataWaitEnded once a worker has opened the data.
     """
 
     job: JobId

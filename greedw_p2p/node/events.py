@@ -111,8 +111,8 @@ class AttemptFinished(msgspec.Struct, frozen=True):
     weights: bytes = b""
 
 
-class AttemptBroken(msgspec.Struct, frozen=True):
-    """The attempt failed: a tree edge broke, or a peer sent data that violates the plan.
+class AttemptAborted(msgspec.Struct, frozen=True):
+    """The attempt failed: a connection was lost, or a peer sent data that violates the plan.
 
     ``phase`` describes what the node was doing ("reduce, waiting for chunk 3 of lab-2").
     """
@@ -228,13 +228,13 @@ class DataNotFetched(msgspec.Struct, frozen=True):
     is_wrong: bool
 
 
-class DataSettled(msgspec.Struct, frozen=True):
+class DataWaitEnded(msgspec.Struct, frozen=True):
     """A job has opened the data that was missing, or has stopped needing it."""
 
     job: JobId
 
 
-DataEvent = DataMissing | DataProgress | DataNotFetched | DataSettled
+DataEvent = DataMissing | DataProgress | DataNotFetched | DataWaitEnded
 
 
 class WorkerFailed(msgspec.Struct, frozen=True):
@@ -346,7 +346,7 @@ Event = (
     | MessageReceived
     | AttemptFinished
     | ResultFetched
-    | AttemptBroken
+    | AttemptAborted
     | TrafficSeen
     | RoundTripsSeen
     | DeliveryRateSeen

@@ -20,15 +20,15 @@ class Attempt:
     kind: EntryKind
     plan: Plan
     participants: tuple[MemberId, ...]
-    broken: str = ""
-    broken_by: NodeId | None = None
+    failure: str = ""
+    failed_peer: NodeId | None = None
     """The peer at the other end of the failed edge, or this node if the failure is local."""
 
     finished: bool = False
 
 
 @dataclass(slots=True)
-class Campaign:
+class LeaderState:
     """A node's proposer-side state for the ballots that it owns in one entry."""
 
     start: Start | None = None
@@ -50,7 +50,7 @@ class Campaign:
     incapable: set[MemberId] = field(default_factory=set[MemberId])
     """Members that reported that they cannot take part in this entry."""
 
-    broken_edges: set[NodePair] = field(default_factory=set[NodePair])
+    failed_edges: set[NodePair] = field(default_factory=set[NodePair])
     retry_us: int = 0
     resend_us: int = 0
 
@@ -63,7 +63,7 @@ class OpenEntry:
     previous: EntryId
     acceptor: Acceptor
     proposer: Proposer
-    campaign: Campaign = field(default_factory=Campaign)
+    leader_state: LeaderState = field(default_factory=LeaderState)
     attempt: Attempt | None = None
     newest_start: Start | None = None
     """The ``Start`` of the newest attempt that this node has joined."""

@@ -107,18 +107,26 @@ class EventStatus(msgspec.Struct, frozen=True):
 class ModeStatus(msgspec.Struct, frozen=True):
     """A job's execution mode and the estimated round time in each mode.
 
-    ``alone`` names the solo trainer. It is empty in data-parallel mode, where all members train
-    except the standby members in ``resting``. ``fastest`` names the member that trains or would
-    train in single-node mode, at ``alone_ms`` per round. ``together_ms`` is the round time of the
-    active set, and ``everybody_ms`` that of all members.
+    The field names are JSON keys.
     """
 
     alone: str
+    """Name of the solo trainer; empty in data-parallel mode."""
+
     fastest: str
+    """Name of the member that trains, or would train, in single-node mode."""
+
     alone_ms: float
+    """Round time of ``fastest`` in single-node mode, in milliseconds."""
+
     together_ms: float
+    """Round time of the active set in data-parallel mode, in milliseconds."""
+
     resting: tuple[str, ...] = ()
+    """Names of the standby members, which keep a replica but do not compute."""
+
     everybody_ms: float = 0.0
+    """Round time in data-parallel mode with no member on standby, in milliseconds."""
 
 
 class SkipStatus(msgspec.Struct, frozen=True):
@@ -165,7 +173,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The execution mode of a running multi-member job, once throughput has been measured."""
 
     handing_over: bool = False
-    """Whether the job finished in single-node mode but a quorum does not have the result yet."""
+    """Whether the job finished in single-node mode and its state is still being transferred to a
+    quorum. The result is provisional until then."""
 
     skipped_rounds: int = 0
     skipped_samples: int = 0
@@ -277,3 +286,4 @@ class NodeStatus(msgspec.Struct, frozen=True):
     """Human-readable explanation of why the lineages diverged."""
 
     concerns: tuple[HealthWarning, ...] = ()
+    """This node's health warnings."""

@@ -85,7 +85,7 @@ class SimCluster:
         self.loses: Callable[[SimHost, effects.Send], bool] = lambda _host, _send: False
         """Predicate that selects control messages to drop, as a broken connection would."""
 
-        self.strikes: FaultHooks = FaultHooks()
+        self.fault_hooks: FaultHooks = FaultHooks()
         transfers = Transfers(self.network, result_bytes=RESULT_BYTES, state_bytes=STATE_BYTES)
         self.transfers = transfers
         self.connections = Connections(self.network, transfers, self._by_node, self.rng)
@@ -181,7 +181,7 @@ class SimCluster:
         epochs: int = 2,
         batch: int = 16,
         style: PlanStyle = PlanStyle.AUTO,
-        grain: int = 1,
+        micro_batch_size: int = 1,
         stealing: bool = True,
         alone: bool = False,
         data_dir: str = "",
@@ -201,7 +201,7 @@ class SimCluster:
             momentum=0.9,
             seed=self.seed % 2**32,
             plan=style,
-            micro_batch_size=grain,
+            micro_batch_size=micro_batch_size,
             stealing=stealing,
             solo_enabled=alone,
         )
@@ -411,7 +411,7 @@ class SimCluster:
         """Close a stopped host's connections, after the messages in flight are delivered."""
         self.connections.on_process_exit(host)
 
-    def reborn(self, host: SimHost) -> None:
+    def on_reincarnation(self, host: SimHost) -> None:
         """Restart a host that stopped in order to start a new incarnation."""
         self.connections.on_process_exit(host)
         incarnation = host.member
@@ -424,13 +424,13 @@ class SimCluster:
 
     def before(self, host: SimHost, effect: effects.Effect) -> bool:
         """Run the fault hook before an effect; return False if the host crashed."""
-        return self.strikes.before(host, effect)
+        return self.fault_hooks.before(host, effect)
 
     def at_step(self, host: SimHost, step: str) -> bool:
         """Run the fault hook at a non-effect step; return False if the host crashed."""
         if step == "checkpoint":
             self.oracle.on_disk_changed(host)
-        return self.strikes.at_step(host, step)
+        return self.fault_hooks.at_step(host, step)
 
     def saved(self, host: SimHost, index: EntryIndex) -> None:
         """Report to the oracle that a host has written a checkpoint."""
@@ -443,13 +443,13 @@ class SimCluster:
     def summed(self, host: SimHost, attempt: SimAttempt) -> None:
         """Report a host's partial sum to the oracle, then run the fault hook."""
         self.oracle.on_partial_sum(host, attempt)
-        self.strikes.at_step(host, "computed")
+        self.fault_hooks.at_step(host, "computed")
 
     def observe(self, host: SimHost, effect: effects.Effect, lineage: LineageId) -> None:
         """Pass a performed effect to the trace, the oracle and the fault hook."""
         self._trace.add(self.agenda.now_us, host.node_id, effect)
         self.oracle.on_effect(host, lineage, effect)
-        self.strikes.after(host, effect)
+        self.fault_hooks.after(host, effect)
 
     # -- internals -----------------------------------------------------------------------------
 

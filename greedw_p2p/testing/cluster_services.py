@@ -80,7 +80,7 @@ class ClusterServices(Protocol):
         """Close a stopped host's connections, after the messages in flight are delivered."""
         ...
 
-    def reborn(self, host: "SimHost") -> None:
+    def on_reincarnation(self, host: "SimHost") -> None:
         """Restart a host that stopped in order to start a new incarnation."""
         ...
 

@@ -239,7 +239,7 @@ class SimDataPlane:
         waiting = attempt.incomplete_stripes or attempt.stripes
         phase = str(waiting[0].machine.wait_state().phase)
         self._host.deliver_later(
-            0, events.AttemptBroken(attempt_spec.index, attempt_spec.ballot, peer, phase, reason)
+            0, events.AttemptAborted(attempt_spec.index, attempt_spec.ballot, peer, phase, reason)
         )
 
     def _drain(self, attempt: SimAttempt, stripe: SimStripe, sender: NodeId) -> None:

@@ -13,14 +13,23 @@ from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.network import NetworkOptions
 from greedw_p2p.testing.programs import ProgramFailureMode
 
+REDELIVERY: Final = "repeats"
+"""Fault kind that delivers messages more than once."""
+
+CONGESTION: Final = "clogs"
+"""Fault kind that congests one direction of a link."""
+
+TARGETED: Final = "aimed"
+"""Fault kind that enables targeted faults (``targeted_faults.py``) and fault scenarios."""
+
 KINDS: Final = (
     "resets",
     "partial-writes",
     "delays",
-    "repeats",
+    REDELIVERY,
     "partitions",
     "one-way",
-    "clogs",
+    CONGESTION,
     "pauses",
     "slow-nodes",
     "crashes",
@@ -35,10 +44,9 @@ KINDS: Final = (
     "leaves",
     "evictions",
     "bit-flips",
-    "aimed",
+    TARGETED,
 )
-"""All fault kinds. ``torn-writes`` lets a power loss corrupt unsynced writes, and ``aimed`` enables
-targeted faults (``targeted_faults.py``) and fault scenarios."""
+"""All values of ``--faults``. ``torn-writes`` lets a power loss corrupt unsynced writes."""
 
 HIGH_LATENCY: Final = NetworkOptions(delay_us_min=1_000, delay_us_max=40_000, jitter_us_max=60_000)
 NEVER_US: Final = 1 << 50
@@ -105,10 +113,10 @@ class FaultInjector:
             "resets": self._reset,
             "partial-writes": self._partial_write,
             "delays": self._delay,
-            "repeats": self._redeliver,
+            REDELIVERY: self._redeliver,
             "partitions": self._partition,
             "one-way": self._one_way,
-            "clogs": self._congest,
+            CONGESTION: self._congest,
             "pauses": self._pause,
             "slow-nodes": self._slow_node,
             "crashes": self._crash,

@@ -523,6 +523,6 @@ class SimHost:
         self.stopped = effect
         self.crash()
         if effect.reincarnates:
-            self._services.reborn(self)
+            self._services.on_reincarnation(self)
         else:
             self._services.ended(self)

@@ -82,7 +82,7 @@ class SimData:
         for job, request in waiting.items():
             self._host.deliver_later(0, events.DataProgress(job, DATA_BYTES, DATA_BYTES))
             self._host.load_later(request)
-            self._host.deliver_later(0, events.DataSettled(job))
+            self._host.deliver_later(0, events.DataWaitEnded(job))
 
     def on_fetch_failed(self, request: effects.FetchData, reason: str) -> None:
         """Notify the node that the download from a holder failed."""
@@ -93,7 +93,7 @@ class SimData:
     def drop(self, job: JobId) -> None:
         """Stop waiting for a job's data."""
         if self._waiting.pop(job, None) is not None:
-            self._host.deliver_later(0, events.DataSettled(job))
+            self._host.deliver_later(0, events.DataWaitEnded(job))
 
     def reset(self) -> None:
         """Discard the waiting jobs for a new incarnation; the data stays on disk."""

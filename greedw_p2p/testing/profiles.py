@@ -9,13 +9,14 @@ from typing import Final
 from greedw_p2p.executor.job_executor import RESTARTS_MAX
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import RECOVER_AFTER_US
+from greedw_p2p.testing.faults import CONGESTION, REDELIVERY
 from greedw_p2p.testing.network import NetworkOptions
 from greedw_p2p.testing.programs import UNLIMITED_RESTARTS
 from greedw_p2p.testing.targeted_faults import (
     ACTIONS,
+    PARTITION_AND_RESTART,
     STEALING_STEPS,
     STEPS,
-    STRAND,
 )
 
 MILLI: Final = 1_000
@@ -42,7 +43,15 @@ COMMON_STEPS: Final = (
     "commit",
     "committed",
 )
-RECOVERY_STEPS: Final = ("rprep", "rprom", "racc", "racked", "rnew", "reborn", "persisted")
+RECOVERY_STEPS: Final = (
+    "recovery-prepare",
+    "recovery-promise",
+    "recovery-accept",
+    "recovery-ack",
+    "new-lineage",
+    "reincarnation",
+    "persisted",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,10 +131,10 @@ _MIXED: Final = {
     "resets": 6,
     "partial-writes": 4,
     "delays": 2,
-    "repeats": 1,
+    REDELIVERY: 1,
     "partitions": 4,
     "one-way": 3,
-    "clogs": 3,
+    CONGESTION: 3,
     "pauses": 4,
     "slow-nodes": 2,
     "crashes": 5,
@@ -163,13 +172,13 @@ _STRAGGLERS: Final = {
     "slow-nodes": 12,
     "resets": 3,
     "delays": 1,
-    "repeats": 1,
+    REDELIVERY: 1,
     "pauses": 2,
     "crashes": 1,
     "workers": 1,
 }
 _SHORT_ROUNDS: Final = {
-    "clogs": 5,
+    CONGESTION: 5,
     "pauses": 5,
     "crashes": 4,
     "workers": 2,
@@ -186,7 +195,7 @@ _LONG_ROUNDS: Final = {"crashes": 5, "pauses": 5, "joins": 3, "workers": 3, "par
 _BAD_MEMORY: Final = {"bit-flips": 6, "resets": 3, "partial-writes": 3, "delays": 1}
 _LINKS: Final = {"resets": 3, "partial-writes": 3, "crashes": 2, "pauses": 2, "joins": 1}
 
-_SOLO: Final = {**_MIXED, "slow-nodes": 8, "clogs": 6, "workers": 6}
+_SOLO: Final = {**_MIXED, "slow-nodes": 8, CONGESTION: 6, "workers": 6}
 
 PROFILES: Final = (
     RunProfile(
@@ -208,7 +217,7 @@ PROFILES: Final = (
         faults_from_us=12 * SECOND,
         targeted_faults=(1, 5),
         targeted_steps=(*RECOVERY_STEPS, *RECOVERY_STEPS, *STEPS, "change", "change"),
-        actions=(*ACTIONS, STRAND),
+        actions=(*ACTIONS, PARTITION_AND_RESTART),
         horizon_us=RECOVER_AFTER_US + 25 * SECOND,
         left_down_percent=10,
     ),

@@ -1,16 +1,28 @@
-"""The plan of a run: the hosts and the fault schedule, drawn from the seed in advance."""
+"""Generate a simulator run's hosts and fault schedule from its seed, before the run starts."""
 
 import random
 from dataclasses import dataclass, replace
 
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import RECOVER_AFTER_US
-from greedw_p2p.testing.faults import KINDS, NEVER_US, PlannedFault
+from greedw_p2p.testing.faults import (
+    CONGESTION,
+    KINDS,
+    NEVER_US,
+    REDELIVERY,
+    TARGETED,
+    PlannedFault,
+)
 from greedw_p2p.testing.profiles import FORMED_US, MILLI, SECOND, RunProfile
-from greedw_p2p.testing.scenarios import SCENARIOS, FaultScenario
+from greedw_p2p.testing.scenarios import (
+    PARTIAL_CONFIG_COMMIT,
+    SCENARIOS,
+    UNCHOSEN_CONFIG,
+    FaultScenario,
+)
 from greedw_p2p.testing.targeted_faults import (
     MULTICASTS,
-    STRAND,
+    PARTITION_AND_RESTART,
     TargetedFault,
 )
 
@@ -22,21 +34,40 @@ class RunPlan:
     seed: int
     profile: RunProfile
     hosts: int
+    """Number of hosts that form the initial cluster."""
+
     spare_hosts: int
+    """Number of additional hosts that may join later."""
+
     batch: int
+    """Global batch size, in samples."""
+
     unit_us: tuple[int, ...]
+    """Compute time per sample of each host, in microseconds."""
+
     join_times_us: tuple[int, ...]
+    """Time at which each initial host except the founder joins, in microseconds."""
+
     without_data: frozenset[int]
+    """Indices of the hosts that start without the job data."""
+
     faults: tuple[PlannedFault | TargetedFault | FaultScenario, ...]
     left_down: frozenset[int]
+    """Indices of the hosts that are not restarted if they are down when the faults end."""
+
     bad_link: tuple[tuple[int, int], ...]
+    """Directions (source, destination) of one link that is blocked until the faults end."""
+
     extra_latency_us: dict[int, int]
     """Extra one-way latency of each distant host, in microseconds."""
 
     torn_writes: bool
+    """Whether a power loss may corrupt unsynced writes."""
+
     style: PlanStyle
     micro_batch_size: int
     replay: str
+    """Command line that reproduces the run."""
 
     def only(self, indices: frozenset[int]) -> "RunPlan":
         """Return the plan with only the faults at the given indices."""
@@ -127,9 +158,9 @@ def _draw_faults(
 def _draw_fault(rng: random.Random, kind: str, total: int, at_us: int) -> PlannedFault:
     duration_us = round(10 ** rng.uniform(4.5, 6.7))
     amount = {
-        "clogs": rng.choice((5, 20, 100)),
+        CONGESTION: rng.choice((5, 20, 100)),
         "slow-nodes": rng.choice((2, 4, 8)),
-        "repeats": rng.choice((30, 100)),
+        REDELIVERY: rng.choice((30, 100)),
         "clock-jumps": rng.choice((300 * MILLI, 3 * SECOND, 60 * SECOND)),
     }.get(kind, rng.randrange(100))
     group_size = rng.randint(1, max(1, total - 1))
@@ -158,7 +189,7 @@ def _draw_targeted_faults(
         _draw_targeted_fault(rng, profile, total)
         for _ in range(rng.randint(*profile.targeted_faults))
     ]
-    return targeted if "aimed" in kinds else []
+    return targeted if TARGETED in kinds else []
 
 
 def _draw_targeted_fault(rng: random.Random, profile: RunProfile, total: int) -> TargetedFault:
@@ -167,7 +198,7 @@ def _draw_targeted_fault(rng: random.Random, profile: RunProfile, total: int) ->
     after_receivers = rng.randrange(total) if step in MULTICASTS and not after else 0
     action = rng.choice(profile.actions)
     duration_us = NEVER_US if rng.random() < 0.1 else round(10 ** rng.uniform(4.7, 6.6))
-    if action == STRAND:
+    if action == PARTITION_AND_RESTART:
         duration_us += RECOVER_AFTER_US
     # Membership changes are common while the cluster forms, and rare afterwards.
     until_us = 2 * FORMED_US if step == "change" else profile.horizon_us
@@ -192,10 +223,10 @@ def _draw_scenarios(
     for _ in range(rng.randint(*profile.scenarios)):
         name = rng.choice(SCENARIOS)
         duration_us = round(10 ** rng.uniform(5.5, 6.8))
-        if name in {"outvoted", "hoarded"}:
+        if name in {PARTIAL_CONFIG_COMMIT, UNCHOSEN_CONFIG}:
             duration_us += RECOVER_AFTER_US
         scenarios.append(FaultScenario(name, rng.randrange(FORMED_US, 3 * FORMED_US), duration_us))
-    return scenarios if "aimed" in kinds else []
+    return scenarios if TARGETED in kinds else []
 
 
 def _draw_left_down(rng: random.Random, profile: RunProfile, total: int) -> frozenset[int]:

@@ -76,7 +76,7 @@ class Run:
         self._targeted = TargetedFaultInjector(cluster, self._faults, targeted)
         scenarios = tuple(item for item in planned.faults if isinstance(item, FaultScenario))
         self._scenarios = ScenarioInjector(cluster, self._faults, scenarios)
-        cluster.strikes = (
+        cluster.fault_hooks = (
             ChainedFaultHooks(self._targeted, self._scenarios) if scenarios else self._targeted
         )
         self._faults.schedule(
@@ -235,7 +235,7 @@ class Run:
                 epochs=EPOCHS,
                 batch=plan.batch,
                 style=plan.style,
-                grain=plan.micro_batch_size,
+                micro_batch_size=plan.micro_batch_size,
                 alone=plan.profile.solo_enabled,
             )
 

@@ -2,18 +2,18 @@
 
 Each stage is triggered by the cluster's state.
 
-- ``overtaken``: a proposer is partitioned just before it sends a value, so only it accepts that
-  value. The others choose a different value. The node that is about to announce this commit
+- ``competing-values``: a proposer is partitioned just before it sends a value, so only it accepts
+  that value. The others choose a different value. The node that is about to announce this commit
   crashes, and the first proposer returns. The remaining nodes must pick the later of two accepted
   values.
-- ``outvoted``: a membership change is chosen, and a quorum of the new config learns of it. The
-  other nodes, which are a quorum of the old config, are partitioned and restart before they learn
-  of it.
-- ``hoarded``: a proposer is partitioned just before it sends a membership change, so only it
-  accepts that change. Its side of the partition is a quorum of the new config but not of the old
+- ``partial-config-commit``: a membership change is chosen, and a quorum of the new config learns of
+  it. The other nodes, which are a quorum of the old config, are partitioned and restart before they
+  learn of it.
+- ``unchosen-config``: a proposer is partitioned just before it sends a membership change, so only
+  it accepts that change. Its side of the partition is a quorum of the new config but not of the old
   one. The nodes on that side restart.
-- ``bereaved``: some members fail permanently and others restart. The surviving member is a quorum
-  only together with the restarted ones, so it must start a new incarnation.
+- ``single-survivor``: some members fail permanently and others restart. The surviving member is a
+  quorum only together with the restarted ones, so it must start a new incarnation.
 """
 
 from collections.abc import Callable, Iterable
@@ -29,9 +29,13 @@ from greedw_p2p.testing.faults import NEVER_US, FaultInjector
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.wire.messages import Accept, Commit
 
-SCENARIOS: Final = ("overtaken", "outvoted", "hoarded", "bereaved")
-OVERTAKEN_PARTITION_US_MAX: Final = 8_000_000
-"""Maximum duration of the proposer's partition in the ``overtaken`` scenario."""
+COMPETING_VALUES: Final = "competing-values"
+PARTIAL_CONFIG_COMMIT: Final = "partial-config-commit"
+UNCHOSEN_CONFIG: Final = "unchosen-config"
+SINGLE_SURVIVOR: Final = "single-survivor"
+SCENARIOS: Final = (COMPETING_VALUES, PARTIAL_CONFIG_COMMIT, UNCHOSEN_CONFIG, SINGLE_SURVIVOR)
+PROPOSER_PARTITION_US_MAX: Final = 8_000_000
+"""Maximum duration of the proposer's partition in the ``competing-values`` scenario."""
 
 RESTART_US: Final = 300_000
 
@@ -65,7 +69,9 @@ class ScenarioInjector(FaultHooks):
         self._faults = faults
         self._pending = list(scenarios)
         self._host_indices = {host.node_id: number for number, host in enumerate(cluster.hosts)}
-        self._overtaken: dict[EntryIndex, tuple[FaultScenario, SimHost, Callable[[], None]]] = {}
+        self._isolated_proposers: dict[
+            EntryIndex, tuple[FaultScenario, SimHost, Callable[[], None]]
+        ] = {}
         self._previous_configs: dict[Config, Config] = {}
         """The previous config of each membership change that some node has accepted."""
 
@@ -81,7 +87,7 @@ class ScenarioInjector(FaultHooks):
     def heal(self) -> None:
         """Cancel all pending scenarios and stages."""
         self._pending.clear()
-        self._overtaken.clear()
+        self._isolated_proposers.clear()
 
     def before(self, host: SimHost, effect: effects.Effect) -> bool:
         """Start or advance a scenario before an effect; return False if the host crashed."""
@@ -89,13 +95,13 @@ class ScenarioInjector(FaultHooks):
             before, after = effect.durable.config, effect.durable.accepted.config
             if before is not None:
                 self._previous_configs[after] = before
-        if not isinstance(effect, effects.Send) or not (self._pending or self._overtaken):
+        if not isinstance(effect, effects.Send) or not (self._pending or self._isolated_proposers):
             return True
         message = effect.message
         if isinstance(message, Accept):
             self._on_accept(host, message)
         elif isinstance(message, Commit):
-            if self._finish_overtaken(host, message):
+            if self._finish_competing_values(host, message):
                 return host.is_up
             self._on_commit(host, message, effect)
         return host.is_up
@@ -117,30 +123,32 @@ class ScenarioInjector(FaultHooks):
         before = host.disk.durable.config if host.disk.durable is not None else None
         if before is not None and before != after:
             inside = self._quorum_of_new_config_only(host, before, after)
-            scenario = self._start_scenario("hoarded") if inside else None
+            scenario = self._start_scenario(UNCHOSEN_CONFIG) if inside else None
             if scenario is not None:
                 self._faults.partition(inside, scenario.duration_us, resets_connections=True)
                 self._faults.crash_later(inside, RESTART_US)
                 return
-        scenario = None if index in self._overtaken else self._start_scenario("overtaken")
+        scenario = (
+            None if index in self._isolated_proposers else self._start_scenario(COMPETING_VALUES)
+        )
         if scenario is not None:
             number = self._host_indices[host.node_id]
             end_partition = self._faults.partition(
-                (number,), OVERTAKEN_PARTITION_US_MAX, resets_connections=False
+                (number,), PROPOSER_PARTITION_US_MAX, resets_connections=False
             )
-            self._overtaken[index] = (scenario, host, end_partition)
+            self._isolated_proposers[index] = (scenario, host, end_partition)
 
-    def _finish_overtaken(self, host: SimHost, message: Commit) -> bool:
-        """Finish an ``overtaken`` scenario if another node is about to announce the commit."""
-        overtaken = self._overtaken.get(message.entry.index)
-        if overtaken is None or overtaken[1] is host:
+    def _finish_competing_values(self, host: SimHost, message: Commit) -> bool:
+        """Finish ``competing-values`` if another node is about to announce the commit."""
+        isolated = self._isolated_proposers.get(message.entry.index)
+        if isolated is None or isolated[1] is host:
             return False
-        scenario, _, end_partition = self._overtaken.pop(message.entry.index)
+        scenario, _, end_partition = self._isolated_proposers.pop(message.entry.index)
         self._faults.crash(self._host_indices[host.node_id], scenario.duration_us)
         end_partition()
         return True
 
-    def _start_bereaved(self, config: Config) -> None:
+    def _start_single_survivor(self, config: Config) -> None:
         """Kill some members permanently, and restart all the others except one."""
         members = tuple(
             number
@@ -150,7 +158,7 @@ class ScenarioInjector(FaultHooks):
         quorum_size = len(config.members) // 2 + 1
         if len(members) < len(config.members) or quorum_size < 2:
             return
-        scenario = self._start_scenario("bereaved")
+        scenario = self._start_scenario(SINGLE_SURVIVOR)
         if scenario is not None:
             survivors = tuple(self._cluster.rng.sample(members, quorum_size))
             self.permanently_down |= frozenset(members) - frozenset(survivors)
@@ -161,7 +169,7 @@ class ScenarioInjector(FaultHooks):
 
     def _on_commit(self, host: SimHost, message: Commit, effect: effects.Send) -> None:
         after = message.entry.config
-        self._start_bereaved(after)
+        self._start_single_survivor(after)
         before = self._previous_configs.get(after)
         if before is None or not host.is_up:
             return
@@ -170,7 +178,7 @@ class ScenarioInjector(FaultHooks):
         informed = self._current_commit[1]
         rest = tuple(number for number in self._running_hosts() if number not in informed)
         is_triggered = self._is_quorum(after, informed) and self._is_quorum(before, rest)
-        scenario = self._start_scenario("outvoted") if is_triggered else None
+        scenario = self._start_scenario(PARTIAL_CONFIG_COMMIT) if is_triggered else None
         if scenario is not None:
             self._faults.partition(rest, scenario.duration_us, resets_connections=True)
             for number in rest:

@@ -111,7 +111,7 @@ class SimShare:
             self._is_idle = False
             self._wake()
 
-    def cede(self, units: int) -> UnitRun | None:
+    def remove_tail(self, units: int) -> UnitRun | None:
         """Remove up to ``units`` units from the end of the share, and return them."""
         if self.is_closed or not self._is_started or not self._remaining:
             return None

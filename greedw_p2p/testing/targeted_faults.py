@@ -23,17 +23,19 @@ _MESSAGE_STEPS: Final[dict[type, str]] = {
     m.Ack: "accepted",
     m.Commit: "commit",
     m.Snapshot: "snapshot",
-    m.RecoveryPrepare: "rprep",
-    m.RecoveryPromise: "rprom",
-    m.RecoveryAccept: "racc",
-    m.RecoveryAck: "racked",
-    m.NewLineage: "rnew",
+    m.RecoveryPrepare: "recovery-prepare",
+    m.RecoveryPromise: "recovery-promise",
+    m.RecoveryAccept: "recovery-accept",
+    m.RecoveryAck: "recovery-ack",
+    m.NewLineage: "new-lineage",
 }
 _EFFECT_STEPS: Final[dict[type, str]] = {
     effects.Persist: "persisted",
     effects.Committed: "committed",
 }
-MULTICASTS: Final = frozenset({"prepare", "start", "accept", "commit", "rprep", "racc", "rnew"})
+MULTICASTS: Final = frozenset(
+    {"prepare", "start", "accept", "commit", "recovery-prepare", "recovery-accept", "new-lineage"}
+)
 STEPS: Final = (
     "prepare",
     "promise",
@@ -50,25 +52,25 @@ STEPS: Final = (
     "installed",
     "admitted",
     "checkpoint",
-    "rprep",
-    "rprom",
-    "racc",
-    "racked",
-    "rnew",
-    "reborn",
+    "recovery-prepare",
+    "recovery-promise",
+    "recovery-accept",
+    "recovery-ack",
+    "new-lineage",
+    "reincarnation",
 )
 STEALING_STEPS: Final = ("straggler-notice", "steal-request", "steal-grant", "grant-received")
 """Work-stealing steps: a straggler sends its notice, a peer requests units, the straggler grants
 them, and the peer receives them."""
 
-ACTIONS: Final = ("crash", "isolate", "deafen", "pause", "crash another", "power")
-STRAND: Final = "strand"
+ACTIONS: Final = ("crash", "isolate", "block incoming", "pause", "crash another", "power")
+PARTITION_AND_RESTART: Final = "partition and restart"
 """Action that partitions a group of hosts and then restarts each of them. The group may contain a
 majority of a config that only one of its hosts has written, but no majority of the chosen config.
 """
 
-STRANDED_US: Final = 300_000
-"""Time from the partition to the crash of a stranded group, and from the crash to its restart."""
+RESTART_DELAY_US: Final = 300_000
+"""Time from the partition to the crash of the isolated group, and from the crash to its restart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +102,7 @@ class TargetedFault:
         targets = {
             "crash another": f" host-{self.other}",
             "power": f" loss of {', '.join(f'host-{number}' for number in self.group)}",
-            STRAND: f" with {', '.join(f'host-{number}' for number in self.group)}",
+            PARTITION_AND_RESTART: f" with {', '.join(f'host-{number}' for number in self.group)}",
         }.get(self.action, "")
         duration = "" if self.duration_us >= NEVER_US else f" for {self.duration_us / 1e6:.3f} s"
         start_time = f"after {self.from_us / 1e6:.3f} s"
@@ -140,7 +142,7 @@ class TargetedFaultInjector(FaultHooks):
                 return True
             return self._on_step(host, step, self._receivers_before(host, effect), after=False)
         if isinstance(effect, effects.Stopped):
-            return not effect.reincarnates or self._on_step(host, "reborn", 0, after=False)
+            return not effect.reincarnates or self._on_step(host, "reincarnation", 0, after=False)
         if _is_membership_change(effect) and not self._on_step(host, "change", 0, after=False):
             return False
         effect_step = _EFFECT_STEPS.get(type(effect))
@@ -153,7 +155,7 @@ class TargetedFaultInjector(FaultHooks):
         if isinstance(effect, effects.Send):
             step = _MESSAGE_STEPS.get(type(effect.message))
         elif isinstance(effect, effects.Stopped):
-            step = "reborn" if effect.reincarnates else None
+            step = "reincarnation" if effect.reincarnates else None
         else:
             step = _EFFECT_STEPS.get(type(effect))
         if step is not None:
@@ -207,11 +209,11 @@ class TargetedFaultInjector(FaultHooks):
                 faults.partition(
                     (number,), fault.duration_us, resets_connections=fault.other % 2 == 1
                 )
-            case "strand":
+            case "partition and restart":
                 inside = {number, *fault.group}
                 faults.partition(inside, fault.duration_us, resets_connections=True)
-                faults.crash_later(tuple(sorted(inside)), STRANDED_US)
-            case "deafen":
+                faults.crash_later(tuple(sorted(inside)), RESTART_DELAY_US)
+            case "block incoming":
                 directions = [(other, number) for other in others]
                 faults.block(directions, fault.duration_us, resets_connections=fault.other % 2 == 1)
             case _:

@@ -22,7 +22,7 @@ from greedw_p2p.ids import (
     NodeId,
 )
 from greedw_p2p.links.cell import LinkCell
-from greedw_p2p.node.events import AttemptBroken, AttemptFinished
+from greedw_p2p.node.events import AttemptAborted, AttemptFinished
 from greedw_p2p.reduction.content import content_digest
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Contribution, MetricSums
@@ -86,7 +86,7 @@ class Host:
 
     def __init__(self, number: int, cluster: "Cluster") -> None:
         self.number, self.cluster = number, cluster
-        self.events: asyncio.Queue[AttemptFinished | AttemptBroken] = asyncio.Queue()
+        self.events: asyncio.Queue[AttemptFinished | AttemptAborted] = asyncio.Queue()
         self.own: Vector = np.zeros(LAYOUT.elements, np.float32)
         self.result: Vector = np.zeros(LAYOUT.elements, np.float32)
         self.dials = 0
@@ -101,7 +101,7 @@ class Host:
             dial=self._dial,
             name_of=lambda node: f"lab-{int(node, 16)}",
             on_finished=self.events.put_nowait,
-            on_broken=self.events.put_nowait,
+            on_aborted=self.events.put_nowait,
         )
 
     async def listen(self) -> None:
@@ -130,7 +130,7 @@ class Host:
             (LinkCell(node_id(self.number), node_id(99), Incarnation(1), 1, 2, 3),),
         )
 
-    async def ended(self) -> AttemptFinished | AttemptBroken:
+    async def ended(self) -> AttemptFinished | AttemptAborted:
         return await self.events.get()
 
     async def finished(self) -> AttemptFinished:
@@ -138,9 +138,9 @@ class Host:
         assert isinstance(event, AttemptFinished), event
         return event
 
-    async def broken(self) -> AttemptBroken:
+    async def aborted(self) -> AttemptAborted:
         event = await self.ended()
-        assert isinstance(event, AttemptBroken), event
+        assert isinstance(event, AttemptAborted), event
         return event
 
     async def close(self) -> None:
@@ -397,13 +397,13 @@ class RawPeer:
     """A scripted peer that exchanges raw bytes with a real data plane."""
 
     def __init__(self) -> None:
-        self.events: asyncio.Queue[AttemptFinished | AttemptBroken] = asyncio.Queue()
+        self.events: asyncio.Queue[AttemptFinished | AttemptAborted] = asyncio.Queue()
         self.plane = DataPlane(
             me=ME,
             dial=self._dial,
             name_of=lambda node: "me" if node == ME.node else "evil",
             on_finished=self.events.put_nowait,
-            on_broken=self.events.put_nowait,
+            on_aborted=self.events.put_nowait,
         )
         self.stripe = 0
         self.result = np.zeros(RAW_LAYOUT.elements, np.float32)
@@ -462,9 +462,9 @@ class RawPeer:
                 received += piece
         return bytes(received)
 
-    async def broken(self) -> AttemptBroken:
+    async def aborted(self) -> AttemptAborted:
         event = await self.events.get()
-        assert isinstance(event, AttemptBroken), event
+        assert isinstance(event, AttemptAborted), event
         return event
 
     async def close(self) -> None:

@@ -171,14 +171,14 @@ def test_slow_connection_that_makes_progress_stays_open() -> None:
     run_raw(test)
 
 
-def test_failure_of_the_local_share_breaks_only_the_matching_attempt() -> None:
+def test_failure_of_the_local_share_aborts_only_the_matching_attempt() -> None:
     async def test(raw: RawPeer) -> None:
         await raw.connect()
         raw.begin(raw_spec(is_root=True))
         raw.plane.own_failed(EntryIndex(5), Ballot(1, ME.node), "not this one")
         assert raw.plane.is_running(EntryIndex(5), FIRST)
         raw.plane.own_failed(EntryIndex(5), FIRST, "its worker died")
-        event = await raw.broken()
+        event = await raw.aborted()
         assert (event.peer, event.reason) == (ME.node, "its worker died")
         assert raw.plane.phase() == "idle"
 

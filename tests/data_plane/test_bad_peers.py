@@ -48,7 +48,7 @@ def test_body_of_wrong_length_is_rejected_and_the_link_is_dropped(
         await raw.connect()
         raw.begin(raw_spec(is_root=True))
         raw.writer.write(sent)
-        event = await raw.broken()
+        event = await raw.aborted()
         assert event.peer == PEER.node
         assert event.reason.startswith("MalformedFrameError: chunk 0 of bucket 0 came with a body")
         assert f"the plan says {CHUNK_BYTES}" in event.reason
@@ -100,7 +100,7 @@ def test_protocol_violation_is_reported_and_the_link_is_dropped(sent: bytes, rea
         await raw.connect()
         raw.begin(raw_spec(is_root=True))
         raw.writer.write(OPEN + sent)
-        event = await raw.broken()
+        event = await raw.aborted()
         assert event.peer == PEER.node
         assert reason in event.reason
         await raw.end_of_file()
@@ -164,7 +164,7 @@ def test_root_rejects_invalid_contributions_and_keeps_the_link(
         await raw.connect()
         raw.begin(raw_spec(is_root=True))
         raw.writer.write(VALID_REDUCE_STREAM[: -len(part_summary())] + summary)
-        event = await raw.broken()
+        event = await raw.aborted()
         assert event.peer == peer.node
         assert reason in event.reason
         raw.begin(raw_spec(is_root=True, ballot=Ballot(1, ME.node)))
@@ -185,7 +185,7 @@ def test_duplicate_summary_is_rejected() -> None:
         raw.writer.write(
             VALID_REDUCE_STREAM + part_summary()
         )  # this node has not reported its metrics
-        event = await raw.broken()
+        event = await raw.aborted()
         assert event.reason == "MalformedMessageError: a summary came twice"
 
     run_raw(test)

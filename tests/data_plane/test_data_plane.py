@@ -209,7 +209,7 @@ def test_neighbor_that_dies_during_an_attempt_is_reported_with_the_phase(
                 host.compute(buckets=2 if host.number == killed else None)
             await until(lambda: cluster.hosts[1].plane.phase() == phase)
             await cluster.hosts[killed].close()
-            event = await cluster.hosts[1].broken()
+            event = await cluster.hosts[1].aborted()
             assert event.peer == node_id(killed)
             assert event.phase == phase
             assert "closed the connection" in event.reason
@@ -251,7 +251,7 @@ def test_connection_lost_before_the_parent_starts_is_replaced_and_all_data_is_re
     run(scenario())
 
 
-def test_a_parent_that_cannot_be_reached_breaks_the_attempt_within_the_deadline(
+def test_a_parent_that_cannot_be_reached_aborts_the_attempt_within_the_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("greedw_daemon.data_plane.dialer.DEADLINE_S", 0.3)
@@ -261,7 +261,7 @@ def test_a_parent_that_cannot_be_reached_breaks_the_attempt_within_the_deadline(
             cluster.hosts[0].server.close()
             await cluster.hosts[0].server.wait_closed()
             cluster.hosts[1].begin(cluster.specs(star(2))[1])
-            event = await cluster.hosts[1].broken()
+            event = await cluster.hosts[1].aborted()
             assert event.peer == node_id(0)
             assert event.phase == "connecting to lab-0"
             assert "no bulk connection within 0.3 s" in event.reason
@@ -283,7 +283,7 @@ def test_view_or_plan_mismatch_is_detected_at_both_ends_and_the_connection_survi
             cluster.hosts[1].begin(replace(specs[1], **odd))
             cluster.compute([0, 1])
             for host, peer in ((cluster.hosts[0], 1), (cluster.hosts[1], 0)):
-                event = await host.broken()
+                event = await host.aborted()
                 assert event.peer == node_id(peer)
                 assert f"lab-{peer}" in event.reason
                 assert field.removesuffix("_digest") in event.reason
@@ -303,7 +303,7 @@ def test_stream_from_a_node_that_is_not_a_child_is_rejected_by_name() -> None:
             mismatched = cluster.specs({1: 0, 2: 1})
             cluster.hosts[1].begin(specs[1])
             cluster.hosts[2].begin(mismatched[2])
-            event = await cluster.hosts[1].broken()
+            event = await cluster.hosts[1].aborted()
             assert event.peer == node_id(2)
             assert "lab-2 opened a stream, but is not a child" in event.reason
 

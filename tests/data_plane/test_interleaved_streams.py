@@ -59,7 +59,7 @@ def test_chunk_order_is_enforced_for_both_streams_on_one_connection(
         await raw.connect()
         raw.begin(interleaved_spec())
         raw.writer.write(OPEN + sent)
-        event = await raw.broken()
+        event = await raw.aborted()
         assert event.peer == PEER.node
         assert reason in event.reason
 

@@ -156,12 +156,12 @@ def test_a_leaf_adopts_the_connection_that_its_parent_opened() -> None:
     run_raw(test)
 
 
-def test_result_digest_mismatch_breaks_the_attempt_and_names_the_link() -> None:
+def test_result_digest_mismatch_aborts_the_attempt_and_names_the_link() -> None:
     async def test(raw: RawPeer) -> None:
         await raw.connect()
         raw.begin(raw_spec(is_root=False))
         await answer_as_parent(raw, digest=WRONG)
-        event = await raw.broken()
+        event = await raw.aborted()
         assert event.peer == PEER.node
         assert "the result over the link from evil has digest" in event.reason
         assert WRONG.hex() in event.reason
@@ -181,7 +181,7 @@ def test_result_that_arrives_before_the_local_sum_is_rejected() -> None:
         )
         key = (LINEAGE, EntryIndex(5), Ballot(1, ME.node), 0)
         raw.writer.write(encode(StreamOpen(*key, b"v" * 16, b"p" * 16)) + result_chunk(0, key=key))
-        event = await raw.broken()
+        event = await raw.aborted()
         assert "came before it was summed here" in event.reason
 
     run_raw(test)

@@ -212,7 +212,7 @@ def link_between(host: Host, peer: NodeId, stripe: int) -> Any:
 
 
 @pytest.mark.parametrize("stripe", [0, 1, 3])
-def test_losing_a_link_of_any_stripe_breaks_the_attempt_at_both_ends(
+def test_losing_a_link_of_any_stripe_aborts_the_attempt_at_both_ends(
     stripe: int,
 ) -> None:
     async def scenario() -> None:
@@ -227,7 +227,7 @@ def test_losing_a_link_of_any_stripe_breaks_the_attempt_at_both_ends(
             receiver = cluster.hosts[(stripe + 2) % 4]
             link_between(sender, node_id(receiver.number), stripe)._transport.abort()
             for host, other in ((sender, receiver), (receiver, sender)):
-                event = await host.broken()
+                event = await host.aborted()
                 assert event.peer == node_id(other.number)
                 assert host.plane.phase() == "idle"
             # The other nodes learn of the failure through consensus. The next attempt redials the
@@ -342,7 +342,7 @@ def test_root_of_every_stripe_checks_the_number_of_work_units(
             specs[stripe] = replace(specs[stripe], total_units=4)
             cluster.begin(specs)
             cluster.compute(specs)
-            event = await cluster.hosts[stripe].broken()
+            event = await cluster.hosts[stripe].aborted()
             assert event.peer == node_id(stripe)
             assert event.reason == "3 units were summed, the round has 4"
 
@@ -356,7 +356,7 @@ def test_plan_mismatch_is_detected_at_both_ends_of_a_common_stripe() -> None:
             other = cluster.striped([(1, star(2), star(2))], plan_digest=b"q" * 16)
             cluster.hosts[1].begin(other[1])
             for host in cluster.hosts:
-                event = await host.broken()
+                event = await host.aborted()
                 assert "has plan" in event.reason
 
     run(scenario())
@@ -368,7 +368,7 @@ def test_stream_for_an_unknown_stripe_is_reported_as_a_plan_mismatch() -> None:
             stripes = [(1, star(2), star(2)), (1, {0: 1}, {0: 1})]
             cluster.hosts[1].begin(cluster.specs({0: 1})[1])
             cluster.hosts[0].begin(cluster.striped(stripes, plan_digest=b"q" * 16)[0])
-            event = await cluster.hosts[1].broken()
+            event = await cluster.hosts[1].aborted()
             assert event.peer == node_id(0)
             assert "lab-0 has plan" in event.reason
 

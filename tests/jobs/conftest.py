@@ -85,7 +85,7 @@ class FakeNode:
             dial=self._dial,
             name_of=lambda node: node[:4],
             on_finished=self._finished,
-            on_broken=self.post,
+            on_aborted=self.post,
         )
         store = DataStore(folder, "lab-2", lambda: self.data_limits)
         server = DataServer(lambda _to, _message, _body: None)

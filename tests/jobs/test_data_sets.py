@@ -29,7 +29,7 @@ from greedw_p2p.jobs.job import DataSetInfo, check_data
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import FetchData
-from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataSettled
+from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataWaitEnded
 from greedw_p2p.wire.messages import Bytes, GetBytes
 
 from .conftest import HOLDER, OTHER, FakeNode, run
@@ -105,7 +105,7 @@ def test_fetch_resumes_from_another_member_and_the_next_job_reuses_the_copy(
         assert again.received_bytes > 0
         assert again.nbytes == len(EDGES)
         assert (await opening).digest == spec.data_digest
-        assert (await node.next(DataSettled)).job == spec.id
+        assert (await node.next(DataWaitEnded)).job == spec.id
 
         node.data_sets.withdraw(spec.id)
         fetched = len(node.fetches)

@@ -15,7 +15,7 @@ from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.node.effects import InstallState
 from greedw_p2p.node.events import (
-    AttemptBroken,
+    AttemptAborted,
     AttemptFinished,
     JobLoaded,
     StateApplied,
@@ -77,7 +77,7 @@ def test_killed_worker_is_replaced_and_the_job_reaches_the_same_states(
     run(test())
 
 
-def test_attempt_breaks_immediately_if_the_worker_dies_before_its_share_is_complete(
+def test_attempt_fails_immediately_if_the_worker_dies_before_its_share_is_complete(
     spec: JobSpec, state: bytes
 ) -> None:
     async def test() -> None:
@@ -86,8 +86,8 @@ def test_attempt_breaks_immediately_if_the_worker_dies_before_its_share_is_compl
             harness.begin_attempt(((0, BATCH),))
             kill(harness)
             await harness.node.next(WorkerLost)
-            broken = await harness.node.next(AttemptBroken)
-            assert (broken.peer, broken.reason) == (ME.node, "the worker of this node was lost")
+            failure = await harness.node.next(AttemptAborted)
+            assert (failure.peer, failure.reason) == (ME.node, "the worker of this node was lost")
             await harness.node.next(JobLoaded)
             harness.begin_attempt(((0, BATCH),), ballot=1)
             await harness.node.next(AttemptFinished)
@@ -191,8 +191,8 @@ def test_worker_that_raised_is_not_replaced_and_state_installation_fails(
         async with loaded_job(spec, state) as harness:
             harness.begin_attempt(((0, BATCH),))
             await harness.node.next(WorkerFailed)
-            broken = await harness.node.next(AttemptBroken)
-            assert broken.peer == ME.node
+            failure = await harness.node.next(AttemptAborted)
+            assert failure.peer == ME.node
             assert not any(isinstance(event, WorkerLost) for event in harness.node.events)
             digest = StateDigest(digest_of(state))
             harness.jobs.install(InstallState(spec, digest, HOLDER))

@@ -226,7 +226,7 @@ def test_link_limited_flow_lowers_the_estimate_after_enough_windows() -> None:
     estimator.record_limit(PEER, slow)
     assert _only(estimator).cost == _code(6.0)
     assert _only(estimator).source is Source.TRAFFIC
-    # A burst does not override the limit, but a firm probe does.
+    # A burst does not override the limit, but a trusted probe does.
     assert _add_rate(estimator, 400.0, 64 * KIB) == _code(6.0)
     assert _add_rate(estimator, 24.0, 128 * KIB) == _code(24.0)
 

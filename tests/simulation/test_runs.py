@@ -11,7 +11,7 @@ import pytest
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.testing import memoization
 from greedw_p2p.testing.campaign import CampaignSpec, explain_failure, run_seed
-from greedw_p2p.testing.faults import KINDS, NEVER_US, PlannedFault
+from greedw_p2p.testing.faults import KINDS, NEVER_US, TARGETED, PlannedFault
 from greedw_p2p.testing.mutants import mutant_named
 from greedw_p2p.testing.profiles import CHURN, PROFILES, profile_named
 from greedw_p2p.testing.run_plan import plan_seed
@@ -100,7 +100,7 @@ def test_nodes_of_a_simulation_share_each_view_and_plan(monkeypatch: pytest.Monk
 @pytest.mark.slow
 def test_targeted_faults_reach_every_step() -> None:
     """The faults are 1 ms pauses, so they do not prevent later steps."""
-    missing = set(STEPS) - {"reborn"}  # this step is rare; the next test covers it
+    missing = set(STEPS) - {"reincarnation"}  # this step is rare; the next test covers it
     for seed in range(12):
         power = profile_named("power")
         assert power is not None
@@ -189,7 +189,7 @@ def test_failing_run_is_reported_with_replay_command_and_minimal_faults() -> Non
 
 
 def kind_of(fault: PlannedFault | TargetedFault | FaultScenario) -> str:
-    return fault.kind if isinstance(fault, PlannedFault) else "aimed"
+    return fault.kind if isinstance(fault, PlannedFault) else TARGETED
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -25,7 +25,7 @@ class AttemptCounter:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.finished = 0
-        self.broken = 0
+        self.aborted = 0
         self.asymmetric = 0
         finish, break_ = SimDataPlane._finish, SimDataPlane._fail
 
@@ -34,12 +34,12 @@ class AttemptCounter:
             self.asymmetric += any(s.up_parent != s.down_parent for s in attempt.stripes)
             finish(bulk, attempt, *ended)  # type: ignore[arg-type]  # pyright: ignore
 
-        def broken(bulk: SimDataPlane, attempt: SimAttempt, peer: NodeId, reason: str) -> None:
-            self.broken += len(attempt.stripes) > 1
+        def aborted(bulk: SimDataPlane, attempt: SimAttempt, peer: NodeId, reason: str) -> None:
+            self.aborted += len(attempt.stripes) > 1
             break_(bulk, attempt, peer, reason)
 
         monkeypatch.setattr(SimDataPlane, "_finish", finished)
-        monkeypatch.setattr(SimDataPlane, "_fail", broken)
+        monkeypatch.setattr(SimDataPlane, "_fail", aborted)
 
 
 def random_tree(rng: random.Random, count: int, root: int) -> Tree:
@@ -78,10 +78,10 @@ def test_every_sample_counts_once_under_faults_in_multi_stripe_rounds(
     for seed in SEEDS:
         outcome = run_seed(CampaignSpec(seed, seed + 1, profile="stripes"), seed)
         assert outcome.fault == ""
-        if counter.finished > 100 and counter.broken > 5 and counter.asymmetric > 50:
+        if counter.finished > 100 and counter.aborted > 5 and counter.asymmetric > 50:
             return
     pytest.fail(
-        f"{counter.finished} finished, {counter.broken} failed, {counter.asymmetric} asymmetric"
+        f"{counter.finished} finished, {counter.aborted} failed, {counter.asymmetric} asymmetric"
     )
 
 
@@ -96,5 +96,5 @@ def test_arbitrary_reduce_and_broadcast_trees_give_the_same_result(
         outcome = run_seed(CampaignSpec(seed, seed + 1, profile=profile), seed)
         assert outcome.fault == ""
     assert counter.finished > 20
-    assert counter.broken > 0
+    assert counter.aborted > 0
     assert counter.asymmetric > 20

@@ -1,4 +1,4 @@
-"""Work stealing within a share, seen from the daemon's and the worker's side of the board."""
+"""Work stealing within a share, from the daemon's and the worker's side of the control block."""
 
 import socket
 from collections.abc import Callable, Iterator
@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.jobs.open_share import SharedMemoryShare
+from greedw_daemon.jobs.stealable_share import SharedMemoryShare
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.main import JobRunner
@@ -48,12 +48,18 @@ def memory() -> Iterator[JobMemory]:
 
 
 def opened(
-    memory: JobMemory, start: int, units: int, *, block: int = 1, last: int = 1, grain: int = 1
+    memory: JobMemory,
+    start: int,
+    units: int,
+    *,
+    block: int = 1,
+    last: int = 1,
+    micro_batch: int = 1,
 ) -> tuple[SharedMemoryShare, WorkerShare]:
-    share = SharedMemoryShare(memory, next(TICKETS), FIRST, grain, [UnitRun(start, units)])
+    share = SharedMemoryShare(memory, next(TICKETS), FIRST, micro_batch, [UnitRun(start, units)])
     blocks = ShareBlocks(share.ticket, block, last)
     ranges = [UnitRun(FIRST + start, units)]
-    return share, WorkerShare(memory.board, memory.descriptor, blocks, ranges)
+    return share, WorkerShare(memory.control, memory.descriptor, blocks, ranges)
 
 
 def samples_of(piece: Piece) -> range:
@@ -70,9 +76,9 @@ def test_fixed_share_yields_its_ranges_with_last_one_marked() -> None:
     units=st.integers(1, 60),
     block=st.integers(1, 6),
     last=st.integers(1, 9),
-    grain=st.integers(1, 4),
+    micro_batch=st.integers(1, 4),
     calls=st.lists(
-        st.tuples(st.sampled_from(["cede", "hold", "add", "release"]), st.integers(1, 9))
+        st.tuples(st.sampled_from(["remove_tail", "hold", "add", "release"]), st.integers(1, 9))
     ),
 )
 def test_each_sample_of_final_share_is_computed_exactly_once(
@@ -80,28 +86,38 @@ def test_each_sample_of_final_share_is_computed_exactly_once(
     units: int,
     block: int,
     last: int,
-    grain: int,
+    micro_batch: int,
     calls: list[tuple[str, int]],
 ) -> None:
-    share, worker = opened(memory, 0, units, block=block * grain, last=last * grain, grain=grain)
+    share, worker = opened(
+        memory,
+        0,
+        units,
+        block=block * micro_batch,
+        last=last * micro_batch,
+        micro_batch=micro_batch,
+    )
     computed: list[int] = []
-    ceded: list[int] = []
-    added = 100 * grain
+    granted: list[int] = []
+    added = 100 * micro_batch
     finals = 0
     for piece in worker.pieces():
         assert not finals
         finals += piece.is_last
-        assert (piece.samples.start - FIRST) % grain == 0
+        assert (piece.samples.start - FIRST) % micro_batch == 0
         computed += [sample - FIRST for sample in samples_of(piece)]
         if calls:
             call, amount = calls.pop()
-            if call == "cede" and (found := share.cede(amount * grain)) is not None:
-                assert found.start % grain == 0
-                ceded += range(found.start, found.start + found.units)
+            if (
+                call == "remove_tail"
+                and (found := share.remove_tail(amount * micro_batch)) is not None
+            ):
+                assert found.start % micro_batch == 0
+                granted += range(found.start, found.start + found.units)
             elif call == "hold":
                 assert share.hold() is not piece.is_last
-            elif call == "add" and share.add(UnitRun(added, amount * grain)):
-                added += 100 * grain
+            elif call == "add" and share.add(UnitRun(added, amount * micro_batch)):
+                added += 100 * micro_batch
             elif call == "release":
                 share.release()
         progress = share.progress()
@@ -109,9 +125,9 @@ def test_each_sample_of_final_share_is_computed_exactly_once(
             share.release()  # otherwise the worker would wait forever
     held = [s for run in share.runs for s in range(run.start, run.start + run.units)]
     assert computed == held
-    assert not set(computed) & set(ceded)
+    assert not set(computed) & set(granted)
     assert not share.hold()
-    assert share.cede(1) is None
+    assert share.remove_tail(1) is None
 
 
 def test_speculative_work_is_included_in_progress_immediately(memory: JobMemory) -> None:
@@ -120,7 +136,7 @@ def test_speculative_work_is_included_in_progress_immediately(memory: JobMemory)
     blocks = ShareBlocks(share.ticket, 8, 8)
     started_us = monotonic_us()
     pieces = WorkerShare(
-        memory.board, memory.descriptor, blocks, ranges, done_units=10, worked_ns=500_000_000
+        memory.control, memory.descriptor, blocks, ranges, done_units=10, worked_ns=500_000_000
     ).pieces()
     next(pieces)
     progress = share.progress()
@@ -134,18 +150,18 @@ def test_speculative_work_is_included_in_progress_immediately(memory: JobMemory)
     )
 
 
-def test_exhausted_share_cedes_nothing_and_does_not_affect_next_share(
+def test_exhausted_share_grants_nothing_and_does_not_affect_next_share(
     memory: JobMemory,
 ) -> None:
     old, worker = opened(memory, 0, 4, block=2, last=3)
     pieces = worker.pieces()
     next(pieces)
     assert old.progress() is None  # the remaining samples all belong to the last block
-    assert old.cede(1) is None
+    assert old.remove_tail(1) is None
     new, _ = opened(memory, 8, 4)
-    assert old.cede(1) is None
+    assert old.remove_tail(1) is None
     assert not old.hold()
-    assert new.cede(1) == UnitRun(11, 1)
+    assert new.remove_tail(1) == UnitRun(11, 1)
 
 
 class InterceptingJob:
@@ -191,7 +207,7 @@ def test_exact_sums_are_bit_identical_despite_work_stealing(
 
         share = SharedMemoryShare(memory, next(TICKETS), 0, 16, [UnitRun(0, 128)])
         calls = [
-            lambda: share.cede(48),
+            lambda: share.remove_tail(48),
             share.hold,
             lambda: share.add(UnitRun(176, 32)),
             share.release,

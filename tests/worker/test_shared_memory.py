@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from greedw_daemon.worker.shared_memory import (
-    BOARD_BYTES,
+    CONTROL_BYTES,
     REGION_ALIGNMENT,
     Regions,
     SharedMemory,
@@ -35,9 +35,9 @@ def descriptor() -> Iterator[int]:
 )
 def test_regions_start_on_pages_and_do_not_overlap(layout: JobLayout) -> None:
     regions = Regions.of(layout)
-    starts = (*regions.sums, *regions.results, *regions.states, regions.board)
+    starts = (*regions.sums, *regions.results, *regions.states, regions.control)
     sizes = (layout.gradient.nbytes,) * 2 + (layout.result_bytes,) * len(regions.results)
-    sizes += (layout.state_bytes,) * 2 + (BOARD_BYTES,)
+    sizes += (layout.state_bytes,) * 2 + (CONTROL_BYTES,)
     assert all(start % REGION_ALIGNMENT == 0 for start in starts)
     ends = [start + size for start, size in zip(starts, sizes, strict=True)]
     assert all(end <= after for end, after in zip(ends, (*starts[1:], regions.total), strict=True))
@@ -55,7 +55,7 @@ def test_result_count_fits_memory_budget_but_has_a_minimum(mib: int, results: in
 
 def test_model_labels_are_stored_after_all_regions(descriptor: int) -> None:
     memory = SharedMemory.allocate(descriptor, LAYOUT, "\u00e9t\u00e9" * 5000)
-    memory.board[:] = -1
+    memory.control[:] = -1
     assert read_model_labels(descriptor, LAYOUT) == "\u00e9t\u00e9" * 5000
     assert len(SharedMemory(descriptor, LAYOUT).results) == len(memory.results)
 

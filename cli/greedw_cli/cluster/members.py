@@ -81,7 +81,7 @@ def init(
         print_stderr(
             "Next: greedw invite, and greedw join TOKEN on another machine; or greedw train."
         )
-        warn_if_overruled(response, programs)
+        warn_if_overridden(response, programs)
     else:
         prepare_init(directory, name, programs=programs)
         print_line(f'The cluster "{name}" is prepared in {directory}.')
@@ -152,7 +152,7 @@ def join(
         if extra_line := dials_only_line(client):
             print_line(extra_line)
         print_stderr(next_step)
-        warn_if_overruled(response, programs)
+        warn_if_overridden(response, programs)
     else:
         with reporting_wait(lambda: "contacting the machine that issued the invitation"):
             prepare_join(directory, text, programs=programs)
@@ -278,10 +278,10 @@ def set_program_permission(directory: Path, *, programs: bool, timeout_s: float)
         response = prepare_program_permission(directory, programs=programs)
     source = "all members" if response["programs"] == ProgramPolicy.MEMBERS else "this machine only"
     print_line(f"This machine now runs programs from {source}.")
-    warn_if_overruled(response, programs)
+    warn_if_overridden(response, programs)
 
 
-def warn_if_overruled(response: dict[str, Any], programs: bool | None) -> None:
+def warn_if_overridden(response: dict[str, Any], programs: bool | None) -> None:
     """Warn if a setting overrides the permission that the owner just gave."""
     effective_policy = response.get("programs")
     if (

@@ -36,19 +36,19 @@ def logs(
     greedw events shows what happened in the cluster, in less detail.
     """
     directory = chosen_state_dir(context, state_dir)
-    # Make no control call, because the log is needed most when the daemon hangs.
+    # Read the PID from the lock file, because a hung daemon would not answer a control call.
     if WaitingClient(directory, CALL_TIMEOUT_S).is_running():
         command = daemon_log_command(int((directory / LOCK).read_text(encoding="ascii")))
     else:
         command = _service_log_command(directory)
     command += [f"--lines={lines}", *(["--follow"] if follow else [])]
-    # Python ignores SIGPIPE; restore it so that both tail and journalctl end with their reader.
+    # Restore SIGPIPE, which Python ignores, so that tail or journalctl exits on a closed pipe.
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     try:
         if command[0] == _TAIL:
             raise typer.Exit(_relay([*command, *([f"--pid={os.getpid()}"] if follow else [])]))
         # Without --all, journalctl shows a message with control characters as "[blob data]". It
-        # lets bidirectional controls through, but the daemon escapes those in its log.
+        # does not filter Unicode bidirectional control characters, so the daemon escapes them.
         os.execvp(command[0], command)  # noqa: S606 - a system program
     except FileNotFoundError:
         raise DaemonError(f"{command[0]} is not installed on this machine") from None

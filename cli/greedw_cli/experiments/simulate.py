@@ -56,7 +56,9 @@ FaultList = Annotated[
         show_default=False,
         help=(
             "Comma-separated fault kinds to inject, or to exclude if each has a minus prefix: "
-            f"{', '.join(KINDS)}. Use none for no faults. Default: all."
+            f"{', '.join(KINDS)}. The kind repeats delivers messages again, clogs congests a "
+            "link, and aimed enables targeted faults and fault scenarios. "
+            "Use none for no faults. Default: all."
         ),
     ),
 ]

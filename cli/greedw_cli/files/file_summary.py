@@ -15,8 +15,8 @@ from greedw_daemon.configuration.sources import CONFIG_VARIABLE, gather
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.data.graphs.node_names import read_names
 from greedw_p2p.data.images.mnist import load_digits
-from greedw_p2p.data.language.embeddings import vector_facts
-from greedw_p2p.data.language.texts import find_new_texts, load_texts
+from greedw_p2p.data.language.embeddings import summarize_vectors
+from greedw_p2p.data.language.texts import count_unlabeled_texts, load_texts
 from greedw_p2p.data.paths import path_of, path_text
 from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.errors import DaemonError, DataSetError
@@ -76,7 +76,7 @@ def _texts(file: Path) -> FileSummary:
 def _unlabeled_texts(file: Path) -> FileSummary | None:
     """Summarize a file of unlabeled texts; None if the file is something else."""
     try:
-        count, digest = find_new_texts(file)
+        count, digest = count_unlabeled_texts(file)
     except DataSetError:
         return None
     if not count:
@@ -88,9 +88,9 @@ def _unlabeled_texts(file: Path) -> FileSummary | None:
 
 def _graph(file: Path) -> FileSummary:
     # Imported lazily: it compiles kernels, which other kinds of file do not need.
-    from greedw_p2p.data.graphs.graph import graph_facts  # noqa: PLC0415
+    from greedw_p2p.data.graphs.graph import summarize_graph  # noqa: PLC0415
 
-    graph = graph_facts(path_text(file.absolute()))
+    graph = summarize_graph(path_text(file.absolute()))
     fields = {
         "nodes": graph.nodes,
         "edges": graph.edges,
@@ -113,11 +113,12 @@ def _images(file: Path) -> FileSummary:
 
 def _vectors(file: Path, texts: Path | None) -> FileSummary:
     vocabulary = () if texts is None else load_texts(path_text(texts.absolute())).vocabulary
-    vectors = vector_facts(path_text(file.absolute()), vocabulary)
+    vectors = summarize_vectors(path_text(file.absolute()), vocabulary)
     line = f"{vectors.words:,} words, with vectors of dimension {vectors.dimension}"
     fields = {"words": vectors.words, "dimension": vectors.dimension}
     if texts is not None:
         line = f"{vectors.coverage_summary(vocabulary)}; the file has {line}"
+        # JSON keys: "wanted" is the vocabulary size, and "found" counts its words with a vector.
         fields |= {"found": vectors.matched_words, "wanted": len(vocabulary)}
     return FileSummary(line, vectors.digest.hex(), fields, vectors.notes)
 

@@ -67,7 +67,7 @@ class Axis:
                 return 100 * (start + max(0.0, at_s - begin)) / self.length_s
         return 100.0
 
-    def joints(self) -> list[float]:
+    def resume_positions(self) -> list[float]:
         """Return the positions where a job was resumed, in percent from the left."""
         return [100 * start / self.length_s for start in self._starts[1:-1]]
 
@@ -77,7 +77,7 @@ class Axis:
         return next(steps, TICK_INTERVALS_S[-1])
 
     @property
-    def grain(self) -> str:
+    def resolution(self) -> str:
         """Resolution of the tick labels: "second", "minute" or "day"."""
         return "second" if self._step_s < 60 else "minute" if self._step_s < DAY_S else "day"
 

@@ -67,7 +67,7 @@ class NetworkDiagram:
 
     width: int
     height: int
-    spots: Sequence[MachineMarker]
+    markers: Sequence[MachineMarker]
     links: Sequence[Link]
 
 

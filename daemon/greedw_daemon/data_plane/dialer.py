@@ -11,7 +11,7 @@ from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import NodeId
 
 DEADLINE_S: Final = 4.0
-"""Time after which the attempt breaks. A failed peer must be detected within 5 s."""
+"""Dial timeout, after which the attempt fails. It keeps failure detection within 5 s."""
 
 BACKOFF_S: Final = 0.05
 """Delay before the first retry; doubles with each retry, up to ``BACKOFF_S_MAX``."""
@@ -83,7 +83,7 @@ class BulkDialer:
                 return await self._dial(*key)
             except (OSError, PeerError) as error:
                 failures.append(str(error) or type(error).__name__)
-            except Exception as error:  # noqa: BLE001 - the attempt must still be notified
+            except Exception as error:  # noqa: BLE001 - any error must be reported as a failed dial
                 report_failure("connecting to a peer", error)
                 failures.append(repr(error))
             await asyncio.sleep(backoff_s)

@@ -11,7 +11,7 @@ Rules:
    The child dials (if each is the other's child, the sender of partial sums does), unless either
    side has already opened a connection for that stripe. A parent replies on the connection on which
    the child opened its stream. Connections outlive attempts.
-4. Every attempt ends as finished, broken (reported once, with the peer and the phase), cancelled or
+4. Every attempt ends as finished, failed (reported once, with the peer and the phase), cancelled or
    replaced. Ending never waits for a peer. A peer's violation in one stripe ends the attempt in all
    stripes, and never raises an exception in the caller.
 5. Frames that an unfinished attempt has left queued in this process are never sent. They are views
@@ -45,7 +45,7 @@ from greedw_p2p.errors import ContributionError, PeerError, ViewMismatchError
 from greedw_p2p.ids import Ballot, EntryIndex, LineageId, MemberId, NodeId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.links.cell import LinkCell
-from greedw_p2p.node.events import AttemptBroken, AttemptFinished
+from greedw_p2p.node.events import AttemptAborted, AttemptFinished
 from greedw_p2p.node.peers.probing import STALL_THRESHOLD_US
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport
@@ -82,13 +82,13 @@ class DataPlane:
         dial: Dial,
         name_of: Callable[[NodeId], str],
         on_finished: Callable[[AttemptFinished], None],
-        on_broken: Callable[[AttemptBroken], None],
+        on_aborted: Callable[[AttemptAborted], None],
     ) -> None:
         self.recorder: Final = SpanRecorder()
         self._me = me
         self._name_of = name_of
         self._on_finished = on_finished
-        self._on_broken = on_broken
+        self._on_aborted = on_aborted
         self._links: dict[LinkKey, list[BulkLink]] = {}
         self._all_links: tuple[BulkLink, ...] = ()
         """All links, sorted by peer and stripe; replaced whenever the set changes."""
@@ -183,7 +183,7 @@ class DataPlane:
     def own_failed(
         self, index: EntryIndex, ballot: Ballot, reason: str, peer: NodeId | None = None
     ) -> None:
-        """Break the attempt, if it is running, because this node cannot deliver its share.
+        """Abort the attempt, if it is running, because this node cannot deliver its share.
 
         ``peer`` is the node at fault; None means this node.
         """
@@ -304,7 +304,7 @@ class DataPlane:
         try:
             return running.validate_frame(link, message, body_bytes)
         except ViewMismatchError as error:
-            # The peer follows the protocol and may be right, so break only the attempt.
+            # The peer follows the protocol and may be right, so abort only the attempt.
             self._break(running, link.peer, str(error))
             return FrameVerdict.SKIP
 
@@ -315,7 +315,7 @@ class DataPlane:
             self._running.handle_frame(link)
 
     def link_lost(self, link: BulkLink, reason: str) -> None:
-        """Remove a lost link; redial or break the attempt if it depends on the link."""
+        """Remove a lost link; redial or abort the attempt if it depends on the link."""
         self._sent_by_lost_links += link.sent_bytes
         self._received_by_lost_links += link.received_bytes
         key = link.peer, link.stripe
@@ -409,7 +409,7 @@ class DataPlane:
             phase=phase,
             reason=reason,
         )
-        self._on_broken(AttemptBroken(index, ballot, peer, phase, reason))
+        self._on_aborted(AttemptAborted(index, ballot, peer, phase, reason))
         self._retry_all()
 
     def _was_suspended(self) -> bool:
@@ -482,7 +482,7 @@ class DataPlane:
         for key in running.missing_links():
             link = self._usable_link(key)
             if running is not self._running:
-                return  # dropping a link broke the attempt
+                return  # dropping a link aborted the attempt
             if link is not None:
                 self._dialer.stop(key)
                 running.use_link(link)

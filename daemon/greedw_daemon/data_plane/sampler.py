@@ -77,13 +77,14 @@ class TrafficSampler:
         self._timer: asyncio.TimerHandle | None = None
         self._samples_left: int | None = None
         self._was_short = False
-        """Whether the latest attempt has not reached its second sample."""
+        """Whether the latest attempt has so far been too short for a second counter reading."""
 
     def start(self) -> None:
         """Start sampling an attempt, after reporting the previous attempt's measurements.
 
-        After a short attempt, the initial sample is skipped: reading all flows costs as much as a
-        message, and short attempts are only measured together, as a series (``SeriesMeter``).
+        After a short attempt, the initial counter reading is skipped. Reading the counters of all
+        connections costs as much as sending a message, and ``SeriesMeter`` measures consecutive
+        short attempts in aggregate.
         """
         self.close()
         self._set_timer()
@@ -140,8 +141,8 @@ class TrafficSampler:
         if last is not None and last.is_idle and last.counts == counts:
             return last.reading
         reading = _reading(flow)
-        # Sent bytes may still be in flight, so a flow is idle only after two equal readings with
-        # nothing queued that could be sent without a new write.
+        # Sent bytes may still be in flight, so a connection counts as idle only if its counters
+        # are unchanged since the last reading and its send queue is empty.
         is_idle = not reading.waiting_bytes and last is not None and last.reading == reading
         self._last_samples[flow] = _LastSample(counts, reading, is_idle)
         return reading
@@ -149,7 +150,7 @@ class TrafficSampler:
     def _report(self, *, ended: bool) -> None:
         windows = self._meter.take(ended=ended)
         if windows:
-            # Restart the series, so that bandwidth from before this attempt cannot override it.
+            # Discard the aggregate of earlier short attempts, which would override this result.
             self._series = SeriesMeter()
             self._on_traffic(TrafficSeen(windows))
 

@@ -1,10 +1,10 @@
-"""Locate a job's data set: at the job's own path, in the local store, or at a member.
+"""Locate a job's data set: at the submitted path, in the local store, or on another member.
 
 Rules:
 
-- A job uses the data at its own path if the digest matches. Otherwise it uses a stored copy, or
-  fetches one from another member. The worker verifies the digest every time it reads the data.
-- The node decides which member to ask and when to retry (``greedw_p2p.node.jobs.job_data``).
+- A job uses the data at the submitted path if the digest matches. Otherwise it uses a stored copy
+  or downloads one from another member. The worker verifies the digest on every read.
+- The state machine (``greedw_p2p.node.jobs.job_data``) selects the source and schedules retries.
 - A copy with the wrong digest is deleted, and its source is not asked again.
 - While a job is running, fetches are throttled to leave most of the bandwidth to the all-reduce.
 """
@@ -38,7 +38,7 @@ from greedw_p2p.node.events import (
     DataMissing,
     DataNotFetched,
     DataProgress,
-    DataSettled,
+    DataWaitEnded,
     Event,
 )
 
@@ -57,7 +57,7 @@ PAUSE_FACTOR: Final = 3
 pauses, rounds took 50% longer on 100 Mbit/s links."""
 
 PAUSE_S_MAX: Final = 10.0
-"""Maximum pause. Only an unhealthy holder sends a part slowly enough to exceed it."""
+"""Maximum pause between two parts of a download. Only a very slow sender reaches this limit."""
 
 CLEAN_EVERY_US: Final = 3_600_000_000
 
@@ -139,7 +139,7 @@ class DataSetResolver:
                     source = await self._replace_data(spec, holder, source, first_error, error)
         finally:
             if self._fetch_requests.pop(spec.id, None) is not None:
-                self._post(DataSettled(spec.id))
+                self._post(DataWaitEnded(spec.id))
 
     async def probe_data(
         self, spec: JobSpec, holder: NodeId, probe: Callable[[str], Awaitable[DataSetInfo]]
@@ -211,7 +211,7 @@ class DataSetResolver:
             self._fetch_requests.setdefault(job, asyncio.Queue())
             self._post(DataMissing(job, holder, str(first_error)))
         else:
-            reason = f"its copy is not the job's data: {error}"
+            reason = f"the downloaded copy does not match the job's data set: {error}"
             self._post(DataNotFetched(job, source, reason, is_wrong=True))
         while True:
             request = await self._fetch_requests[job].get()

@@ -143,7 +143,7 @@ class ProvisionalResults:
 
         def is_settled() -> bool:
             is_busy = any(self._state_of(job) in BUSY_STATES for job in self._published_results)
-            return not is_busy or bool(self._node.standstill(monotonic_us()))
+            return not is_busy or bool(self._node.submission_blocker(monotonic_us()))
 
         await _wait_until(is_settled, monotonic_us() + STATE_TRANSFER_TIMEOUT_S * 1_000_000)
 
@@ -210,7 +210,7 @@ class ProvisionalResults:
         except CheckpointError as error:
             # The job still ends through the log, and its final checkpoint reports the disk error to
             # the user.
-            log.info("early result not kept", job=spec.id, reason=str(error))
+            log.info("cannot save provisional result", job=spec.id, reason=str(error))
             return
         if self._state_of(spec.id) in BUSY_STATES:
             self._publish(report.job, digest)

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Sequence
 
 from greedw_daemon.jobs.context import JobContext
-from greedw_daemon.jobs.open_share import SharedMemoryShare
+from greedw_daemon.jobs.stealable_share import SharedMemoryShare
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.worker.hosting.job_memory import JobMemory

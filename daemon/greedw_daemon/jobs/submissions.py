@@ -327,7 +327,7 @@ class JobSubmitter:
     async def _require_idle(self) -> None:
         """Fail early, before any data is loaded, if a new job would be refused anyway."""
         await self._provisional.wait_for_commit()
-        if stall_reason := self._node.standstill(monotonic_us()):
+        if stall_reason := self._node.submission_blocker(monotonic_us()):
             raise DaemonError(stall_reason, hint=SEE_STATUS, exit_code=Exit.UNREACHABLE)
         for job in self._status()["jobs"]:
             if job["handing_over"]:

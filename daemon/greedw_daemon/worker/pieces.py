@@ -1,8 +1,8 @@
 """Division of a share into the pieces that a worker computes one at a time.
 
-A stealable share is stored on the share board in shared memory. The worker takes the next block
-from the board after each block, without a request. Meanwhile the daemon removes samples from the
-end or adds some, as nodes steal work from each other.
+A stealable share is stored in the control block in shared memory. The worker takes the next block
+from the control block after each block, without a request. Meanwhile the daemon removes samples
+from the end or adds some, as nodes steal work from each other.
 """
 
 import fcntl
@@ -14,11 +14,11 @@ from typing import Final
 
 from greedw_daemon.worker.messages import ShareBlocks
 from greedw_daemon.worker.shared_memory import (
-    BOARD_BYTES,
+    CONTROL_BYTES,
     FIRST_RUN,
     RUNS_MAX,
-    Board,
-    BoardField,
+    ControlField,
+    ShareControl,
     units_left,
 )
 from greedw_p2p.reduction.parts import UnitRun
@@ -44,11 +44,11 @@ def whole_pieces(ranges: Sequence[UnitRun]) -> Iterator[Piece]:
 
 
 class WorkerShare:
-    """The worker's access to a stealable share on the share board."""
+    """The worker's access to a stealable share in the control block."""
 
     def __init__(
         self,
-        board: Board,
+        control: ShareControl,
         descriptor: int,
         blocks: ShareBlocks,
         ranges: Sequence[UnitRun],
@@ -56,10 +56,10 @@ class WorkerShare:
         done_units: int = 0,
         worked_ns: int = 0,
     ) -> None:
-        """Write a share to the board, replacing the previous one.
+        """Write a share to the control block, replacing the previous one.
 
         Args:
-            board: the job's share board.
+            control: the job's control block.
             descriptor: descriptor of the job's shared memory.
             blocks: the share's block sizes and ticket.
             ranges: the share's remaining units.
@@ -67,75 +67,75 @@ class WorkerShare:
             worked_ns: compute time of those samples, which reveals a straggler immediately.
         """
         assert 0 < len(ranges) < RUNS_MAX
-        self._board = board
+        self._control = control
         self._descriptor = descriptor
         self._blocks = blocks
         self.idle_ns = 0
         """Time that the worker was idle while the share was held open for stolen units."""
 
         with self._locked():
-            board[:] = 0
-            board[BoardField.TICKET] = blocks.ticket
-            board[BoardField.RUNS] = len(ranges)
-            board[BoardField.SHARE_STARTED_US] = _now_us() - worked_ns // 1000
-            board[BoardField.DONE], board[BoardField.UNIT_NS] = (
+            control[:] = 0
+            control[ControlField.TICKET] = blocks.ticket
+            control[ControlField.RUNS] = len(ranges)
+            control[ControlField.SHARE_STARTED_US] = _now_us() - worked_ns // 1000
+            control[ControlField.DONE], control[ControlField.UNIT_NS] = (
                 done_units,
                 worked_ns // max(done_units, 1),
             )
             for number, samples in enumerate(ranges):
                 offset = FIRST_RUN + 2 * number
-                board[offset], board[offset + 1] = samples.start, samples.units
+                control[offset], control[offset + 1] = samples.start, samples.units
 
     def pieces(self) -> Generator[Piece]:
         """Yield the next piece to compute, until the share is closed."""
-        while not self._board[BoardField.IS_CLOSED]:
+        while not self._control[ControlField.IS_CLOSED]:
             with self._locked():
                 piece = self._next()
             if piece is not None:
                 yield piece
-            elif not self._board[BoardField.IS_CLOSED]:
+            elif not self._control[ControlField.IS_CLOSED]:
                 started = time.monotonic_ns()
                 time.sleep(HELD_SLEEP_S)
                 self.idle_ns += time.monotonic_ns() - started
 
     def _next(self) -> Piece | None:
         """Start the next block. Return None if there is none; ``IS_CLOSED`` makes that final."""
-        board, blocks = self._board, self._blocks
+        control, blocks = self._control, self._blocks
         self._finish_block()
-        remaining_units, is_held = units_left(board), bool(board[BoardField.IS_HELD])
+        remaining_units, is_held = units_left(control), bool(control[ControlField.IS_HELD])
         if not remaining_units:
-            board[BoardField.IS_CLOSED] = not is_held
+            control[ControlField.IS_CLOSED] = not is_held
             return None
-        while not board[FIRST_RUN + 2 * board[BoardField.RUN] + 1]:
-            board[BoardField.RUN] += 1
-        offset = FIRST_RUN + 2 * int(board[BoardField.RUN])
-        start, count = int(board[offset]), int(board[offset + 1])
+        while not control[FIRST_RUN + 2 * control[ControlField.RUN] + 1]:
+            control[ControlField.RUN] += 1
+        offset = FIRST_RUN + 2 * int(control[ControlField.RUN])
+        start, count = int(control[offset]), int(control[offset + 1])
         is_last = (
             not is_held and count == remaining_units < blocks.block_units + blocks.last_block_units
         )
         size = count if is_last else min(blocks.block_units, count)
-        board[offset], board[offset + 1] = start + size, count - size
-        board[BoardField.BLOCK], board[BoardField.BLOCK_STARTED_US] = size, _now_us()
-        board[BoardField.IS_CLOSED] = is_last
+        control[offset], control[offset + 1] = start + size, count - size
+        control[ControlField.BLOCK], control[ControlField.BLOCK_STARTED_US] = size, _now_us()
+        control[ControlField.IS_CLOSED] = is_last
         return Piece(UnitRun(start, size), is_last)
 
     def _finish_block(self) -> None:
-        board = self._board
-        size = int(board[BoardField.BLOCK])
+        control = self._control
+        size = int(control[ControlField.BLOCK])
         if size:
-            board[BoardField.UNIT_NS] = (
-                (_now_us() - board[BoardField.BLOCK_STARTED_US]) * 1000 // size
+            control[ControlField.UNIT_NS] = (
+                (_now_us() - control[ControlField.BLOCK_STARTED_US]) * 1000 // size
             )
-            board[BoardField.DONE] += size
-            board[BoardField.BLOCK] = 0
+            control[ControlField.DONE] += size
+            control[ControlField.BLOCK] = 0
 
     @contextmanager
     def _locked(self) -> Generator[None]:
-        fcntl.lockf(self._descriptor, fcntl.LOCK_EX, BOARD_BYTES)
+        fcntl.lockf(self._descriptor, fcntl.LOCK_EX, CONTROL_BYTES)
         try:
             yield
         finally:
-            fcntl.lockf(self._descriptor, fcntl.LOCK_UN, BOARD_BYTES)
+            fcntl.lockf(self._descriptor, fcntl.LOCK_UN, CONTROL_BYTES)
 
 
 def _now_us() -> int:

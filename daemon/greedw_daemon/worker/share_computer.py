@@ -89,7 +89,7 @@ class ShareComputer:
             pieces = iter(())
         elif request.blocks is not None:
             done_units = sum(partial.samples for partial in partials)
-            location = opened.memory.board, self._descriptor
+            location = opened.memory.control, self._descriptor
             share = WorkerShare(
                 *location, request.blocks, ranges, done_units=done_units, worked_ns=worked_ns
             )

@@ -7,7 +7,7 @@ these page-aligned regions:
   round's sum;
 - several ``results``: the reduced results of the newest rounds, which every node applies;
 - two copies of the job's state;
-- the share ``board``, which tracks the samples that are being computed.
+- the ``control`` block, which tracks the samples that are being computed.
 
 They are followed by the labels and vocabulary of the job's data (``greedw_p2p.jobs.model_labels``),
 which checkpoints include.
@@ -66,7 +66,7 @@ class Regions:
     sums: tuple[int, int]
     results: tuple[int, ...]
     states: tuple[int, int]
-    board: int
+    control: int
     total: int
 
     @classmethod
@@ -77,10 +77,10 @@ class Regions:
             *(layout.gradient.nbytes,) * 2,
             *(layout.result_bytes,) * count,
             *(layout.state_bytes,) * 2,
-            BOARD_BYTES,
+            CONTROL_BYTES,
         )
-        one, other, *results, first, second, board, total = _page_starts(sizes)
-        return cls((one, other), tuple(results), (first, second), board, total)
+        one, other, *results, first, second, control, total = _page_starts(sizes)
+        return cls((one, other), tuple(results), (first, second), control, total)
 
 
 def result_count(layout: JobLayout) -> int:
@@ -140,7 +140,7 @@ class SharedMemory:
         """The ``results`` regions viewed as states, if results may be states."""
 
         self.states: tuple[StateBytes, StateBytes] = (first, second)
-        self.board: Board = np.ndarray(BOARD_WORDS, np.int64, mapping, regions.board)
+        self.control: ShareControl = np.ndarray(CONTROL_WORDS, np.int64, mapping, regions.control)
 
     def prefault(self) -> None:
         """Prefault the memory by reading a byte of every page. This can take seconds.
@@ -205,16 +205,16 @@ def _page_starts(sizes: tuple[int, ...]) -> Iterator[int]:
     yield start
 
 
-# The share board holds the remaining units of a stealable share and the worker's progress.
-# ``pieces`` is the worker's side, and ``greedw_daemon.jobs.open_share`` is the daemon's. A process
-# locks the memory's file to access more than one word. POSIX locks exclude other processes, and the
-# kernel releases them when a process dies.
+# The control block holds the remaining units of a stealable share and the worker's progress.
+# ``pieces`` is the worker's side, and ``greedw_daemon.jobs.stealable_share`` is the daemon's. A
+# process locks the memory's file to access more than one word. POSIX locks exclude other processes,
+# and the kernel releases them when a process dies.
 RUNS_MAX: Final = 64
 """Maximum number of unit runs in one share, including stolen runs."""
 
 
-class BoardField(IntEnum):
-    """Word indices of the share board's header. Each run follows as two words: start, units."""
+class ControlField(IntEnum):
+    """Word indices of the control block's header. Each run follows as two words: start, units."""
 
     TICKET = 0
     IS_CLOSED = auto()
@@ -234,14 +234,14 @@ class BoardField(IntEnum):
 
 
 FIRST_RUN: Final = 16
-BOARD_WORDS: Final = FIRST_RUN + 2 * RUNS_MAX
-BOARD_BYTES: Final = 8 * BOARD_WORDS
+CONTROL_WORDS: Final = FIRST_RUN + 2 * RUNS_MAX
+CONTROL_BYTES: Final = 8 * CONTROL_WORDS
 
-Board = NDArray[np.int64]
+ShareControl = NDArray[np.int64]
 
-assert len(BoardField) <= FIRST_RUN
+assert len(ControlField) <= FIRST_RUN
 
 
-def units_left(board: Board) -> int:
-    """Return the number of unstarted units of the share on the board."""
-    return int(board[FIRST_RUN + 1 : FIRST_RUN + 2 * int(board[BoardField.RUNS]) : 2].sum())
+def units_left(control: ShareControl) -> int:
+    """Return the number of unstarted units of the share in the control block."""
+    return int(control[FIRST_RUN + 1 : FIRST_RUN + 2 * int(control[ControlField.RUNS]) : 2].sum())

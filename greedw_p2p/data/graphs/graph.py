@@ -26,7 +26,7 @@ _LOOKUP_TABLE_FACTOR: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
-class GraphFacts:
+class GraphSummary:
     """Properties of an edge list, as ``greedw check`` and ``greedw pagerank`` report them.
 
     ``edges`` is the number of edges listed in the file, whether directed or undirected.
@@ -70,7 +70,7 @@ class Graph:
     is_weighted: bool
     digest: ContentDigest
     names: tuple[str, ...]
-    facts: GraphFacts
+    facts: GraphSummary
 
 
 def load_graph(
@@ -129,7 +129,7 @@ def load_graph(
     else:
         rank_fractions = FIXED_ONE // np.maximum(np.bincount(sources, minlength=len(ids)), 1)
     digest = _digest_of(names, ids, bounds, sources, rank_fractions)
-    facts = GraphFacts(len(ids), edges, not is_undirected, edge_format.has_weights, digest, notes)
+    facts = GraphSummary(len(ids), edges, not is_undirected, edge_format.has_weights, digest, notes)
     return Graph(ids, bounds, sources, rank_fractions, weighted, digest, names, facts)
 
 
@@ -165,7 +165,7 @@ def _digest_of(names: Sequence[str], *arrays: NDArray[np.int64] | Sources) -> Co
     return ContentDigest(content.digest())
 
 
-def graph_facts(data_dir: str, *, undirected: bool = False) -> GraphFacts:
+def summarize_graph(data_dir: str, *, undirected: bool = False) -> GraphSummary:
     """Read and validate a graph, including any weights, and return its properties.
 
     The digest matches a job that runs on this graph without ``--weighted``.

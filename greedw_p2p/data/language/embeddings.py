@@ -33,7 +33,7 @@ _BINARY: Final = re.compile(rb"[\0-\x08\x0e-\x1f]")
 
 
 @dataclass(frozen=True, slots=True)
-class VectorFacts:
+class VectorSummary:
     """Summary of a vector file; ``matched_words`` counts the requested words that it contains.
 
     The digest covers the words and numbers as written, regardless of compression and encoding.
@@ -93,7 +93,7 @@ def read_embeddings(path: str, vocabulary: tuple[str, ...], embedding: NDArray[n
     return found
 
 
-def vector_facts(path: str, vocabulary: Sequence[str]) -> VectorFacts:
+def summarize_vectors(path: str, vocabulary: Sequence[str]) -> VectorSummary:
     """Summarize a vector file, including how many words of ``vocabulary`` it contains.
 
     Raises:
@@ -105,7 +105,7 @@ def vector_facts(path: str, vocabulary: Sequence[str]) -> VectorFacts:
     if vocabulary:
         _check_found(path, found, vocabulary)
     digest = ContentDigest(scan.content_hash.digest())
-    return VectorFacts(scan.words, scan.dimension, found, digest, tuple(scan.notes))
+    return VectorSummary(scan.words, scan.dimension, found, digest, tuple(scan.notes))
 
 
 def _vector(file: Path, number: int, values: Sequence[bytes]) -> list[float]:

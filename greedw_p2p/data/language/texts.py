@@ -254,7 +254,7 @@ def read_new_texts(
     return _corpus(new, reader, texts.vocabulary, texts.classes), has_labels
 
 
-def find_new_texts(file: Traversable) -> tuple[int, ContentDigest]:
+def count_unlabeled_texts(file: Traversable) -> tuple[int, ContentDigest]:
     """Return the number of texts to classify, and their digest. The number is 0 for labeled data.
 
     A table with a label column counts as labeled even if it cannot be read as labeled data.

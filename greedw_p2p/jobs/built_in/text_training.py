@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from greedw_p2p.data.language.embeddings import dimension_of, read_embeddings, vector_facts
+from greedw_p2p.data.language.embeddings import dimension_of, read_embeddings, summarize_vectors
 from greedw_p2p.data.language.texts import TextSet, load_texts
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.built_in.texts import (
@@ -45,7 +45,7 @@ def open_data(kind: str, data_dir: str, options: DataOptions | None) -> DataSetI
         options = TextUse(defaults.epochs, defaults.batch, defaults.seed)
     description = [texts.summary, *texts.notes]
     if options.embeddings:
-        vectors = vector_facts(options.embeddings, texts.vocabulary)
+        vectors = summarize_vectors(options.embeddings, texts.vocabulary)
         description += [vectors.coverage_summary(texts.vocabulary), *vectors.notes]
     return replace(
         _data_set_info(texts, _sizes_for(texts, options)), description=tuple(description)

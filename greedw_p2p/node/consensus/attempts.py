@@ -23,7 +23,7 @@ from greedw_p2p.node.consensus.attempt_plan import (
 )
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import BeginAttempt, CancelAttempt, Severity
-from greedw_p2p.node.events import AttemptBroken
+from greedw_p2p.node.events import AttemptAborted
 from greedw_p2p.node.open_entry import Attempt, OpenEntry
 from greedw_p2p.plan.followers import segment_us
 from greedw_p2p.plan.plan import Plan
@@ -42,7 +42,7 @@ class Attempts:
         if entry.started_us is None:
             entry.started_us = context.now_us
         if entry.attempt is not None and ballot <= entry.attempt.ballot:
-            if ballot == entry.attempt.ballot and entry.attempt.broken:
+            if ballot == entry.attempt.ballot and entry.attempt.failure:
                 self._report_failure(entry, entry.attempt)
             return
         job = self._ledger().running_job
@@ -62,14 +62,14 @@ class Attempts:
         entry.attempt = Attempt(ballot, message.kind, plan, message.participants)
         self._begin(entry, entry.attempt, job)
 
-    def report_broken_edge(self, entry: OpenEntry, attempt: Attempt, event: AttemptBroken) -> None:
+    def report_failed_edge(self, entry: OpenEntry, attempt: Attempt, event: AttemptAborted) -> None:
         """Report a failed edge to the ballot's owner."""
         context = self._context
         link = f"link {context.my_name} - {context.name_of(event.peer)}"
-        attempt.broken = f"{link}: {event.reason} ({event.phase})"
-        attempt.broken_by = event.peer
+        attempt.failure = f"{link}: {event.reason} ({event.phase})"
+        attempt.failed_peer = event.peer
         context.slow_rounds.record_failure(
-            entry.index, frozenset((context.me.node, event.peer)), attempt.broken
+            entry.index, frozenset((context.me.node, event.peer)), attempt.failure
         )
         context.out.log(
             Severity.WARNING,
@@ -85,10 +85,10 @@ class Attempts:
     def abort(self, entry: OpenEntry, reason: str) -> None:
         """Abort the attempt and report to the ballot's owner that this node cannot compute."""
         attempt = entry.attempt
-        if attempt is None or attempt.finished or attempt.broken:
+        if attempt is None or attempt.finished or attempt.failure:
             return
         me = self._context.me.node
-        attempt.broken, attempt.broken_by = reason, me
+        attempt.failure, attempt.failed_peer = reason, me
         self._context.slow_rounds.record_failure(entry.index, frozenset((me,)), reason)
         self.cancel(entry)
         self._report_failure(entry, attempt)
@@ -135,16 +135,16 @@ class Attempts:
     def _report_failure(self, entry: OpenEntry, attempt: Attempt) -> None:
         owner = self._ledger().config.find(attempt.ballot.owner)
         if owner is not None:
-            by = self._context.me.node if attempt.broken_by is None else attempt.broken_by
-            reason = f"{self._context.my_name}: {attempt.broken}"[:1000]
-            broken = AttemptFailureReport(entry.index, entry.previous, attempt.ballot, by, reason)
-            self._context.out.send(owner.id, broken)
+            by = self._context.me.node if attempt.failed_peer is None else attempt.failed_peer
+            reason = f"{self._context.my_name}: {attempt.failure}"[:1000]
+            failure = AttemptFailureReport(entry.index, entry.previous, attempt.ballot, by, reason)
+            self._context.out.send(owner.id, failure)
 
     def _decline(self, owner: MemberId, message: Start, reason: str) -> None:
         """Decline to take part in an attempt, and send the reason to its owner."""
         me = self._context.me.node
-        broken = AttemptFailureReport(message.index, message.previous, message.ballot, me, reason)
-        self._context.out.send(owner, broken)
+        failure = AttemptFailureReport(message.index, message.previous, message.ballot, me, reason)
+        self._context.out.send(owner, failure)
 
     def _report_mismatch(self, sender: MemberId, message: Start, plan: Plan) -> None:
         subject = "view" if message.view != plan.view_digest else "plan"

@@ -38,12 +38,12 @@ def fetch_missing_result(context: Context, entry: OpenEntry, value: Entry) -> No
         return
     if now_us < entry.fetch_retry_us:
         return
-    if attempt is not None and not attempt.finished and not attempt.broken:
+    if attempt is not None and not attempt.finished and not attempt.failure:
         if entry.missing_since_us is None or context.progress > entry.progress_when_missing:
             entry.missing_since_us, entry.progress_when_missing = now_us, context.progress
         if now_us - entry.missing_since_us < _stall_timeout_us(entry, now_us):
             return
-        attempt.broken = "the result did not arrive through the broadcast tree"
+        attempt.failure = "the result did not arrive through the broadcast tree"
         context.out.emit(CancelAttempt(entry.index, attempt.ballot))
     holders = _holders(context, entry, value)
     untried = [holder for holder in holders if holder not in entry.failed_holders]
@@ -126,7 +126,7 @@ def can_skip_result(entry: OpenEntry, committed: Entry) -> bool:
     ends = committed.job is None or committed.job.phase is not JobPhase.RUNNING
     is_replaceable = ends or committed.kind is EntryKind.SEGMENT
     attempt = entry.attempt
-    is_in_transit = entry.fetching is not None or (attempt is not None and not attempt.broken)
+    is_in_transit = entry.fetching is not None or (attempt is not None and not attempt.failure)
     return is_replaceable and not is_in_transit and bool(entry.failed_holders)
 
 

@@ -184,7 +184,7 @@ class LeaderTakeover:
     def should_start_ballot(self, entry: OpenEntry) -> bool:
         """Return whether this node, which must be a member, should start a higher ballot."""
         context = self._context
-        if context.now_us < entry.campaign.retry_us:
+        if context.now_us < entry.leader_state.retry_us:
             return False
         # This runs after every event, so the most expensive check comes last.
         return self._is_turn(entry) and context.reaches_quorum
@@ -238,7 +238,7 @@ class LeaderTakeover:
         )
         if able - self._available_members or self._unreachable_pairs - unreachable:
             self._failures = 0
-            entry.campaign.retry_us = min(entry.campaign.retry_us, context.now_us)
+            entry.leader_state.retry_us = min(entry.leader_state.retry_us, context.now_us)
         self._available_members, self._unreachable_pairs = able, unreachable
 
     def _reset_timeouts(self) -> None:
@@ -248,7 +248,7 @@ class LeaderTakeover:
         self._progress_us = self._started_us = self._context.now_us
         entry = self._voting.open
         if entry is not None:
-            entry.campaign.retry_us = 0
+            entry.leader_state.retry_us = 0
 
     def _has_other_active_proposer(self, entry: OpenEntry, sender: MemberId) -> bool:
         """Return whether a proposer other than ``sender`` is reachable and makes progress.

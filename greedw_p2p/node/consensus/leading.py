@@ -44,7 +44,7 @@ from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import EndSegment, Severity
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.node.jobs.submission import JobSubmission
-from greedw_p2p.node.open_entry import Campaign, OpenEntry
+from greedw_p2p.node.open_entry import LeaderState, OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reachability import LeaderReachability
 from greedw_p2p.plan.mode import trains_solo
@@ -111,22 +111,22 @@ class Leading:
     def advance(self) -> None:
         """Take the next step of the current ballot, or start one. Called after every event."""
         entry = self._voting.open
-        if entry is None or not self._context.is_member or self._context.is_outvoted:
+        if entry is None or not self._context.is_member or self._context.has_minority_state:
             return
         self._takeover.observe(entry)
         if not self._voting.is_settled:
             return
-        proposer, campaign = entry.proposer, entry.campaign
-        if proposer.phase is BallotPhase.OPEN and campaign.start is None:
+        proposer, leader_state = entry.proposer, entry.leader_state
+        if proposer.phase is BallotPhase.OPEN and leader_state.start is None:
             self._run_plan(entry)
-        elif proposer.phase is BallotPhase.OPEN and self._participant_selection.is_attempt_broken(
+        elif proposer.phase is BallotPhase.OPEN and self._participant_selection.has_attempt_failed(
             entry
         ):
             self._replace(entry, after_failure=False)
-        elif proposer.phase is BallotPhase.OPEN and campaign.result is not None:
-            self._propose_result(entry, campaign.result)
-        elif proposer.phase is BallotPhase.OPEN and campaign.failure_reports:
-            if self._context.now_us >= campaign.retry_us:
+        elif proposer.phase is BallotPhase.OPEN and leader_state.result is not None:
+            self._propose_result(entry, leader_state.result)
+        elif proposer.phase is BallotPhase.OPEN and leader_state.failure_reports:
+            if self._context.now_us >= leader_state.retry_us:
                 self._replace(entry, after_failure=True)
         elif proposer.can_lead() and entry.acceptor.promised is None:
             if self._has_work():
@@ -151,9 +151,9 @@ class Leading:
         self._context.no_round_reason = (
             "" if is_behind else self._participant_selection.no_round_reason()
         )
-        if entry is None or self._context.now_us < entry.campaign.resend_us:
+        if entry is None or self._context.now_us < entry.leader_state.resend_us:
             return
-        self._resend_later(entry.campaign)
+        self._resend_later(entry.leader_state)
         ballot = entry.proposer.ballot
         if ballot is None:
             return
@@ -167,8 +167,8 @@ class Leading:
                 first_voters = set(self._first_voters.select(entry))
                 pending = tuple(member for member in pending if member in first_voters)
                 out.send_all(pending, Accept(ballot, value, entry.proposer.holder))
-            case BallotPhase.OPEN if entry.campaign.start is not None:
-                start = entry.campaign.start
+            case BallotPhase.OPEN if entry.leader_state.start is not None:
+                start = entry.leader_state.start
                 if start.kind is EntryKind.SEGMENT:
                     self._end_segment_if_requested()
                 others = tuple(m for m in start.participants if m != self._context.id)
@@ -190,7 +190,7 @@ class Leading:
         """Schedule a retransmission for the next tick, because a member has reconnected."""
         entry = self._voting.open
         if entry is not None and member in self._ledger().config:
-            entry.campaign.resend_us = 0
+            entry.leader_state.resend_us = 0
 
     def on_promise(self, sender: MemberId, message: Promise) -> None:
         """Count a promise, and continue the ballot once a quorum has promised."""
@@ -198,14 +198,14 @@ class Leading:
         if entry is None:
             return
         if message.ballot == entry.proposer.ballot:
-            entry.campaign.promised.add(sender)
+            entry.leader_state.promised.add(sender)
         promised = ReceivedPromise(message.accepted_ballot, message.accepted)
         if not entry.proposer.on_promise(sender, message.ballot, promised):
             return
         if entry.proposer.value is not None:
             self._propose(entry, entry.proposer.value)
         else:
-            entry.campaign.gather_until_us = self._context.now_us + GATHER_TICKS * TICK_US
+            entry.leader_state.gather_until_us = self._context.now_us + GATHER_TICKS * TICK_US
             self._run_plan(entry)
 
     def on_nack(self, message: Nack) -> None:
@@ -222,18 +222,18 @@ class Leading:
         entry = self._voting.open
         if entry is None or message.ballot != entry.proposer.ballot:
             return
-        campaign = entry.campaign
-        if sender in campaign.failure_reports:
+        leader_state = entry.leader_state
+        if sender in leader_state.failure_reports:
             return
-        campaign.failure_reports[sender] = message.reason
+        leader_state.failure_reports[sender] = message.reason
         involved_nodes = frozenset((sender.node, message.peer))
         self._context.slow_rounds.record_failure(entry.index, involved_nodes, message.reason)
         if message.peer == sender.node:
-            campaign.incapable.add(sender)
+            leader_state.incapable.add(sender)
         else:
             one, other = sorted((message.peer, sender.node))
-            campaign.broken_edges.add(NodePair(one, other))
-        if len(campaign.failure_reports) == 1:
+            leader_state.failed_edges.add(NodePair(one, other))
+        if len(leader_state.failure_reports) == 1:
             self._back_off(entry)
 
     def on_result(self, event: AttemptFinished) -> None:
@@ -241,9 +241,9 @@ class Leading:
         entry = self._voting.open
         if entry is None or event.index != entry.index or event.ballot != entry.proposer.ballot:
             return
-        if entry.proposer.phase is not BallotPhase.OPEN or entry.campaign.start is None:
+        if entry.proposer.phase is not BallotPhase.OPEN or entry.leader_state.start is None:
             return
-        entry.campaign.result = event
+        entry.leader_state.result = event
 
     def on_ack(self, sender: MemberId, message: Ack) -> None:
         """Count an acknowledgment, and commit once a quorum has acknowledged."""
@@ -297,11 +297,11 @@ class Leading:
             self._segment_allowed_percent = self._context.allowed_percent
             self._start_attempt(entry, job, selected, star=False, kind=EntryKind.SEGMENT)
             return
-        star = entry.campaign.attempts >= STAR_FROM_ATTEMPT
+        star = entry.leader_state.attempts >= STAR_FROM_ATTEMPT
         if star:
-            promised = entry.campaign.promised
+            promised = entry.leader_state.promised
             late = any(member not in promised for member in selected.participants)
-            if late and self._context.now_us < entry.campaign.gather_until_us:
+            if late and self._context.now_us < entry.leader_state.gather_until_us:
                 return
             selected = self._participant_selection.select(entry, among=frozenset(promised))
         kind = EntryKind.EVALUATION if job.evaluation_due else EntryKind.ROUND
@@ -352,10 +352,10 @@ class Leading:
         )
         plan = plan_attempt(self._ledger().view, job, draft)
         start = msgspec.structs.replace(draft, view=plan.view_digest, plan=plan.digest())
-        entry.campaign.start = start
-        entry.campaign.attempts += 1
-        entry.campaign.incapable.difference_update(start.participants)
-        self._resend_later(entry.campaign)
+        entry.leader_state.start = start
+        entry.leader_state.attempts += 1
+        entry.leader_state.incapable.difference_update(start.participants)
+        self._resend_later(entry.leader_state)
         self._admissions.round_started()
         self._context.out.send_all(start.participants, start)
 
@@ -363,7 +363,7 @@ class Leading:
         """Propose the attempt's result. This node must know the digest of the previous state."""
         job = self._ledger().running_job
         assert job is not None, "an attempt belongs to a running job"
-        entry.campaign.result = None
+        entry.leader_state.result = None
         if event.outcome.is_usable:
             self._propose(entry, self._proposals.round_entry(entry, event, job))
         elif job.evaluation_due:
@@ -375,7 +375,7 @@ class Leading:
         ballot = entry.proposer.ballot
         assert ballot is not None, "a proposal requires a ballot"
         entry.proposer.propose(value)
-        self._resend_later(entry.campaign)
+        self._resend_later(entry.leader_state)
         accept = Accept(ballot, value, entry.proposer.holder)
         # If a silent member's vote is needed, ``tick`` retransmits the request.
         self._send_to_responsive(self._first_voters.select(entry), accept)
@@ -392,12 +392,12 @@ class Leading:
     def _start_higher(self, entry: OpenEntry, *, after_failure: bool) -> None:
         replaced = entry.proposer.ballot is not None
         ballot = entry.proposer.start_higher(entry.acceptor.promised)
-        campaign = entry.campaign
-        campaign.start = campaign.result = None
-        campaign.promised.clear()
-        campaign.failure_reports.clear()
+        leader_state = entry.leader_state
+        leader_state.start = leader_state.result = None
+        leader_state.promised.clear()
+        leader_state.failure_reports.clear()
         self._takeover.started(after_failure=after_failure)
-        self._resend_later(campaign)
+        self._resend_later(leader_state)
         self._context.out.log(
             Severity.INFO if not replaced else Severity.DEBUG,
             "ballot started",
@@ -408,10 +408,10 @@ class Leading:
         self._context.out.send_all(self._ledger().config.ids, prepare)
 
     def _back_off(self, entry: OpenEntry) -> None:
-        entry.campaign.retry_us = self._context.now_us + self._takeover.back_off_us()
+        entry.leader_state.retry_us = self._context.now_us + self._takeover.back_off_us()
 
-    def _resend_later(self, campaign: Campaign) -> None:
-        campaign.resend_us = self._context.now_us + RESEND_TICKS * TICK_US
+    def _resend_later(self, leader_state: LeaderState) -> None:
+        leader_state.resend_us = self._context.now_us + RESEND_TICKS * TICK_US
 
     def _send_to_responsive(self, members: tuple[MemberId, ...], message: Accept | Commit) -> None:
         """Send an ``Accept`` or a ``Commit`` to the members, except for silent peers."""

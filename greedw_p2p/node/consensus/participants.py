@@ -162,34 +162,37 @@ class ParticipantSelection:
             self._pairs_to_avoid(blocked, connected),
         )
 
-    def is_attempt_broken(self, entry: OpenEntry) -> bool:
+    def has_attempt_failed(self, entry: OpenEntry) -> bool:
         """Return whether the current attempt has lost a participant or a tree edge.
 
         A finished result can still be proposed after such a loss, unless this node lost the state.
         """
-        start, attempt = entry.campaign.start, entry.attempt
+        start, attempt = entry.leader_state.start, entry.attempt
         if start is None:
             return False
         if not self._context.is_capable:
             return True
-        if entry.campaign.result is not None:
+        if entry.leader_state.result is not None:
             return False
         failed = self._failed_members(entry)
         if any(m in failed or not self._context.peers.is_reachable(m) for m in start.participants):
             return True
         if attempt is None or attempt.ballot != start.ballot:
             return False
-        return self._has_broken_edge(entry, attempt.plan)
+        return self._has_failed_edge(entry, attempt.plan)
 
-    def _has_broken_edge(self, entry: OpenEntry, plan: Plan) -> bool:
+    def _has_failed_edge(self, entry: OpenEntry, plan: Plan) -> bool:
         """Return whether an edge of the plan has failed or joins an unreachable pair."""
-        broken, unreachable = entry.campaign.broken_edges, self._context.peers.unreachable_reports
-        if not broken and not unreachable:
+        failed_edges, unreachable = (
+            entry.leader_state.failed_edges,
+            self._context.peers.unreachable_reports,
+        )
+        if not failed_edges and not unreachable:
             return False
         # Iterate over the edges, not the pairs: there may be thousands of unreachable pairs.
         unreachable_by_node = {member.node: nodes for member, nodes in unreachable.items()}
         return any(
-            other in unreachable_by_node.get(one, ()) or _pair(one, other) in broken
+            other in unreachable_by_node.get(one, ()) or _pair(one, other) in failed_edges
             for one, other in plan.edges()
         )
 
@@ -199,7 +202,7 @@ class ParticipantSelection:
         Otherwise all members are tried again after a backoff, because a worker or a stalled machine
         may have recovered.
         """
-        failed, config = entry.campaign.incapable, self._ledger().config
+        failed, config = entry.leader_state.incapable, self._ledger().config
         if not failed:
             return frozenset()
         others = tuple(m for m in config.ids if m not in failed and self.is_capable(m))
@@ -222,7 +225,7 @@ class ParticipantSelection:
             self._context.peers.unreachable_reports,
             {member.node for member in members},
         )
-        pairs = [(pair.one, pair.other) for pair in sorted(entry.campaign.broken_edges)]
+        pairs = [(pair.one, pair.other) for pair in sorted(entry.leader_state.failed_edges)]
         for member in members if unreachable else ():
             pairs += [(member.node, node) for node in unreachable.get(member, ()) if node in nodes]
         for one, other in pairs:

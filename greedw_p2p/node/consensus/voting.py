@@ -43,7 +43,7 @@ from greedw_p2p.node.effects import (
     UnloadJob,
 )
 from greedw_p2p.node.events import (
-    AttemptBroken,
+    AttemptAborted,
     AttemptFinished,
     JobLoaded,
     ResultFetched,
@@ -87,7 +87,7 @@ class Voting:
         entry = self._open_entry()
         if not self._owns_ballot(sender, message.ballot) or message.ballot.number == 0:
             return
-        if self._context.is_outvoted:
+        if self._context.has_minority_state:
             return  # the others cannot continue from the entry that this node accepted
         if not entry.acceptor.promise(message.ballot):
             self._send_nack(sender, message.ballot)
@@ -129,14 +129,14 @@ class Voting:
             entry.held_results.add(event.digest)
             self._process_pending()
 
-    def on_broken(self, event: AttemptBroken) -> None:
+    def on_aborted(self, event: AttemptAborted) -> None:
         """Report to the ballot's owner that the attempt has failed on this node."""
         entry = self.open
         if entry is None or event.index != entry.index:
             return
         attempt = entry.attempt
-        if attempt is not None and event.ballot == attempt.ballot and not attempt.broken:
-            self._attempts.report_broken_edge(entry, attempt, event)
+        if attempt is not None and event.ballot == attempt.ballot and not attempt.failure:
+            self._attempts.report_failed_edge(entry, attempt, event)
             self._process_pending()
 
     def on_not_fetched(self, event: ResultNotFetched) -> None:
@@ -167,7 +167,7 @@ class Voting:
         if attempt is not None and attempt.ballot < message.ballot and not attempt.finished:
             # The value is from an earlier attempt, so its result can only come from its holder.
             self._attempts.cancel(entry)
-            attempt.broken = attempt.broken or "a higher ballot has replaced the attempt"
+            attempt.failure = attempt.failure or "a higher ballot has replaced the attempt"
         self._process_pending()
 
     def on_commit(self, committed: Entry) -> None:

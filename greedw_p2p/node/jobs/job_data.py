@@ -25,7 +25,7 @@ from greedw_p2p.node.events import (
     DataMissing,
     DataNotFetched,
     DataProgress,
-    DataSettled,
+    DataWaitEnded,
 )
 from greedw_p2p.node.peers.reachability import nearest_first
 from greedw_p2p.sizes import format_size
@@ -106,7 +106,7 @@ class JobDataFetcher:
                     self._report_progress(event.job, download)
             case DataNotFetched():
                 self._fail(download, event)
-            case DataSettled(job):
+            case DataWaitEnded(job):
                 self._end(job, download)
 
     def tick(self) -> None:

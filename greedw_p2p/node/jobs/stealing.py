@@ -81,7 +81,7 @@ class StealableShare(Protocol):
         """Allow the worker to finish the share."""
         ...
 
-    def cede(self, units: int) -> UnitRun | None:
+    def remove_tail(self, units: int) -> UnitRun | None:
         """Remove up to ``units`` units from the end and return them; None if impossible."""
         ...
 
@@ -158,7 +158,7 @@ class WorkStealing:
             if now_us < until_us:
                 return []
             self._pending_request = peer, now_us + REPLY_TIMEOUT_US
-            return [AbortStealingAttempt(peer.node, "it did not report which units it ceded")]
+            return [AbortStealingAttempt(peer.node, "it did not report which units it granted")]
         progress = self._share.progress()
         if progress is None or not progress.left or now_us < self._next_notice_us:
             return []
@@ -277,7 +277,7 @@ class WorkStealing:
     def _grant_units(self, sender: MemberId) -> UnitRun:
         """Remove the units that were offered to the sender from this node's share."""
         offered = self._offers.pop(sender.node, 0)
-        granted = self._share.cede(offered) if offered else None
+        granted = self._share.remove_tail(offered) if offered else None
         return UnitRun(0, 0) if granted is None else granted
 
     def _take(self, sender: MemberId, run: UnitRun) -> list[Action]:
@@ -288,7 +288,7 @@ class WorkStealing:
         )
         fits = not run.start % micro_batch_size and run.start + run.units <= total
         if run.units and not (fits and self._share.add(run)):
-            reason = f"it ceded an invalid range of {run.units} units starting at {run.start}"
+            reason = f"it granted an invalid range of {run.units} units starting at {run.start}"
             return [AbortStealingAttempt(sender.node, reason)]
         self._pending_request = None
         self._share.release()

@@ -48,7 +48,7 @@ class _Run:
     asks for a preview.
     """
 
-    campaign: SuccessionBallot
+    succession: SuccessionBallot
     deadline_us: int
     request: int | None
     is_confirmed: bool
@@ -95,9 +95,9 @@ class RecoveryProposer:
         assert record is not None, "a new ballot is above the promised one"
         # Persist the ballot before sending it, so that no later incarnation can reuse it.
         context.write(record)
-        campaign = SuccessionBallot(context.lineage, ballot, forced=forced)
+        succession = SuccessionBallot(context.lineage, ballot, forced=forced)
         deadline_us = context.now_us + PROMISE_TIMEOUT_TICKS * TICK_US
-        self._run = _Run(campaign, deadline_us, request, is_confirmed)
+        self._run = _Run(succession, deadline_us, request, is_confirmed)
         context.out.log(
             # A preview does not start a recovery.
             Severity.INFO if is_confirmed else Severity.DEBUG,
@@ -116,7 +116,7 @@ class RecoveryProposer:
         if self._context.now_us >= run.deadline_us:
             self.abort("too few nodes responded")
             return
-        if run.campaign.value is None:
+        if run.succession.value is None:
             self._evaluate_promises(run)
         if self._run is run and self._context.now_us >= run.resend_us:
             self._send_requests(run)
@@ -126,28 +126,28 @@ class RecoveryProposer:
         run, context = self._run, self._context
         peer = context.peers.get(sender)
         member = context.me if sender == context.id else None if peer is None else peer.member
-        if run is None or member is None or message.ballot != run.campaign.ballot:
+        if run is None or member is None or message.ballot != run.succession.ballot:
             return
-        if message.durable.lineage != context.lineage or run.campaign.value is not None:
+        if message.durable.lineage != context.lineage or run.succession.value is not None:
             return
-        run.campaign.on_promise(SuccessorPromise(member, message.durable, message.base))
+        run.succession.on_promise(SuccessorPromise(member, message.durable, message.base))
         self._evaluate_promises(run)
 
     def on_ack(self, sender: MemberId, message: RecoveryAck) -> None:
         """Count an acknowledgment, and finish if the successor is chosen."""
         run = self._run
-        if run is None or message.ballot != run.campaign.ballot or run.campaign.value is None:
+        if run is None or message.ballot != run.succession.ballot or run.succession.value is None:
             return
-        value = run.campaign.value
-        if not run.campaign.on_ack(sender.node):
+        value = run.succession.value
+        if not run.succession.on_ack(sender.node):
             # A new value is sent to the other nodes once its holder has accepted it.
             self._send_requests(run)
             return
         self._run = None
         self.failures = 0
         if run.request is not None:
-            self._context.out.emit(Reply(run.request, text=self._describe_outcome(run.campaign)))
-        self._on_chosen(value, run.campaign.forced)
+            self._context.out.emit(Reply(run.request, text=self._describe_outcome(run.succession)))
+        self._on_chosen(value, run.succession.forced)
 
     def on_nack(self, message: RecoveryNack) -> None:
         """Abort the ballot if an acceptor has promised a higher one."""
@@ -158,7 +158,7 @@ class RecoveryProposer:
         if self._highest_ballot is None or ballot > self._highest_ballot:
             self._highest_ballot = ballot
         run = self._run
-        if run is not None and ballot > run.campaign.ballot:
+        if run is not None and ballot > run.succession.ballot:
             self.abort("another node has started a recovery")
 
     def abort(self, reason: str) -> None:
@@ -168,7 +168,7 @@ class RecoveryProposer:
             return
         self.failures += 1
         self._context.out.log(
-            Severity.INFO, "recovery given up", ballot=run.campaign.ballot.number, reason=reason
+            Severity.INFO, "recovery given up", ballot=run.succession.ballot.number, reason=reason
         )
         if run.request is not None:
             error = f"the reachable nodes did not agree on a recovery: {reason}; try again"
@@ -176,54 +176,54 @@ class RecoveryProposer:
 
     def _send_requests(self, run: _Run) -> None:
         """Send the current phase's request to the nodes that have not responded."""
-        context, campaign = self._context, run.campaign
+        context, succession = self._context, run.succession
         run.resend_us = context.now_us + RESEND_TICKS * TICK_US
-        if campaign.value is not None:
-            accept = RecoveryAccept(campaign.ballot, campaign.value)
-            context.out.send_all(campaign.pending_voters(), accept)
+        if succession.value is not None:
+            accept = RecoveryAccept(succession.ballot, succession.value)
+            context.out.send_all(succession.pending_voters(), accept)
             return
         blocking = (
-            () if run.grace_ends_us is None or campaign.forced else campaign.blocking_members()
+            () if run.grace_ends_us is None or succession.forced else succession.blocking_members()
         )
         if context.id in blocking:
             # This incarnation must end too; the next one or another node continues the recovery.
             self._reincarnation.end()
-        prepare = RecoveryPrepare(campaign.ballot, blocking)
+        prepare = RecoveryPrepare(succession.ballot, blocking)
         context.out.send_all(tuple(m for m in self._unanswered(run) if m not in blocking), prepare)
         context.out.send_all(tuple(m for m in blocking if m != context.id), prepare)
 
     def _unanswered(self, run: _Run) -> tuple[MemberId, ...]:
         """Return the nodes whose current incarnation has not promised, with this node last."""
-        answered = {answer.member.id for answer in run.campaign.promises.values()}
+        answered = {answer.member.id for answer in run.succession.promises.values()}
         others = [peer.member.id for peer in lineage_peers(self._context)]
         return tuple(m for m in (*others, self._context.id) if m not in answered)
 
     def _evaluate_promises(self, run: _Run) -> None:
         """Proceed once all expected nodes have promised or the grace period has ended."""
-        context, campaign = self._context, run.campaign
+        context, succession = self._context, run.succession
         if run.grace_ends_us is None:
             run.grace_ends_us = context.now_us + GRACE_TICKS * TICK_US
-        complete = not campaign.missing_nodes() and not self._unanswered(run)
+        complete = not succession.missing_nodes() and not self._unanswered(run)
         if not complete and context.now_us < run.grace_ends_us:
             return
-        if campaign.forced:
+        if succession.forced:
             self._choose_forced(run)
-        elif campaign.is_ready:
+        elif succession.is_ready:
             self._choose(run)
-        elif not campaign.blocking_members():
-            self.required_configs = campaign.required
+        elif not succession.blocking_members():
+            self.required_configs = succession.required
             self.abort("too few of the required members are reachable")
 
     def _choose(self, run: _Run) -> None:
-        run.campaign.choose()
+        run.succession.choose()
         run.deadline_us = self._context.now_us + ACK_TIMEOUT_TICKS * TICK_US
         self._send_requests(run)
 
     def _choose_forced(self, run: _Run) -> None:
         """Force a successor, preview its effects, or reply that force is unnecessary."""
-        campaign = run.campaign
+        succession = run.succession
         assert run.request is not None, "only an operator forces a recovery"
-        if qualifies(campaign.required, campaign.incarnations):
+        if qualifies(succession.required, succession.incarnations):
             self._run = None
             error = (
                 "the reachable nodes are about to recover without --force: wait a few seconds "
@@ -235,17 +235,17 @@ class RecoveryProposer:
             self._choose(run)
         else:
             self._run = None
-            self._context.out.emit(Reply(run.request, text=self._describe_outcome(campaign)))
+            self._context.out.emit(Reply(run.request, text=self._describe_outcome(succession)))
 
-    def _describe_outcome(self, campaign: SuccessionBallot) -> str:
+    def _describe_outcome(self, succession: SuccessionBallot) -> str:
         """Describe the new lineage's members and starting point, and the dropped members."""
         context = self._context
-        present = ", ".join(context.name_of(node) for node in sorted(campaign.promises))
-        dropped = ", ".join(context.name_of(node) for node in campaign.missing_nodes())
+        present = ", ".join(context.name_of(node) for node in sorted(succession.promises))
+        dropped = ", ".join(context.name_of(node) for node in succession.missing_nodes())
         lines = [f"members of the new history: {present}"]
         if dropped:
             lines.append(f"dropped members: {dropped} (progress known only to them is lost)")
-        holder, base = campaign.best_base()
+        holder, base = succession.best_base()
         job = None if base is None else base.entry.job
         if holder is None or base is None:
             lines.append("no reachable node has a state: jobs are lost and must be started again")

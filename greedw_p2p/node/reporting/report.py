@@ -150,9 +150,9 @@ def _advice(context: Context) -> str:
 
 def _failed_attempts_reason(entry: OpenEntry | None) -> str:
     """Return why attempts keep failing; "" for the first failures, which are just retried."""
-    if entry is None or entry.campaign.attempts < STAR_FROM_ATTEMPT:
+    if entry is None or entry.leader_state.attempts < STAR_FROM_ATTEMPT:
         return ""
-    reported = entry.campaign.failure_reports
+    reported = entry.leader_state.failure_reports
     return "; ".join(reported[member] for member in sorted(reported))
 
 

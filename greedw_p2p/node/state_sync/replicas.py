@@ -76,7 +76,7 @@ class ReplicaChecker:
     def tick(self) -> None:
         """Check whether the others have another state and can continue with it."""
         context, ledger, entry = self._context, self._context.ledger, self._voting.open
-        was_outvoted, context.is_outvoted = context.is_outvoted, False
+        had_minority_state, context.has_minority_state = context.has_minority_state, False
         mine = context.state
         if ledger is None or entry is None or not mine or ledger.running_job is None:
             return
@@ -89,8 +89,8 @@ class ReplicaChecker:
         if agreed not in (None, mine):
             accepted = entry.acceptor.accepted
             if accepted is not None and accepted.state == mine:
-                context.is_outvoted = True
-                if not was_outvoted:
+                context.has_minority_state = True
+                if not had_minority_state:
                     self._send_heartbeats()
             else:
                 self.discard_state(agreed)
@@ -131,7 +131,7 @@ class ReplicaChecker:
         times = known[1] + 1 if known is not None and known[0] == job.spec.id else 1
         self._last_discard = job.spec.id, times, job.next_round
         self._reported_peers.clear()
-        context.is_outvoted = False
+        context.has_minority_state = False
         other = "the other replicas" if theirs is None else short(theirs)
         context.out.log(
             Severity.ERROR,

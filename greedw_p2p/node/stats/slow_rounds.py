@@ -260,10 +260,10 @@ class SlowRoundDetector:
             "predict "
             f"{_format_seconds(expected_us // count)}"
         )
-        culprit = self._find_culprit(duration_us - expected_us)
-        if culprit is None:
+        straggler = self._find_straggler(duration_us - expected_us)
+        if straggler is None:
             return HealthWarning("rounds", text, _TRACE_ADVICE)
-        name = name_of(culprit)
+        name = name_of(straggler)
         advice = (
             f"check the other load on {name} and run greedw logs there; it is safe to restart "
             "greedwd on it, because the others continue"
@@ -272,7 +272,7 @@ class SlowRoundDetector:
             "rounds", f"{text}; most of the time is spent waiting for {name}", advice
         )
 
-    def _find_culprit(self, lost_us: int) -> NodeId | None:
+    def _find_straggler(self, lost_us: int) -> NodeId | None:
         """Return the node that caused most of the lost time, if one can be identified."""
         newest = self._rounds[-1]
         leader_rounds = [r for r in self._rounds if r.leader == newest.leader]

@@ -32,9 +32,9 @@ def _splits(members: int) -> Iterator[int]:
 def _allowed(network: Network, budget: int) -> list[int]:
     """Return, for each node, the bit mask of its permitted neighbors within the budget."""
     count = len(network)
-    barred = ((network.slow_pair > budget) | network.unreachable).tolist()
+    forbidden = ((network.slow_pair > budget) | network.unreachable).tolist()
     return [
-        sum(1 << other for other in range(count) if other != node and not barred[node][other])
+        sum(1 << other for other in range(count) if other != node and not forbidden[node][other])
         for node in range(count)
     ]
 

@@ -34,7 +34,7 @@ SLOW_PAIR_PENALTY_US: Final = 1 << 44
 """Depth penalty in microseconds for using a slow pair, so that slow pairs are used last. It exceeds
 1,000 hops of the highest encodable latency."""
 
-STRANDED_PENALTY_US: Final = 1 << 47
+LAST_SLOT_PENALTY_US: Final = 1 << 47
 """Depth penalty in microseconds for taking a site's last free slot while other nodes of the site
 are unattached. Those nodes would have to cross the cut again."""
 
@@ -220,7 +220,7 @@ def attach_all_reference(  # noqa: PLR0915 - one loop, which must be compiled as
                     if site_of[parents[other]] == site:
                         left -= 1
                     if left < 1:
-                        reached += STRANDED_PENALTY_US
+                        reached += LAST_SLOT_PENALTY_US
                 if reached < nearest or (
                     node >= 0 and reached == nearest and caps[other] > caps[node]
                 ):

@@ -65,9 +65,9 @@ def _chooses_without_votes(self: RecoveryProposer, run: object) -> None:
     started = self._run
     assert started is run, "the argument is the ballot in progress"
     assert started is not None, "a ballot is in progress"
-    value = started.campaign.choose()
+    value = started.succession.choose()
     self._run = None
-    self._on_chosen(value, started.campaign.forced)
+    self._on_chosen(value, started.succession.forced)
 
 
 def _never_reincarnates(_self: Reincarnation) -> None:

@@ -11,14 +11,14 @@ from greedw_p2p.testing.share import SimShare
 # pyright: reportPrivateUsage=false
 
 
-_original_cede: Final = SimShare.cede
+_original_remove_tail: Final = SimShare.remove_tail
 
 
-def _cedes_and_keeps(self: SimShare, units: int) -> UnitRun | None:
+def _grants_and_keeps(self: SimShare, units: int) -> UnitRun | None:
     runs, left = list(self.runs), list(self._remaining)
-    ceded = _original_cede(self, units)
+    granted = _original_remove_tail(self, units)
     self.runs[:], self._remaining = runs, left
-    return ceded
+    return granted
 
 
 def _drops_granted_units(self: WorkStealing, sender: MemberId, run: UnitRun) -> list[Action]:
@@ -43,7 +43,7 @@ STEALING: Final = (
     Mutant(
         "ceded-units-kept",
         "a node still computes the units that it has transferred to another node",
-        patch_attribute(SimShare, "cede", _cedes_and_keeps),
+        patch_attribute(SimShare, "remove_tail", _grants_and_keeps),
         profiles=("stealing",),
     ),
     Mutant(

@@ -228,7 +228,7 @@ def test_time_axis_has_a_segment_per_job_and_skips_the_gaps() -> None:
     assert [axis.position(at) for at in (0, 1_000, 2_800, 50_000, 93_600, 99_000)] == [
         0, 0, 25, 50, 100, 100,
     ]  # fmt: skip
-    assert axis.joints() == [50]
+    assert axis.resume_positions() == [50]
     assert all(1_000 <= at <= 4_600 or 90_000 <= at <= 93_600 for _, at in axis.ticks())
     marks = axis.marks([
         TimelineEvent(2_800, "lost a", is_loss=True),
@@ -247,7 +247,7 @@ def test_time_axis_has_one_to_five_ticks_for_any_job_length() -> None:
     for length_s in lengths:
         for begin_s in range(0, int(length_s), max(1, int(length_s) // 10)):
             assert 1 <= len(Axis([(begin_s, begin_s + length_s)]).ticks()) <= 5
-    resolutions = [Axis([(0, length_s)]).grain for length_s in (100, 30_000, 2_500_000)]
+    resolutions = [Axis([(0, length_s)]).resolution for length_s in (100, 30_000, 2_500_000)]
     assert resolutions == ["second", "minute", "day"]
 
 
@@ -325,7 +325,7 @@ def test_solo_mode_links_each_follower_only_to_the_trainer() -> None:
         frozenset("ab"),
         frozenset("bc"),
     }
-    assert {spot.name: spot.radius for spot in drawn.spots} == {"a": 6, "b": 22, "c": 6}
+    assert {spot.name: spot.radius for spot in drawn.markers} == {"a": 6, "b": 22, "c": 6}
 
 
 # -- the page -------------------------------------------------------------------------------------

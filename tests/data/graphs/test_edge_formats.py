@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from greedw_p2p.data.graphs.edge_list import read_edge_list
-from greedw_p2p.data.graphs.graph import GraphFacts, graph_facts, load_graph
+from greedw_p2p.data.graphs.graph import GraphSummary, load_graph, summarize_graph
 from greedw_p2p.errors import DataSetError
 
 EDGES = ((1, 2), (1, 3), (2, 3), (3, 1), (4, 3), (4, 5), (5, 6), (6, 4))
@@ -28,9 +28,9 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "graph"
 
 
-def facts(file: Path, text: str, **how: bool) -> GraphFacts:
+def facts(file: Path, text: str, **how: bool) -> GraphSummary:
     file.write_text(text)
-    return graph_facts(str(file), **how)
+    return summarize_graph(str(file), **how)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_graph_is_the_same_in_every_encoding_and_compression(file: Path) -> None
         lzma.compress(text.encode()),
     ):
         file.write_bytes(stored)
-        assert graph_facts(str(file)).digest == digest, stored[:20]
+        assert summarize_graph(str(file)).digest == digest, stored[:20]
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ def test_nodes_may_have_names(file: Path, text: str) -> None:
 
 def test_first_edge_is_shown_with_decoded_node_names(file: Path) -> None:
     file.write_bytes("Zürich,Genf\nGenf,Aarau\n".encode("cp1252"))
-    assert any("'Zürich' to 'Genf'" in note for note in graph_facts(str(file)).notes)
+    assert any("'Zürich' to 'Genf'" in note for note in summarize_graph(str(file)).notes)
 
 
 def test_nodes_named_like_columns_are_not_a_header(file: Path) -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from greedw_p2p.data.language.embeddings import dimension_of, read_embeddings, vector_facts
+from greedw_p2p.data.language.embeddings import dimension_of, read_embeddings, summarize_vectors
 from greedw_p2p.data.language.tokens import FIRST_WORD
 from greedw_p2p.errors import DataSetError
 
@@ -42,12 +42,12 @@ def test_vectors_are_the_same_in_every_format(file: Path, content: bytes) -> Non
     assert vectors(file) == [[-1, 0.001], [0, 0], [1, 2.5]]
 
 
-def test_vector_facts_count_words_and_note_skipped_lines(file: Path) -> None:
+def test_vector_summary_counts_words_and_notes_skipped_lines(file: Path) -> None:
     file.write_text(PLAIN + "New York 1 1\n")
-    facts = vector_facts(str(file), WORDS)
+    facts = summarize_vectors(str(file), WORDS)
     assert (facts.words, facts.dimension, facts.matched_words) == (3, 2, 2)
     assert facts.notes == ("skipped lines with no word or several words: 1; the first is line 4",)
-    assert vector_facts(str(file), ()).words == 3
+    assert summarize_vectors(str(file), ()).words == 3
 
 
 @pytest.mark.parametrize("words", ["der 1 2\nund 2 3\n", "Is 1 2\nGOOD 2 3\n"])
@@ -72,4 +72,4 @@ def test_binary_or_malformed_vector_file_is_rejected(file: Path) -> None:
 def test_decimal_comma_is_rejected_with_its_line(file: Path, text: str) -> None:
     file.write_text(text)
     with pytest.raises(DataSetError, match=r"line [13]: '0,1' is not a number"):
-        vector_facts(str(file), WORDS)
+        summarize_vectors(str(file), WORDS)

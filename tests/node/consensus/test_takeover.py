@@ -267,7 +267,7 @@ def test_three_of_five_continue_when_leader_and_one_survivor_cannot_reach_each_o
 def test_third_attempt_at_a_round_uses_a_star_and_succeeds() -> None:
     cluster = training(5, seed=6)
     starts: list[Start] = []
-    broken = 0
+    aborted = 0
 
     def reset() -> None:
         for one in range(5):
@@ -275,12 +275,12 @@ def test_third_attempt_at_a_round_uses_a_star_and_succeeds() -> None:
                 cluster.drop_bulk(one, other)
 
     def break_attempts(_host: SimHost, send: Send) -> bool:
-        nonlocal broken
+        nonlocal aborted
         message = send.message
         if isinstance(message, Start) and message not in starts:
             starts.append(message)
-            if broken < 2 and message.index == starts[0].index:
-                broken += 1
+            if aborted < 2 and message.index == starts[0].index:
+                aborted += 1
                 cluster.agenda.after(1, reset)
         return False
 

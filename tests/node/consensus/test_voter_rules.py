@@ -192,10 +192,10 @@ def test_attempt_with_different_view_is_refused_with_the_reason(voter: Voter) ->
     )
     emitted = voter.deliver(start)
     assert not any(isinstance(e, effects.BeginAttempt) for e in emitted)
-    broken = answers(emitted, AttemptFailureReport)
-    assert len(broken) == 1
-    assert isinstance(broken[0], AttemptFailureReport)
-    assert "derives a different view" in broken[0].reason
+    failure = answers(emitted, AttemptFailureReport)
+    assert len(failure) == 1
+    assert isinstance(failure[0], AttemptFailureReport)
+    assert "derives a different view" in failure[0].reason
 
 
 def start_after(voter: Voter) -> Start:

@@ -22,7 +22,7 @@ class CheckpointRequests(FaultHooks):
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._all: list[tuple[str, int, Checkpoint]] = []
-        cluster.strikes = self
+        cluster.fault_hooks = self
 
     def after(self, host: SimHost, effect: effects.Effect) -> None:
         if isinstance(effect, effects.WriteCheckpoint):

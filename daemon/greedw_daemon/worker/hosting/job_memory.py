@@ -9,7 +9,12 @@ import threading
 from typing import Final
 
 from greedw_daemon.worker.calibration import FixedCost
-from greedw_daemon.worker.shared_memory import Board, SharedMemory, create_memory, read_model_labels
+from greedw_daemon.worker.shared_memory import (
+    ShareControl,
+    SharedMemory,
+    create_memory,
+    read_model_labels,
+)
 from greedw_p2p.errors import WorkerError
 from greedw_p2p.jobs.job import Gradient, JobLayout
 from greedw_p2p.jobs.model_labels import MajorityBaseline, baseline_from_json
@@ -80,9 +85,9 @@ class JobMemory:
         return self._mapped().state_results[region].data
 
     @property
-    def board(self) -> Board:
-        """The share board, which tracks the samples that are being computed."""
-        return self._mapped().board
+    def control(self) -> ShareControl:
+        """The control block, which tracks the samples that are being computed."""
+        return self._mapped().control
 
     def state(self, copy: int) -> memoryview:
         """Return one of the two copies of the state."""

@@ -8,10 +8,10 @@ from typing import Final
 
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.shared_memory import (
-    BOARD_BYTES,
+    CONTROL_BYTES,
     FIRST_RUN,
     RUNS_MAX,
-    BoardField,
+    ControlField,
     units_left,
 )
 from greedw_p2p.node.jobs.stealing import ShareProgress
@@ -46,87 +46,89 @@ class SharedMemoryShare:
         """
         self.ticket: Final = ticket
         self.runs = list(runs)
-        self._board = memory.board
+        self._control = memory.control
         self._descriptor = memory.descriptor
         self._first = first
         self._micro_batch_size = micro_batch_size
 
     def progress(self) -> ShareProgress | None:
         """Return the worker's progress; None before its first block and once its last has begun."""
-        with self._locked_board() as is_open:
-            board = self._board
-            if not is_open or not board[BoardField.BLOCK]:
+        with self._locked_control() as is_open:
+            control = self._control
+            if not is_open or not control[ControlField.BLOCK]:
                 return None
             return ShareProgress(
-                left=units_left(board),
-                done=int(board[BoardField.DONE]),
-                block=int(board[BoardField.BLOCK]),
-                opened_us=int(board[BoardField.SHARE_STARTED_US]),
-                block_started_us=int(board[BoardField.BLOCK_STARTED_US]),
-                unit_ns=int(board[BoardField.UNIT_NS]),
+                left=units_left(control),
+                done=int(control[ControlField.DONE]),
+                block=int(control[ControlField.BLOCK]),
+                opened_us=int(control[ControlField.SHARE_STARTED_US]),
+                block_started_us=int(control[ControlField.BLOCK_STARTED_US]),
+                unit_ns=int(control[ControlField.UNIT_NS]),
             )
 
     def hold(self) -> bool:
         """Keep the worker from starting its last block until ``release``; False if impossible."""
-        with self._locked_board() as is_open:
-            if is_open and self._board[BoardField.RUNS] < RUNS_MAX:
-                self._board[BoardField.IS_HELD] = 1
+        with self._locked_control() as is_open:
+            if is_open and self._control[ControlField.RUNS] < RUNS_MAX:
+                self._control[ControlField.IS_HELD] = 1
                 return True
             return False
 
     def release(self) -> None:
         """Let the worker finish the share. Needs no lock: only the daemon writes ``IS_HELD``."""
-        if self._board[BoardField.TICKET] == self.ticket:
-            self._board[BoardField.IS_HELD] = 0
+        if self._control[ControlField.TICKET] == self.ticket:
+            self._control[ControlField.IS_HELD] = 0
 
-    def cede(self, units: int) -> UnitRun | None:
+    def remove_tail(self, units: int) -> UnitRun | None:
         """Remove up to ``units`` samples from the share's end; return them, or None if none."""
-        with self._locked_board() as is_open:
-            board = self._board
-            at = FIRST_RUN + 2 * (int(board[BoardField.RUNS]) - 1)
-            count = min(units, int(board[at + 1])) if is_open else 0
+        with self._locked_control() as is_open:
+            control = self._control
+            at = FIRST_RUN + 2 * (int(control[ControlField.RUNS]) - 1)
+            count = min(units, int(control[at + 1])) if is_open else 0
             start = self.runs[-1].start
             stop = start + self.runs[-1].units
             # The last run may end inside a micro-batch, but no run may start inside one.
             first = -(-(stop - count) // self._micro_batch_size) * self._micro_batch_size
             if first >= stop:
                 return None
-            board[at + 1] -= stop - first
+            control[at + 1] -= stop - first
             self.runs[-1] = UnitRun(start, first - start)
             if first == start:
                 # The whole run was removed, so the next units are taken from the previous run.
-                board[BoardField.RUNS] -= 1
+                control[ControlField.RUNS] -= 1
                 del self.runs[-1]
             return UnitRun(first, stop - first)
 
     def add(self, run: UnitRun) -> bool:
         """Append samples to a held share. Return False if the share is closed or not held."""
-        with self._locked_board() as is_open:
-            board = self._board
-            if not is_open or not board[BoardField.IS_HELD]:
+        with self._locked_control() as is_open:
+            control = self._control
+            if not is_open or not control[ControlField.IS_HELD]:
                 return False
-            at = FIRST_RUN + 2 * int(board[BoardField.RUNS])
-            board[at], board[at + 1] = self._first + run.start, run.units
-            board[BoardField.RUNS] += 1
+            at = FIRST_RUN + 2 * int(control[ControlField.RUNS])
+            control[at], control[at + 1] = self._first + run.start, run.units
+            control[ControlField.RUNS] += 1
             self.runs.append(run)
             return True
 
     @contextmanager
-    def _locked_board(self) -> Generator[bool]:
-        """Lock the board. Yield False if the lock is busy or the share is not open on the board."""
+    def _locked_control(self) -> Generator[bool]:
+        """Lock the control block. Yield False if the lock is busy or this share is not open."""
         if not self._try_lock():
             yield False
             return
         try:
-            board = self._board
-            yield bool(board[BoardField.TICKET] == self.ticket and not board[BoardField.IS_CLOSED])
+            control = self._control
+            yield bool(
+                control[ControlField.TICKET] == self.ticket and not control[ControlField.IS_CLOSED]
+            )
         finally:
-            fcntl.lockf(self._descriptor, fcntl.LOCK_UN, BOARD_BYTES)
+            fcntl.lockf(self._descriptor, fcntl.LOCK_UN, CONTROL_BYTES)
 
     def _try_lock(self) -> bool:
         for _ in range(LOCK_TRIES):
             try:
-                fcntl.lockf(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, BOARD_BYTES)
+                fcntl.lockf(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, CONTROL_BYTES)
             except BlockingIOError:
                 os.sched_yield()
             else:
