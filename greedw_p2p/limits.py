@@ -142,3 +142,7 @@ assert (MEMBERS_MAX**2 + ENTRY_LINKS_MAX) * (
     LINK_CELL_BYTES_MAX + COUNTER_BYTES_MAX
 ) < CONTROL_HEADER_BYTES_MAX
 assert ENTRIES_KEPT * ENTRY_LINKS_MAX * LINK_CELL_BYTES_MAX < CONTROL_HEADER_BYTES_MAX // 2
+
+SNAPSHOT_IN_MEMORY_BYTES_MAX: Final = 64 * MIB
+"""Largest snapshot that is kept in memory. Larger ones are files in the state directory, so that a
+machine that only replicates a large model needs no memory for it."""

@@ -10,7 +10,7 @@ import msgspec
 from greedw_p2p.executor.reports import Report, SegmentTrained
 from greedw_p2p.executor.requests import Request
 from greedw_p2p.executor.shares import Runs, ShareMetrics
-from greedw_p2p.ids import StateDigest
+from greedw_p2p.ids import NO_STATE, EntryId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import (
     ApplyResult,
@@ -26,6 +26,7 @@ from greedw_p2p.node.events import (
     ResultFetched,
     ResultNotFetched,
     StateApplied,
+    StateLost,
     WorkerFailed,
     WorkerLost,
 )
@@ -37,20 +38,20 @@ from greedw_p2p.plan.shares.stealable_blocks import StealableBlocks
 class Opened(msgspec.Struct, frozen=True):
     """A worker has opened the job; it is the first worker or a replacement.
 
-    ``results`` is the number of result regions, and ``copy`` the state copy that the worker treats
-    as committed. ``can_speculate`` is whether the job can start a round speculatively on a partial
-    result. ``round_us`` is the measured time of a whole round, or 0.
+    ``results`` is the number of result regions. ``can_speculate`` is whether the job can start a
+    round speculatively on a partial result. ``round_us`` is the measured time of a whole round, or
+    0. ``arithmetic`` is the signature of the optimizer's rounding (``Replica.arithmetic``).
     """
 
     spec: JobSpec
     results: int
-    copy: int = 0
     can_speculate: bool = False
     round_us: int = 0
+    arithmetic: int = 0
 
 
 class Loaded(msgspec.Struct, frozen=True):
-    """The committed copy holds the job's initial state; an empty digest means it has none."""
+    """The worker holds the job's initial state; an empty digest means that it has none."""
 
     state: StateDigest
 
@@ -80,27 +81,22 @@ class ShareClosed(msgspec.Struct, frozen=True):
 
 
 class StateReceived(msgspec.Struct, frozen=True):
-    """A state has arrived outside the job's memory, and is to become the committed state."""
+    """The caller holds a verified snapshot, which becomes the committed state immediately."""
 
     state: StateDigest
 
 
-class CopyWritten(msgspec.Struct, frozen=True):
-    """The state has been written to the copy that ``WriteCopy`` specified."""
+class SnapshotWanted(msgspec.Struct, frozen=True):
+    """A peer or a checkpoint needs a snapshot of the committed state, whose digest is known.
 
-    state: StateDigest
-
-
-class ReadStarted(msgspec.Struct, frozen=True):
-    """A reader started to use a copy of the state, which must not change until it is done."""
-
-    copy: int
+    Answered by SnapshotSettled, unless the caller already holds that snapshot.
+    """
 
 
-class ReadEnded(msgspec.Struct, frozen=True):
-    """A reader finished using a copy of the state."""
+class ParametersFetched(msgspec.Struct, frozen=True):
+    """The fetch that ``FetchParameters`` requested has ended, successfully or not."""
 
-    copy: int
+    entry_id: EntryId
 
 
 class SpeculationSkipped(msgspec.Struct, frozen=True):
@@ -113,11 +109,15 @@ class WorkerExited(msgspec.Struct, frozen=True):
     """The worker exited, or its replacement could not be started.
 
     ``is_permanent`` means that a replacement would fail too, because the job's code raised an
-    exception.
+    exception. ``is_device_lost`` means that the worker exited because its device needs a new
+    process, which does not count as a crash. ``saved`` is the digest of a snapshot that the worker
+    wrote before it exited, and that the caller now holds.
     """
 
     reason: str
     is_permanent: bool = False
+    is_device_lost: bool = False
+    saved: StateDigest = NO_STATE
 
 
 class TimePassed(msgspec.Struct, frozen=True):
@@ -133,9 +133,8 @@ Event = (
     | ResultBucket
     | ShareClosed
     | StateReceived
-    | CopyWritten
-    | ReadStarted
-    | ReadEnded
+    | SnapshotWanted
+    | ParametersFetched
     | SpeculationSkipped
     | WorkerExited
     | TimePassed
@@ -208,27 +207,29 @@ class SegmentEnded(msgspec.Struct, frozen=True):
 class FetchInto(msgspec.Struct, frozen=True):
     """Fetch a result into a region, and cancel any earlier fetch.
 
+    For a solo segment's result, ``region`` is None: the caller fetches a snapshot and holds it.
     Answered by ResultFetched or ResultNotFetched.
     """
 
     request: FetchResult
-    region: int
+    region: int | None
 
 
-class WriteCopy(msgspec.Struct, frozen=True):
-    """Write the received state into a copy, and cancel any earlier write.
+class FetchParameters(msgspec.Struct, frozen=True):
+    """Fetch the parameters that ``holder`` publishes after a round; answered by ParametersFetched.
 
-    Answered by CopyWritten.
+    If the fetch succeeds, the caller attaches the snapshot to this entry's ``Apply`` request.
     """
 
-    copy: int
+    entry_id: EntryId
+    holder: NodeId
+
+
+class SnapshotSettled(msgspec.Struct, frozen=True):
+    """The caller now holds the snapshot that it wanted, or ``error`` says why there is none."""
+
     state: StateDigest
-
-
-class Installed(msgspec.Struct, frozen=True):
-    """Report that the received state has become the committed state."""
-
-    state: StateDigest
+    error: str = ""
 
 
 class StartWorker(msgspec.Struct, frozen=True):
@@ -251,12 +252,13 @@ Effect = (
     | OwnShareLost
     | SegmentEnded
     | FetchInto
-    | WriteCopy
-    | Installed
+    | FetchParameters
+    | SnapshotSettled
     | StartWorker
     | EndWorker
     | JobLoaded
     | StateApplied
+    | StateLost
     | ResultFetched
     | ResultNotFetched
     | WorkerLost

@@ -10,9 +10,10 @@ from greedw_p2p.ids import (
     EntryIndexField,
     StateDigestField,
 )
+from greedw_p2p.jobs.spec import Text
 from greedw_p2p.log.entry import Evaluations, Losses
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.parts import FaultText, MetricSums
+from greedw_p2p.reduction.parts import MetricSums
 
 
 class Stage(StrEnum):
@@ -29,15 +30,22 @@ class Stage(StrEnum):
 
 
 class StageReached(Record, frozen=True, tag="stage-reached"):
-    """The worker reached a stage. The report is repeated during long sleeps and shares."""
+    """The worker reached a stage. The report is repeated during long sleeps, shares and transfers.
+
+    In single-node mode, ``rounds_done`` counts the rounds that the worker has trained, committed or
+    not, and ``loss`` is that of the last one. Otherwise both are 0.
+    """
 
     stage: Stage
+    rounds_done: Counter = 0
+    loss: float = 0.0
 
 
-class StateDigested(Record, frozen=True, tag="state-digested"):
-    """The digest of the current copy of the state."""
+class SnapshotSaved(Record, frozen=True, tag="snapshot-saved"):
+    """A snapshot of the committed state accompanies this report, unless ``error`` is set."""
 
     state: StateDigestField
+    error: Text = ""
 
 
 class BucketReady(Record, frozen=True, tag="bucket-ready"):
@@ -49,7 +57,7 @@ class BucketReady(Record, frozen=True, tag="bucket-ready"):
 
 
 class Computed(Record, frozen=True, tag="computed"):
-    """A computation has finished; the fields are its metrics (``MetricSums``) and timings.
+    """A computation has finished; the fields are its metrics and timings.
 
     ``apply_us`` is the time to apply the newest result, or 0 if none arrived since the last share.
     ``compute_us`` includes ``run_queue_us``, the time spent waiting for a CPU; ``apply_us``
@@ -58,25 +66,14 @@ class Computed(Record, frozen=True, tag="computed"):
 
     index: EntryIndexField
     ballot: Ballot
-    samples: Counter
-    loss_sum: float
-    correct: Counter
+    metric_sums: MetricSums
     compute_us: Counter
     apply_us: Counter = 0
     run_queue_us: Counter = 0
-    weight: float = 0.0
-    skipped: Counter = 0
-    fault: FaultText = ""
-
-    @property
-    def metric_sums(self) -> MetricSums:
-        """The metrics without the timings."""
-        sums = self.samples, self.loss_sum, self.correct
-        return MetricSums(*sums, self.weight, self.skipped, self.fault)
 
 
 class Applied(Record, frozen=True, tag="applied"):
-    """The spare copy holds the state after ``entry_id``, whose digest is ``state``."""
+    """The worker holds the state after ``entry_id``, whose digest is ``state``."""
 
     entry_id: EntryIdField
     state: StateDigestField
@@ -85,7 +82,8 @@ class Applied(Record, frozen=True, tag="applied"):
 class SegmentTrained(Record, frozen=True, tag="trained-alone"):
     """A solo segment has finished; the metrics cover the samples of all its rounds.
 
-    ``result`` is the digest of the state in the region. With zero rounds there is no state: the
+    ``result`` is the state digest of the accompanying snapshot, which also names it as the entry's
+    result. With zero rounds there is no snapshot: the
     segment was canceled, or the first round's loss or gradient was not finite, which the metrics
     show. ``compute_us`` includes ``run_queue_us``, the time spent waiting for a CPU. Both exclude
     the scheduled evaluations within the segment. ``last_loss`` is the last of ``losses``,
@@ -116,7 +114,7 @@ class SpeculationReport(Record, frozen=True, tag="worked-early"):
 
 Report = (
     StageReached
-    | StateDigested
+    | SnapshotSaved
     | BucketReady
     | Computed
     | Applied

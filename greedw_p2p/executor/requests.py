@@ -1,7 +1,8 @@
 """Requests to a worker that has opened its job.
 
-The worker executes requests one at a time, in order. Gradients, results and states are never part
-of a message: they are in shared memory, and messages refer to their regions by index.
+The worker executes requests one at a time, in order, and owns the job's only live state. Gradients
+and results are in shared memory, and messages refer to their regions by index. A state travels as
+a snapshot file, whose descriptor accompanies the message that names it.
 """
 
 from typing import Annotated, Final
@@ -13,11 +14,12 @@ from greedw_p2p.ids import (
     Counter,
     EntryIdField,
     EntryIndexField,
+    StateDigestField,
 )
 from greedw_p2p.limits import ENTRIES_KEPT
 from greedw_p2p.log.entry import CONTRIBUTIONS_MAX
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.parts import UnitRun
+from greedw_p2p.reduction.parts import HeldOutLoss, UnitRun
 from greedw_p2p.view import Percent
 
 RANGES_MAX: Final = CONTRIBUTIONS_MAX
@@ -44,17 +46,13 @@ class ShareBlocks(Record, frozen=True):
     last_block_units: Annotated[int, msgspec.Meta(ge=1)]
 
 
-class DigestState(Record, frozen=True, tag="digest-state"):
-    """Hash the current copy of the state; answered by StateDigested."""
-
-
 class Compute(Record, frozen=True, tag="compute"):
     """Compute the gradient of a share; answered by BucketReady for each bucket, then Computed.
 
     With ``extends`` the gradient is added to the vector ``own_vector``, and the reply's metrics
     cover only the added samples. The other partial-sum vector may be overwritten as scratch memory.
     Without ``blocks`` each range is computed in one piece. The worker enforces the CPU limit
-    ``allowed_percent`` with duty-cycle sleeps.
+    ``allowed_percent`` with duty-cycle sleeps. ``evaluation`` is the job's newest held-out loss.
     """
 
     index: EntryIndexField
@@ -65,6 +63,7 @@ class Compute(Record, frozen=True, tag="compute"):
     blocks: ShareBlocks | None = None
     allowed_percent: Percent = 100
     own_vector: VectorField = 0
+    evaluation: HeldOutLoss | None = None
 
 
 class Evaluate(Record, frozen=True, tag="evaluate"):
@@ -76,28 +75,42 @@ class Evaluate(Record, frozen=True, tag="evaluate"):
 
 
 class Apply(Record, frozen=True, tag="apply"):
-    """Compute the state after ``entry_id`` into the spare copy; answered by Applied.
+    """Apply the result of the committed round ``entry_id`` to the state; answered by Applied.
 
-    ``result`` is the region that holds the entry's result. ``speculation_ticket`` is the ticket of
-    the speculative round that was started on this result, or 0. ``is_state`` means that the result
-    is the state after a solo segment, which is simply copied.
+    ``result`` is the region that holds the result. ``speculation_ticket`` is the ticket of the
+    speculative round that was started on this result, or 0.
+
+    Optimizers may round differently on unlike devices. With ``publishes``, the reply carries a
+    snapshot of the new parameters for such members. If such a snapshot accompanies the request and
+    the new state has another digest, the worker takes the snapshot's parameters and digest.
     """
 
     entry_id: EntryIdField
     round_number: Counter
     result: ResultField
     speculation_ticket: Counter = 0
-    is_state: bool = False
-
-
-class Flip(Record, frozen=True, tag="flip"):
-    """Make the copy that holds the state after ``entry_id`` the current one. No reply."""
-
-    entry_id: EntryIdField
+    evaluation: HeldOutLoss | None = None
+    publishes: bool = False
 
 
 class Adopt(Record, frozen=True, tag="adopt"):
-    """Make the spare copy, which already holds a complete state, the current one. No reply."""
+    """Make the accompanying snapshot the committed state. No reply.
+
+    The worker loads the snapshot only when a later request needs the state. If the snapshot is the
+    result of its own newest solo segment, it keeps the rounds that it has trained since.
+    """
+
+    state: StateDigestField
+
+
+class SaveSnapshot(Record, frozen=True, tag="save-snapshot"):
+    """Write a snapshot of the committed state; answered by SnapshotSaved.
+
+    The worker keeps the snapshot, to return to the committed state after a discarded solo segment.
+    ``round_number`` is the number of rounds done, for the file's header.
+    """
+
+    round_number: Counter
 
 
 class BeginSpeculation(Record, frozen=True, tag="begin-early"):
@@ -144,17 +157,18 @@ class TrainSegment(Record, frozen=True, tag="train-alone"):
     """Train a solo segment that starts at ``round_number``; answered by SegmentTrained.
 
     The segment lasts at least ``min_duration_us``, unless the job ends or another request arrives
-    first. The worker writes the state to the region ``result`` and then continues speculatively.
-    The next segment continues that work if its ``previous_ticket`` is this ``ticket``; with 0 it
-    starts from the current copy of the state.
+    first. The worker writes a snapshot and then continues speculatively. The next segment continues
+    that work if its ``previous_ticket`` is this ``ticket``; with 0 it starts from the committed
+    state. Training overwrites the live state, so the worker must have a snapshot of the committed
+    state, from ``Adopt`` or ``SaveSnapshot``.
     """
 
     ticket: Annotated[int, msgspec.Meta(ge=1)]
     previous_ticket: Counter
     round_number: Counter
     min_duration_us: Counter
-    result: ResultField
     allowed_percent: Percent = 100
+    evaluation: HeldOutLoss | None = None
 
 
 class FinishSegment(Record, frozen=True, tag="hand-over"):
@@ -170,12 +184,11 @@ class CancelComputation(Record, frozen=True, tag="call-off"):
 
 
 Request = (
-    DigestState
-    | Compute
+    Compute
     | Evaluate
     | Apply
-    | Flip
     | Adopt
+    | SaveSnapshot
     | BeginSpeculation
     | BucketArrived
     | TrainSegment

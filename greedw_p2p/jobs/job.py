@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,7 +11,6 @@ from numpy.typing import NDArray
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest, short
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.limits import MIB
 from greedw_p2p.models.text_settings import TextSettings, TextUse
 from greedw_p2p.programs.settings import ProgramFindings, ProgramOptions
 from greedw_p2p.record import Record
@@ -39,10 +38,6 @@ with ``view``.
 DataOptions = TextUse | GraphOptions | ProgramOptions
 """The user's job options that affect how the data is read and prepared."""
 
-STATE_RESULT_BYTES_MAX: Final = 64 * MIB
-"""Largest state that can be sent as a solo segment's result without ``reserves_state_results``.
-Four such states fit in the cache of earlier results."""
-
 
 @dataclass(frozen=True, slots=True)
 class JobLayout:
@@ -50,23 +45,11 @@ class JobLayout:
 
     gradient: BucketLayout
     state_bytes: int
-    reserves_state_results: bool = False
-    """Whether the job's spec reserves memory for a state of any size to be sent as a result."""
+    """The size of the state. For a program with its own optimizer, it is an estimate."""
 
     applies_in_place: bool = False
     """Whether ``Job.apply`` may write to the state that it reads. If the caller does not need the
     old state, this saves copying the parts that a round leaves unchanged."""
-
-    @property
-    def holds_states(self) -> bool:
-        """Whether the result buffers are also large enough for a state."""
-        return self.reserves_state_results or self.state_bytes <= STATE_RESULT_BYTES_MAX
-
-    @property
-    def result_bytes(self) -> int:
-        """Size of the largest result: a gradient, or the state after a solo segment."""
-        state_bytes = self.state_bytes if self.holds_states else 0
-        return max(self.gradient.nbytes, state_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +63,12 @@ class StateArray:
     shape: tuple[int, ...]
     offset: int
     type: str = "<f4"
+
+    @property
+    def dtype(self) -> str:
+        """The element type's name in a safetensors file."""
+        kind = np.dtype(self.type)
+        return f"{kind.kind.upper()}{8 * kind.itemsize}"
 
     @property
     def nbytes(self) -> int:
@@ -108,7 +97,7 @@ class DataSetInfo:
 class Job(Protocol):
     """A job with its data loaded. A single thread calls it, and calls never overlap.
 
-    Any state argument may be in shared memory, at a different address in each call.
+    The job holds no state itself; ``flat_replica.py`` passes one to each call.
     """
 
     @property

@@ -3,7 +3,6 @@
 This module is cheap to import. Models, kernels and numba are imported when a job needs them.
 """
 
-from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +18,7 @@ from greedw_p2p.jobs.kinds import (
     is_pagerank,
     job_kinds,
 )
+from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.jobs.spec import JobSpec, PlanStyle, Reduction, Shares
 from greedw_p2p.models.text_settings import TextSettings
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
@@ -36,12 +36,8 @@ def allows_standby(spec: JobSpec) -> bool:
 
 
 def allows_solo(spec: JobSpec) -> bool:
-    """Return whether the job may run in single-node mode when that is faster.
-
-    Raises:
-        JobError: this version of greedw does not support the job kind or the spec.
-    """
-    return _is_mode_automatic(spec) and spec.local is None and layout_of(spec).holds_states
+    """Return whether the job may run in single-node mode when that is faster."""
+    return _is_mode_automatic(spec) and spec.local is None
 
 
 def _is_mode_automatic(spec: JobSpec) -> bool:
@@ -58,10 +54,6 @@ def layout_of(spec: JobSpec) -> JobLayout:
     Raises:
         JobError: this version of greedw does not support the job kind or the spec.
     """
-    return replace(_reduction_layout(spec), reserves_state_results=spec.reserves_state_results)
-
-
-def _reduction_layout(spec: JobSpec) -> JobLayout:
     layout = _family_of(spec.kind).layout_of(_unquantized_spec(spec))
     if spec.reduction == Reduction.FLOAT32:
         return layout
@@ -100,6 +92,18 @@ def open_data(kind: str, data_dir: str, options: DataOptions | None = None) -> D
         DataSetError: a file is missing, truncated or malformed. The message names the path.
     """
     return _family_of(kind).open_data(kind, data_dir, options)
+
+
+def open_replica(spec: JobSpec) -> Replica:
+    """Load a job's data and model, and return a replica that has no state yet.
+
+    Raises:
+        JobError: this version of greedw does not support the job kind or the spec.
+        DataSetError: the data cannot be read, or is not the data set that the spec names.
+    """
+    from greedw_p2p.jobs.flat_replica import flat_replica  # noqa: PLC0415
+
+    return flat_replica(spec, open_job(spec), state_arrays(spec))
 
 
 def open_job(spec: JobSpec) -> Job:

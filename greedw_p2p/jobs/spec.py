@@ -14,7 +14,7 @@ from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings, Schedule
 from greedw_p2p.programs.settings import ProgramSettings
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.faults import Fault, group_by_cause
-from greedw_p2p.reduction.parts import Evaluation
+from greedw_p2p.reduction.parts import Evaluation, HeldOutLoss
 
 OUTER_OPTIMIZER: Final = OptimizerSettings(OptimizerKind.SGD)
 """The outer optimizer of local SGD: a stateless step by the mean parameter delta."""
@@ -123,9 +123,7 @@ class JobSpec(Record, frozen=True):
     No node computes more than ``max_share_percent`` of a round, provided that enough nodes take
     part. ``excluded_nodes`` is the sorted list of nodes that the user excluded; they never take
     part, even if the others fail. ``solo_enabled`` allows single-node mode where it is faster than
-    data-parallel mode. A state larger than ``STATE_RESULT_BYTES_MAX`` also requires
-    ``reserves_state_results``, which is set if every member has the memory to receive a whole state
-    as a result. ``local`` enables local SGD.
+    data-parallel mode. ``local`` enables local SGD.
 
     ``text`` holds the dimensions of a text model, derived from the data. ``program`` identifies the
     program of a program job. ``damping`` is PageRank's damping factor. With ``undirected``,
@@ -166,7 +164,8 @@ class JobSpec(Record, frozen=True):
     solo_enabled: bool = False
     local: LocalSgdSettings | None = None
     undirected: bool = False
-    reserves_state_results: bool = False
+    unused_flag: bool = False
+    """Stored specs of version 0.2.0 have a field at this position, which has no effect."""
 
     def __post_init__(self) -> None:
         if self.first_round > self.rounds:
@@ -355,6 +354,12 @@ class JobState(Record, frozen=True):
             first = skips.get(fault.cause, Skip(fault, self.next_round + 1, is_whole_round))
             skips[fault.cause] = msgspec.structs.replace(first, fault=first.fault.merged(fault))
         return tuple(skips.values())[-SKIPS_MAX:]
+
+    @property
+    def newest_evaluation(self) -> HeldOutLoss | None:
+        """The newest held-out loss, which a program's scheduler may depend on."""
+        loss = self.held_out_loss
+        return None if loss is None else HeldOutLoss(self.evaluated, loss)
 
     @property
     def has_no_round_left(self) -> bool:

@@ -48,6 +48,7 @@ class Heartbeat(Record, frozen=True):
     - ``round_us``: the sender's time for one round of the running job, 0 if unknown.
     - ``allowed_percent``: the percentage of the sender's speed that its host allows it to use.
     - ``free_mib``: the memory available to a job on the sender, 0 if unknown.
+    - ``arithmetic``: the signature of the optimizer's rounding on the sender, for the running job.
 
     ``round_us`` and ``allowed_percent`` are needed in single-node mode, where no round report shows
     the sender's speed.
@@ -70,6 +71,7 @@ class Heartbeat(Record, frozen=True):
     round_us: Counter = 0
     allowed_percent: Percent = 100
     free_mib: Counter = 0
+    arithmetic: Counter = 0
 
 
 def spacing_ticks(peers: int) -> int:

@@ -90,6 +90,10 @@ class Context:
     round_estimate: tuple[JobId, int] | None = None
     """The most recently loaded job, and its estimated round time on this node in microseconds."""
 
+    arithmetic: int = 0
+    """The signature of the optimizer's rounding on this machine, for the running job. Members with
+    different signatures need a parameter broadcast after each data-parallel round."""
+
     min_round_interval_us: int = 0
     """Minimum interval between rounds that this node requests while it catches up; otherwise 0."""
 

@@ -26,7 +26,7 @@ from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import DurableState
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.plan.plan import Plan
-from greedw_p2p.reduction.parts import UnitRun
+from greedw_p2p.reduction.parts import HeldOutLoss, UnitRun
 from greedw_p2p.view import Speed
 from greedw_p2p.wire.messages import ControlMessage, RequestFault
 
@@ -148,6 +148,7 @@ class BeginAttempt(msgspec.Struct, frozen=True):
         next_samples: this node's likely samples in the next round; None if it has none, or if
             another kind of entry comes first.
         min_duration_us: the minimum duration of a solo segment, unless the job pauses earlier.
+        evaluation: the job's newest held-out loss, for a scheduler that depends on it.
     """
 
     lineage: LineageId
@@ -165,6 +166,7 @@ class BeginAttempt(msgspec.Struct, frozen=True):
     speeds: tuple[Speed, ...] = ()
     next_samples: UnitRun | None = None
     min_duration_us: int = 0
+    evaluation: HeldOutLoss | None = None
 
 
 class CancelAttempt(msgspec.Struct, frozen=True):
@@ -193,9 +195,11 @@ class FetchResult(msgspec.Struct, frozen=True):
 
 
 class ApplyResult(msgspec.Struct, frozen=True):
-    """Compute the state after ``entry_id`` into the second copy; answered by StateApplied.
+    """Keep an accepted entry's result, to apply it if ``FlipState`` commits the entry.
 
     ``is_state`` means that the result is from a solo segment, and so is the new state itself.
+    ``evaluation`` is the job's newest held-out loss. If members round differently, one of them
+    ``publishes`` its parameters after the round, and the others take them from ``repair_from``.
     """
 
     entry_id: EntryId
@@ -204,10 +208,13 @@ class ApplyResult(msgspec.Struct, frozen=True):
     spec: JobSpec
     round_number: int
     is_state: bool = False
+    evaluation: HeldOutLoss | None = None
+    publishes: bool = False
+    repair_from: NodeId | None = None
 
 
 class FlipState(msgspec.Struct, frozen=True):
-    """Make the second copy the committed state, because the entry is chosen."""
+    """Apply the kept result, because its entry is chosen; answered by StateApplied."""
 
     entry_id: EntryId
 

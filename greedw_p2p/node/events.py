@@ -184,6 +184,11 @@ class JobLoaded(msgspec.Struct, frozen=True):
     state: StateDigest
     note: str = ""
     round_us: int = 0
+    arithmetic: int = 0
+    """The signature of the optimizer's rounding on this machine (``Replica.arithmetic``)."""
+
+    device: str = ""
+    """The device that the model is on, for the user; empty unless it is a PyTorch model."""
 
 
 class JobRefused(msgspec.Struct, frozen=True):
@@ -272,13 +277,16 @@ class StateNotInstalled(msgspec.Struct, frozen=True):
 
 
 class WorkerLost(msgspec.Struct, frozen=True):
-    """The worker died or stalled. ``JobLoaded`` follows when it resumes or is replaced.
-
-    The two state copies and the results are in the daemon's memory, so they survive the worker.
-    """
+    """The worker died or stalled. ``JobLoaded`` follows when it resumes or is replaced."""
 
     job: JobId
     reason: str
+
+
+class StateLost(msgspec.Struct, frozen=True):
+    """The job's committed state was lost with its worker, because there is no snapshot of it."""
+
+    job: JobId
 
 
 class CheckpointEnded(msgspec.Struct, frozen=True):
@@ -360,6 +368,7 @@ Event = (
     | StateInstalled
     | StateNotInstalled
     | WorkerLost
+    | StateLost
     | CheckpointEnded
     | Recover
     | Restart

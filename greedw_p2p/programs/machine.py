@@ -25,6 +25,9 @@ class ProgramHost:
     device: str = "auto"
     """A PyTorch device name. ``auto`` selects the first GPU, or the CPU if there is none."""
 
+    device_description: str = ""
+    """The device that the open model is on, for the user; empty for a numpy model."""
+
     make_reader: Callable[[Read], Reader] = PlainReader
 
     measure_headroom: Callable[[Callable[[], object]], float] = _unlimited

@@ -7,12 +7,20 @@ import msgspec
 
 from greedw_p2p.ids import NO_CONTENT, ContentDigestField, Counter
 from greedw_p2p.record import Record
+from greedw_p2p.reduction.parts import METRICS_MAX
 
 MODELS_DIRECTORY: Final = "models"
 """Name of the directory with one ``ModelFile`` per job, a sibling of the program's directory."""
 
 SKETCH_BYTES_MAX: Final = 64
 """Every log entry carries the spec, so the fingerprint of the data must be small."""
+
+
+METRIC_NAME_CHARS_MAX: Final = 32
+MetricName = Annotated[
+    str, msgspec.Meta(pattern=r"^[a-z][a-z0-9_]*\Z", max_length=METRIC_NAME_CHARS_MAX)
+]
+"""The name of a program's metric. It is valid as a JSON key, a CSV column and a metric label."""
 
 
 class Precision(StrEnum):
@@ -57,6 +65,17 @@ class ProgramFindings(Record, frozen=True):
     first_batch_size: Counter = 0
     train: Fingerprint = Fingerprint()
     held_out: Fingerprint = Fingerprint()
+    has_optimizer: bool = False
+    """Whether the program defines ``optimizer()``, which replaces the job's optimizer options."""
+
+    optimizer_state_bytes: Counter = 0
+    """The size of the state of the objects that ``optimizer()`` returns, after their first step."""
+
+    is_size_free: bool = False
+    """Whether each machine may choose its own micro-batch size, as it cannot affect the result."""
+
+    metric_names: Annotated[tuple[MetricName, ...], msgspec.Meta(max_length=METRICS_MAX)] = ()
+    """The names of the values that ``metrics()`` returns."""
 
 
 class ProgramSettings(Record, frozen=True):
@@ -87,3 +106,6 @@ class ProgramOptions(Record, frozen=True, tag="program"):
     micro_batch: Counter | None = None
     precision: Precision = Precision.FLOAT32
     option_names: tuple[str, ...] = ()
+    epochs: Counter = 1
+    steps: Counter = 0
+    """The number of optimizer steps that the user gave; 0 if ``epochs`` determines it."""

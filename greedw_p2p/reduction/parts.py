@@ -7,6 +7,7 @@ shows that its metrics are included in the sum.
 
 import math
 from collections.abc import Iterable, Sequence
+from itertools import zip_longest
 from typing import Annotated, Final
 
 import msgspec
@@ -22,6 +23,10 @@ The full error is in the machine's log.
 """
 
 FaultText = Annotated[str, msgspec.Meta(max_length=FAULT_CHARS_MAX)]
+
+
+METRICS_MAX: Final = 8
+"""Maximum number of values that a program's ``metrics()`` returns. Log entries carry them."""
 
 
 class UnitRun(Record, frozen=True):
@@ -51,6 +56,9 @@ class MetricSums(Record, frozen=True):
     steps that were discarded because of an exception or non-finite values, and held-out samples
     whose loss is not finite. ``fault`` names the first cause of skipped samples or of a non-finite
     loss, if the job knows it.
+
+    ``named`` has a finite (sum, weight) for each of a program's named metrics, in the order of
+    ``ProgramFindings.metric_names``. It is empty for training samples, and for no samples.
     """
 
     samples: Counter
@@ -59,6 +67,7 @@ class MetricSums(Record, frozen=True):
     weight: float = 0.0
     skipped: Counter = 0
     fault: FaultText = ""
+    named: Annotated[tuple[tuple[float, float], ...], msgspec.Meta(max_length=METRICS_MAX)] = ()
 
     @property
     def mean_loss(self) -> float:
@@ -94,7 +103,22 @@ class MetricSums(Record, frozen=True):
             self.weight + other.weight,
             self.skipped + other.skipped,
             self.fault or other.fault,
+            _add_named(self.named, other.named) if other.named else self.named,
         )
+
+
+def _add_named(
+    one: Sequence[tuple[float, float]], other: Sequence[tuple[float, float]]
+) -> tuple[tuple[float, float], ...]:
+    pairs = zip_longest(one, other, fillvalue=(0.0, 0.0))
+    return tuple((a[0] + b[0], a[1] + b[1]) for a, b in pairs)
+
+
+class HeldOutLoss(Record, frozen=True):
+    """The agreed mean held-out loss after ``rounds_done`` rounds."""
+
+    rounds_done: Counter
+    loss: float
 
 
 class Evaluation(Record, frozen=True):
