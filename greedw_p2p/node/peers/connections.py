@@ -298,6 +298,7 @@ class PeerConnections:
             round_us=estimate[1] if job and estimate and estimate[0] == job.spec.id else 0,
             allowed_percent=context.allowed_percent,
             free_mib=context.free_mib,
+            arithmetic=context.arithmetic,
         )
 
     def _gossip(self) -> None:
