@@ -1,217 +1,178 @@
-"""Replication of the tensors that a program writes, and a guard for all other tensors.
+"""The tensors that a program writes itself, such as running statistics, as one vector on the device.
 
-Buffers, frozen parameters and trained parameters that ``loss()`` writes are part of the job's
-state. Small buffers are included even if the trial run did not write them, since a later call may.
-Other parameters and buffers must not be written by the program, which is checked in each round.
+Every micro-batch starts from the agreed values, and only its changes are summed. ``buffers.py``
+describes the encoding.
 """
 
 import sys
-from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
-import numpy as np
-from numpy.typing import NDArray
-
-from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.programs import buffers
-from greedw_p2p.programs.errors import ProgramError, UnsupportedError
-from greedw_p2p.programs.pytorch.tensors import Role, Tensor, TensorSlot, are_same, floats_of, torch
-from greedw_p2p.programs.pytorch.write_detection import DetectedWrites
-
-BATCH_COUNTER: Final = "num_batches_tracked"
-_STATISTICS: Final = {"running_mean", "running_var"}
-"""Batch normalization statistics. They are always replicated, as the trial may bypass a layer."""
-
-_UNWRITTEN_ELEMENTS_MAX: Final = 2**14
-"""Budget, in elements, for buffers that the trial run did not write but that are sent in every
-round.
-
-A model that counts its steps may update a target network only periodically. Such a model's frozen
-parameters are therefore sent too, unless they exceed both this budget and the size of the trained
-parameters.
-"""
+from greedw_p2p.programs.buffers import HUGE_MIN, INFINITY_SENTINEL, NAN_SENTINEL, ZERO_SENTINEL
+from greedw_p2p.programs.flat_layout import ArrayLocation
+from greedw_p2p.programs.pytorch.replicated_slots import is_statistic, resize_error
+from greedw_p2p.programs.pytorch.tensors import Tensor, TensorSlot, torch
+from greedw_p2p.programs.pytorch.trial import ModelTrial
 
 _EXACT_INTEGER_MAX: Final = 2**24
 """float32 represents every integer up to this value."""
 
-_SAMPLED_ELEMENTS: Final = 1024
-"""Elements sampled per guarded tensor, to detect writes that bypass the version counter."""
+_UNEXPECTED_WRITE: Final = (
+    "although it did not on the first batch. From now on it changes by the mean of the changes in"
+    " all micro-batches; --micro-batch as large as --batch gives a plain loop's result"
+)
+_LARGE_INTEGER: Final = "and its values have grown beyond 2**24: float32 rounds them from now on"
 
 
-def is_statistic(slot: TensorSlot) -> bool:
-    """Return whether a tensor is a batch normalization buffer."""
-    return slot.role is Role.BUFFER and (slot.key in _STATISTICS or slot.key == BATCH_COUNTER)
+class ReplicatedTensors:
+    """The agreed values of the replicated tensors, and the changes that the program makes."""
 
+    def __init__(
+        self, trial: ModelTrial, locations: Sequence[ArrayLocation], elements: int
+    ) -> None:
+        """Take the tensors' current values as the agreed ones."""
+        self._slots: Final = trial.replicated
+        self._spans: Final = {
+            slot: slice(location.start, location.stop)
+            for slot, location in zip(self._slots, locations, strict=True)
+        }
+        self._parameters: Final = set(self._slots) & set(trial.trained)
+        self.stored: Final = torch.zeros(elements, dtype=torch.float32, device=trial.device)
+        """The encoded values. For a trained parameter that the program writes, this is its master
+        copy."""
 
-def replicated_slots(writes: DetectedWrites, trained: Sequence[TensorSlot]) -> list[TensorSlot]:
-    """Return the tensors whose changes are sent in each round.
-
-    Raises:
-        ProgramError: the loss writes a tensor whose changes cannot be summed.
-    """
-    for slot in (slot for slot in writes.slots if slot in writes.written):
-        if not slot.has_original_shape:
-            raise _resize_error(slot)
-        if slot.tensor.is_complex() or not (slot.tensor.is_floating_point() or _fits_float32(slot)):
-            raise ProgramError(
-                f"loss() writes to {slot.name}, whose values float32 cannot hold",
-                hint="machines add up changes as float32: use floats, or integers up to 2**24",
-            )
-    replicated = writes.written | set(filter(is_statistic, writes.slots))
-    has_counter = any(s.tensor.numel() == 1 and not is_statistic(s) for s in writes.written)
-    has_counter |= bool(writes.unreplicated)
-    budget = max(
-        _UNWRITTEN_ELEMENTS_MAX, has_counter * sum(slot.tensor.numel() for slot in trained)
-    )
-    # A view of a trained parameter changes with it, and must not be set from the state.
-    memory = {_memory_of(slot) for slot in trained}
-    others = [
-        slot
-        for slot in writes.slots
-        if slot.is_dense and not slot.tensor.requires_grad and _memory_of(slot) not in memory
-        if slot not in replicated and slot.tensor.is_contiguous() and slot.tensor.numel()
-    ]
-    frozen = [slot for slot in others if slot.role is Role.PARAMETER]
-    if has_counter and sum(slot.tensor.numel() for slot in frozen) <= budget:
-        replicated |= set(filter(_fits_float32, frozen))
-    for slot in sorted(others, key=lambda slot: slot.tensor.numel()):
-        if slot.role is Role.BUFFER and slot.tensor.numel() <= budget and _fits_float32(slot):
-            replicated.add(slot)
-            budget -= slot.tensor.numel()
-    return [slot for slot in writes.slots if slot in replicated]
-
-
-def replicated_slots_0_2(writes: DetectedWrites) -> list[TensorSlot]:
-    """Return the tensors that version 0.2.0 sent: the model's float buffers that had changed."""
-    return [
-        slot
-        for slot in writes.slots
-        if slot.role is Role.BUFFER and slot.is_in_model and slot.tensor.is_floating_point()
-        if slot.key in _STATISTICS or slot in writes.changed
-    ]
-
-
-def _fits_float32(slot: TensorSlot) -> bool:
-    """Return whether float32 holds a tensor's values exactly."""
-    tensor = slot.tensor.detach()
-    return not tensor.is_complex() and are_same(tensor.float().to(tensor.dtype), tensor)
-
-
-def _memory_of(slot: TensorSlot) -> int:
-    return int(slot.storage.untyped_storage().data_ptr())
-
-
-def _resize_error(slot: TensorSlot) -> UnsupportedError:
-    return UnsupportedError(
-        f"loss() changes the shape of {slot.name}",
-        hint="give it a fixed size; or register it with persistent=False, if it is only a cache",
-    )
-
-
-class ReplicatedTensor:
-    """A tensor that is reset to the state before each micro-batch, and whose change is sent."""
-
-    def __init__(self, slot: TensorSlot, *, is_expected: bool) -> None:
-        """``is_expected`` is true if the trial run wrote the tensor."""
-        self.slot: Final = slot
-        self.initial: Final = buffers.encode_buffer(floats_of(slot.current))
-        self._has_huge = buffers.has_huge(self.initial)
-        self._is_float = bool(slot.tensor.is_floating_point())
-        self._is_half = self._is_float and slot.tensor.element_size() < self.initial.itemsize
-        self._expects_writes = is_expected or is_statistic(slot)
-        self._has_warned = False
-        is_simple = slot.storage.is_cpu and slot.storage.dtype in {torch.float32, torch.int64}
-        self._view: NDArray[Any] | None = (
-            slot.storage.numpy() if is_simple and not self._has_huge else None
+        self._decoded, self._current = self.stored.clone(), self.stored.clone()
+        self._decoded_views, self._current_views = (
+            [vector[span].view(slot.storage.shape) for slot, span in self._spans.items()]
+            for vector in (self._decoded, self._current)
         )
-        """A numpy view, which is several times faster for small arrays. A model may have hundreds.
-        """
+        self.stored.copy_(_encoded(self._read()))
+        is_huge = (self.stored.abs() >= HUGE_MIN).cpu()
+        self._has_huge = self._mask(lambda slot: bool(is_huge[self._spans[slot]].any()))
+        self._is_integer = self._mask(lambda slot: not slot.tensor.is_floating_point())
+        self._halves = [
+            slot
+            for slot in self._slots
+            if slot.tensor.is_floating_point() and slot.tensor.element_size() < 4
+        ]
+        self._expected = {s for s in self._slots if s in trial.writes.written or is_statistic(s)}
+        self._warned: set[TensorSlot] = set()
+        self._set_warning_masks()
+        self.refresh()
 
-    def set(self, stored: Floats) -> None:
-        """Write the state's values into the tensor."""
-        if self._view is not None and self.slot.is_original:
-            self._view[...] = stored if self._is_float else np.rint(stored)
+    def master_of(self, slot: TensorSlot) -> Tensor | None:
+        """Return the master copy of a trained parameter that the program writes, or None."""
+        return self.stored[self._spans[slot]] if slot in self._parameters else None
+
+    def without_parameters(self) -> Tensor:
+        """Return the values as a snapshot has them, which stores trained parameters elsewhere."""
+        values = self.stored.clone() if self._parameters else self.stored
+        for slot in self._parameters:
+            values[self._spans[slot]].zero_()
+        return values
+
+    def refresh(self) -> None:
+        """Decode ``stored`` after it has changed."""
+        if not self._slots:
             return
-        values = torch.from_numpy(buffers.decode_buffer(stored) if self._has_huge else stored)
-        self.slot.set(values if self._is_float else values.round())
+        values = self.stored
+        if self._has_huge is not None:
+            values = torch.where(self._has_huge, _decoded(values), values)
+        if self._is_integer is not None:
+            values = torch.where(self._is_integer, values.round(), values)
+        self._decoded.copy_(values)
 
-    def change(self, stored: Floats) -> Floats:
-        """Return the update to send for the writes since ``set``.
+    def reset(self) -> None:
+        """Write the agreed values into the tensors, before a call of the program."""
+        for slot, values in zip(self._slots, self._decoded_views, strict=True):
+            slot.set(values)
+
+    def change(self) -> Tensor:
+        """Return the update to send for the writes since ``reset``.
 
         Raises:
-            UnsupportedError: the tensor's shape has changed.
+            UnsupportedError: a tensor's shape has changed.
         """
-        if self._view is not None and self.slot.is_original:
-            values = self._view.astype(np.float32, copy=False)
-        elif self.slot.has_original_shape:
-            values = floats_of(self.slot.current)
-        else:
-            raise _resize_error(self.slot)
-        if self._has_huge:
-            change = buffers.change_of_huge(stored, values)
-        elif self._is_half:  # the rounding in ``set`` is not a change
-            rounded = floats_of(torch.from_numpy(stored).to(self.slot.tensor.dtype))
-            change = np.where(values != rounded, values - stored, np.float32(0))
-        else:
-            change = values - (stored if self._is_float else np.rint(stored))
-        if not self._expects_writes and change.any():
-            self._warn(
-                "although it did not on the first batch. From now on it changes by the mean of the"
-                " changes in all micro-batches; --micro-batch as large as --batch gives a plain"
-                " loop's result"
-            )
-        if not self._is_float and (abs(values) > _EXACT_INTEGER_MAX).any():
-            self._warn("and its values have grown beyond 2**24: float32 rounds them from now on")
+        if not self._slots:
+            return self.stored
+        values = self._read()
+        change = values - self._decoded
+        for slot in self._halves:  # the rounding in ``reset`` is not a change
+            span = self._spans[slot]
+            change[span].masked_fill_(values[span] == self._decoded[span].to(slot.tensor.dtype), 0)
+        if self._has_huge is not None:
+            change = torch.where(self._has_huge, _change_of_huge(self.stored, values), change)
+        if self._is_watched is not None:
+            self._needs_warning |= self._is_watched & (change != 0)
+        if self._is_counted is not None:
+            self._needs_warning |= self._is_counted & (values.abs() > _EXACT_INTEGER_MAX)
         return change
 
-    def _warn(self, detail: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            sys.stderr.write(f"warning: loss() writes to {self.slot.name}, {detail}\n")
+    def written(self) -> list[TensorSlot]:
+        """Return the tensors that have changed since ``reset``."""
+        is_changed = (self.change() != 0).cpu()
+        return [slot for slot, span in self._spans.items() if is_changed[span].any()]
+
+    def add(self, mean_change: Tensor) -> None:
+        """Apply a round's mean change to ``stored``. A single addition rounds alike everywhere."""
+        if not self._slots:
+            return
+        is_replaced = (self.stored.abs() >= HUGE_MIN) & (mean_change != 0)
+        replacement = mean_change.masked_fill(mean_change.abs() <= 2 * ZERO_SENTINEL, 0)
+        self.stored.copy_(torch.where(is_replaced, replacement, self.stored + mean_change))
+
+    def keep_last(self) -> None:
+        """Store the values that the last ``change`` saw, exactly as a plain loop keeps them."""
+        if self._slots:
+            self.stored.copy_(_encoded(self._current))
+
+    def warn(self) -> None:
+        """Warn once about each tensor with an unexpected write or with too large integers."""
+        is_relevant = self._is_watched is not None or self._is_counted is not None
+        if not is_relevant or not self._needs_warning.any():
+            return
+        needs_warning = self._needs_warning.cpu()
+        for slot, span in self._spans.items():
+            if needs_warning[span].any():
+                self._warned.add(slot)
+                detail = _LARGE_INTEGER if slot in self._expected else _UNEXPECTED_WRITE
+                sys.stderr.write(f"warning: loss() writes to {slot.name}, {detail}\n")
+        self._set_warning_masks()
+
+    def _set_warning_masks(self) -> None:
+        self._is_watched = self._mask(lambda slot: slot not in self._expected | self._warned)
+        self._is_counted = self._mask(
+            lambda slot: not slot.tensor.is_floating_point() and slot not in self._warned
+        )
+        self._needs_warning = torch.zeros_like(self.stored, dtype=torch.bool)
+
+    def _mask(self, is_selected: Callable[[TensorSlot], bool]) -> Tensor | None:
+        """Return a mask of the selected tensors' elements, or None if there are none."""
+        spans = [span for slot, span in self._spans.items() if is_selected(slot)]
+        mask = torch.zeros_like(self.stored, dtype=torch.bool)
+        for span in spans:
+            mask[span].fill_(1)
+        return mask if spans else None
+
+    def _read(self) -> Tensor:
+        for slot, view in zip(self._slots, self._current_views, strict=True):
+            if not slot.has_original_shape:
+                raise resize_error(slot)
+            view.copy_(slot.current.detach())
+        return self._current
 
 
-class WriteGuard:
-    """Detects writes to tensors that are not replicated, which would make machines diverge."""
-
-    def __init__(self, slots: Iterable[TensorSlot]) -> None:
-        self._samples = {slot: _sample_of(slot) for slot in slots}
-        self._references: dict[TensorSlot, tuple[object, bool, Tensor]] = {}
-        self.accept_all()
-
-    def accept(self, slot: TensorSlot) -> None:
-        """Record a tensor's current values as the reference."""
-        if (sample := self._samples.get(slot)) is not None:
-            self._references[slot] = slot.version_stamp(), slot.tensor.requires_grad, sample.clone()
-
-    def accept_all(self) -> None:
-        """Record the current values of all tensors as the reference."""
-        for slot in self._samples:
-            self.accept(slot)
-
-    def check(self) -> None:
-        """Check that no tensor was written since its reference was recorded.
-
-        Raises:
-            UnsupportedError: a tensor was written or unfrozen.
-        """
-        for slot, (version_stamp, was_trained, sample) in self._references.items():
-            if slot.version_stamp() != version_stamp or not are_same(sample, self._samples[slot]):
-                raise UnsupportedError(
-                    f"loss() writes to {slot.name}, although it did not on the first batch",
-                    hint="write to it in every call, if only the same values:"
-                    f" {slot.name.rpartition('.')[2]}.data.add_(0)",
-                )
-            if slot.tensor.requires_grad and not was_trained:
-                raise UnsupportedError(
-                    f"loss() unfreezes {slot.name}, which model() has frozen",
-                    hint="leave it trainable in model(), and detach() its output until it is to be"
-                    " trained",
-                )
+def _encoded(values: Tensor) -> Tensor:
+    return values.nan_to_num(NAN_SENTINEL, INFINITY_SENTINEL, -INFINITY_SENTINEL)
 
 
-def _sample_of(slot: TensorSlot) -> Tensor:
-    """Return a view of evenly spaced elements of a tensor."""
-    if not slot.is_dense:
-        return torch.empty(0)
-    data = slot.storage.view(-1) if slot.storage.is_contiguous() else slot.storage
-    return data[:: slot.storage.numel() // _SAMPLED_ELEMENTS | 1]
+def _decoded(stored: Tensor) -> Tensor:
+    values = stored.masked_fill(stored == NAN_SENTINEL, torch.nan)
+    return torch.where(stored.abs() == INFINITY_SENTINEL, stored * torch.inf, values)
+
+
+def _change_of_huge(stored: Tensor, values: Tensor) -> Tensor:
+    """Return the update to send: new values for huge elements, differences for others."""
+    new = _encoded(values)
+    replacement = new.masked_fill(new == 0, ZERO_SENTINEL).masked_fill(new == stored, 0)
+    return torch.where(stored.abs() >= HUGE_MIN, replacement, new - stored)

@@ -11,7 +11,7 @@ from greedw_p2p.programs.flat_layout import ArrayLocation, FlatLayout, GroupSett
 from greedw_p2p.programs.model_backend import FROZEN_TOLERANCE
 from greedw_p2p.programs.model_file import CONSTANT_BYTES_MAX, ModelFile, StoredTensor
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.pytorch.replicated_tensors import BATCH_COUNTER, is_statistic
+from greedw_p2p.programs.pytorch.replicated_slots import BATCH_COUNTER, is_statistic
 from greedw_p2p.programs.pytorch.tensors import (
     Module,
     Role,

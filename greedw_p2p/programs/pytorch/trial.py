@@ -14,7 +14,7 @@ from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.fixed_draws import uncompiled
 from greedw_p2p.programs.pytorch.loss import LossFunction, leaves_of
 from greedw_p2p.programs.pytorch.modes import ModuleModes
-from greedw_p2p.programs.pytorch.replicated_tensors import (
+from greedw_p2p.programs.pytorch.replicated_slots import (
     BATCH_COUNTER,
     replicated_slots,
     replicated_slots_0_2,

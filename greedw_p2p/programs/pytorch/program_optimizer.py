@@ -1,0 +1,317 @@
+"""The optimizers, schedulers and weight averages that a program's ``optimizer()`` returns.
+
+Each of these *parts* has ``step``, ``state_dict`` and ``load_state_dict``. They are stepped in the
+given order, as in a plain loop, with these exceptions:
+
+- ``ReduceLROnPlateau`` is stepped with each agreed held-out loss instead.
+- ``AveragedModel`` has no ``step``, and is updated from the model.
+- With local SGD, schedulers follow the steps of all machines together.
+"""
+
+import warnings
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+import xxhash
+
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.programs.errors import ProgramError, UnsupportedError
+from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.pytorch.model_state import ModelState
+from greedw_p2p.programs.pytorch.state_tree import decode_tree, encode_tree
+from greedw_p2p.programs.pytorch.tensor_io import array_of, pieces_of, read_tensor
+from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.programs.seeding import seed_of
+from greedw_p2p.programs.type_guards import is_list_or_tuple
+from greedw_p2p.reduction.parts import HeldOutLoss
+from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
+
+OPTIMIZER: Final = "optimizer"
+"""The header entry with the parts' state as JSON, and the prefix of the names of its tensors."""
+
+_MACHINE_OPTIONS: Final = ("fused", "foreach", "capturable")
+"""Options of an optimizer that belong to a machine, and are not taken from a snapshot."""
+
+_SEED_STREAM: Final = -2
+"""Separates the seeds of optimizer steps from those of rounds (from 0) and evaluations (-1)."""
+
+_TRIAL_STEPS: Final = 2
+_TRIAL_RATE_MIN: Final = 1e-3
+_TRIAL_PATTERN_ELEMENTS: Final = 65_521
+"""Length of the pseudo-random pattern that fills the trial's tensors. It is a prime, so that the
+rows of a matrix differ."""
+
+
+@dataclass(frozen=True, slots=True)
+class OptimizerTrial:
+    """The size of the parts' state after some steps, and the signature of their rounding."""
+
+    state_bytes: int
+    arithmetic: int
+
+
+class ProgramOptimizer:
+    """The parts of one job, bound to its model."""
+
+    def __init__(
+        self, program: Program, model: Module, state: ModelState, *, steps: int, seed: int
+    ) -> None:
+        """Prepare for a job of ``steps`` optimizer steps. ``reset`` creates the parts."""
+        self._program, self._model, self._state = program, model, state
+        self._total_steps, self._seed = steps, seed
+        self._parts: list[Any] = []
+        self.steps = 0
+        """The number of steps taken. With local SGD, those that the schedulers have seen."""
+
+        self._last_evaluation = 0
+        self._pending_evaluation: HeldOutLoss | None = None
+        state.add_masters(lambda tensor: tensor.dtype is torch.float64)
+
+    def reset(self) -> None:
+        """Call ``optimizer()`` on the model's current values.
+
+        Raises:
+            ProgramError: the function failed or returned something that cannot be used.
+        """
+        self.clear()
+        self._parts, program = [], self._program
+        assert program.optimizer is not None, "the program defines optimizer()"
+        program.seed(self._seed)
+        with program.wrap_errors("optimizer()"):
+            found = program.optimizer(self._model, self._total_steps)
+        self._parts = list(found) if is_list_or_tuple(found) else [found]
+        self.steps, self._last_evaluation, self._pending_evaluation = 0, 0, None
+        self._check_parts()
+
+    def clear(self) -> None:
+        """Discard the optimizers' moments, but not the schedulers' positions."""
+        for optimizer in self._optimizers:
+            optimizer.state.clear()
+
+    def observe(self, evaluation: HeldOutLoss | None) -> None:
+        """Record the newest held-out loss, which the next step passes to the schedulers."""
+        self._pending_evaluation = evaluation
+
+    def step(
+        self, gradients: list[Tensor | None], clip_norm: float, job_step: int | None = None
+    ) -> None:
+        """Step all parts with the mean gradients, which they may overwrite. Empties the list.
+
+        ``job_step`` is given with local SGD: the number of earlier steps of all machines.
+
+        Raises:
+            UnsupportedError: a part failed, so the state is no longer valid.
+        """
+        self._set_gradients(gradients)
+        self._program.seed(seed_of(self._seed, _SEED_STREAM, job_step or self.steps))
+        try:
+            with self._program.wrap_errors("a step of optimizer()"):
+                if clip_norm:
+                    torch.nn.utils.clip_grad_norm_(self._parameters[::-1], clip_norm)
+                self._pass_evaluation()
+                self._advance_schedulers(job_step or 0)
+                self._step_parts(with_schedulers=job_step is None)
+        except ProgramError as error:
+            raise UnsupportedError(str(error), hint=error.hint) from error
+        finally:
+            for parameter in self._parameters:
+                parameter.grad = None
+        self.steps += job_step is None
+        self._state.capture()
+
+    # -- snapshots ------------------------------------------------------------------------------
+
+    def snapshot(self, *, with_moments: bool = True) -> SnapshotContent:
+        """Describe the parts' state; raises ProgramError."""
+        with self._program.wrap_errors("state_dict() of optimizer()"):
+            states = [part.state_dict() for part in self._parts]
+        for part, state in zip(self._parts, states, strict=True):
+            if not with_moments and isinstance(part, torch.optim.Optimizer):
+                state["state"] = {}
+        counters = {"steps": self.steps, "last_evaluation": self._last_evaluation}
+        text, tensors = encode_tree(counters | dict(enumerate(states)), OPTIMIZER)
+        return SnapshotContent([array_of(*pair) for pair in tensors.items()], {OPTIMIZER: text})
+
+    def load(self, snapshot: Snapshot, on_piece: OnPiece) -> None:
+        """Replace the parts' state with a snapshot's; raises CheckpointError or ProgramError."""
+        if OPTIMIZER not in snapshot.metadata:
+            raise CheckpointError("the state file lacks the state of optimizer()")
+        self.clear()  # two sets of moments may not fit on the device
+
+        def read(name: str) -> Tensor:
+            # Optimizers keep their step counters on the host, and move them if they need to.
+            device = self._state.device if snapshot.arrays[name].shape else "cpu"
+            return read_tensor(snapshot, name, on_piece, device)
+
+        states = decode_tree(snapshot.metadata[OPTIMIZER], read)
+        self.steps, self._last_evaluation = states.pop("steps"), states.pop("last_evaluation")
+        self._pending_evaluation = None
+        if len(states) != len(self._parts):
+            raise CheckpointError(
+                f"optimizer() returns {len(self._parts)} objects on this machine, but the job's "
+                f"state has {len(states)}"
+            )
+        with self._program.wrap_errors("load_state_dict() of optimizer()"):
+            for part, state in zip(self._parts, states.values(), strict=True):
+                if isinstance(part, torch.optim.Optimizer):
+                    groups = zip(part.param_groups, state["param_groups"], strict=True)
+                    state["param_groups"] = [_merged_group(*pair) for pair in groups]
+                part.load_state_dict(state)
+
+    # -- the trial ------------------------------------------------------------------------------
+
+    def run_trial(self, clip_norm: float) -> OptimizerTrial:
+        """Take steps on values that are the same on all machines, and restore the initial model.
+
+        Raises:
+            ProgramError: a part failed, writes to a frozen tensor, or has a state that cannot be
+                stored.
+        """
+        state, rng = self._state, np.random.default_rng(0)
+        integers = rng.integers(-(2**23), 2**23, _TRIAL_PATTERN_ELEMENTS)
+        pattern = torch.from_numpy((integers * 2.0**-26).astype(np.float32)).to(state.device)
+
+        def filled(first: int, count: int) -> Tensor:
+            first %= len(pattern)
+            return pattern.repeat(-(-(first + count) // len(pattern)))[first : first + count]
+
+        state.assign(lambda first, target: target.copy_(filled(first, len(target))))
+        self.reset()
+        for group in (group for optimizer in self._optimizers for group in optimizer.param_groups):
+            if isinstance(group.get("lr"), int | float):  # a warm-up may start at 0
+                group["lr"] = max(group["lr"], _TRIAL_RATE_MIN)
+        for number in range(1, _TRIAL_STEPS + 1):
+            self._trial_step(
+                [filled(p.start + number, p.stop - p.start) for p in state.locations], clip_norm
+            )
+        # Half-precision parameters may hide a difference that the moments show.
+        signature = xxhash.xxh3_64(state.fingerprint())
+        for optimizer in self._optimizers:
+            for tensor in encode_tree(optimizer.state_dict(), OPTIMIZER)[1].values():
+                signature.update(next(pieces_of(tensor), b""))
+        trial = OptimizerTrial(self.snapshot().nbytes, signature.intdigest() >> 2 | 1)
+        self.clear()
+        self._parts = []
+        state.restore_initial()
+        return trial
+
+    def _trial_step(self, gradients: list[Tensor | None], clip_norm: float) -> None:
+        state, program = self._state, self._program
+        self._set_gradients(gradients)
+        program.seed(0)
+        hint = "step() is called without arguments, once per round"
+        with program.wrap_errors("a step of optimizer()", hint):
+            if clip_norm:
+                torch.nn.utils.clip_grad_norm_(self._parameters[::-1], clip_norm)
+            self._step_parts(with_schedulers=False)
+        for parameter in self._parameters:
+            parameter.grad = None
+        for slot in (*state.guard.written(), *state.buffers.written()):
+            if slot not in state.slots:
+                raise ProgramError(
+                    f"a step of optimizer() in {program.name} writes to {slot.name}, which is not "
+                    "a trained parameter",
+                    hint="keep an average of the weights outside the model, or update it in loss()",
+                )
+        state.capture()
+
+    # -- the parts ------------------------------------------------------------------------------
+
+    @property
+    def _parameters(self) -> list[Tensor]:
+        return [slot.tensor for slot in self._state.slots]
+
+    @property
+    def _optimizers(self) -> list[Any]:
+        return [part for part in self._parts if isinstance(part, torch.optim.Optimizer)]
+
+    def _set_gradients(self, gradients: list[Tensor | None]) -> None:
+        self._state.publish()
+        self._state.buffers.reset()
+        sparse = {
+            id(parameter)
+            for optimizer in self._optimizers
+            if isinstance(optimizer, torch.optim.SparseAdam)
+            for parameter in _parameters_of(optimizer)
+        }
+        for parameter in reversed(self._parameters):
+            gradient = gradients.pop()
+            if gradient is not None:
+                gradient = gradient.reshape(parameter.shape)
+                if (gradient.dtype, gradient.stride()) != (parameter.dtype, parameter.stride()):
+                    gradient = torch.empty_like(parameter).copy_(gradient)
+                gradient = gradient.to_sparse(1) if id(parameter) in sparse else gradient
+            parameter.grad = gradient
+
+    def _pass_evaluation(self) -> None:
+        evaluation = self._pending_evaluation
+        if evaluation is not None and evaluation.rounds_done > self._last_evaluation:
+            self._last_evaluation = evaluation.rounds_done
+            for part in filter(_depends_on_loss, self._parts):
+                part.step(evaluation.loss)
+
+    def _advance_schedulers(self, job_step: int) -> None:
+        for _ in range(self.steps, job_step):
+            self.steps += 1
+            with warnings.catch_warnings():  # a joining machine has taken no optimizer step yet
+                warnings.simplefilter("ignore")
+                for part in self._parts:
+                    if _is_scheduler(part) and not _depends_on_loss(part):
+                        part.step()
+
+    def _step_parts(self, *, with_schedulers: bool) -> None:
+        for part in self._parts:
+            if isinstance(part, torch.optim.swa_utils.AveragedModel):
+                part.update_parameters(self._model)
+            elif not _depends_on_loss(part) and (with_schedulers or not _is_scheduler(part)):
+                part.step()
+
+    def _check_parts(self) -> None:
+        source = f"optimizer() in {self._program.name}"
+        for part in self._parts or [None]:
+            is_average = isinstance(part, torch.optim.swa_utils.AveragedModel)
+            needed = ("state_dict", "load_state_dict", *["step"] * (not is_average))
+            if not all(callable(getattr(part, name, None)) for name in needed):
+                raise ProgramError(
+                    f"{source} returned {type(part).__name__}",
+                    hint="return optimizers, schedulers or other objects that have step(), "
+                    "state_dict() and load_state_dict()",
+                )
+            if _depends_on_loss(part) and (part.mode != "min" or not len(self._program.held_out)):
+                raise ProgramError(
+                    f"{source} returned a ReduceLROnPlateau, which gets the held-out loss",
+                    hint='use mode="min", and hold samples out in data()',
+                )
+            owner = getattr(part, "optimizer", None) if _is_scheduler(part) else None
+            if owner is not None and not any(owner is other for other in self._parts):
+                raise ProgramError(
+                    f"{source} returned a scheduler without its optimizer",
+                    hint="return both: optimizer, scheduler",
+                )
+        trained = set(map(id, self._parameters))
+        for parameter in (p for optimizer in self._optimizers for p in _parameters_of(optimizer)):
+            if parameter.requires_grad and id(parameter) not in trained:
+                raise ProgramError(
+                    f"{source} optimizes a parameter of shape {tuple(parameter.shape)} that is not "
+                    "in the model",
+                    hint="use the parameters of its argument, and add any others to the model",
+                )
+
+
+def _is_scheduler(part: object) -> bool:
+    return isinstance(part, torch.optim.lr_scheduler.LRScheduler)
+
+
+def _depends_on_loss(part: object) -> bool:
+    return isinstance(part, torch.optim.lr_scheduler.ReduceLROnPlateau)
+
+
+def _parameters_of(optimizer: Any) -> Sequence[Tensor]:  # noqa: ANN401
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _merged_group(own: dict[str, Any], stored: dict[str, Any]) -> dict[str, Any]:
+    """Return a stored parameter group with this machine's options and functions."""
+    return own | stored | {name: own[name] for name in _MACHINE_OPTIONS if name in own}
