@@ -4,10 +4,11 @@ import hashlib
 import importlib.machinery
 import importlib.util
 import itertools
+import os
 import random
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -31,6 +32,9 @@ class _SeedState:
 
     seed: int = 0
     unseeded_generators: int = 0
+    seed_device: Callable[[int], object] | None = None
+    device_process: int = 0
+    """The id of the process that uses the device. Its forked loaders cannot."""
 
 
 _SEED_STATE: Final = _SeedState()
@@ -55,6 +59,12 @@ def seed_libraries(seed: int) -> None:
     _seed_torch()
 
 
+def add_device_generator(seed_device: Callable[[int], object]) -> None:
+    """Seed an accelerator with this function, now and whenever PyTorch is seeded."""
+    _SEED_STATE.seed_device, _SEED_STATE.device_process = seed_device, os.getpid()
+    seed_device(_SEED_STATE.seed)
+
+
 def seed_future_generators() -> None:
     """Also seed PyTorch when it is imported later, and numpy generators created without a seed."""
     bit_generator: Any = np.random.bit_generator
@@ -77,6 +87,8 @@ def _seed_torch() -> None:
         if torch.cuda.is_initialized():
             for generator in torch.cuda.default_generators:
                 generator.manual_seed(_SEED_STATE.seed)
+        if _SEED_STATE.seed_device is not None and _SEED_STATE.device_process == os.getpid():
+            _SEED_STATE.seed_device(_SEED_STATE.seed)
 
 
 class _TorchImportHook:
