@@ -5,4 +5,5 @@
 - ``faulty_namespaces``: The same faults between network namespaces; needs root.
 - ``training``: Start a job and wait for its rounds.
 - ``commit_log``: Commit times from a daemon's log.
+- ``strict_device``, ``device_runs``: A PyTorch device that stands in for a GPU, and ways to use it.
 """

@@ -1,0 +1,31 @@
+"""Runs tests and programs on the device of ``strict_device``, outside pytest's process."""
+
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+_ROOT = Path(__file__).parents[2]
+
+ON_DEVICE = f"""
+import importlib, sys
+sys.path.append({str(_ROOT)!r})
+strict_device = importlib.import_module("tests.support.strict_device")
+"""
+"""The first lines of a program that registers the device. The module is not bundled, because greedw
+would treat its counters and its generator as the program's state."""
+
+
+def run_on_device(function: Callable[..., object], *arguments: object) -> str:
+    """Call a module-level function in a new process that has the device, and return its output.
+
+    The arguments must be literals or paths. The test fails if the function raises.
+    """
+    script = (
+        f"{ON_DEVICE}from pathlib import PosixPath\n"
+        f"importlib.import_module({function.__module__!r}).{function.__name__}(*{arguments!r})"
+    )
+    command = [sys.executable, "-X", "faulthandler", "-c", script]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout

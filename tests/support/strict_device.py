@@ -1,0 +1,327 @@
+"""A PyTorch device named ``strict`` that stands in for a GPU. Importing this module registers it.
+
+Its tensors live in ordinary memory, and CPU kernels compute them. Like a GPU, it
+
+- rejects ``numpy()``, and operations that mix its tensors with CPU tensors other than scalars;
+- runs ``backward()`` and its hooks on its own thread;
+- has its own generator, which draws the same numbers as the CPU's for the same seed;
+- is unusable in a forked child, and after an index or a label out of range;
+- raises ``torch.OutOfMemoryError`` above ``STATE.limit_bytes``.
+
+It does not imitate speed, streams, pinned memory, a GPU's rounding, sparse tensors, recurrent
+layers or ``torch.compile``.
+
+Usage: the device cannot be unregistered, and must be registered before the first ``backward()``,
+so never import this module in pytest's process. ``device_runs`` has both alternatives:
+
+- ``run_on_device(function, *arguments)`` calls a test module's function in a new process.
+- ``ON_DEVICE + source`` is a program that imports this module as ``strict_device``, also in a
+  daemon's worker. The device ``auto`` then selects it, and ``cpu`` does not.
+
+``COPIES`` counts the traffic between host and device, including ``item()``::
+
+    strict_device.COPIES.reset()
+    step()
+    assert strict_device.COPIES.bytes_to_host == 4
+"""
+
+import os
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch.utils import backend_registration
+from torch.utils._pytree import tree_map
+
+NAME = "strict"
+
+
+@dataclass
+class Copies:
+    """The number and the total size of the copies in each direction."""
+
+    to_device: int = 0
+    to_host: int = 0
+    bytes_to_device: int = 0
+    bytes_to_host: int = 0
+
+    def reset(self) -> None:
+        self.to_device = self.to_host = self.bytes_to_device = self.bytes_to_host = 0
+
+    def record(self, size: int, *, is_to_host: bool) -> None:
+        if is_to_host:
+            self.to_host, self.bytes_to_host = self.to_host + 1, self.bytes_to_host + size
+        else:
+            self.to_device, self.bytes_to_device = self.to_device + 1, self.bytes_to_device + size
+
+
+@dataclass
+class State:
+    """The device's memory and health. Tests may set ``limit_bytes`` and ``is_lost``."""
+
+    limit_bytes: int = 2**34
+    used_bytes: int = 0
+    peak_bytes: int = 0
+    is_lost: bool = False
+    process: int | None = None
+    """The id of the first process that used the device."""
+
+
+COPIES, STATE = Copies(), State()
+
+_GENERATOR = torch.Generator()
+_ATEN = torch.ops.aten
+_KEY = "PrivateUse1"
+_CPU_KEYS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
+
+_VIEWS = {
+    "_reshape_alias", "as_strided", "set_", "unfold", "view", "view_as_complex", "view_as_real",
+}  # fmt: skip
+"""Operations whose CPU kernels change only metadata, and so accept the device's tensors."""
+
+_WITHOUT_CPU_KERNEL = {"_copy_from", "convolution", "convolution_backward", "copy_", "embedding"}
+"""Operations whose generic implementation needs a kernel from the device."""
+
+_ACCEPT_CPU_INDICES = {"_index_put_impl_", "index", "index_put_"}
+_ASSERT_ON_INDICES = {
+    "embedding", "gather", "index", "index_select", "nll_loss2d_forward", "nll_loss_forward",
+}  # fmt: skip
+_AUTOCAST_TO_HALF = (
+    "addmm", "baddbmm", "bmm", "conv1d", "conv2d", "conv3d", "linear", "matmul", "mm",
+    "scaled_dot_product_attention",
+)  # fmt: skip
+_AUTOCAST_TO_FLOAT = ("cross_entropy_loss", "group_norm", "layer_norm", "mse_loss")
+
+
+# -- memory ----------------------------------------------------------------------------------------
+
+
+def _check_usable() -> None:
+    STATE.process = STATE.process or os.getpid()
+    if STATE.process != os.getpid():
+        raise RuntimeError("Cannot re-initialize the strict device in forked subprocess")
+    if STATE.is_lost:
+        raise torch.AcceleratorError("strict error: device-side assert triggered")
+
+
+def _release(size: int) -> None:
+    STATE.used_bytes -= size
+
+
+def _attach(tensor: Any, host: Any) -> Any:
+    """Make a device tensor refer to a CPU tensor's memory, which then counts as the device's."""
+    memory = host.untyped_storage()
+    size = memory.nbytes()
+    if STATE.used_bytes + size > STATE.limit_bytes:
+        raise torch.OutOfMemoryError(f"strict out of memory. Tried to allocate {size} bytes")
+    STATE.used_bytes += size
+    STATE.peak_bytes = max(STATE.peak_bytes, STATE.used_bytes)
+    storage = torch._C._construct_storage_from_data_pointer(memory.data_ptr(), DEVICE, size)
+    storage.host = memory
+    weakref.finalize(storage, _release, size)
+    layout = host.storage_offset(), host.shape, host.stride()
+    _ATEN.set_.source_Storage_storage_offset.redispatch(_CPU_KEYS, tensor, storage, *layout)
+    return tensor
+
+
+def _host_view(tensor: Any) -> Any:
+    """Return a CPU tensor that shares a device tensor's memory."""
+    view = torch.empty(0, dtype=tensor.dtype, device="cpu")
+    layout = tensor.storage_offset(), tensor.shape, tensor.stride()
+    return view.set_(tensor.untyped_storage().host, *layout)
+
+
+# -- kernels ---------------------------------------------------------------------------------------
+
+
+def _run(operation: Any, *args: Any, **kwargs: Any) -> Any:
+    """Run an operation's CPU kernel on the memory of the device's tensors."""
+    _check_usable()
+    name = operation._opname
+    if name == "_local_scalar_dense":
+        COPIES.record(args[0].element_size(), is_to_host=True)
+    elif name == "copy_" and args[0].device != args[1].device:
+        COPIES.record(args[0].nbytes, is_to_host=args[0].is_cpu)
+    views: list[tuple[Any, Any, object]] = []
+
+    def to_host(value: Any) -> Any:
+        if isinstance(value, torch.device):
+            return torch.device("cpu")
+        if not isinstance(value, torch.Tensor):
+            return value
+        if value.device.type == NAME:
+            view = _host_view(value)
+            views.append((value, view, (view.data_ptr(), view.shape)))
+            return view
+        is_first = bool(args) and value is args[0]
+        is_index = name in _ACCEPT_CPU_INDICES and not is_first and not value.is_floating_point()
+        is_scalar = value.dim() == 0 and not (is_first and name.endswith("_"))
+        if not (is_scalar or is_index or name == "copy_"):
+            raise RuntimeError(
+                "Expected all tensors to be on the same device, but found at least two devices, "
+                f"{DEVICE} and {value.device}! (in {name})"
+            )
+        return value
+
+    def to_device(value: Any) -> Any:
+        if not isinstance(value, torch.Tensor):
+            return value
+        for tensor, view, _ in views:
+            if view is value:
+                return tensor
+        return _attach(torch._C._acc.create_empty_tensor((0,), value.dtype), value)
+
+    result = _run_on_host(operation, *tree_map(to_host, (args, kwargs)))
+    for tensor, view, before in views:
+        if (view.data_ptr(), view.shape) != before:  # the kernel resized its output
+            _attach(tensor, view)
+    return args[0] if name == "copy_" else tree_map(to_device, result)
+
+
+def _run_on_host(operation: Any, args: Any, kwargs: Any) -> Any:
+    is_random = torch.Tag.nondeterministic_seeded in operation.tags
+    # PyTorch unwraps scalar tensors for a Python kernel, so these need the scalar overload.
+    has_unwrapped = any(
+        isinstance(value, int | float) and isinstance(declared.type, torch.TensorType)
+        for value, declared in zip(args, operation._schema.arguments, strict=False)
+    )
+    if is_random:
+        _swap_generators()
+    try:
+        return (operation.overloadpacket if has_unwrapped else operation)(*args, **kwargs)
+    except (IndexError, RuntimeError) as error:
+        STATE.is_lost = operation._opname in _ASSERT_ON_INDICES and "out of" in str(error)
+        _check_usable()
+        raise
+    finally:
+        if is_random:
+            _swap_generators()
+
+
+def _swap_generators() -> None:
+    host_state = torch.get_rng_state()
+    torch.set_rng_state(_GENERATOR.get_state())
+    _GENERATOR.set_state(host_state)
+
+
+def _run_view(operation: Any, *args: Any, **kwargs: Any) -> Any:
+    return operation.redispatch(_CPU_KEYS, *args, **kwargs)
+
+
+def _run_autocast(operation: Any, dtype: Any, *args: Any, **kwargs: Any) -> Any:
+    def cast(value: Any) -> Any:
+        is_float = isinstance(value, torch.Tensor) and value.is_floating_point()
+        return value.to(dtype or torch.get_autocast_dtype(NAME)) if is_float else value
+
+    keys = torch._C.DispatchKeySet(torch._C.DispatchKey.AutocastPrivateUse1)
+    with torch._C._ExcludeDispatchKeyGuard(keys):
+        return operation(*tree_map(cast, args), **tree_map(cast, kwargs))
+
+
+def _register_kernels() -> list[Any]:
+    """Register the kernels. They stay registered while the returned libraries are referenced."""
+    aten, others = torch.library.Library("aten", "IMPL"), torch.library.Library("_", "IMPL")
+    has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
+    for full_name in torch._C._dispatch_get_all_op_names():
+        if not full_name.startswith("aten::") or has_kernel(full_name, "CompositeImplicitAutograd"):
+            continue
+        name, _, overload = full_name.removeprefix("aten::").partition(".")
+        if has_kernel(full_name, "CPU") or name in _WITHOUT_CPU_KERNEL:
+            operation = getattr(getattr(_ATEN, name), overload or "default")
+            aten.impl(operation, partial(_run_view if name in _VIEWS else _run, operation), _KEY)
+    # As with CUDA, Module.to() then keeps the parameter objects, so tied weights stay tied.
+    for key in (_KEY, f"Autograd{_KEY}"):
+        aten.impl(_ATEN._has_compatible_shallow_copy_type.default, lambda *_: True, key)
+    others.fallback(torch.library.fallthrough_kernel, f"Autocast{_KEY}")
+    for name in (*_AUTOCAST_TO_HALF, *_AUTOCAST_TO_FLOAT):
+        operation = getattr(_ATEN, name).default
+        dtype = torch.float32 if name in _AUTOCAST_TO_FLOAT else None
+        aten.impl(operation, partial(_run_autocast, operation, dtype), f"Autocast{_KEY}")
+    return [aten, others]
+
+
+# -- workarounds for devices that are written in Python --------------------------------------------
+
+
+def _defer_hook_errors() -> None:
+    """Raise a gradient hook's error after ``backward()``; on the device's thread it would abort."""
+    errors: list[BaseException] = []
+    register, backward = torch.Tensor.register_post_accumulate_grad_hook, torch.autograd.backward
+
+    def run_hook(hook: Callable[[Any], None], parameter: Any) -> None:
+        try:
+            if not errors:
+                hook(parameter)
+        except BaseException as error:  # noqa: BLE001 - run_backward raises it
+            errors.append(error)
+
+    def register_hook(tensor: Any, hook: Callable[[Any], None]) -> Any:
+        return register(tensor, partial(run_hook, hook) if tensor.device.type == NAME else hook)
+
+    def run_backward(*args: Any, **kwargs: Any) -> None:
+        try:
+            backward(*args, **kwargs)
+        finally:
+            if errors:
+                raise errors.pop()
+
+    torch.Tensor.register_post_accumulate_grad_hook = register_hook
+    torch.autograd.backward = run_backward
+
+
+def _allocate_storage_clones() -> None:
+    """Make ``copy.deepcopy`` work. It allocates a storage, and the device has no C++ allocator."""
+    clone = torch.UntypedStorage.clone
+
+    def clone_storage(storage: Any) -> Any:
+        if storage.device.type != NAME:
+            return clone(storage)
+        host = torch.empty(0, dtype=torch.uint8, device="cpu").set_(clone(storage.host))
+        return _attach(torch._C._acc.create_empty_tensor((0,), host.dtype), host).untyped_storage()
+
+    torch.UntypedStorage.clone = clone_storage
+
+
+class _DeviceModule(backend_registration._DummyBackendModule):  # type: ignore[misc]
+    """The module ``torch.strict``, which corresponds to ``torch.cuda``."""
+
+    _initialized = True
+
+    def set_device(self, index: int) -> None:
+        if index != 0:
+            raise RuntimeError("strict error: invalid device ordinal")
+
+    def device(self, _index: object) -> Any:
+        return torch.accelerator.device_index(None)
+
+    def synchronize(self, _device: object = None) -> None:
+        _check_usable()
+
+    def get_device_properties(self, _device: object = None) -> SimpleNamespace:
+        return SimpleNamespace(name="test device", total_memory=STATE.limit_bytes)
+
+    def mem_get_info(self, _device: object = None) -> tuple[int, int]:
+        return STATE.limit_bytes - STATE.used_bytes, STATE.limit_bytes
+
+    def manual_seed_all(self, seed: int) -> None:
+        _GENERATOR.manual_seed(seed)
+
+    def get_rng_state(self, _device: object = None) -> Any:
+        return _GENERATOR.get_state()
+
+    def set_rng_state(self, state: Any, _device: object = None) -> None:
+        _GENERATOR.set_state(state)
+
+    def get_amp_supported_dtype(self) -> list[Any]:
+        return [torch.float16, torch.bfloat16]
+
+
+backend_registration._setup_privateuseone_for_python_backend(NAME, _DeviceModule())
+DEVICE = torch.device(NAME, 0)
+_LIBRARIES = _register_kernels()
+_defer_hook_errors()
+_allocate_storage_clones()
