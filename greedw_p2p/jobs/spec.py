@@ -1,5 +1,6 @@
 """A job as stored in the replicated log: its spec and its progress."""
 
+import math
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import Annotated, Final, Self
@@ -14,7 +15,7 @@ from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings, Schedule
 from greedw_p2p.programs.settings import ProgramSettings
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.faults import Fault, group_by_cause
-from greedw_p2p.reduction.parts import Evaluation, HeldOutLoss
+from greedw_p2p.reduction.parts import METRICS_MAX, Evaluation, HeldOutLoss, MetricSums
 
 OUTER_OPTIMIZER: Final = OptimizerSettings(OptimizerKind.SGD)
 """The outer optimizer of local SGD: a stateless step by the mean parameter delta."""
@@ -39,6 +40,10 @@ Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 MicroBatchSize = Annotated[int, msgspec.Meta(ge=1, le=65_536)]
 EvaluateEvery = Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
 
+
+EPOCHS_MAX: Final = 1_000_000
+STEPS_MAX: Final = 1_000_000_000
+"""Maximum number of optimizer steps that a user may request."""
 
 CONSECUTIVE_SKIPS_MAX = 3
 """Consecutive skipped rounds after which the job pauses. A bad sample can cause one; several point
@@ -136,7 +141,7 @@ class JobSpec(Record, frozen=True):
     data_digest: ContentDigestField
     samples: Annotated[int, msgspec.Meta(ge=1, lt=2**40)]
     held_out: Annotated[int, msgspec.Meta(ge=0, lt=2**40)]
-    epochs: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
+    epochs: Annotated[int, msgspec.Meta(ge=1, le=EPOCHS_MAX)]
     batch: Annotated[int, msgspec.Meta(ge=1, lt=2**31)]
     learning_rate: Annotated[float, msgspec.Meta(gt=0)]
     momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)]
@@ -167,6 +172,12 @@ class JobSpec(Record, frozen=True):
     unused_flag: bool = False
     """Stored specs of version 0.2.0 have a field at this position, which has no effect."""
 
+    steps: Counter = 0
+    """Optimizer steps after which the job ends, or 0 if it ends after ``epochs`` whole epochs.
+
+    ``epochs`` then includes a partial last epoch. ``with_steps`` sets both fields.
+    """
+
     def __post_init__(self) -> None:
         if self.first_round > self.rounds:
             raise ValueError("a job begins after its last round")
@@ -184,7 +195,51 @@ class JobSpec(Record, frozen=True):
     @property
     def rounds(self) -> int:
         """Training rounds of the whole job, those before ``first_round`` included."""
-        return self.epochs * self.rounds_per_epoch
+        return self.rounds_for(self.steps) if self.steps else self.epochs * self.rounds_per_epoch
+
+    @property
+    def optimizer_steps(self) -> int:
+        """Optimizer steps of the whole job; with local SGD, the local steps of all nodes."""
+        return self.steps_before(self.rounds)
+
+    @property
+    def _step_size(self) -> int:
+        """Samples per optimizer step. A round consists of whole steps."""
+        return self.batch if self.local is None else self.micro_batch_size
+
+    def steps_before(self, round_number: int) -> int:
+        """Return the number of optimizer steps in the rounds [0, ``round_number``)."""
+        size, start = self._step_size, self.batch_range(round_number)[0]
+        return self.epoch_of(round_number) * -(-self.samples // size) + start // size
+
+    def rounds_for(self, steps: int) -> int:
+        """Return the smallest number of rounds that has at least ``steps`` optimizer steps."""
+        size = self._step_size
+        epochs, remaining = divmod(steps, -(-self.samples // size))
+        return epochs * self.rounds_per_epoch + -(-remaining * size // self.batch)
+
+    def with_steps(self, steps: int) -> Self:
+        """Return the spec of a job of ``steps`` optimizer steps, rounded up to whole rounds."""
+        rounds = self.rounds_for(steps)
+        return msgspec.structs.replace(
+            self, steps=self.steps_before(rounds), epochs=-(-rounds // self.rounds_per_epoch)
+        )
+
+    @property
+    def has_optimizer(self) -> bool:
+        """Whether a program's ``optimizer()`` replaces the optimizer, rate and schedule."""
+        findings = None if self.program is None else self.program.findings
+        return findings is not None and findings.has_optimizer
+
+    @property
+    def metric_names(self) -> tuple[str, ...]:
+        """The names of the values that a program's ``metrics()`` returns."""
+        findings = None if self.program is None else self.program.findings
+        return () if findings is None else findings.metric_names
+
+    def named_metrics(self, sums: MetricSums) -> dict[str, float | None]:
+        """Return the program's metrics in an evaluation, by name."""
+        return _by_name(self.metric_names, _means(sums.named))
 
     @property
     def rounds_between_evaluations(self) -> int:
@@ -221,6 +276,16 @@ class JobSpec(Record, frozen=True):
         return self.learning_rate * rate_factor(self.schedule, round_number, self.rounds)
 
 
+def _means(named: Sequence[tuple[float, float]]) -> tuple[float | None, ...]:
+    """Divide each sum by its weight. A mean without weight, or a non-finite one, is None."""
+    means = (total / weight if weight else math.nan for total, weight in named)
+    return tuple(mean if math.isfinite(mean) else None for mean in means)
+
+
+def _by_name(names: Sequence[str], values: Sequence[float | None]) -> dict[str, float | None]:
+    return dict.fromkeys(names) | dict(zip(names, values, strict=False))
+
+
 class Skip(Record, frozen=True):
     """A cause of skipped rounds or local steps, and the round (from 1) it first occurred in."""
 
@@ -239,9 +304,9 @@ class JobState(Record, frozen=True):
     """A job's progress as of one log entry.
 
     ``next_round`` counts committed training rounds. ``evaluated`` is the number of rounds after
-    which ``accuracy`` and ``held_out_loss`` were measured. ``loss`` is the mean over the samples
-    that the latest entry trained on, each measured before its round's update. The floats are not
-    used for planning.
+    which ``accuracy``, ``held_out_loss`` and ``metric_values`` were measured. ``loss`` is the mean
+    over the samples that the latest entry trained on, each measured before its round's update. The
+    floats are not used for planning.
 
     ``consecutive_skips`` counts the latest consecutive skipped rounds, whose results were not
     applied. ``skipped_rounds`` is the total for the job, and ``skipped_samples`` counts the samples
@@ -264,6 +329,8 @@ class JobState(Record, frozen=True):
     skips: Annotated[tuple[Skip, ...], msgspec.Meta(max_length=SKIPS_MAX)] = ()
     held_out_skipped: Counter = 0
     held_out_fault: Text = ""
+    metric_values: Annotated[tuple[float | None, ...], msgspec.Meta(max_length=METRICS_MAX)] = ()
+    """The values of a program's metrics, in the order of ``spec.metric_names``."""
 
     @classmethod
     def started(cls, spec: JobSpec, initial_state: StateDigestField) -> Self:
@@ -291,6 +358,7 @@ class JobState(Record, frozen=True):
                 evaluated=done,
                 accuracy=metric_sums.correct / metric_sums.samples,
                 held_out_loss=metric_sums.mean_loss,
+                metric_values=_means(metric_sums.named),
             )
         has_final_evaluation = after.next_round == after.spec.rounds == after.evaluated
         is_done = after.has_no_round_left or after.has_reached_target or has_final_evaluation
@@ -319,7 +387,13 @@ class JobState(Record, frozen=True):
             return msgspec.structs.replace(after, phase=JobPhase.FINISHED) if is_done else after
         resume = f"greedw resume {self.spec.id}"
         advice = f"Fix the error and train again. Or continue from the newest checkpoint: {resume}"
-        if all(fault.is_numeric for fault in faults):
+        is_numeric = all(fault.is_numeric for fault in faults)
+        if is_numeric and self.spec.has_optimizer:
+            advice = (
+                "Set a smaller learning rate in optimizer() and train again. Or continue from the"
+                f" newest checkpoint: {resume}"
+            )
+        elif is_numeric:
             advice = (
                 "To continue from the newest checkpoint with a smaller learning rate:"
                 f" {resume} --lr {self.spec.learning_rate / 10:g}"
@@ -362,17 +436,28 @@ class JobState(Record, frozen=True):
         return None if loss is None else HeldOutLoss(self.evaluated, loss)
 
     @property
+    def metrics(self) -> dict[str, float | None]:
+        """The program's metrics in the newest evaluation, by name; None for an unknown value."""
+        return _by_name(self.spec.metric_names, self.metric_values)
+
+    @property
     def has_no_round_left(self) -> bool:
         """Whether all rounds are done and there are no held-out samples to evaluate."""
         return self.next_round == self.spec.rounds and self.spec.held_out == 0
 
-    def after_evaluation(self, accuracy: float, loss: float | None = None) -> "JobState":
-        """Return the state after an evaluation with this held-out accuracy and mean loss.
+    def after_evaluation(
+        self, accuracy: float, loss: float | None = None, named: Sequence[tuple[float, float]] = ()
+    ) -> "JobState":
+        """Return the state after an evaluation with this accuracy, mean loss and metric sums.
 
         The job finishes with its last evaluation, or with one that reaches the target.
         """
         after = msgspec.structs.replace(
-            self, evaluated=self.next_round, accuracy=accuracy, held_out_loss=loss
+            self,
+            evaluated=self.next_round,
+            accuracy=accuracy,
+            held_out_loss=loss,
+            metric_values=_means(named),
         )
         if self.next_round < self.spec.rounds and not after.has_reached_target:
             return after
