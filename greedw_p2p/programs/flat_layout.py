@@ -8,9 +8,8 @@ of the samples, which is 0 unless the program's loss is weighted.
 
 import math
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Final, Self
 
 import numpy as np
@@ -18,7 +17,9 @@ from numpy.typing import NDArray
 
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, padded
 from greedw_p2p.models.layout import Shapes
-from greedw_p2p.programs.buffers import CHANGE_SUFFIX
+
+PARAMETERS: Final = "parameters"
+"""The name of the model's vector in a snapshot."""
 
 BUCKETS_MAX: Final = 16
 BUCKET_ELEMENTS_MIN: Final = 2**16
@@ -148,14 +149,17 @@ class FlatLayout:
         arrays = (f"({p.name!r}, {p.shape!r}, {_hashed_text(p.settings)})" for p in self.locations)
         return zlib.crc32(f"[{', '.join(arrays)}]".encode())
 
-    @cached_property
-    def written_slices(self) -> tuple[tuple[slice, slice], ...]:
-        """Slices (change, array) for each trained array that the program also writes itself."""
-        slices = {
-            location.name: slice(location.start, location.stop) for location in self.locations
-        }
-        names = (name for name in slices if name + CHANGE_SUFFIX in slices)
-        return tuple((slices[name + CHANGE_SUFFIX], slices[name]) for name in names)
+    @property
+    def parameter_count(self) -> int:
+        """Number of trainable parameters."""
+        return sum(p.stop - p.start for p in self.locations if p.settings is not None)
+
+    @property
+    def non_gradient_indices(self) -> tuple[NDArray[np.intp], ...]:
+        """For each bucket, the indices of usage counts, loss weights and buffer changes."""
+        indices = [own - self.slice_of(n).start for n, own in enumerate(self.metadata_indices)]
+        buffers = self.buffer_elements
+        return (np.arange(buffers), *indices[1:]) if buffers else tuple(indices)
 
     def _metadata_indices_of(self, bucket: int) -> NDArray[np.intp]:
         last = range(self.weight_index(bucket), self.slice_of(bucket).stop)
@@ -196,79 +200,3 @@ def _split_into_buckets(trained: Sequence[TrainedArray], target: int) -> list[li
     return buckets
 
 
-class GradientWriter:
-    """Writes a share's sums and reports each bucket, in order, as soon as it is complete.
-
-    The model backend adds buffer changes and loss weights after each micro-batch. During the last
-    micro-batch ``is_last`` is true, and the backend submits each gradient once, as soon as it is
-    final.
-    """
-
-    def __init__(self, flat: FlatLayout, vector: Floats, ready: Callable[[int], None]) -> None:
-        """Start with all sums at zero."""
-        self.is_last = False
-        self._flat, self._vector, self._ready = flat, vector, ready
-        self._buffer_count = sum(location.settings is None for location in flat.locations)
-        self._pending_arrays = [len(locations) for locations in flat.bucket_arrays]
-        self._submitted = [False] * len(flat.locations)
-        self._next_bucket = 0
-        self._samples = 0
-        self._weight = 0.0
-        vector[: flat.buffer_elements] = 0
-
-    def add_changes(self, changes: Sequence[Floats], samples: int) -> None:
-        """Add a micro-batch's change to each buffer.
-
-        The last micro-batch completes their bucket.
-        """
-        for location, change in zip(
-            self._flat.locations[: self._buffer_count], changes, strict=True
-        ):
-            self._vector[location.start : location.stop] += change.reshape(-1) * np.float32(samples)
-        if self.is_last and self._buffer_count:
-            self._pending_arrays[0] = 0
-            self._report_ready_buckets()
-
-    def record_forward(self, samples: int, weight: float) -> None:
-        """Add a micro-batch's sample count and loss weight, which is 0 if unweighted."""
-        self._samples += samples
-        self._weight += weight * WEIGHT_UNIT
-        if not self.is_last:
-            return
-        for bucket in range(bool(self._buffer_count), len(self._flat.buckets)):
-            start = self._flat.weight_index(bucket)
-            self._vector[start : start + ALIGNED_FLOATS] = 0
-            self._vector[start] = self._weight
-
-    def submit(self, number: int, write: Callable[[Floats], object] | None) -> None:
-        """Store an array's final gradient by calling ``write``, or zeros if ``write`` is None."""
-        assert self.is_last
-        assert not self._submitted[number]
-        self._submitted[number] = True
-        location = self._flat.locations[number]
-        if write is None:
-            self._vector[location.start : location.end] = 0
-        else:
-            write(self._vector[location.start : location.stop].reshape(location.shape))
-            self._vector[location.stop : location.end] = 0
-            self._vector[location.stop] = self._samples
-        self._pending_arrays[location.bucket] -= 1
-        self._report_ready_buckets()
-
-    def is_submitted(self, number: int) -> bool:
-        """Return whether an array's gradient has been submitted."""
-        return self._submitted[number]
-
-    def abort(self) -> None:
-        """Zero and report all remaining buckets. The round will not be applied."""
-        for bucket in range(self._next_bucket, len(self._flat.buckets)):
-            self._vector[self._flat.slice_of(bucket)] = 0
-            self._ready(bucket)
-
-    def _report_ready_buckets(self) -> None:
-        while (
-            self._next_bucket < len(self._pending_arrays)
-            and not self._pending_arrays[self._next_bucket]
-        ):
-            self._next_bucket += 1
-            self._ready(self._next_bucket - 1)

@@ -1,13 +1,12 @@
-"""The model backend interface: a model that computes gradients on a job's flat vectors."""
+"""The model backend interface: what inspection and evaluation need of a program's model."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.layout import Shapes
-from greedw_p2p.programs.flat_layout import ArrayLocation, GradientWriter, TrainedArray
+from greedw_p2p.programs.flat_layout import ArrayLocation, TrainedArray
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.settings import LossKind
@@ -31,6 +30,8 @@ class BatchScore:
     loss_sum: float
     correct: int = 0
     weight: float = 0.0
+    named: Mapping[str, tuple[float, float]] = field(default_factory=dict[str, tuple[float, float]])
+    """The (sum, weight) of each value that ``metrics()`` returned."""
 
 
 Observer = Callable[[Batch, int, LossCall], Observation]
@@ -64,11 +65,6 @@ class ModelBackend(Protocol):
         ...
 
     @property
-    def initial(self) -> Sequence[Floats]:
-        """The initial values of the arrays."""
-        ...
-
-    @property
     def initialises(self) -> bool:
         """Whether the model initialized itself from its trial samples."""
         ...
@@ -76,6 +72,11 @@ class ModelBackend(Protocol):
     @property
     def has_global_state(self) -> bool:
         """Whether training changes global variables, so that another model needs a new import."""
+        ...
+
+    @property
+    def allows_any_size(self) -> bool:
+        """Whether the trial found no state that changes with each micro-batch."""
         ...
 
     @property
@@ -92,10 +93,6 @@ class ModelBackend(Protocol):
         """Set how the loss is scaled."""
         ...
 
-    def bind_state(self, arrays: Sequence[Floats], rounds: int) -> None:
-        """Switch to the state after ``rounds`` rounds. The backend never writes to its arrays."""
-        ...
-
     def collate(self, samples: list[object]) -> Batch:
         """Collate samples with the framework's default, for programs without ``collate()``."""
         ...
@@ -104,14 +101,12 @@ class ModelBackend(Protocol):
         """Compute the training loss of a batch as a trial, to check that it works."""
         ...
 
-    def gradient(
-        self, batch: Batch, samples: int, seed: int, out: GradientWriter, round_samples: int
-    ) -> BatchScore:
-        """Add a batch's part of the round's gradient to ``out``, and return its loss."""
-        ...
-
     def score(self, batch: Batch, samples: int, seed: int) -> BatchScore:
         """Evaluate held-out samples."""
+        ...
+
+    def optimizer_state_bytes(self, steps: int, seed: int) -> int:
+        """Run a trial of the program's ``optimizer()``, and return the size of its state."""
         ...
 
     def observing(self) -> AbstractContextManager[Observer]:

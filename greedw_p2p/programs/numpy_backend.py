@@ -6,7 +6,6 @@ writes to them.
 
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -16,9 +15,10 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.batches import stack_samples
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.flat_layout import ArrayLocation, GradientWriter, TrainedArray
+from greedw_p2p.programs.flat_layout import ArrayLocation, TrainedArray
 from greedw_p2p.programs.model_backend import NOT_REPEATABLE_NOTE, BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile, StoredTensor
+from greedw_p2p.programs.named_metrics import named_metrics
 from greedw_p2p.programs.param_groups import check_listed, group_settings
 from greedw_p2p.programs.program import Batch, Program, correct_count
 from greedw_p2p.programs.settings import LossKind
@@ -51,6 +51,9 @@ class NumpyBackend:
         self.declared_kind: Final = LossKind.MEAN
         self.initialises: Final = False
         self.has_global_state: Final = False
+        self.allows_any_size: Final = False
+        """False, because numpy reports no out-of-memory error that a smaller size could avoid."""
+
         self._program: Final = program
         self.notes: list[str] = []
         if program.gradient is None:
@@ -76,7 +79,7 @@ class NumpyBackend:
             raise ProgramError(f"model() in {program.name} returned an empty dict")
         self.trained: Final = trained_arrays(program, model)
         self._model: dict[str, NDArray[Any]] = {}
-        self.bind_state(self.initial, 0)
+        self.bind_state(self.initial)
         with program.wrap_errors("collate()"):
             batch = (program.collate or self.collate)(samples)
         self._check_gradient(batch, len(samples), seed)
@@ -84,15 +87,13 @@ class NumpyBackend:
     def set_loss_kind(self, kind: LossKind) -> None:
         """Do nothing: the loss is a mean, and the gradient a sum."""
 
-    def bind_state(self, arrays: Sequence[Floats], rounds: int) -> None:
-        """Give the program read-only views of the arrays, and reset the gradient sums."""
-        del rounds
+    def bind_state(self, arrays: Sequence[Floats]) -> None:
+        """Give the program read-only views of the arrays."""
         self._model = {}
         for name, array in zip(self._names, arrays, strict=True):
             view = array.view()
             view.flags.writeable = False
             self._model[name] = view
-        self._sums = [np.zeros_like(array) for array in arrays]
 
     def collate(self, samples: list[object]) -> Batch:
         """Stack samples into an array, or into one array per field of a tuple or dict."""
@@ -102,18 +103,12 @@ class NumpyBackend:
         """Compute the loss of a batch as a trial."""
         self._loss(batch, seed)
 
-    def gradient(
-        self, batch: Batch, samples: int, seed: int, out: GradientWriter, round_samples: int
-    ) -> BatchScore:
-        """Add the sum of a batch's gradients to ``out``, and return its loss."""
-        del round_samples
+    def add_gradient(self, batch: Batch, seed: int, sums: Sequence[Floats]) -> float:
+        """Add the sum of a batch's gradients to ``sums``, and return its mean loss."""
         loss = self._loss(batch, seed)
-        for number, part in enumerate(self._gradients(batch, seed)):
-            self._sums[number] += part
-        out.record_forward(samples, 0.0)
-        for number, total in enumerate(self._sums if out.is_last else ()):
-            out.submit(number, partial(_write, total))
-        return BatchScore(loss * samples)
+        for total, part in zip(sums, self._gradients(batch, seed), strict=True):
+            total += part  # noqa: PLW2901 - in place
+        return loss
 
     def score(self, batch: Batch, samples: int, seed: int) -> BatchScore:
         """Evaluate held-out samples."""
@@ -123,7 +118,16 @@ class NumpyBackend:
                 correct = correct_count(
                     self._program, self._program.correct(self._model, batch), samples
                 )
-        return BatchScore(loss * samples, correct)
+        named = named_metrics(self._program, self._model, batch, samples)
+        return BatchScore(loss * samples, correct, named=named)
+
+    def optimizer_state_bytes(self, steps: int, seed: int) -> int:
+        """Raise ProgramError: ``optimizer()`` needs a PyTorch model."""
+        del steps, seed
+        raise ProgramError(
+            f"{self._program.name} defines optimizer(), but its model is a dict of numpy arrays",
+            hint="rename the function, and choose the update rule with --optimizer",
+        )
 
     @contextmanager
     def observing(self) -> Generator[Observer]:
@@ -131,7 +135,7 @@ class NumpyBackend:
 
         def observe(batch: Batch, samples: int, call: LossCall) -> Observation:
             seed = call.seed
-            self.bind_state(self.initial if call.is_initial else perturbed_state, 0)
+            self.bind_state(self.initial if call.is_initial else perturbed_state)
             gradient = np.concatenate([subsample(part) for part in self._gradients(batch, seed)])
             return Observation(self._loss(batch, seed), gradient / np.float32(samples))
 
@@ -139,7 +143,7 @@ class NumpyBackend:
         try:
             yield observe
         finally:
-            self.bind_state(self.initial, 0)
+            self.bind_state(self.initial)
 
     def model_file(self, locations: Sequence[ArrayLocation]) -> ModelFile:
         """Describe the model. ``locations`` are the locations of its arrays in the state."""
@@ -243,7 +247,3 @@ def numpy_model_file(locations: Sequence[ArrayLocation]) -> ModelFile:
         StoredTensor(p.name, "float32", p.shape, p.start, is_trained=True) for p in locations
     )
     return ModelFile(is_torch=False, tensors=tensors, keys={p.name: p.name for p in locations})
-
-
-def _write(total: Floats, target: Floats) -> None:
-    target[...] = total

@@ -4,6 +4,8 @@ It must define ``model()``, ``data()``, which returns the training and the held-
 ``loss(model, batch)``, the mean over the batch's samples. These functions are optional:
 
 - ``correct(model, batch)``: the number of correctly predicted samples;
+- ``metrics(model, batch)``: a dict of further values to report for held-out samples;
+- ``optimizer(model, steps)``: PyTorch optimizers and schedulers, in place of the job's options;
 - ``collate(samples)``: a batch from a list of samples;
 - ``param_groups(model)``: optimizer settings for groups of parameters;
 - ``gradient(model, batch)``: the gradient, for a model of numpy arrays.
@@ -12,6 +14,7 @@ A program does not need to import greedw.
 """
 
 import importlib.util
+import inspect
 import os
 import random
 import sys
@@ -39,6 +42,10 @@ Batch = Any
 """The output of ``collate`` and the input of ``loss``."""
 
 REQUIRED_FUNCTIONS: Final = ("model", "data", "loss")
+SECOND_PARAMETERS: Final = {"optimizer": "steps", "metrics": "batch"}
+"""Functions that are called only if their second parameter has this name. Programs for earlier
+versions may have helpers with the same names."""
+
 _FIRST_DRAW_OF_SEED_0: Final = random.Random(0).random()  # noqa: S311
 _CHECKSUM_SAMPLES: Final = 8
 """Number of evenly spaced samples per split that ``Program.checksum`` covers."""
@@ -91,12 +98,22 @@ class Program:
         self.collate: Final = self.function("collate")
         self.gradient: Final = self.function("gradient")
         self.param_groups: Final = self.function("param_groups")
+        self.optimizer: Final = self._function_of_model("optimizer")
+        self.metrics = self._function_of_model("metrics")
         self.train: Sequence[Any] = ()
         self.held_out: Sequence[Any] = ()
 
     def function(self, name: str) -> Callable[..., Any] | None:
         """Return an optional function of the program, or None if it is not defined."""
         return getattr(self._module, name, None)
+
+    def _function_of_model(self, name: str) -> Callable[..., Any] | None:
+        """Return a function if its second parameter has the name in ``SECOND_PARAMETERS``."""
+        function = self.function(name)
+        with suppress(TypeError, ValueError):  # not a function, or one without a signature
+            if function and [*inspect.signature(function).parameters][1:2] == [SECOND_PARAMETERS[name]]:
+                return function
+        return None
 
     def read_data(self) -> None:
         """Call ``data()``. Its seed is fixed, so ``--seed`` does not change what is held out.

@@ -17,8 +17,9 @@ SKETCH_BYTES_MAX: Final = 64
 
 
 METRIC_NAME_CHARS_MAX: Final = 32
+METRIC_NAME_PATTERN: Final = r"^[a-z][a-z0-9_]*\Z"
 MetricName = Annotated[
-    str, msgspec.Meta(pattern=r"^[a-z][a-z0-9_]*\Z", max_length=METRIC_NAME_CHARS_MAX)
+    str, msgspec.Meta(pattern=METRIC_NAME_PATTERN, max_length=METRIC_NAME_CHARS_MAX)
 ]
 """The name of a program's metric. It is valid as a JSON key, a CSV column and a metric label."""
 

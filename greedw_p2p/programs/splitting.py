@@ -11,7 +11,7 @@ Groups start small and double up to the batch size, as time and memory allow.
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
@@ -152,7 +152,7 @@ def subsample(gradient: Floats) -> Floats:
     return gradient.ravel()[:: gradient.size // _OBSERVED_ELEMENTS | 1].copy()
 
 
-def perturbed(parameters: Sequence[Floats]) -> list[Floats]:
+def perturbed(parameters: Iterable[Floats]) -> list[Floats]:
     """Return the parameters with noise added. Zeros would hide terms of the gradient."""
     rng, found = np.random.default_rng(0), list[Floats]()
     for array in parameters:

@@ -1,6 +1,7 @@
 """Building a program's model, inspecting it at job start, and checking it on each machine."""
 
 import gc
+import inspect
 import math
 import os
 import struct
@@ -20,7 +21,7 @@ from greedw_p2p.programs.errors import LossError, ProgramError, format_names, is
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.model_backend import FROZEN_TOLERANCE, ModelBackend
-from greedw_p2p.programs.program import Batch, Program, load
+from greedw_p2p.programs.program import SECOND_PARAMETERS, Batch, Program, load
 from greedw_p2p.programs.settings import (
     LossKind,
     Precision,
@@ -87,6 +88,11 @@ def build_model(recipe: ModelRecipe) -> tuple[Program, ModelBackend]:
     if backend.has_global_state:
         load.cache_clear()
     return program, backend
+
+
+def cache_model(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
+    """Keep a model with its initial values for the next job that this process opens."""
+    _cached_models[ModelRecipe.from_spec(spec)] = program, backend
 
 
 def trial_samples(program: Program, recipe: ModelRecipe) -> list[Any]:
@@ -175,10 +181,20 @@ def inspect_program(path: str, options: ProgramOptions | None) -> DataSetInfo:
     with program.watch_files():
         splitting = _detect_splitting(program, backend, options.seed, batch)
         fingerprints = [fingerprint.fingerprint_of(*one) for one in _readers(program)]
-    findings = ProgramFindings(
-        splitting.kind, not splitting.obstacle, recipe.first_batch_size, *fingerprints
-    )
-    notes += (*backend.notes, *_batch_notes(splitting, options, batch))
+        steps = options.steps or options.epochs * -(-len(program.train) // batch)
+        findings = ProgramFindings(
+            splitting.kind,
+            not splitting.obstacle,
+            recipe.first_batch_size,
+            *fingerprints,
+            has_optimizer=program.optimizer is not None,
+            optimizer_state_bytes=(
+                0 if program.optimizer is None else backend.optimizer_state_bytes(steps, recipe.seed)
+            ),
+            is_size_free=options.micro_batch is None and _is_size_free(splitting, backend),
+            metric_names=_metric_names(program, backend, recipe),
+        )
+    notes += (*backend.notes, *_batch_notes(splitting, options, batch), *_function_notes(program))
     notes += (*_option_notes(program, backend, options), *_launch_notes(program))
     if not all(one.sketch for one in fingerprints):
         notes.append(
@@ -249,6 +265,37 @@ def _detect_splitting(
         analysis = analyze_splitting(observe, len(program.train), batch, program.name)
     uncertainty = "loss() failed or was not finite on the samples that were tried"
     return analysis or SplitAnalysis(backend.declared_kind, uncertainty=uncertainty)
+
+
+def _is_size_free(splitting: SplitAnalysis, backend: ModelBackend) -> bool:
+    """Return whether micro-batches of any size give the same result, except for random draws."""
+    has_doubts = splitting.obstacle or splitting.uncertainty or splitting.has_batch_norm
+    return not has_doubts and backend.allows_any_size
+
+
+def _metric_names(program: Program, backend: ModelBackend, recipe: ModelRecipe) -> tuple[str, ...]:
+    if program.metrics is None or not len(program.held_out):
+        return ()
+    count = min(max(TRIAL_SAMPLES, recipe.first_batch_size), len(program.held_out))
+    samples = program.samples(program.held_out, range(count), recipe.seed, 0, "held-out")
+    with program.wrap_errors("collate()"):
+        batch = (program.collate or backend.collate)(samples)
+    with backend.observing():  # restores the initial state
+        return tuple(backend.score(batch, count, recipe.seed).named)
+
+
+def _function_notes(program: Program) -> Iterator[str]:
+    """Yield notes on ``optimizer()`` and ``metrics()`` if they have no effect."""
+    for name, used in (("optimizer", program.optimizer), ("metrics", program.metrics)):
+        if used is None and inspect.isfunction(program.function(name)):
+            yield (
+                f"{name}() is not called: greedw calls it only if it is defined as "
+                f"{name}(model, {SECOND_PARAMETERS[name]})"
+            )
+    if program.metrics is not None and not len(program.held_out):
+        yield "metrics() is not called: data() holds no samples out"
+    if program.optimizer is not None and program.param_groups is not None:
+        yield "the settings in param_groups() apply only if optimizer() passes them on"
 
 
 def _readers(program: Program) -> Iterator[tuple[fingerprint.ReadSamples, int]]:
@@ -370,6 +417,8 @@ def open_checked(spec: JobSpec) -> tuple[Program, ModelBackend]:
     program, backend = build_model(recipe)
     findings = (spec.program or ProgramSettings()).findings
     backend.set_loss_kind(backend.declared_kind if findings is None else findings.loss)
+    if not spec.metric_names:
+        program.metrics = None
     check_data(spec, program, reads_samples=not was_cached)
     local_info = program_info(program, backend)
     arrays, _, frozen = DIGEST_LAYOUT.unpack(local_info.digest)

@@ -16,6 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+import msgspec
 import numpy as np
 
 from greedw_p2p.errors import JobError
@@ -54,8 +55,8 @@ def exact_layout(layout: JobLayout) -> JobLayout:
 
 def fraction_bits(spec: JobSpec) -> int:
     """Return b: gradients are summed in multiples of 2^-b."""
-    micro_batches = _count_micro_batches(spec, min(spec.batch, spec.samples))
-    return SUM_BITS - RANGE_BITS - (micro_batches - 1).bit_length()
+    count = _count_micro_batches(spec, min(spec.batch, spec.samples))
+    return SUM_BITS - RANGE_BITS - (count - 1).bit_length()
 
 
 class ExactJob:
@@ -113,7 +114,7 @@ class ExactJob:
         assert (start - self._spec.batch_range(round_number)[0]) % self._spec.micro_batch_size == 0
         partials: list[MetricSums] = []
         overflowed: list[int] = []
-        for first, size in self._micro_batches(start, count):
+        for first, size in micro_batches(self._spec, start, count):
             is_last = first + size == start + count
             on_bucket = partial(
                 self._add_bucket, gradient, overflowed, first > start, ready if is_last else None
@@ -123,14 +124,9 @@ class ExactJob:
             )
             # A non-finite loss fails the whole round, and the reason is reported to all members.
             if overflowed and math.isfinite(metrics.loss_sum):
-                raise JobError(
-                    f"in round {round_number + 1} the gradient of bucket {overflowed[0]} is not "
-                    "finite,"
-                    f" or beyond {RANGE:,}, the range of exact sums; try a smaller learning rate,"
-                    " or train with --reduction float32"
-                )
+                raise range_error(round_number, overflowed[0])
             partials.append(metrics)
-        return self._sum_metrics(partials, self._spec.batch)
+        return sum_metrics(self._spec, partials, self._spec.batch)
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
@@ -140,37 +136,15 @@ class ExactJob:
         Raises:
             JobError: the sum is outside the range that correct workers can produce.
         """
-        start, stop = self._spec.batch_range(round_number)
-        divisor = np.float64((stop - start) * self._scale)
-        total, limit = result.view(np.int64), np.int64(2**SUM_BITS)
-        ranges = split_elements(self._thread_pool, len(total), _BYTES_PER_ELEMENT)
-        fits = [True] * len(ranges)
-
-        def divide(_thread: int, number: int) -> None:
-            run = ranges[number]
-            fits[number] = fixed_point.divide_fixed(total[run], divisor, limit, self._scratch[run])
-
-        self._thread_pool.run(len(ranges), divide)
-        if not all(fits):
-            raise JobError(
-                f"the sum of round {round_number + 1} is out of range: a node is at fault"
-            )
+        write_mean(self._spec, round_number, result, self._scratch)
         self._job.apply(state, round_number, self._scratch, new_state)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples, also in micro-batches."""
         assert start % self._spec.micro_batch_size == 0
-        batches = self._micro_batches(start, count)
+        batches = micro_batches(self._spec, start, count)
         partials = [self._job.evaluate(state, first, size) for first, size in batches]
-        return self._sum_metrics(partials, self._spec.held_out)
-
-    def _micro_batches(self, start: int, count: int) -> list[tuple[int, int]]:
-        """Return the start and size of each micro-batch. The last one may be smaller."""
-        stop, micro_batch_size = start + count, self._spec.micro_batch_size
-        return [
-            (first, min(micro_batch_size, stop - first))
-            for first in range(start, stop, micro_batch_size)
-        ]
+        return sum_metrics(self._spec, partials, self._spec.held_out)
 
     def _add_bucket(
         self,
@@ -201,22 +175,63 @@ class ExactJob:
         if ready is not None:
             ready(bucket)
 
-    def _sum_metrics(self, partials: list[MetricSums], samples: int) -> MetricSums:
-        """Add up metrics, rounding the losses so that their sum is independent of order.
 
-        ``samples`` is the total over all nodes. A micro-batch's loss counts as infinite if it
-        exceeds ``LOSS_SUM_MAX`` divided by the number of micro-batches.
-        """
-        limit = LOSS_SUM_MAX / max(_count_micro_batches(self._spec, samples), 1)
-        losses = (metrics.loss_sum for metrics in partials)
-        return MetricSums(
-            sum(metrics.samples for metrics in partials),
-            sum((_round_loss(loss, limit) for loss in losses), start=0.0),
-            sum(metrics.correct for metrics in partials),
-            sum((round(metrics.weight / LOSS_UNIT) * LOSS_UNIT for metrics in partials), start=0.0),
-            sum(metrics.skipped for metrics in partials),
-            next((metrics.fault for metrics in partials if metrics.fault), ""),
+def micro_batches(spec: JobSpec, start: int, count: int) -> list[tuple[int, int]]:
+    """Return the start and size of each micro-batch. The last one may be smaller."""
+    stop, size = start + count, spec.micro_batch_size
+    return [(first, min(size, stop - first)) for first in range(start, stop, size)]
+
+
+def range_error(round_number: int, bucket: int) -> JobError:
+    """Return the error for a gradient that is out of range although the loss is finite."""
+    return JobError(
+        f"in round {round_number + 1} the gradient of bucket {bucket} is not finite, or beyond "
+        f"{RANGE:,}, the range of exact sums; try a smaller learning rate, or train with "
+        "--reduction float32"
+    )
+
+
+def mean_divisor(spec: JobSpec, round_number: int) -> float:
+    """Return the number by which a round's int64 sum is divided to give the mean gradient."""
+    return len(range(*spec.batch_range(round_number))) * 2.0 ** fraction_bits(spec)
+
+
+def write_mean(spec: JobSpec, round_number: int, result: Gradient, mean: Gradient) -> None:
+    """Convert a round's sum to a float32 mean with a single rounding.
+
+    Raises:
+        JobError: the sum is outside the range that correct workers can produce.
+    """
+    divisor, thread_pool = np.float64(mean_divisor(spec, round_number)), PROCESS_DEFAULTS.thread_pool
+    total, limit = result.view(np.int64), np.int64(2**SUM_BITS)
+    ranges = split_elements(thread_pool, len(total), _BYTES_PER_ELEMENT)
+    fits = [True] * len(ranges)
+
+    def divide(_thread: int, number: int) -> None:
+        run = ranges[number]
+        fits[number] = fixed_point.divide_fixed(total[run], divisor, limit, mean[run])
+
+    thread_pool.run(len(ranges), divide)
+    if not all(fits):
+        raise JobError(f"the sum of round {round_number + 1} is out of range: a node is at fault")
+
+
+def sum_metrics(spec: JobSpec, partials: list[MetricSums], samples: int) -> MetricSums:
+    """Add up metrics, rounding the floats so that their sums are independent of order.
+
+    ``samples`` is the total over all nodes. A micro-batch's loss counts as infinite if it exceeds
+    ``LOSS_SUM_MAX`` divided by the number of micro-batches.
+    """
+    limit, total = LOSS_SUM_MAX / max(_count_micro_batches(spec, samples), 1), MetricSums(0, 0.0, 0)
+    for metrics in partials:
+        rounded = msgspec.structs.replace(
+            metrics,
+            loss_sum=_round_loss(metrics.loss_sum, limit),
+            weight=_round(metrics.weight),
+            named=tuple((_round(value), _round(weight)) for value, weight in metrics.named),
         )
+        total = total.plus(rounded)
+    return total
 
 
 def _count_micro_batches(spec: JobSpec, samples: int) -> int:
@@ -225,4 +240,8 @@ def _count_micro_batches(spec: JobSpec, samples: int) -> int:
 
 def _round_loss(loss: float, limit: float) -> float:
     """Round a loss to a multiple of ``LOSS_UNIT``. NaN stays NaN."""
-    return round(loss / LOSS_UNIT) * LOSS_UNIT if abs(loss) <= limit else loss * math.inf
+    return _round(loss) if abs(loss) <= limit else loss * math.inf
+
+
+def _round(value: float) -> float:
+    return value - math.remainder(value, LOSS_UNIT)

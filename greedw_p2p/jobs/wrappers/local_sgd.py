@@ -37,7 +37,6 @@ import numpy as np
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
 from greedw_p2p.jobs.kinds import TEXT_CNN
-from greedw_p2p.jobs.programs.program import ProgramJob
 from greedw_p2p.jobs.spec import JobSpec, LocalSgdSettings, Reduction
 from greedw_p2p.kernels import finite
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
@@ -111,12 +110,42 @@ def clear_cached_jobs() -> None:
     _cached_jobs.clear()
 
 
+def inner_round(spec: JobSpec, round_number: int, position: int) -> int:
+    """Return the round of the inner job that starts at a position of a round's epoch."""
+    per_epoch = -(-spec.samples // spec.micro_batch_size)
+    return spec.epoch_of(round_number) * per_epoch + position // spec.micro_batch_size
+
+
 @dataclass(slots=True)
-class _Trajectory:
+class Trajectory:
     """Progress through a share. ``samples`` is an estimate of the share's size."""
 
+    spec: JobSpec
     samples: int = 0
     samples_done: int = 0
+
+    def step_factor(self, round_number: int) -> float:
+        """Return the factor of the next step's learning rate (rules 4 and 6)."""
+        spec, (step, steps) = self.spec, self._progress
+        assert spec.local is not None, "the job does not use local SGD"
+        by_steps = msgspec.structs.replace(
+            spec.schedule,
+            warmup_rounds=spec.schedule.warmup_rounds * steps,
+            step_rounds=spec.schedule.step_rounds * steps,
+        )
+        factor = rate_factor(by_steps, round_number * steps + step, spec.rounds * steps)
+        return _step_scale_of(spec.local) * factor
+
+    def job_step(self, round_number: int) -> int:
+        """Return the number of steps that all nodes together have taken, if they keep pace."""
+        first, (step, steps) = self.spec.steps_before(round_number), self._progress
+        return first + step * (self.spec.steps_before(round_number + 1) - first) // steps
+
+    @property
+    def _progress(self) -> tuple[int, int]:
+        """The number of the next step in the share, and the expected number of steps."""
+        steps = max(-(-self.samples // self.spec.micro_batch_size), 1)
+        return min(self.samples_done // self.spec.micro_batch_size, steps - 1), steps
 
 
 class LocalSgdJob:
@@ -129,7 +158,7 @@ class LocalSgdJob:
     def __init__(self, spec: JobSpec, job: Job) -> None:
         """Wrap the inner single-node job, whose data and model are already loaded."""
         assert spec.local is not None, "the job does not use local SGD"
-        self._spec, self._step_scale = spec, _step_scale_of(spec.local)
+        self._spec = spec
         self.inner: Final = job
         self._inner_rounds = inner_spec(spec).rounds
         buckets = job.layout.gradient.buckets
@@ -139,11 +168,10 @@ class LocalSgdJob:
             aligned_floats(rows, self._elements) for _ in range(2)
         )
         self._mean = aligned_floats(self._elements)
-        self._buffer_elements = job.buffer_elements if isinstance(job, ProgramJob) else 0
         # Touch the pages now, so that the later measurement of per-sample memory excludes them.
         self._local_state[...] = self._next_state[...] = self._mean[...] = 0
         self._layout = JobLayout(BucketLayout(buckets), ELEMENT_BYTES * self._elements)
-        self._trajectory = _Trajectory()
+        self._trajectory = Trajectory(spec)
         self._steps = 0
         """Number of steps accumulated in the optimizer state."""
 
@@ -169,7 +197,7 @@ class LocalSgdJob:
 
     def begin_share(self, samples: int, step_done: Callable[[], None]) -> None:
         """Start a new trajectory at the agreed parameters."""
-        self._trajectory, self._step_done = _Trajectory(samples), step_done
+        self._trajectory, self._step_done = Trajectory(self._spec, samples), step_done
         if self._is_timing_only or not finite.is_finite(self._local_state[1:].reshape(-1)):
             self._local_state[1:], self._steps, self._is_timing_only = 0, 0, False
 
@@ -216,8 +244,7 @@ class LocalSgdJob:
     def _take_step(self, round_number: int, first: int, size: int) -> MetricSums:
         """Take one step with the mean gradient of ``size`` samples; skip it if non-finite."""
         spec, mean = self._spec, self._mean
-        per_epoch = -(-spec.samples // spec.micro_batch_size)
-        step = spec.epoch_of(round_number) * per_epoch + first // spec.micro_batch_size
+        step = inner_round(spec, round_number, first)
         before, after = _bytes_of(self._local_state), _bytes_of(self._next_state)
         metric_sums = self.inner.compute(before, step, first, size, gradient=mean, ready=no_wait)
         mean /= np.float32(size)
@@ -225,7 +252,7 @@ class LocalSgdJob:
         self.inner.apply(before, min(self._steps, self._inner_rounds - 1), mean, after)
         if not math.isfinite(metric_sums.loss_sum) or not finite.is_finite(self._next_state[0]):
             return MetricSums(size, 0.0, 0, skipped=size, fault=metric_sums.fault)
-        self._scale_step(self._step_scale * self._rate_factor(round_number))
+        self._scale_step(self._trajectory.step_factor(round_number))
         self._local_state, self._next_state = self._next_state, self._local_state
         self._steps += 1
         return metric_sums
@@ -234,25 +261,10 @@ class LocalSgdJob:
         """Scale the last step by ``factor``, which is equivalent to scaling the learning rate."""
         if factor == 1:
             return
-        before, after = (
-            self._local_state[0, self._buffer_elements :],
-            self._next_state[0, self._buffer_elements :],
-        )
+        before, after = self._local_state[0], self._next_state[0]
         after -= before
         after *= np.float32(factor)
         after += before
-
-    def _rate_factor(self, round_number: int) -> float:
-        """Return the schedule's learning rate factor at the current position in the share."""
-        spec, trajectory = self._spec, self._trajectory
-        schedule, steps = spec.schedule, max(-(-trajectory.samples // spec.micro_batch_size), 1)
-        by_steps = msgspec.structs.replace(
-            schedule,
-            warmup_rounds=schedule.warmup_rounds * steps,
-            step_rounds=schedule.step_rounds * steps,
-        )
-        step = min(trajectory.samples_done // spec.micro_batch_size, steps - 1)
-        return rate_factor(by_steps, round_number * steps + step, spec.rounds * steps)
 
 
 def _bytes_of(rows: Floats) -> StateBytes:

@@ -24,7 +24,7 @@ from greedw_p2p.jobs.job import (
     StateBytes,
     TrajectoryJob,
 )
-from greedw_p2p.jobs.programs.program import ProgramJob
+from greedw_p2p.jobs.programs.program import NumpyProgramJob
 from greedw_p2p.jobs.wrappers.local_sgd import LocalSgdJob
 from greedw_p2p.kernels import quantization
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, aligned_floats
@@ -64,13 +64,64 @@ def with_quantization(job: Job) -> "QuantizedJob":
         JobError: the job does not sum floats.
     """
     unquantized: Sequence[ElementIndices] = ()
-    if isinstance(inner := job.inner if isinstance(job, LocalSgdJob) else job, ProgramJob):
-        unquantized = inner.non_gradient_indices
+    if isinstance(inner := job.inner if isinstance(job, LocalSgdJob) else job, NumpyProgramJob):
+        unquantized = inner.flat.non_gradient_indices
     if isinstance(job, SpeculativeJob):
         return SpeculativeQuantizedJob(job)
     if isinstance(job, TrajectoryJob):
         return QuantizedTrajectoryJob(job, unquantized)
     return QuantizedJob(job, unquantized)
+
+
+class Quantizer:
+    """Converts between a job's float32 vectors and their quantized form."""
+
+    def __init__(self, layout: JobLayout, unquantized: Sequence[ElementIndices]) -> None:
+        """``unquantized`` lists each bucket's unquantized elements, and may be empty."""
+        self.layout: Final = quantized_layout(layout, unquantized)
+        self._floats = layout.gradient
+        self._unquantized = unquantized or [np.empty(0, np.intp)] * len(self._floats.buckets)
+        self._sums: Final = aligned_floats(self._floats.elements)
+        """The float32 partial sum that the job writes."""
+
+        self.mean = self._sums
+        """The dequantized mean that the job applies."""
+
+    def output(
+        self, gradient: Gradient, ready: Callable[[int], None]
+    ) -> tuple[Gradient, Callable[[int], None]]:
+        """Return a float32 vector for the sums, and a callback that quantizes its buckets."""
+        return self._sums, partial(self._quantize, gradient, ready)
+
+    def mean_of(self, result: Gradient) -> Gradient:
+        """Dequantize a whole result."""
+        for bucket in range(len(self._unquantized)):
+            self.dequantize(result, bucket)
+        return self.mean
+
+    def _quantize(self, gradient: Gradient, ready: Callable[[int], None], bucket: int) -> None:
+        """Quantize a final bucket and call ``ready``."""
+        values = self._sums[self._floats.slice_of(bucket)]
+        unquantized = self._unquantized[bucket]
+        quantized, exact = self._split_bucket(gradient, bucket)
+        quantization.store_exact(values[unquantized], exact)
+        values[unquantized] = 0  # a large count in the same block would round the gradients to zero
+        quantization.quantize(values, quantized)
+        ready(bucket)
+
+    def dequantize(self, result: Gradient, bucket: int) -> None:
+        """Dequantize one bucket of a result into ``mean``."""
+        values = self.mean[self._floats.slice_of(bucket)]
+        unquantized = self._unquantized[bucket]
+        quantized, exact = self._split_bucket(result, bucket)
+        quantization.dequantize(quantized, values)
+        values[unquantized] = quantization.load_exact(exact, len(unquantized))
+
+    def _split_bucket(self, vector: Gradient, bucket: int) -> tuple[Floats, Floats]:
+        """Return the quantized part and the float32 part of a bucket."""
+        whole = vector[self.layout.gradient.slice_of(bucket)]
+        count = ALIGNED_FLOATS * quantization.block_count(self._floats.buckets[bucket])
+        return whole[:count], whole[count:]
 
 
 class QuantizedJob:
@@ -79,20 +130,12 @@ class QuantizedJob:
     def __init__(self, job: Job, unquantized: Sequence[ElementIndices]) -> None:
         """Wrap a job. ``unquantized`` lists each bucket's unquantized elements and may be empty."""
         self._job = job
-        self._layout = quantized_layout(job.layout, unquantized)
-        self._unquantized = unquantized or [np.empty(0, np.intp)] * len(
-            self._layout.gradient.buckets
-        )
-        self._sums: Final = aligned_floats(job.layout.gradient.elements)
-        """The float32 partial sum that the inner job writes."""
-
-        self._mean = self._sums
-        """The dequantized mean that the inner job applies."""
+        self._quantizer: Final = Quantizer(job.layout, unquantized)
 
     @property
     def layout(self) -> JobLayout:
         """The sizes of the reduced vector and the state."""
-        return self._layout
+        return self._quantizer.layout
 
     def warm(self) -> None:
         """Compile every kernel, or load it from the cache."""
@@ -114,50 +157,18 @@ class QuantizedJob:
         ready: Callable[[int], None],
     ) -> MetricSums:
         """Write the gradient sum, quantizing each bucket as soon as it is final."""
-        return self._job.compute(
-            state,
-            round_number,
-            start,
-            count,
-            gradient=self._sums,
-            ready=partial(self._quantize, gradient, ready),
-        )
+        sums, ready = self._quantizer.output(gradient, ready)
+        return self._job.compute(state, round_number, start, count, gradient=sums, ready=ready)
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
     ) -> None:
         """Dequantize the mean and apply it."""
-        for bucket in range(len(self._unquantized)):
-            self._dequantize(result, bucket)
-        self._job.apply(state, round_number, self._mean, new_state)
+        self._job.apply(state, round_number, self._quantizer.mean_of(result), new_state)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples."""
         return self._job.evaluate(state, start, count)
-
-    def _quantize(self, gradient: Gradient, ready: Callable[[int], None], bucket: int) -> None:
-        """Quantize a final bucket and call ``ready``."""
-        values = self._sums[self._job.layout.gradient.slice_of(bucket)]
-        unquantized = self._unquantized[bucket]
-        quantized, exact = self._split_bucket(gradient, bucket)
-        quantization.store_exact(values[unquantized], exact)
-        values[unquantized] = 0  # a large count in the same block would round the gradients to zero
-        quantization.quantize(values, quantized)
-        ready(bucket)
-
-    def _dequantize(self, result: Gradient, bucket: int) -> None:
-        """Dequantize one bucket of a result into ``_mean``."""
-        values = self._mean[self._job.layout.gradient.slice_of(bucket)]
-        unquantized = self._unquantized[bucket]
-        quantized, exact = self._split_bucket(result, bucket)
-        quantization.dequantize(quantized, values)
-        values[unquantized] = quantization.load_exact(exact, len(unquantized))
-
-    def _split_bucket(self, vector: Gradient, bucket: int) -> tuple[Floats, Floats]:
-        """Return the quantized part and the float32 part of a bucket."""
-        whole = vector[self._layout.gradient.slice_of(bucket)]
-        count = ALIGNED_FLOATS * quantization.block_count(self._job.layout.gradient.buckets[bucket])
-        return whole[:count], whole[count:]
 
 
 class SpeculativeQuantizedJob(QuantizedJob):
@@ -167,7 +178,7 @@ class SpeculativeQuantizedJob(QuantizedJob):
         """Keep the sum and the mean in separate vectors, as a speculative round needs both."""
         super().__init__(job, ())
         self._speculative_job = job
-        self._mean = aligned_floats(len(self._sums))
+        self._quantizer.mean = aligned_floats(job.layout.gradient.elements)
 
     def apply_bucket(
         self,
@@ -178,8 +189,8 @@ class SpeculativeQuantizedJob(QuantizedJob):
         bucket: int,
     ) -> None:
         """Dequantize and apply one bucket of a result."""
-        self._dequantize(result, bucket)
-        self._speculative_job.apply_bucket(state, round_number, self._mean, new_state, bucket)
+        self._quantizer.dequantize(result, bucket)
+        self._speculative_job.apply_bucket(state, round_number, self._quantizer.mean, new_state, bucket)
 
     def compute(
         self,
@@ -197,14 +208,9 @@ class SpeculativeQuantizedJob(QuantizedJob):
             return super().compute(
                 state, round_number, start, count, gradient=gradient, ready=ready
             )
+        sums, ready = self._quantizer.output(gradient, ready)
         return self._speculative_job.compute(
-            state,
-            round_number,
-            start,
-            count,
-            gradient=self._sums,
-            ready=partial(self._quantize, gradient, ready),
-            needs=needs,
+            state, round_number, start, count, gradient=sums, ready=ready, needs=needs
         )
 
 

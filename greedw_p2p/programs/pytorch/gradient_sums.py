@@ -12,10 +12,8 @@ sends unscaled sums.
 
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Final
 
-from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.pytorch.tensors import Tensor, torch
 
 _INITIAL_SCALE: Final = 2.0**14
@@ -89,17 +87,13 @@ class GradientSums:
         if self._batches_since_rescale >= _GROWTH_INTERVAL and self._scale < _SCALE_MAX:
             self._scale, self._batches_since_rescale = self._scale * 2, 0
 
-    def pop(self, number: int) -> Callable[[Floats], object] | None:
-        """Release a parameter's sum; return a function that writes it, or None if there is none."""
+    def pop(self, number: int) -> tuple[Tensor | None, float]:
+        """Release a parameter's sum; return it as a dense tensor, with its pending factor."""
         total, self._sums[number] = self._sums[number], None
-        return None if total is None else partial(_write, total, self._factors[number])
+        return None if total is None else total.to_dense(), self._factors[number]
 
     def _are_finite(self) -> bool:
         # Check a single total, so that the GPU is synchronized once and not per parameter.
         found = [p.grad for p in self._parameters if p.grad is not None]
         sums = [(part.coalesce().values() if part.is_sparse else part).sum() for part in found]
         return math.isfinite(float(sum(sums)))
-
-
-def _write(total: Tensor, factor: float, target: Floats) -> None:
-    torch.mul(total.to_dense().cpu(), factor, out=torch.from_numpy(target))

@@ -1,11 +1,14 @@
 """Calls a PyTorch program's ``loss()`` and ``correct()``, and checks what they return."""
 
 import math
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Generator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final
 
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import LossError, ProgramError
+from greedw_p2p.programs.named_metrics import named_metrics
+from greedw_p2p.programs.pytorch.devices import device_hint
 from greedw_p2p.programs.program import Batch, Program, correct_count
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
 from greedw_p2p.programs.settings import LossKind, Precision
@@ -37,7 +40,7 @@ class LossFunction:
         name = self._program.name
         self._program.seed(seed)
         # Pass a copy, because the loss may modify its batch and may be called on it again.
-        with self._program.wrap_errors("loss()"), self._autocast():
+        with self._wrap_errors("loss()"), self._autocast():
             found = self._program.loss(self._model, copy_batch(batch))
         values: list[Any] = list(found) if is_list_or_tuple(found) and found else [found]
         if self.value_count and len(values) != self.value_count:
@@ -81,7 +84,7 @@ class LossFunction:
 
     def backward(self, loss: Tensor) -> None:
         """Compute the gradients of a loss."""
-        with self._program.wrap_errors("the gradient of loss()"):
+        with self._wrap_errors("the gradient of loss()"):
             if loss.requires_grad:
                 loss.backward()
 
@@ -89,8 +92,23 @@ class LossFunction:
         """Return the number of correct predictions, or 0 if ``correct()`` is not defined."""
         if self._program.correct is None:
             return 0
-        with self._program.wrap_errors("correct()"), self._autocast():
+        with self._wrap_errors("correct()"), self._autocast():
             return correct_count(self._program, self._program.correct(self._model, batch), samples)
+
+    def metrics(self, batch: Batch, samples: int) -> dict[str, tuple[float, float]]:
+        """Return the (sum, weight) of each value of ``metrics()``, if that is defined."""
+        with self._autocast():
+            return named_metrics(self._program, self._model, copy_batch(batch), samples)
+
+    @contextmanager
+    def _wrap_errors(self, operation: str) -> Generator[None]:
+        """Convert the program's exceptions, with a hint if it was written for a CPU."""
+        try:
+            with self._program.wrap_errors(operation):
+                yield
+        except ProgramError as error:
+            error.hint = error.hint or device_hint(error, self._device)
+            raise
 
     def _autocast(self) -> AbstractContextManager[object]:
         if self.precision is Precision.FLOAT32:

@@ -162,7 +162,7 @@ class ProgramOptimizer:
 
     # -- the trial ------------------------------------------------------------------------------
 
-    def run_trial(self, clip_norm: float) -> OptimizerTrial:
+    def run_trial(self) -> OptimizerTrial:
         """Take steps on values that are the same on all machines, and restore the initial model.
 
         Raises:
@@ -183,9 +183,7 @@ class ProgramOptimizer:
             if isinstance(group.get("lr"), int | float):  # a warm-up may start at 0
                 group["lr"] = max(group["lr"], _TRIAL_RATE_MIN)
         for number in range(1, _TRIAL_STEPS + 1):
-            self._trial_step(
-                [filled(p.start + number, p.stop - p.start) for p in state.locations], clip_norm
-            )
+            self._trial_step([filled(p.start + number, p.stop - p.start) for p in state.locations])
         # Half-precision parameters may hide a difference that the moments show.
         signature = xxhash.xxh3_64(state.fingerprint())
         for optimizer in self._optimizers:
@@ -197,14 +195,14 @@ class ProgramOptimizer:
         state.restore_initial()
         return trial
 
-    def _trial_step(self, gradients: list[Tensor | None], clip_norm: float) -> None:
+    def _trial_step(self, gradients: list[Tensor | None]) -> None:
         state, program = self._state, self._program
         self._set_gradients(gradients)
         program.seed(0)
         hint = "step() is called without arguments, once per round"
         with program.wrap_errors("a step of optimizer()", hint):
-            if clip_norm:
-                torch.nn.utils.clip_grad_norm_(self._parameters[::-1], clip_norm)
+            # The job may clip, and the rounding of the norm depends on the machine too.
+            torch.nn.utils.clip_grad_norm_(self._parameters[::-1], 1.0)
             self._step_parts(with_schedulers=False)
         for parameter in self._parameters:
             parameter.grad = None

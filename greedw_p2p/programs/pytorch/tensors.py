@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final
 
-from greedw_p2p.errors import DataSetError
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.variables import torch as torch
@@ -19,6 +18,9 @@ Module = Any
 _ATTRIBUTE_ELEMENTS_MAX: Final = 2**22
 """A larger tensor that is neither a parameter nor a persistent buffer is treated as data or a
 cache, unless it has the shape of a parameter."""
+
+
+_PROJECTION_PIECE_ELEMENTS: Final = 2**20
 
 
 class Role(Enum):
@@ -90,9 +92,8 @@ class TensorSlot:
             tensor.detach_()
         if not tensor.is_set_to(self.storage):
             tensor.data = self.storage
-        self.storage.copy_(
-            values
-        )  # does not bump the version counter, which all views of a tensor share
+        # This does not bump the version counter, which all views of a tensor share.
+        self.storage.copy_(values)
 
 
 def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> list[TensorSlot]:
@@ -168,11 +169,14 @@ def projection(tensors: Iterable[Tensor]) -> float:
     """Return the alternating sum of the tensors' elements, divided by their norm."""
     total, squares = 0.0, 0.0
     for tensor in tensors:
-        plain = tensor.detach().reshape(-1)
-        norm = float(torch.linalg.vector_norm(plain.float(), dtype=torch.float64))
-        if math.isfinite(norm):
-            halves = (plain[first::2].sum(dtype=torch.float64) for first in (0, 1))
-            total, squares = total + float(next(halves) - next(halves)), squares + norm**2
+        own_total, own_squares = 0.0, 0.0
+        # In pieces on the host, because a float64 copy of a large tensor may not fit on a device.
+        for piece in tensor.detach().reshape(-1).split(_PROJECTION_PIECE_ELEMENTS):
+            values = piece.cpu().double()
+            own_total += float(values[::2].sum() - values[1::2].sum())
+            own_squares += float(values.float().double().square().sum())
+        if math.isfinite(own_squares):
+            total, squares = total + own_total, squares + own_squares
     return total / math.sqrt(squares) if squares else 0.0
 
 
@@ -184,25 +188,6 @@ def flatten_arguments(value: object) -> Iterator[object]:
         yield from (one for part in value for one in flatten_arguments(part))
     else:
         yield value
-
-
-def device_of(requested: str) -> Any:  # noqa: ANN401
-    """Return a device by name. ``auto`` selects the first GPU, or the CPU if there is none.
-
-    Raises:
-        DataSetError: this machine has no such device.
-    """
-    if requested == "auto":
-        requested = "cuda" if torch.cuda.is_available() else "cpu"
-    try:
-        device = torch.device(requested)
-        torch.zeros(1, device=device)
-    except (RuntimeError, AssertionError, NotImplementedError) as error:
-        raise DataSetError(
-            f"PyTorch cannot compute on {requested!r} here: {str(error).splitlines()[0]}",
-            hint="set the device to auto, or to cpu",
-        ) from error
-    return device
 
 
 def intercepting(handler: Any) -> Any:  # noqa: ANN401

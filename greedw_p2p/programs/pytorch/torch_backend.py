@@ -1,15 +1,16 @@
-"""The model backend for a PyTorch module, which computes on a job's flat vectors.
+"""The model backend for a PyTorch module, whose own tensors hold the job's state.
 
 Rules:
 
-1. Every micro-batch starts from the job's state, so its effect does not depend on the machine.
-2. Gradients are summed over the micro-batches of a share. During the last one, each is sent as soon
-   as it is final.
-3. The program's own writes to tensors are sent as changes (``replicated_tensors.py``).
+1. Every micro-batch starts from the agreed buffers, so its effect does not depend on the machine.
+2. Gradients are summed on the device over the micro-batches of a share. During the last one, each
+   bucket is written as soon as it is final.
+3. The program's own writes to tensors are summed as changes (``replicated_tensors.py``).
 """
 
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -19,23 +20,31 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.buffers import CHANGE_SUFFIX
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, ArrayLocation, GradientWriter, TrainedArray
+from greedw_p2p.programs.errors import ProgramError, UnsupportedError, is_out_of_memory
+from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, ArrayLocation, FlatLayout, TrainedArray
 from greedw_p2p.programs.model_backend import BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Batch, Program
+from greedw_p2p.programs.pytorch.devices import is_lost
 from greedw_p2p.programs.pytorch.fixed_draws import DrawRecording, FixedDraws, uncompiled
-from greedw_p2p.programs.pytorch.gradient_sums import GradientSums
-from greedw_p2p.programs.pytorch.replicated_tensors import (
-    ReplicatedTensor,
-    WriteGuard,
-    is_statistic,
-)
+from greedw_p2p.programs.pytorch.model_state import ModelState
+from greedw_p2p.programs.pytorch.program_optimizer import OptimizerTrial, ProgramOptimizer
+from greedw_p2p.programs.pytorch.replicated_slots import is_statistic
 from greedw_p2p.programs.pytorch.saving import describe_model
-from greedw_p2p.programs.pytorch.tensors import Module, Tensor, floats_of, torch
+from greedw_p2p.programs.pytorch.share_sums import BucketSink, ShareSums
+from greedw_p2p.programs.pytorch.tensors import Module, Tensor, TensorSlot, floats_of, torch
 from greedw_p2p.programs.pytorch.trial import ModelTrial
 from greedw_p2p.programs.settings import LossKind, Precision
 from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subsample
+
+
+@dataclass(frozen=True, slots=True)
+class MicroBatchLoss:
+    """A micro-batch's loss, still on the device. ``second`` is the other value of a pair."""
+
+    value: Tensor
+    second: float | None
+    samples: int
 
 
 class TorchBackend:
@@ -68,62 +77,71 @@ class TorchBackend:
         self.declared_kind: Final = LossKind.WEIGHTED if trial.loss.returns_pair else LossKind.MEAN
         self.initialises: Final = trial.writes.initialises
         self.has_global_state: Final = trial.has_global_state
-        self._parameters: Final = [slot.tensor for slot in trial.trained]
-        self._replicated: Final = [
-            ReplicatedTensor(slot, is_expected=slot in trial.writes.written)
-            for slot in trial.replicated
-        ]
-        numbers = {slot: len(trial.replicated) + n for n, slot in enumerate(trial.trained)}
-        self._source_indices: Final = [
-            numbers.get(slot, n) for n, slot in enumerate(trial.replicated)
-        ]
-        """For each replicated tensor, the index of the state array that holds its values."""
-
+        self.allows_any_size: Final = (
+            not trial.writes.written and not trial.writes.unreplicated and trial.writes.is_repeatable
+        )
         self.buffers: Final[Shapes] = tuple(
-            (slot.name + CHANGE_SUFFIX * (slot in numbers), tuple(slot.storage.shape))
+            (slot.name + CHANGE_SUFFIX * (slot in trial.trained), tuple(slot.storage.shape))
             for slot in trial.replicated
         )
-        self.initial: Final[list[Floats]] = [
-            *(
-                np.zeros_like(c.initial) if c.slot in numbers else c.initial
-                for c in self._replicated
-            ),
-            *map(floats_of, self._parameters),
-        ]
-        self._guard: Final = WriteGuard(trial.guarded)
-        self._sums: Final = GradientSums(self._parameters)
-        self._state: Sequence[Floats] = ()
-        self._rounds = 0
-        self._accumulation_counts = [0] * len(self._parameters)
+        flat = FlatLayout.from_arrays(self.buffers, self.trained)
+        self.state: Final = ModelState(trial, flat, program.directory)
+        self.sums: Final = ShareSums(self.state)
+        self.rounds_done = 0
+        """The value of the batch counters in a job of version 0.2.0."""
+
+        self._program = program
+        self._optimizer_trial: OptimizerTrial | None = None
+        self._accumulation_counts = [0] * len(self.trained)
         self._multi_part_gradients: set[int] = set()
-        self._backward_target: tuple[float, GradientWriter | None] | None = None
+        self._backward_target: tuple[float, BucketSink | None] | None = None
         """The gradients' scale factor and destination, set only during greedw's own backward pass.
         """
 
         self._scores_with_gradients = False
-        for number, parameter in enumerate(self._parameters):
-            parameter.register_post_accumulate_grad_hook(partial(self._on_grad_accumulated, number))
-        self._find_multi_part_gradients(trial.batch, seed)
+        self._written_by_scoring: set[TensorSlot] = set()
+        for number, slot in enumerate(trial.trained):
+            hook = partial(self._on_grad_accumulated, number)
+            slot.tensor.register_post_accumulate_grad_hook(hook)
+        # One backward pass finds the gradients that are accumulated in several parts.
+        self._backward(self._forward(trial.batch, seed)[0], 1.0, None)
+        self.state.guard.check()
+        self.sums.clear()
         del trial.batch
-
-    def _find_multi_part_gradients(self, batch: Batch, seed: int) -> None:
-        """Run one backward pass to find the gradients that are accumulated in several parts."""
-        self.bind_state(self.initial, 0)
-        self._backward(self._forward(batch, seed)[0], 1.0, None)
-        self._guard.check()
-        self.bind_state(self.initial, 0)
 
     def set_loss_kind(self, kind: LossKind) -> None:
         """Set how the loss is scaled."""
         self._loss.kind = kind
 
-    def bind_state(self, arrays: Sequence[Floats], rounds: int) -> None:
-        """Switch to this state. Parameters are copied, so the program cannot write to the state."""
-        self._state, self._rounds = arrays, rounds
-        self._sums.clear()
-        for slot, values in zip(self._trial.trained, arrays[len(self._replicated) :], strict=True):
-            slot.set(torch.from_numpy(values))
-            self._guard.accept(slot)
+    def is_device_lost(self) -> bool:
+        """Return whether a fault has made the device unusable for this process."""
+        return is_lost(self.state.device)
+
+    @contextmanager
+    def device_errors(self) -> Generator[None]:
+        """Convert the device's errors, which it may report after the program's call has returned."""
+        try:
+            yield
+        except RuntimeError as error:
+            if not is_out_of_memory(error) and not self.is_device_lost():
+                raise
+            with self._program.wrap_errors("loss()"):
+                raise
+
+    # -- the program's optimizer -------------------------------------------------------------------
+
+    def program_optimizer(self, steps: int, seed: int) -> ProgramOptimizer:
+        """Return the program's ``optimizer()`` for a job of ``steps`` steps."""
+        return ProgramOptimizer(self._program, self._trial.model, self.state, steps=steps, seed=seed)
+
+    def optimizer_trial(self, optimizer: ProgramOptimizer) -> OptimizerTrial:
+        """Return the result of the optimizer's trial, which runs once per model."""
+        self._optimizer_trial = self._optimizer_trial or optimizer.run_trial()
+        return self._optimizer_trial
+
+    def optimizer_state_bytes(self, steps: int, seed: int) -> int:
+        """Run a trial of the program's ``optimizer()``, and return the size of its state."""
+        return self.optimizer_trial(self.program_optimizer(steps, seed)).state_bytes
 
     # -- training ----------------------------------------------------------------------------------
 
@@ -136,95 +154,107 @@ class TorchBackend:
         self._forward(to_device(batch, self._trial.device), seed)
 
     def gradient(
-        self, batch: Batch, samples: int, seed: int, out: GradientWriter, round_samples: int
-    ) -> BatchScore:
-        """Add a batch's part of the round's gradient to ``out``, and return its loss."""
-        batch = to_device(batch, self._trial.device)
+        self, batch: Batch, samples: int, seed: int, round_samples: int, sink: BucketSink | None
+    ) -> MicroBatchLoss:
+        """Add a micro-batch to ``sums``. With a sink it is the last one, and final buckets go there."""
+        batch, sums = to_device(batch, self._trial.device), self.sums
         loss, second = self._forward(batch, seed)
-        changes = self._changes()
-        scored = self._batch_score(loss, second, samples)
+        result = MicroBatchLoss(loss.detach(), second, samples)
+        weight = (second or 0.0) if self._loss.kind is LossKind.WEIGHTED else 0.0
         # The root of the all-reduce divides by the round's sample count.
         factors = {LossKind.MEAN: samples, LossKind.SUM: round_samples}
         # Gradient hooks must see the gradient of sum / weight, as in a plain loop.
-        divisor = scored.weight or 1.0
+        divisor = weight or 1.0
         factor = factors.get(self._loss.kind, WEIGHT_UNIT * divisor)
-        loss = loss / divisor if scored.weight else loss
-        self._sums.add_all(factor)  # gradients from a backward pass inside the loss
-        out.record_forward(samples, scored.weight)
-        if out.is_last:
-            self._guard.check()
+        loss = loss / divisor if weight else loss
+        sums.gradients.add_all(factor)  # gradients from a backward pass inside the loss
+        sums.add_forward(samples, weight)
         if not self._trial.writes.in_backward:
-            out.add_changes(changes, samples)
+            sums.add_changes(samples, sink)
         if self._loss.precision is Precision.FLOAT16:
             recompute = lambda: self._forward(batch, seed)[0] * (factor / divisor)  # noqa: E731
-            self._sums.add_scaled(loss * factor, self._loss.backward, recompute)
+            sums.gradients.add_scaled(loss * factor, self._loss.backward, recompute)
         else:
-            self._backward(loss, factor, out)
+            self._backward(loss, factor, sink)
         if self._trial.writes.in_backward:
-            out.add_changes(self._changes(), samples)
-        for number in range(len(self._parameters)) if out.is_last else ():
-            if not out.is_submitted(len(self._replicated) + number):
-                self._send(number, out)
-        return scored
+            sums.add_changes(samples, sink)
+        return result
+
+    def total_of(self, losses: Sequence[MicroBatchLoss]) -> BatchScore:
+        """Return the sum of the losses, which takes one copy from the device."""
+        values = torch.stack([one.value.reshape(()) for one in losses]).tolist() if losses else []
+        kind, total, weight = self._loss.kind, 0.0, 0.0
+        for value, one in zip(values, losses, strict=True):
+            total += value * one.samples if kind is LossKind.MEAN else value
+            weight += (one.second or 0.0) if kind is LossKind.WEIGHTED else 0.0
+        return BatchScore(total, weight=weight)
 
     def _forward(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:
         self._reset()
         return self._loss.for_training(batch, seed)
 
     def _reset(self) -> None:
-        """Reset the tensors that the program may write to the state's values."""
-        for replicated, source in zip(self._replicated, self._source_indices, strict=True):
-            replicated.set(self._state[source])
+        """Reset the tensors that the program may write to the agreed values."""
+        self.state.buffers.reset()
         for counter in self._trial.round_counters:
-            counter.tensor.fill_(self._rounds)
+            counter.tensor.fill_(self.rounds_done)
 
-    def _changes(self) -> list[Floats]:
-        pairs = zip(self._replicated, self._source_indices, strict=True)
-        return [replicated.change(self._state[source]) for replicated, source in pairs]
-
-    def _batch_score(self, loss: Tensor, second: float | None, samples: int) -> BatchScore:
-        value, kind = float(loss.detach()), self._loss.kind
-        if kind is LossKind.WEIGHTED:
-            return BatchScore(value, weight=second or 0.0)
-        return BatchScore(value * samples if kind is LossKind.MEAN else value)
-
-    def _backward(self, loss: Tensor, factor: float, out: GradientWriter | None) -> None:
-        self._backward_target, self._accumulation_counts = (
-            (factor, out),
-            [0] * len(self._parameters),
-        )
+    def _backward(self, loss: Tensor, factor: float, sink: BucketSink | None) -> None:
+        self._backward_target, self._accumulation_counts = (factor, sink), [0] * len(self.trained)
         try:
             self._loss.backward(loss)
         finally:
             self._backward_target = None
 
     def _on_grad_accumulated(self, number: int, _parameter: Tensor) -> None:
-        """Add a gradient to its sum, and send the sum if it is final.
+        """Add a gradient to its sum, and mark the sum as final if it is.
 
-        A gradient that is accumulated in several parts is sent only after the backward pass.
+        A gradient that is accumulated in several parts is final only after the backward pass.
         """
         if self._backward_target is None:
             return
-        factor, out = self._backward_target
-        self._sums.add(number, factor)
+        factor, sink = self._backward_target
+        self.sums.gradients.add(number, factor)
         self._accumulation_counts[number] += 1
         if self._accumulation_counts[number] > 1 and number not in self._multi_part_gradients:
             self._multi_part_gradients.add(number)
-            if out is not None and out.is_last:
+            if sink is not None:
                 raise ProgramError(
                     f"the gradient of {self.trained[number].name} came in parts for the first time",
                     hint="torch.utils.checkpoint does that unless it has use_reentrant=False",
                 )
-        if out is not None and out.is_last and number not in self._multi_part_gradients:
-            self._send(number, out)
-
-    def _send(self, number: int, out: GradientWriter) -> None:
-        out.submit(len(self._replicated) + number, self._sums.pop(number))
+        if sink is not None and number not in self._multi_part_gradients:
+            self.sums.mark_final(number, sink)
 
     # -- evaluation --------------------------------------------------------------------------------
 
+    @contextmanager
+    def scoring(self, *, is_trial: bool = False) -> Generator[None]:
+        """Return a context for calls of ``score``, which discards the program's writes.
+
+        Only the trained parameters that a trial has written are backed up. A trial restores the
+        initial state.
+
+        Raises:
+            UnsupportedError: the program has written another trained parameter.
+        """
+        backups = {slot: slot.storage.clone() for slot in self._written_by_scoring}
+        yield
+        written = set(self.state.guard.written()) & set(self.state.slots)
+        if is_trial and written:
+            self._written_by_scoring |= written
+            self.state.restore_initial()
+        elif unexpected := sorted(slot.name for slot in written - backups.keys()):
+            raise UnsupportedError(
+                f"the evaluation writes to {unexpected[0]}, although it did not on the first batch",
+                hint="evaluate a copy of the parameter",
+            )
+        for slot, values in backups.items():
+            slot.set(values)
+        self.state.guard.accept()
+
     def score(self, batch: Batch, samples: int, seed: int) -> BatchScore:
-        """Evaluate held-out samples. The program's writes during evaluation are discarded."""
+        """Evaluate held-out samples."""
         batch = to_device(batch, self._trial.device)
         try:
             return self._score(batch, samples, seed)
@@ -233,22 +263,20 @@ class TorchBackend:
                 raise
             self._scores_with_gradients = True  # the loss differentiates the model itself
             return self._score(batch, samples, seed)
-        finally:
-            self._guard.accept_all()
 
     def _score(self, batch: Batch, samples: int, seed: int) -> BatchScore:
         self._reset()
         with self._trial.modes.evaluating(), torch.set_grad_enabled(self._scores_with_gradients):
-            scored = self._batch_score(*self._loss(batch, seed), samples)
-            return BatchScore(scored.loss_sum, self._loss.correct(batch, samples), scored.weight)
+            loss, second = self._loss(batch, seed)
+            total = self.total_of([MicroBatchLoss(loss.detach(), second, samples)])
+            named = self._loss.metrics(batch, samples)
+            return BatchScore(total.loss_sum, self._loss.correct(batch, samples), total.weight, named)
 
     # -- inspection and export ---------------------------------------------------------------------
 
     @contextmanager
     def observing(self) -> Generator[Observer]:
         """Yield a function that computes losses at a perturbed initial state, with fixed draws."""
-        first = len(self._replicated)
-        perturbed_state = [*self.initial[:first], *perturbed(self.initial[first:])]
         precision = self._loss.precision
         if all(
             slot.tensor.dtype not in {torch.float16, torch.bfloat16} for slot in self._trial.slots
@@ -256,52 +284,56 @@ class TorchBackend:
             self._loss.precision = Precision.FLOAT32
         try:
             with uncompiled():
-                yield partial(self._observe, perturbed_state, DrawRecording())
+                yield partial(self._observe, [], DrawRecording())
         finally:
             self._loss.precision = precision
-            self.bind_state(self.initial, 0)
+            self.sums.clear()
+            self.state.restore_initial()
+
+    def _set_observed_state(self, perturbed_values: list[Floats], call: LossCall) -> None:
+        """Set the parameters and the step counters for a call. Fills ``perturbed_values`` once."""
+        state = self.state
+        state.restore_initial()
+        if not perturbed_values:
+            perturbed_values += perturbed(floats_of(slot.storage) for slot in state.slots)
+        self._reset()
+        if call.is_negated or not call.is_initial:
+            for slot, values in zip(state.slots, perturbed_values, strict=True):
+                slot.set(torch.from_numpy(np.asarray(-values) if call.is_negated else values))
+        for slot in self._trial.writes.step_counters & set(self._trial.replicated):
+            slot.set(slot.storage + call.step_offset)
+        for slot, values in self._trial.writes.pre_saturation_values.items():
+            slot.set(values)
+        state.guard.accept()
 
     def _observe(
         self,
-        perturbed_state: Sequence[Floats],
+        perturbed_values: list[Floats],
         recording: DrawRecording,
         batch: Batch,
         samples: int,
         call: LossCall,
     ) -> Observation:
-        first, seed, state = (
-            len(self._replicated),
-            call.seed,
-            list(self.initial if call.is_initial else perturbed_state),
-        )
-        if call.is_negated:
-            state[first:] = (np.asarray(-array) for array in perturbed_state[first:])
-        for number, replicated in enumerate(self._replicated):
-            if replicated.slot in self._trial.writes.step_counters:
-                state[number] = np.asarray(perturbed_state[number] + np.float32(call.step_offset))
         if call.part is None:
             recording.samples, recording.draws, recording.is_usable = samples, [], True
-        draws = FixedDraws(self._trial.model, recording, call.part)
-        self.bind_state(state, 0)
-        self._reset()
-        for slot, values in self._trial.writes.pre_saturation_values.items():
-            slot.set(values)
-        before = [floats_of(replicated.slot.current) for replicated in self._replicated]
+        draws, replicated = FixedDraws(self._trial.model, recording, call.part), self._trial.replicated
+        self.sums.clear()
+        self._set_observed_state(perturbed_values, call)
+        before = [floats_of(slot.current) for slot in replicated]
         with draws.active():
-            loss, second = self._loss.for_training(to_device(batch, self._trial.device), seed)
+            loss, second = self._loss.for_training(to_device(batch, self._trial.device), call.seed)
             self._backward(loss, 1.0, None)
-        self._sums.add_all(1.0)
-        self._guard.check()
+        self.sums.gradients.add_all(1.0)
+        self.state.guard.check()
         gradients: list[Floats] = []
         for number, array in enumerate(self.trained):
-            total = np.zeros(array.shape, np.float32)
-            if (write := self._sums.pop(number)) is not None:
-                write(total)
-            gradients.append(subsample(total))
+            total, _ = self.sums.gradients.pop(number)
+            values = np.zeros(array.shape, np.float32) if total is None else total.cpu().numpy()
+            gradients.append(subsample(values))
         writes = {
-            replicated.slot.name: (values, floats_of(replicated.slot.current))
-            for replicated, values in zip(self._replicated, before, strict=True)
-            if replicated.slot.has_original_shape and not is_statistic(replicated.slot)
+            slot.name: (values, floats_of(slot.current))
+            for slot, values in zip(replicated, before, strict=True)
+            if slot.has_original_shape and not is_statistic(slot)
         }
         # GPUs may multiply float32 as TF32, which has a 10-bit mantissa.
         tolerance = 3e-2 if draws.has_half_precision else 1e-3 if loss.is_cpu else 1e-2

@@ -7,10 +7,10 @@ from typing import Final
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.errors import LossError, ProgramError, format_names
 from greedw_p2p.programs.flat_layout import GroupSettings, TrainedArray
-from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.model_backend import NOT_REPEATABLE_NOTE
 from greedw_p2p.programs.param_groups import check_listed, group_settings
 from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.pytorch.devices import place_model, select_device
 from greedw_p2p.programs.pytorch.fixed_draws import uncompiled
 from greedw_p2p.programs.pytorch.loss import LossFunction, leaves_of
 from greedw_p2p.programs.pytorch.modes import ModuleModes
@@ -24,7 +24,6 @@ from greedw_p2p.programs.pytorch.tensors import (
     Role,
     Tensor,
     TensorSlot,
-    device_of,
     projection,
     slots_of,
     torch,
@@ -76,8 +75,8 @@ class ModelTrial:
             DataSetError: this machine does not have the configured device.
         """
         self._program, self._seed = program, seed
-        self.device: Final = device_of(PROGRAM_HOST.device)
-        self.model: Final = model.to(self.device)
+        self.device: Final = select_device()
+        self.model: Final = place_model(program, model, self.device)
         self.modes: Final = ModuleModes(self.model, keeps_evaluation=not is_from_0_2)
         self.loss: Final = LossFunction(program, self.model, self.device, precision)
         with program.wrap_errors("collate()"):

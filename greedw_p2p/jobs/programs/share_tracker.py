@@ -1,0 +1,64 @@
+"""Prediction of the micro-batches that this machine will compute next, for prefetching.
+
+A worker does not know its next share until the round starts. Shares rarely move, so it prefetches
+the same range of the following rounds.
+"""
+
+from collections.abc import Iterator
+from itertools import chain
+from typing import Final
+
+from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.programs.reading import MicroBatch
+
+_ROUNDS_AHEAD_MAX: Final = 64
+"""Rounds to look ahead. A share may be a single micro-batch, and each loader needs some to read."""
+
+
+def split(spec: JobSpec, round_number: int, positions: range, size: int) -> list[MicroBatch]:
+    """Split a range of positions in a round into micro-batches of at most ``size`` samples."""
+    epoch = spec.epoch_of(round_number)
+    return [
+        MicroBatch(epoch, first, min(first + size, positions.stop)) for first in positions[::size]
+    ]
+
+
+class ShareTracker:
+    """Tracks the part of each round that this machine has computed, to guide prefetching."""
+
+    def __init__(self, spec: JobSpec) -> None:
+        """Start with no round recorded."""
+        self._spec = spec
+        self._round = -1
+        self._current = self._previous = range(0)
+        """The share's positions in the latest and the previous round, relative to the round's
+        start."""
+
+    def record(self, round_number: int, positions: range) -> None:
+        """Record that these positions of a round are being computed."""
+        begin = self._spec.batch_range(round_number)[0]
+        start, stop = positions.start - begin, positions.stop - begin
+        if round_number != self._round:
+            self._round, self._previous, self._current = (
+                round_number,
+                self._current,
+                range(start, stop),
+            )
+        else:
+            self._current = range(min(self._current.start, start), max(self._current.stop, stop))
+
+    def upcoming(self, size: int) -> Iterator[MicroBatch]:
+        """Yield the micro-batches to prefetch: the rest of this share, then the next rounds'."""
+        share = self._current
+        if self._previous.start == share.start and self._previous.stop > share.stop:
+            share = self._previous
+        rest = self._micro_batches_of(self._round, range(self._current.stop, share.stop), size)
+        rounds = range(self._round + 1, self._round + 1 + _ROUNDS_AHEAD_MAX)
+        later = (self._micro_batches_of(number, share, size) for number in rounds)
+        return chain(rest, chain.from_iterable(later))
+
+    def _micro_batches_of(self, round_number: int, share: range, size: int) -> Iterator[MicroBatch]:
+        if 0 <= round_number < self._spec.rounds:
+            start, stop = self._spec.batch_range(round_number)
+            positions = range(start + share.start, min(start + share.stop, stop))
+            yield from split(self._spec, round_number, positions, size)

@@ -1,0 +1,205 @@
+"""Local SGD for a PyTorch program, by the rules of ``wrappers/local_sgd.py``.
+
+The steps of a round change the model in place, on its device. The agreed parameters are a vector on
+the host: the device receives them at the start of a round, and returns its own at the end.
+
+A program's own optimizer is not scaled by the number of machines (rule 4), and its schedulers
+follow the steps of all machines together.
+"""
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import numpy as np
+import xxhash
+
+from greedw_p2p.ids import StateDigest
+from greedw_p2p.jobs.job import Gradient
+from greedw_p2p.jobs.pytorch.optimizers import OwnOptimizer, StepPosition
+from greedw_p2p.jobs.pytorch.replica import FloatSums
+from greedw_p2p.jobs.pytorch.trainer import Trainer
+from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.jobs.wrappers.local_sgd import Trajectory, inner_round
+from greedw_p2p.kernels import finite
+from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.programs.flat_layout import PARAMETERS
+from greedw_p2p.programs.pytorch.tensors import torch
+from greedw_p2p.reduction.content import state_digest
+from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
+from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotArray, SnapshotContent, pieces_of
+
+
+class LocalSgdTorchReplica:
+    """Implements :class:`greedw_p2p.jobs.replica.Replica`. ``trainer`` runs the ``inner_spec``."""
+
+    accumulates: Final = True
+    arithmetic: Final = 0
+    """A round ends with one subtraction on the host, which rounds alike everywhere."""
+
+    def __init__(self, spec: JobSpec, trainer: Trainer) -> None:
+        self.trainer: Final = trainer
+        self._spec, self._state = spec, trainer.state
+        self._sums: Final = FloatSums(spec, trainer.state.flat)
+        self.layout: Final = self._sums.layout
+        self._agreed: Final = aligned_floats(trainer.state.flat.elements)
+        self._is_at_agreed = False
+        """Whether the model has the agreed parameters."""
+
+        self._trajectory: Trajectory | None = None
+        self._earlier_sum: Floats | None = None
+        """The sum that was written before the share was extended, if it was."""
+
+        self._steps = 0
+        """Number of steps accumulated in the optimizer state."""
+
+        self._step_done: Callable[[], None] = lambda: None
+        self._device_fault = ""
+        """The fault that made the device unusable, and with it the whole trajectory."""
+
+    def warm(self) -> None:
+        """Run trials of the optimizer, of short micro-batches and of held-out samples."""
+        finite.warm()
+        self.trainer.optimizer.arithmetic()
+        with self.trainer.backend.scoring(is_trial=True):
+            self.trainer.runner.warm()
+
+    def initialize(self) -> None:
+        """Set the initial state."""
+        self.trainer.initialize()
+        self._copy_to_host(self._agreed)
+        self._is_at_agreed, self._trajectory, self._steps = True, None, 0
+
+    def digest(self) -> StateDigest:
+        """Return the hash of the agreed parameters."""
+        digest, optimizer = state_digest(self._bytes()), self.trainer.optimizer
+        if isinstance(optimizer, OwnOptimizer):  # its schedulers are part of a snapshot
+            return StateDigest(xxhash.xxh3_128_digest(digest + optimizer.job_identity))
+        return digest
+
+    def snapshot(self, *, parameters_only: bool = False) -> SnapshotContent:
+        """Describe the agreed parameters, and this machine's schedulers."""
+        del parameters_only
+        pieces = partial(pieces_of, self._bytes())
+        agreed = SnapshotArray(PARAMETERS, "F32", self._agreed.shape, pieces)
+        optimizer = self.trainer.optimizer.snapshot(with_moments=False)
+        return SnapshotContent([agreed, *optimizer.arrays], optimizer.metadata)
+
+    def load(self, snapshot: Snapshot, on_piece: OnPiece, *, parameters_only: bool = False) -> None:
+        """Replace the agreed parameters. The optimizer's moments start from zero."""
+        del parameters_only
+        snapshot.require_array(PARAMETERS, "F32", self._agreed.shape)
+        offset = 0
+        for piece in pieces_of(self._bytes()):
+            snapshot.read_array(PARAMETERS, piece, offset)
+            offset += len(piece)
+            on_piece()
+        self.trainer.optimizer.load(snapshot, on_piece)
+        self._is_at_agreed, self._trajectory, self._steps = False, None, 0
+
+    def observe(self, evaluation: HeldOutLoss | None) -> None:
+        """Record the newest held-out loss."""
+        self.trainer.optimizer.observe(evaluation)
+
+    def begin_share(self, samples: int, step_done: Callable[[], None], *, extends: bool) -> None:
+        """Start a trajectory at the agreed parameters, or continue the previous one."""
+        self._step_done, self._earlier_sum = step_done, None
+        if extends and self._trajectory is not None:
+            self._earlier_sum = aligned_floats(len(self._agreed))
+            self._write_sum(self._earlier_sum, self._trajectory)
+        else:
+            self._return_to_agreed()
+            self._trajectory = Trajectory(self._spec, samples)
+
+    def compute(
+        self,
+        round_number: int,
+        start: int,
+        count: int,
+        *,
+        gradient: Gradient | None,
+        ready: Callable[[int], None],
+    ) -> MetricSums:
+        """Extend the trajectory, and write its weighted parameter delta after the last piece."""
+        trajectory, size = self._trajectory, self._spec.micro_batch_size
+        assert trajectory is not None, "a share has begun"
+        total = MetricSums(0, 0.0, 0)
+        for first in range(start, start + count, size):
+            if self._device_fault:
+                break
+            positions = range(first, min(first + size, start + count))
+            total = total.plus(self._take_step(round_number, positions, trajectory))
+            trajectory.samples_done += len(positions)
+            self._step_done()
+        if self._device_fault:
+            total = MetricSums(count, math.nan, 0, fault=self._device_fault)
+        if gradient is not None:
+            vector, ready = self._sums.output(gradient, ready)
+            self._write_sum(vector, trajectory)
+            if self._earlier_sum is not None:
+                vector -= self._earlier_sum
+            if not finite.is_finite(vector):  # the moments would spoil every later round
+                self.trainer.optimizer.clear()
+                self._steps = 0
+            for bucket in self.layout.gradient.send_order:
+                ready(bucket)
+        return total
+
+    def apply(self, round_number: int, result: Gradient) -> None:
+        """Subtract the mean parameter delta from the agreed parameters."""
+        del round_number
+        np.subtract(self._agreed, self._sums.mean_of(result), out=self._agreed)
+        self._is_at_agreed, self._trajectory, self._earlier_sum = False, None, None
+
+    def train(self, round_number: int) -> MetricSums:
+        """Fail, because a job with local SGD never runs in single-node mode."""
+        raise AssertionError(f"round {round_number} of a local SGD job is in a solo segment")
+
+    def evaluate(self, start: int, count: int) -> MetricSums:
+        """Evaluate held-out samples with the agreed parameters."""
+        self._return_to_agreed()
+        return self.trainer.evaluate(0, start, count)
+
+    def is_device_lost(self) -> bool:
+        """Return whether the device has become unusable for this process."""
+        return self.trainer.backend.is_device_lost()
+
+    def _take_step(self, round_number: int, positions: range, trajectory: Trajectory) -> MetricSums:
+        """Take one step, or skip it if its loss or its gradient is not finite."""
+        rate = self._spec.learning_rate * trajectory.step_factor(round_number)
+        position = StepPosition(self._steps, rate, trajectory.job_step(round_number))
+        self._is_at_agreed = False
+        step = inner_round(self._spec, round_number, positions.start)
+        metrics = self.trainer.train(step, positions, position)
+        if math.isfinite(metrics.loss_sum):
+            self._steps += 1
+            return metrics
+        if metrics.fault and self.is_device_lost():
+            self._device_fault = metrics.fault
+        return MetricSums(len(positions), 0.0, 0, skipped=len(positions), fault=metrics.fault)
+
+    def _return_to_agreed(self) -> None:
+        if not self._is_at_agreed:
+            agreed = torch.from_numpy(self._agreed)
+            self._state.assign(lambda first, part: part.copy_(agreed[first : first + len(part)]))
+        self._is_at_agreed, self._trajectory = True, None
+
+    def _copy_to_host(self, vector: Floats) -> None:
+        target, position = torch.from_numpy(vector), 0
+        for start, values in self._state.segments():
+            vector[position:start], position = 0, start + len(values)
+            target[start:position].copy_(values)
+        vector[position:] = 0
+
+    def _write_sum(self, vector: Floats, trajectory: Trajectory) -> None:
+        """Write the trajectory's parameter delta, weighted by its samples."""
+        if not trajectory.samples_done or self._device_fault:
+            vector[...] = 0
+            return
+        self._copy_to_host(vector)
+        np.subtract(self._agreed, vector, out=vector)
+        vector *= np.float32(trajectory.samples_done)
+
+    def _bytes(self) -> memoryview:
+        return self._agreed.view(np.uint8).data
