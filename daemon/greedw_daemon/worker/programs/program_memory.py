@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.worker.footprint import footprint_bytes
-from greedw_daemon.worker.shared_memory import SharedMemory, available_bytes
-from greedw_p2p.jobs.job import Job
+from greedw_daemon.worker.shared_memory import available_bytes
+from greedw_p2p.jobs.job import Gradient
+from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.programs.errors import ProgramError
@@ -39,7 +40,7 @@ def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> N
 
 
 def check_micro_batch(
-    job: Job, memory: SharedMemory, spec: JobSpec, free: Callable[[], int] = available_bytes
+    replica: Replica, spec: JobSpec, gradient: Gradient, free: Callable[[], int] = available_bytes
 ) -> None:
     """Refuse a job whose micro-batches are too large, extrapolating from a few samples.
 
@@ -51,10 +52,9 @@ def check_micro_batch(
     trial_samples = min(_TRIAL_SAMPLES, full_samples)
 
     def bytes_used_by(samples: int) -> int:
+        replica.begin_share(samples, lambda: None, extends=False)
         return _peak_growth(
-            lambda: job.compute(
-                memory.states[0], 0, 0, samples, gradient=memory.sums[0], ready=lambda _: None
-            )
+            lambda: replica.compute(0, 0, samples, gradient=gradient, ready=lambda _: None)
         )
 
     trial_bytes = bytes_used_by(trial_samples)
@@ -84,10 +84,6 @@ def memory_headroom(work: Callable[[], object]) -> float:
 
 def _too_large(spec: JobSpec, needed_bytes: int, available: int, hint: str) -> ProgramError:
     free = f"{available / MIB:,.0f} MiB are free"
-    hint += (
-        "; it needs less with train --together, or if it is resumed on this machine"
-        * spec.reserves_state_results
-    )
     return ProgramError(
         f"it needs about {needed_bytes / MIB:,.0f} MiB of memory, and {free}", hint=hint
     )
