@@ -1,6 +1,6 @@
-"""Job wrappers that emulate a slower machine: the results are the same but take longer.
+"""Replica wrappers that emulate a slower machine: the results are the same but take longer.
 
-A lab's worker wraps its job when it opens the job, and needs no other knowledge of the lab.
+A lab's worker wraps its replica when it opens the job, and needs no other knowledge of the lab.
 """
 
 from collections.abc import Callable, Iterator
@@ -8,10 +8,13 @@ from typing import Final
 
 from greedw_daemon.emulation.conditions import LabNodeContext
 from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
+from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.job import Gradient, Job, JobLayout, SpeculativeJob, StateBytes, TrajectoryJob
+from greedw_p2p.jobs.job import Gradient
+from greedw_p2p.jobs.replica import Replica, SpeculativeReplica
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.reduction.parts import MetricSums
+from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
+from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
 
 EVALUATION_BATCH_SIZE: Final = 64
 """Number of held-out samples evaluated between two sleeps.
@@ -21,76 +24,113 @@ measurements. The time per sample is the same for a few dozen as for hundreds.
 """
 
 
-def with_slowdown(job: Job, spec: JobSpec, lab_node: LabNodeContext, cost: JobCost | None) -> Job:
-    """Wrap a job so that it follows the lab node's slowdown, including later changes.
+def with_slowdown(
+    replica: Replica, spec: JobSpec, lab_node: LabNodeContext, cost: JobCost | None
+) -> Replica:
+    """Wrap a replica so that it follows the lab node's slowdown, including later changes.
 
     ``cost`` is the job's cost as measured on this node, or None if it was not measured.
     """
     slowdown = CpuSlowdown(lab_node)
     slowdown.load(spec.id, cost)
-    if isinstance(job, SpeculativeJob):
-        return SlowSpeculativeJob(job, slowdown, spec.micro_batch_size)
-    if isinstance(job, TrajectoryJob):
-        return SlowLocalSgdJob(job, slowdown, spec.micro_batch_size)
-    return SlowJob(job, slowdown, spec.micro_batch_size)
+    if isinstance(replica, SpeculativeReplica):
+        return SlowSpeculativeReplica(replica, slowdown, spec)
+    return SlowReplica(replica, slowdown, spec)
 
 
-class SlowJob:
-    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.job.Job`."""
+class SlowReplica:
+    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.replica.Replica`.
 
-    def __init__(self, job: Job, slowdown: CpuSlowdown, micro_batch_size: int) -> None:
-        """Throttle ``job`` with ``slowdown``; evaluate in multiples of ``micro_batch_size``."""
-        self._job = job
+    Only computing, applying and evaluating are slowed down, so that a lab starts quickly.
+    """
+
+    def __init__(self, replica: Replica, slowdown: CpuSlowdown, spec: JobSpec) -> None:
+        """Throttle a replica that is already compiled."""
+        self.layout: Final = replica.layout
+        self.accumulates: Final = replica.accumulates
+        self.arithmetic: Final = replica.arithmetic
+        self._replica = replica
         self._slowdown = slowdown
-        self._evaluation_batch_size = (
-            -(-EVALUATION_BATCH_SIZE // micro_batch_size) * micro_batch_size
-        )
-
-    @property
-    def layout(self) -> JobLayout:
-        """The sizes of the gradient and the state."""
-        return self._job.layout
+        self._spec = spec
+        size = spec.micro_batch_size
+        self._evaluation_batch_size = -(-EVALUATION_BATCH_SIZE // size) * size
 
     def warm(self) -> None:
-        """Compile at full speed, so that a lab starts quickly."""
-        self._job.warm()
+        """Compile the kernels."""
+        self._replica.warm()
 
-    def initial_state(self, state: StateBytes) -> None:
-        """Write the initial state at full speed."""
-        self._job.initial_state(state)
+    def initialize(self) -> None:
+        """Set the initial state."""
+        self._replica.initialize()
+
+    def digest(self) -> StateDigest:
+        """Return the digest of the state."""
+        return self._replica.digest()
+
+    def snapshot(self, *, parameters_only: bool = False) -> SnapshotContent:
+        """Describe the state."""
+        return self._replica.snapshot(parameters_only=parameters_only)
+
+    def load(self, snapshot: Snapshot, on_piece: OnPiece, *, parameters_only: bool = False) -> None:
+        """Replace the state or its parameters."""
+        self._replica.load(snapshot, on_piece, parameters_only=parameters_only)
+
+    def observe(self, evaluation: HeldOutLoss | None) -> None:
+        """Record the newest held-out loss."""
+        self._replica.observe(evaluation)
+
+    def is_device_lost(self) -> bool:
+        """Return whether the device has become unusable."""
+        return self._replica.is_device_lost()
+
+    def begin_share(self, samples: int, step_done: Callable[[], None], *, extends: bool) -> None:
+        """Start a share in which each local step takes as long as on the slower machine."""
+
+        def done() -> None:
+            self._slowdown.delay_compute()
+            step_done()
+
+        self._replica.begin_share(samples, done, extends=extends)
 
     def compute(
         self,
-        state: StateBytes,
         round_number: int,
         start: int,
         count: int,
         *,
-        gradient: Gradient,
+        gradient: Gradient | None,
         ready: Callable[[int], None],
     ) -> MetricSums:
-        """Compute a share; report each bucket as ready when the slower machine would."""
+        """Compute a piece; report each bucket as ready when the slower machine would."""
         self._slowdown.begin_samples(count)
-        metrics = self._job.compute(
-            state, round_number, start, count, gradient=gradient, ready=self._delayed(ready)
+        metrics = self._replica.compute(
+            round_number, start, count, gradient=gradient, ready=self._delayed(ready)
         )
         self._slowdown.end_samples()
         return metrics
 
-    def apply(
-        self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
-    ) -> None:
-        """Apply a round's result and write the new state."""
+    def apply(self, round_number: int, result: Gradient) -> None:
+        """Advance the state by a round's result."""
         self._slowdown.begin()
-        self._job.apply(state, round_number, result, new_state)
+        self._replica.apply(round_number, result)
         self._slowdown.delay_apply(1.0)
 
-    def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
+    def train(self, round_number: int) -> MetricSums:
+        """Compute and apply a whole round."""
+        start, stop = self._spec.batch_range(round_number)
+        self._slowdown.begin_samples(stop - start)
+        metrics = self._replica.train(round_number)
+        self._slowdown.end_samples()
+        if metrics.is_usable:
+            self._slowdown.delay_apply(1.0)
+        return metrics
+
+    def evaluate(self, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples in small batches."""
         self._slowdown.begin()
         metrics = MetricSums(0, 0.0, 0)
         for first, size in self._evaluation_batches(start, count):
-            metrics = metrics.plus(self._job.evaluate(state, first, size))
+            metrics = metrics.plus(self._replica.evaluate(first, size))
             self._slowdown.delay()
         return metrics
 
@@ -109,47 +149,34 @@ class SlowJob:
         return delayed_callback
 
 
-def _no_wait(bucket: int) -> None:
-    """Do nothing: the default ``needs`` callback, for a state that is already complete."""
+class SlowSpeculativeReplica(SlowReplica):
+    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.replica.SpeculativeReplica`."""
 
+    def __init__(self, replica: SpeculativeReplica, slowdown: CpuSlowdown, spec: JobSpec) -> None:
+        """Throttle a replica that is already compiled."""
+        super().__init__(replica, slowdown, spec)
+        self._speculative = replica
 
-class SlowSpeculativeJob(SlowJob):
-    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.job.SpeculativeJob`."""
-
-    def __init__(self, job: SpeculativeJob, slowdown: CpuSlowdown, micro_batch_size: int) -> None:
-        """Throttle ``job`` with ``slowdown``."""
-        super().__init__(job, slowdown, micro_batch_size)
-        self._speculative_job = job
-
-    def apply_bucket(
-        self,
-        state: StateBytes,
-        round_number: int,
-        result: Gradient,
-        new_state: StateBytes,
-        bucket: int,
-    ) -> None:
-        """Write one bucket of the new state; this may be called during ``compute``."""
+    def apply_bucket(self, round_number: int, result: Gradient, bucket: int) -> None:
+        """Write one bucket of the next state; this may be called during ``compute_ahead``."""
         self._slowdown.begin()
-        self._speculative_job.apply_bucket(state, round_number, result, new_state, bucket)
+        self._speculative.apply_bucket(round_number, result, bucket)
         layout = self.layout.gradient
         self._slowdown.delay_apply(layout.buckets[bucket] / layout.elements)
 
-    def compute(
+    def compute_ahead(
         self,
-        state: StateBytes,
         round_number: int,
         start: int,
         count: int,
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-        needs: Callable[[int], None] = _no_wait,
+        needs: Callable[[int], None],
     ) -> MetricSums:
-        """Compute a share; request each state bucket only when the slower machine would."""
+        """Compute on the next state; request each bucket only when the slower machine would."""
         self._slowdown.begin_samples(count)
-        metrics = self._speculative_job.compute(
-            state,
+        metrics = self._speculative.compute_ahead(
             round_number,
             start,
             count,
@@ -160,20 +187,6 @@ class SlowSpeculativeJob(SlowJob):
         self._slowdown.end_samples()
         return metrics
 
-
-class SlowLocalSgdJob(SlowJob):
-    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.job.TrajectoryJob`."""
-
-    def __init__(self, job: TrajectoryJob, slowdown: CpuSlowdown, micro_batch_size: int) -> None:
-        """Throttle ``job`` with ``slowdown``."""
-        super().__init__(job, slowdown, micro_batch_size)
-        self._local_sgd_job = job
-
-    def begin_share(self, samples: int, step_done: Callable[[], None]) -> None:
-        """Start a share in which each local step takes as long as on the slower machine."""
-
-        def done() -> None:
-            self._slowdown.delay_compute()
-            step_done()
-
-        self._local_sgd_job.begin_share(samples, done)
+    def advance(self) -> None:
+        """Make the next state the current one."""
+        self._speculative.advance()

@@ -24,12 +24,11 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Final
 
-from greedw_daemon.worker.shared_memory import SharedMemory
 from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.job import Job, StateBytes
+from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, PROGRAM, is_benchmark
+from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.reduction.content import state_digest
 
 SAMPLES_MAX: Final = 128
 """Largest number of samples that is timed: a typical share rather than a whole large batch."""
@@ -124,32 +123,40 @@ def _are_consistent(one: tuple[int, int], other: tuple[int, int]) -> bool:
     return 2 * few_us < 3 * many_us and 2 * many_us * few < 3 * few_us * many
 
 
-def fill_for_timing(job: Job, spec: JobSpec, state: StateBytes) -> None:
+def initialize_for_timing(replica: Replica, spec: JobSpec) -> None:
     """Replace an all-zero state with one that is as expensive as a real training state.
 
     Image kernels skip zeros, and a program may produce non-finite values from them. Other jobs take
     about as long with any state, and their initial state may need a file from another machine.
     """
     if spec.kind in {MNIST_2NN, MNIST_CNN, PROGRAM}:
-        job.initial_state(state)
+        replica.initialize()
+
+
+def compute_for_timing(replica: Replica, gradient: Gradient, count: int) -> float:
+    """Compute a share of the first ``count`` samples, and return their total loss."""
+    replica.begin_share(count, lambda: None, extends=False)
+    return replica.compute(0, 0, count, gradient=gradient, ready=lambda _bucket: None).loss_sum
 
 
 def calibrate_job(
-    job: Job,
-    memory: SharedMemory,
+    replica: Replica,
+    gradient: Gradient,
     spec: JobSpec,
     now_ns: Callable[[], int],
     run_queue_ns: Callable[[], int] = lambda: 0,
+    *,
+    is_finite: Callable[[Gradient], bool] = lambda _: True,
 ) -> JobCost:
-    """Time a loaded and compiled job on a state prepared by ``fill_for_timing``.
+    """Time a compiled job after ``initialize_for_timing``. This changes its state.
 
     ``now_ns`` is the clock. ``run_queue_ns`` returns this thread's total run-queue wait, which is
-    subtracted. For a program with a non-finite loss the cost is reported as unknown, because the
-    program has not yet shown that it works on this machine.
+    subtracted. ``gradient`` is scratch memory. For a program with a non-finite loss or gradient the
+    cost is reported as unknown, because the program has not yet shown that it works on this
+    machine.
     """
     if is_benchmark(spec.kind):
         return JobCost()
-    (state, new_state), gradient, result = memory.states, memory.sums[0], memory.results[0]
     losses: list[float] = []
 
     def timed(work: Callable[[], object]) -> int:
@@ -159,24 +166,25 @@ def calibrate_job(
         wait_ns = run_queue_ns() - before
         return now_ns() - started - wait_ns
 
-    def compute(count: int) -> None:
-        metrics = job.compute(state, 0, 0, count, gradient=gradient, ready=lambda _bucket: None)
-        losses.append(metrics.loss_sum)
-
     def time_of(count: int) -> int:
-        return timed(lambda: compute(count))
+        return timed(lambda: losses.append(compute_for_timing(replica, gradient, count)))
 
     def apply() -> None:
-        job.apply(state, 0, result, new_state)
-        state_digest(new_state.data)
+        replica.apply(0, gradient)
+        replica.digest()
 
     samples = min(spec.batch, spec.samples)
     cost = fit_cost(time_of, samples, spec.micro_batch_size) if spec.local is None else JobCost()
     if not cost.sample_ns and (spec.local is not None or spec.kind == PROGRAM):
         cost = JobCost(measure_sample_ns(time_of, min(spec.micro_batch_size, samples)))
-    if not cost.sample_ns or (spec.kind == PROGRAM and not math.isfinite(sum(losses))):
+    if not cost.sample_ns:
         return JobCost()
-    return replace(cost, apply_ns=measure_apply_ns(lambda: timed(apply)))
+    if spec.kind == PROGRAM and not (math.isfinite(sum(losses)) and is_finite(gradient)):
+        return JobCost()
+    gradient[:] = 0  # a valid result of every job
+    # A program's scheduler may refuse more steps than the job has.
+    passes = min(APPLY_PASSES, spec.rounds)
+    return replace(cost, apply_ns=measure_apply_ns(lambda: timed(apply), passes))
 
 
 def fit_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int = 1) -> JobCost:
@@ -213,9 +221,9 @@ def measure_sample_ns(time_of: Callable[[int], int], samples: int) -> float:
     return _min_time(lambda: time_of(samples), STEP_PASSES, BUDGET_NS) / samples
 
 
-def measure_apply_ns(time_of: Callable[[], int]) -> int:
+def measure_apply_ns(time_of: Callable[[], int], passes: int = APPLY_PASSES) -> int:
     """Return the minimum nanoseconds to apply a result. ``time_of`` applies one."""
-    return _min_time(time_of, APPLY_PASSES, APPLY_BUDGET_NS)
+    return _min_time(time_of, passes, APPLY_BUDGET_NS)
 
 
 def _min_time(time_of: Callable[[], int], passes: int, budget_ns: int) -> int:

@@ -1,64 +1,32 @@
-"""Memory footprint of a job, and whether the members have room for single-node mode.
+"""Estimate of the host memory that a program's state and vectors need, from its spec."""
 
-In single-node mode each result is a whole state, which roughly doubles a large model's footprint.
-The submitting node decides this once, and every member sizes its memory from the spec.
-"""
-
-from collections.abc import Mapping
-from typing import Final
-
-import msgspec
-
-from greedw_daemon.worker.shared_memory import Regions
+from greedw_daemon.worker.shared_memory import RESULTS_MIN, Regions, is_large
 from greedw_p2p.jobs.registry import allows_solo, layout_of
 from greedw_p2p.jobs.spec import JobSpec, Reduction
-from greedw_p2p.limits import MIB
+from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
 
-SPARE_PERCENT: Final = 50
-"""Free memory required beyond the states and vectors. It covers samples and activations, whose size
-is unknown in advance, and copies for the disk or a peer."""
-
-_PRIVATE_VECTORS: Final = 3
-"""Vectors outside the shared memory: parameters, their gradients, and their initial values."""
-
-_DEQUANTIZED_VECTORS: Final = 2
-"""Float copies of the partial sum and the result, with int8 quantization."""
-
-_SOLO_STATES: Final = 2
-"""Number of private states of the solo trainer: a round reads one and writes the other."""
+_SNAPSHOTS_IN_USE = 2
+"""Snapshots that exist at a time: those of the committed state and of the next solo segment."""
 
 
 def footprint_bytes(spec: JobSpec) -> int:
-    """Return the size of a job's states and vectors, in shared and private memory."""
-    vectors = _PRIVATE_VECTORS + _DEQUANTIZED_VECTORS * (spec.reduction == Reduction.INT8)
-    if spec.local is not None:  # a mean and two states
-        vectors += 1 + 2 * (1 + len(spec.local.optimizer.slots))
-    layout = layout_of(spec)
-    solo_bytes = _SOLO_STATES * layout.state_bytes * allows_solo(spec)
-    return Regions.of(layout).total + vectors * spec.payload_bytes + solo_bytes
+    """Return the memory that a job needs on a CPU in its smallest mode, without data or activations.
 
-
-def fit_spec_to_memory(spec: JobSpec, free_mib: Mapping[str, int]) -> tuple[JobSpec, str]:
-    """Return the spec adapted to the members' free memory, and a warning or an empty string.
-
-    ``free_mib`` is keyed by member name.
+    That is the live state with its gradients, the pages of the shared memory that the mode uses, and
+    the snapshots that are small enough to be kept in memory. It is a lower bound: a numpy program
+    has further copies, and a job in single-node mode may change to data-parallel mode.
     """
-    spec_without_solo, spec_with_solo = (
-        msgspec.structs.replace(spec, reserves_state_results=reserves) for reserves in (False, True)
-    )
-    if allows_solo(spec_without_solo) == allows_solo(spec_with_solo):
-        return spec_without_solo, ""
-    needed_mib = footprint_bytes(spec_with_solo) * (100 + SPARE_PERCENT) // 100 // MIB
-    shortages = [
-        f"{name} has {mib:,}" for name, mib in sorted(free_mib.items()) if mib < needed_mib
-    ]
-    if not shortages:
-        return spec_with_solo, ""
-    if len(free_mib) == 1:
-        return spec_without_solo, ""  # a single member trains on its own anyway
-    return spec_without_solo, (
-        "single-node mode is disabled, even if it would be faster: each member needs "
-        f"{needed_mib:,} MiB of free memory for it, and {', '.join(shortages)}. --without "
-        "excludes a "
-        "member"
-    )
+    layout, payload_bytes = layout_of(spec), spec.payload_bytes
+    live_bytes = layout.state_bytes + payload_bytes
+    if spec.local is not None:  # the state is only the agreed parameters
+        live_bytes += (1 + len(spec.local.optimizer.slots)) * payload_bytes
+    if spec.reduction == Reduction.INT8:
+        live_bytes += payload_bytes  # the dequantized sum or result
+    if not is_large(layout):
+        shared_bytes = Regions.of(layout).total
+    elif allows_solo(spec):
+        shared_bytes = layout.gradient.nbytes  # the sum that calibration writes
+    else:  # a sum, and all results but the one that only a failed attempt uses
+        shared_bytes = RESULTS_MIN * layout.gradient.nbytes
+    is_in_memory = layout.state_bytes <= SNAPSHOT_IN_MEMORY_BYTES_MAX
+    return live_bytes + shared_bytes + is_in_memory * _SNAPSHOTS_IN_USE * layout.state_bytes

@@ -3,18 +3,24 @@
 In a lab, this module wraps the job to slow it down. No other worker code knows about labs.
 """
 
+import gc
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
 
-import numpy as np
 import threadpoolctl
 
 from greedw_daemon.emulation.conditions import current_lab_node, job_hash
 from greedw_daemon.emulation.slow_job import with_slowdown
-from greedw_daemon.worker.calibration import calibrate_job, fill_for_timing, measure_sample_ns
+from greedw_daemon.worker.calibration import (
+    calibrate_job,
+    compute_for_timing,
+    initialize_for_timing,
+    measure_sample_ns,
+)
+from greedw_daemon.worker.device_loss import DeviceGuard
 from greedw_daemon.worker.messages import (
     JobOpened,
     OpenJob,
@@ -30,24 +36,23 @@ from greedw_daemon.worker.programs.program_memory import (
     memory_headroom,
 )
 from greedw_daemon.worker.run_queue import RunQueueWait
-from greedw_daemon.worker.shared_memory import SharedMemory
+from greedw_daemon.worker.shared_memory import SharedMemory, read_model_labels
 from greedw_p2p.ids import NO_STATE, JobId, StateDigest
 from greedw_p2p.jobs import kinds as kinds
 from greedw_p2p.jobs import registry
 from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.job import DataSetInfo, Gradient, Job, SpeculativeJob, TrajectoryJob
+from greedw_p2p.jobs.job import DataSetInfo, Gradient
 from greedw_p2p.jobs.model_labels import pop_cached_labels
+from greedw_p2p.jobs.replica import Replica, SpeculativeReplica
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.optim.settings import OptimizerSettings
 from greedw_p2p.programs.machine import PROGRAM_HOST as PROGRAM_HOST
-from greedw_p2p.reduction.content import state_digest
-from greedw_p2p.reduction.layout import ELEMENT_BYTES, ElementKind
+from greedw_p2p.reduction.layout import ElementKind
 
 AddSums: TypeAlias = Callable[[Gradient, Gradient, Sequence[Gradient]], None]
 IsFinite: TypeAlias = Callable[[Gradient], bool]
-BeginShare: TypeAlias = Callable[[int, Callable[[], None]], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,16 +61,18 @@ class OpenedJob:
 
     ``add`` writes the sum of a local vector and a list of other vectors. ``is_finite`` returns
     whether all values of a vector are finite. ``run_queue`` measures the run-queue wait of the
-    compute threads. ``begin_share`` is set only for a ``TrajectoryJob``.
+    compute threads. ``guard`` runs the replica's computations. ``model_labels`` is the JSON of the
+    data's labels and vocabulary, or empty.
     """
 
     spec: JobSpec
-    job: Job
+    replica: Replica
     memory: SharedMemory
     run_queue: RunQueueWait
     add: AddSums
     is_finite: IsFinite
-    begin_share: BeginShare | None
+    guard: DeviceGuard
+    model_labels: str
 
 
 def preload(kind: str) -> None:
@@ -91,7 +98,7 @@ def preload(kind: str) -> None:
             optimizer=OptimizerSettings(defaults.optimizer),
             text=data_info.text,
         )
-        registry.open_job(spec).warm()
+        registry.open_replica(spec).warm()
 
 
 def open_data(request: ProbeData) -> DataSetInfo:
@@ -109,28 +116,29 @@ def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> 
 
     Arguments and errors are as for ``open_job``, which reuses the loaded data.
     """
-    from greedw_p2p.jobs.wrappers.local_sgd import cache_inner_job  # noqa: PLC0415 - imports numba
+    from greedw_p2p.jobs.flat_replica import FlatReplica  # noqa: PLC0415 - imports numba
+    from greedw_p2p.jobs.wrappers.local_sgd import cache_inner_job  # noqa: PLC0415
     from greedw_p2p.kernels.arrays import aligned_floats  # noqa: PLC0415
 
     if spec.kind == kinds.PROGRAM:
         check_vectors(spec)
-    job = _load(spec, threads, report)
+    replica = _load(spec, threads, report)
     report(StageReached(Stage.COMPILING))
-    job.warm()
-    state = aligned_floats(job.layout.state_bytes // ELEMENT_BYTES).view(np.uint8)
-    fill_for_timing(job, spec, state)
-    gradient = aligned_floats(job.layout.gradient.elements)
+    replica.warm()
+    initialize_for_timing(replica, spec)
+    gradient = aligned_floats(replica.layout.gradient.elements)
     lab_node = current_lab_node()
     now_ns = time.perf_counter_ns if lab_node is None else time.thread_time_ns
 
     def time_of(count: int) -> int:
         started = now_ns()
-        job.compute(state, 0, 0, count, gradient=gradient, ready=lambda _bucket: None)
+        compute_for_timing(replica, gradient, count)
         return now_ns() - started
 
     size = min(spec.micro_batch_size, spec.samples)
     sample_ns = measure_sample_ns(time_of, size) * (1.0 if lab_node is None else lab_node.slowdown)
-    cache_inner_job(spec, job)
+    if isinstance(replica, FlatReplica):
+        cache_inner_job(spec, replica.job)
     return int(size * sample_ns)
 
 
@@ -154,6 +162,7 @@ def open_job(
     if is_program:
         from greedw_p2p.programs.packages import check_installed  # noqa: PLC0415 - takes 0.1 s
 
+        gc.collect()  # free the model that was built to analyze or time the program
         check_vectors(spec)
         warnings.append(check_installed(Path(spec.data_dir).parent))
         PROGRAM_HOST.warn = warnings.append
@@ -161,26 +170,24 @@ def open_job(
         from greedw_p2p.jobs.wrappers.local_sgd import clear_cached_jobs  # noqa: PLC0415 - imports numba
 
         clear_cached_jobs()
-    job = _load(spec, threads, report)
-    layout = replace(job.layout, reserves_state_results=spec.reserves_state_results)
-    memory = SharedMemory.allocate(descriptor, layout, pop_cached_labels(spec.data_digest))
+    replica = _load(spec, threads, report)
+    labels = pop_cached_labels(spec.data_digest)
+    memory = SharedMemory.allocate(descriptor, replica.layout, labels)
     memory.prefault()
+    add, is_finite = _compile(replica, spec.kind, report)
+    initialize_for_timing(replica, spec)
     if is_program:
-        check_micro_batch(job, memory, spec)
-    add, is_finite = _compile(job, spec.kind, report)
-    fill_for_timing(job, spec, memory.states[0])
-    cost = _calibrate(job, memory, spec)
-    if is_program and not is_finite(memory.sums[0]):
-        cost = JobCost()  # discard the timing, as for a non-finite loss
-    digest = NO_STATE
-    if request.initialise:
-        job.initial_state(memory.states[0])
-        digest = state_digest(memory.states[0].data)
-    emulated, run_queue = _emulate_machine(job, spec, cost)
+        check_micro_batch(replica, spec, memory.sums[0])
+    cost = _calibrate(replica, memory.sums[0], spec, is_finite)
+    memory.release_sums()
+    if request.initialise or spec.local is not None:  # a snapshot lacks the local optimizer's state
+        replica.initialize()
+    digest = replica.digest() if request.initialise else NO_STATE
+    emulated, run_queue = _emulate_machine(replica, spec, cost)
     warning = "; ".join(filter(None, warnings))[:TEXT_CHARS_MAX]
-    opened_report = _opened_report(job, digest, cost, warning, _round_us(cost, spec))
-    begin_share = emulated.begin_share if isinstance(emulated, TrajectoryJob) else None
-    return OpenedJob(spec, emulated, memory, run_queue, add, is_finite, begin_share), opened_report
+    guard = DeviceGuard(emulated, request.device_losses)
+    opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
+    return opened, _opened_report(replica, digest, cost, warning, _round_us(cost, spec))
 
 
 def reopen_job(
@@ -191,18 +198,17 @@ def reopen_job(
     Arguments, result and errors are as for ``open_job``.
     """
     spec = request.spec
-    job = _load(spec, threads, report)
-    memory = SharedMemory(
-        descriptor, replace(job.layout, reserves_state_results=spec.reserves_state_results)
-    )
-    add, is_finite = _compile(job, spec.kind, report)
-    emulated, run_queue = _emulate_machine(job, spec, None)
-    begin_share = emulated.begin_share if isinstance(emulated, TrajectoryJob) else None
-    opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, begin_share)
-    return opened, _opened_report(job, NO_STATE, JobCost())
+    replica = _load(spec, threads, report)
+    memory = SharedMemory(descriptor, replica.layout)
+    add, is_finite = _compile(replica, spec.kind, report)
+    emulated, run_queue = _emulate_machine(replica, spec, None)
+    guard = DeviceGuard(emulated, request.device_losses)
+    labels = read_model_labels(descriptor, replica.layout)
+    opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
+    return opened, _opened_report(replica, NO_STATE, JobCost())
 
 
-def _load(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> Job:
+def _load(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> Replica:
     """Read the job's data, and set the number of compute threads."""
     if current_lab_node() is not None:
         threads = 1  # a lab derives the slower machine's time from one thread's CPU time
@@ -212,44 +218,49 @@ def _load(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> Job:
     if PROCESS_DEFAULTS.thread_pool.threads != threads:
         PROCESS_DEFAULTS.thread_pool = ThreadPool(threads, lambda: RunQueueWait().total_ns)
     report(StageReached(Stage.LOADING))
-    return registry.open_job(spec)
+    return registry.open_replica(spec)
 
 
-def _compile(job: Job, kind: str, report: Callable[[Report], None]) -> tuple[AddSums, IsFinite]:
+def _compile(
+    replica: Replica, kind: str, report: Callable[[Report], None]
+) -> tuple[AddSums, IsFinite]:
     # Imported late, because a worker that only probes data does not need numba.
     from greedw_p2p.kernels import finite, quantization, summation  # noqa: PLC0415
 
     report(StageReached(Stage.COMPILING))
-    job.warm()
+    replica.warm()
     summation.warm()
     finite.warm()
-    if job.layout.gradient.kind is ElementKind.INT8_BLOCKS:
+    if replica.layout.gradient.kind is ElementKind.INT8_BLOCKS:
         return quantization.sum_quantized_parts, quantization.is_finite
-    is_integer = job.layout.gradient.kind is ElementKind.INT64
+    is_integer = replica.layout.gradient.kind is ElementKind.INT64
     add = summation.sum_integer_parts if is_integer else summation.sum_parts
     # Integers are always finite. A job that converts floats to integers checks the floats itself.
     is_always_finite = is_integer or kinds.is_benchmark(kind)
     return add, (lambda _: True) if is_always_finite else finite.is_finite
 
 
-def _calibrate(job: Job, memory: SharedMemory, spec: JobSpec) -> JobCost:
+def _calibrate(replica: Replica, gradient: Gradient, spec: JobSpec, is_finite: IsFinite) -> JobCost:
     """Time a job. A lab uses CPU time, because its nodes share the cores.
 
     Lab nodes also take turns, because they all load a job simultaneously.
     """
     lab_node = current_lab_node()
     if lab_node is None:
-        return calibrate_job(job, memory, spec, time.perf_counter_ns, _run_queue_wait().total_ns)
+        clocks = time.perf_counter_ns, _run_queue_wait().total_ns
+        return calibrate_job(replica, gradient, spec, *clocks, is_finite=is_finite)
     with lab_node.conditions.measurement_lock():
-        return calibrate_job(job, memory, spec, time.thread_time_ns)
+        return calibrate_job(replica, gradient, spec, time.thread_time_ns, is_finite=is_finite)
 
 
-def _emulate_machine(job: Job, spec: JobSpec, cost: JobCost | None) -> tuple[Job, RunQueueWait]:
+def _emulate_machine(
+    replica: Replica, spec: JobSpec, cost: JobCost | None
+) -> tuple[Replica, RunQueueWait]:
     """Return the job and its run-queue wait counter, adapted to a lab's emulated machine."""
     lab_node = current_lab_node()
     if lab_node is None:
-        return job, _run_queue_wait()
-    return with_slowdown(job, spec, lab_node, cost), RunQueueWait(is_counted=False)
+        return replica, _run_queue_wait()
+    return with_slowdown(replica, spec, lab_node, cost), RunQueueWait(is_counted=False)
 
 
 def _run_queue_wait() -> RunQueueWait:
@@ -270,12 +281,13 @@ def _round_us(cost: JobCost, spec: JobSpec) -> int:
 
 
 def _opened_report(
-    job: Job, digest: StateDigest, cost: JobCost, warning: str = "", round_us: int = 0
+    replica: Replica, digest: StateDigest, cost: JobCost, warning: str = "", round_us: int = 0
 ) -> JobOpened:
-    gradient, state_bytes = job.layout.gradient, job.layout.state_bytes
+    gradient, state_bytes = replica.layout.gradient, replica.layout.state_bytes
     sizes, can_speculate = (
         (gradient.buckets, gradient.kind, state_bytes),
-        isinstance(job, SpeculativeJob),
+        isinstance(replica, SpeculativeReplica),
     )
     costs = cost.fixed_units, cost.apply_units
-    return JobOpened(*sizes, digest, *costs, can_speculate, gradient.order, warning, round_us)
+    machine = warning, round_us, replica.arithmetic, PROGRAM_HOST.device_description
+    return JobOpened(*sizes, digest, *costs, can_speculate, gradient.order, *machine)

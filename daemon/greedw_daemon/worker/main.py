@@ -23,12 +23,14 @@ import socket
 import sys
 import threading
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 from greedw_daemon.worker.job_loading import open_data, open_job, preload, reopen_job, time_step
+from greedw_daemon.worker.live_state import LiveState
 from greedw_daemon.worker.messages import (
     Adopt,
     Applied,
@@ -39,11 +41,10 @@ from greedw_daemon.worker.messages import (
     Compute,
     DataProbed,
     DataRefused,
-    DigestState,
+    DeviceLost,
     Evaluate,
     Failed,
     FinishSegment,
-    Flip,
     Inbox,
     OpenJob,
     Preload,
@@ -51,32 +52,28 @@ from greedw_daemon.worker.messages import (
     ReopenJob,
     Report,
     Request,
-    SoloJobFinished,
+    SaveSnapshot,
+    SnapshotSaved,
     SpeculationReport,
     Stage,
     StageReached,
     Started,
-    StateDigested,
     StepTimed,
     TimeStep,
     TrainSegment,
-    encode,
+    send_message,
     truncate_text,
 )
 from greedw_daemon.worker.parent_death import die_with_parent
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.share_computer import ShareComputer, share_report
-from greedw_daemon.worker.shared_memory import copy_to_memfd
 from greedw_daemon.worker.solo_trainer import SoloTrainer
-from greedw_daemon.worker.speculation import (
-    SpeculationCanceledError,
-    SpeculativeBuffers,
-    SpeculativeRoundRun,
-)
-from greedw_p2p.errors import DataSetError, GreedwError
-from greedw_p2p.ids import EntryId
-from greedw_p2p.jobs.job import SpeculativeJob, StateBytes
-from greedw_p2p.reduction.content import state_digest
+from greedw_daemon.worker.speculation import SpeculationCanceledError, SpeculativeRoundRun
+from greedw_p2p.errors import CheckpointError, DataSetError, GreedwError
+from greedw_p2p.ids import NO_STATE
+from greedw_p2p.jobs.replica import SpeculativeReplica
+from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, HeldOutLoss
+from greedw_p2p.snapshot import Snapshot
 
 _OOM_SCORE: Final = "500"
 """OOM score adjustment: adds half of the host's memory to the process's usage. The default is 0."""
@@ -106,16 +103,16 @@ def main() -> None:
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     channel = socket.socket(fileno=channel_fd)
     threading.Thread(target=_exit_on_hangup, args=(channel,), daemon=True).start()
+    runner = JobRunner(memory, channel, threads)
     try:
-        channel.send(encode(Started(sys.executable, _configure_resources(resources))))
-        _serve(JobRunner(memory, channel, threads))
+        send_message(channel, Started(sys.executable, _configure_resources(resources)))
+        _serve(runner)
+        if runner.device_loss is not None:
+            _exit_after(partial(send_message, channel, runner.device_loss))
     except ConnectionError:
         os._exit(0)  # the daemon is gone, so there is nothing left to do
-    except GreedwError as error:
-        _fail(channel, str(error), "")
     except Exception as error:  # noqa: BLE001 - every exception must be reported to the daemon
-        frames = traceback.format_exception(error, limit=-_TRACEBACK_FRAMES)
-        _fail(channel, f"{type(error).__name__}: {error}", "".join(frames))
+        _exit_after(partial(runner.report_failure, error))
 
 
 def _lower_priority() -> None:
@@ -172,8 +169,11 @@ def _configure_resources(resources: WorkerResources) -> str:
 
 
 def _serve(runner: "JobRunner") -> None:
-    """Execute requests in order until the socket closes; run solo training in between."""
-    while True:
+    """Execute requests in order until the socket closes or the device is lost.
+
+    Solo training runs between the requests.
+    """
+    while runner.device_loss is None:
         request = runner.inbox.poll() if runner.has_solo_work else runner.inbox.next()
         if request is not None:
             runner.handle(request)
@@ -183,10 +183,10 @@ def _serve(runner: "JobRunner") -> None:
             return
 
 
-def _fail(channel: socket.socket, message: str, detail: str) -> None:
+def _exit_after(report: Callable[[], None]) -> NoReturn:
     """Report a failure and exit without running finalizers, which may block."""
     try:
-        channel.send(encode(Failed(truncate_text(message), truncate_text(detail))))
+        report()
     finally:
         os._exit(1)
 
@@ -198,12 +198,9 @@ class JobRunner:
 
     - A job is opened once. All requests except preloading, probing and step timing need an open
       job.
-    - Of the two copies of the state, ``_committed_copy`` is the committed one and is read-only. The
-      other holds the state after the entry ``_applied_entry``, if any.
-    - ``Flip`` names that entry and swaps the copies. With any other entry it fails and changes
-      nothing, so no entry is applied twice or partially.
-    - Everything that must survive this process is in shared memory, from which a replacement worker
-      resumes.
+    - The replica holds the job's only live state. ``LiveState`` tracks whether that is the committed
+      one, and every request that reads or advances the committed state restores it first.
+    - The state survives this process only as a snapshot that the daemon holds.
     """
 
     def __init__(self, memory_descriptor: int, channel: socket.socket, threads: int = 1) -> None:
@@ -212,8 +209,10 @@ class JobRunner:
         self._threads = threads
         self._channel = channel
         self._share_computer: ShareComputer | None = None
-        self._committed_copy = 0
-        self._applied_entry: EntryId | None = None
+        self._state: LiveState | None = None
+        self._rounds_done = 0
+        """The committed rounds according to the newest request, for a snapshot's header."""
+
         self._apply_ns = 0
         self._speculative: SpeculativeRoundRun | None = None
         self._solo: SoloTrainer | None = None
@@ -222,6 +221,31 @@ class JobRunner:
     def has_solo_work(self) -> bool:
         """Whether solo training has work to do between requests."""
         return self._solo is not None and self._solo.has_work
+
+    @property
+    def device_loss(self) -> DeviceLost | None:
+        """The loss of the job's device, after which the worker must exit."""
+        return None if self._share_computer is None else self._share_computer.opened.guard.loss
+
+    def report_failure(self, error: Exception) -> None:
+        """Report an exception that ends the worker, with the committed state if it is intact."""
+        message, detail = f"{type(error).__name__}: {error}", ""
+        if isinstance(error, CheckpointError) and error.hint:
+            message = f"{error}; {error.hint}"
+        elif isinstance(error, GreedwError):
+            message = str(error)
+        else:
+            detail = "".join(traceback.format_exception(error, limit=-_TRACEBACK_FRAMES))
+        saved = None
+        if self._share_computer is not None:
+            with suppress(Exception):  # the job's code has failed once, and may fail again
+                if self._share_computer.opened.replica.is_device_lost():
+                    fault = truncate_text(message[:FAULT_CHARS_MAX])
+                    self._report(self.device_loss or DeviceLost(None, fault))
+                    return
+                saved = self._require_state().save(self._rounds_done)
+        digest = NO_STATE if saved is None else saved.state
+        self._report(Failed(truncate_text(message), truncate_text(detail), digest), saved)
 
     def step_solo(self) -> None:
         """Advance solo training by one step."""
@@ -240,19 +264,16 @@ class JobRunner:
                 self._time_step(request)
             case OpenJob() | ReopenJob():
                 self._open(request)
-            case DigestState():
-                self._report(StateDigested(state_digest(self._states()[0].data)))
             case Compute():
                 self._compute(request)
             case Evaluate():
                 self._evaluate(request)
             case Apply():
                 self._apply(request)
-            case Flip(entry_id=entry_id):
-                self._flip(entry_id)
             case Adopt():
-                self._end_speculation(is_kept=False)
-                self._committed_copy, self._applied_entry = 1 - self._committed_copy, None
+                self._adopt(request)
+            case SaveSnapshot():
+                self._save_snapshot(request)
             case BeginSpeculation():
                 self._speculate(request)
             case TrainSegment():
@@ -270,29 +291,40 @@ class JobRunner:
         elif solo.pending_request is not None:
             solo.cancel()
             self._solo = None
-        elif isinstance(request, Compute | BeginSpeculation | Adopt | CancelComputation) or (
-            isinstance(request, Apply) and not request.is_state
+        elif not (
+            isinstance(request, TrainSegment | SaveSnapshot | BucketArrived)
+            or (isinstance(request, Adopt) and solo.has_delivered(request.state))
         ):
             self._solo = None
 
     def _start_segment(self, request: TrainSegment) -> None:
         self._end_speculation(is_kept=False)
+        self._rounds_done = request.round_number
         if self._solo is None or not self._solo.can_continue(request):
-            opened, state = self._require_share_computer().opened, self._states()[0]
-            self._solo = SoloTrainer(
-                opened, self._report, self._report_job_end, state, request.round_number
-            )
+            opened, state = self._require_share_computer().opened, self._require_state()
+            self._solo = None
+            opened.memory.release_sums()
+            state.save(request.round_number)
+            state.restore()
+            self._solo = SoloTrainer(opened, state, self._report, request.round_number)
         self._solo.request_segment(request)
 
-    def _report_job_end(self, report: SoloJobFinished, state: StateBytes) -> None:
-        """Send the daemon a copy of the job's final state.
+    def _adopt(self, request: Adopt) -> None:
+        self._end_speculation(is_kept=False)
+        snapshot = self.inbox.take_snapshot(request)
+        if snapshot is None or snapshot.state != request.state:
+            raise RuntimeError(f"the snapshot of the state {request.state.hex()} did not arrive")
+        self._require_state().adopt(snapshot)
 
-        If there is no memory for the copy, the daemon gets the state with the last segment.
-        """
-        descriptor = copy_to_memfd(state)
-        if descriptor is not None:
-            socket.send_fds(self._channel, [encode(report)], [descriptor])
-            os.close(descriptor)
+    def _save_snapshot(self, request: SaveSnapshot) -> None:
+        state = self._require_state()
+        try:
+            snapshot = state.save(request.round_number)
+        except CheckpointError as error:
+            reason = f"{error}; {error.hint}" if error.hint else str(error)
+            self._report(SnapshotSaved(state.digest, truncate_text(reason)))
+        else:
+            self._report(SnapshotSaved(state.digest), snapshot)
 
     def _probe(self, request: ProbeData) -> None:
         self._report(StageReached(Stage.LOADING))
@@ -321,10 +353,12 @@ class JobRunner:
                 opened, info = open_job(request, *args)
             else:
                 opened, info = reopen_job(request, *args)
-                self._committed_copy = request.current
         except DataSetError as error:
             self._refuse(error)
             return
+        directory = Path(os.fsdecode(request.directory)) if request.directory else None
+        self._state = LiveState(opened, info.state, directory, self._report)
+        self._rounds_done = request.spec.first_round
         self._share_computer = ShareComputer(
             opened, self._memory_descriptor, self._report, self.inbox.has_cancellation
         )
@@ -342,60 +376,54 @@ class JobRunner:
         )
         self._end_speculation(is_kept=speculative is not None)
         apply_ns, self._apply_ns = self._apply_ns, 0
-        self._require_share_computer().compute(request, self._states()[0], speculative, apply_ns)
+        self._restore(request.round_number, request.evaluation)
+        self._require_share_computer().compute(request, speculative, apply_ns)
 
     def _evaluate(self, request: Evaluate) -> None:
         opened = self._require_share_computer().opened
+        self._require_state().restore()
         started_ns = opened.run_queue.begin()
-        state = self._states()[0]
-        partials = [opened.job.evaluate(state, run.start, run.units) for run in request.ranges]
+        partials = [opened.guard.evaluate(run.start, run.units) for run in request.ranges]
         self._report(share_report(opened, request, partials, started_ns, 0))
 
     def _apply(self, request: Apply) -> None:
-        opened = self._require_share_computer().opened
-        state, new_state = self._states()
-        self._applied_entry = None
+        opened, state = self._require_share_computer().opened, self._require_state()
+        self._restore(request.round_number, request.evaluation)
+        if opened.spec.local is not None:
+            opened.memory.release_sums()  # they are idle until the next share ends
         started_ns = opened.run_queue.begin()
+        state.begin_change()
         if self._speculative is not None and self._speculative.has_applied(request):
             started_ns -= self._speculative.apply_ns
-        elif request.is_state:
-            self._end_speculation(is_kept=False)
-            new_state[:] = opened.memory.state_results[request.result]
+            self._speculative.commit()
         else:
             self._end_speculation(is_kept=False)
-            result = opened.memory.results[request.result]
-            opened.job.apply(state, request.round_number, result, new_state)
-        self._applied_entry = request.entry_id
-        digest = state_digest(new_state.data)
+            opened.replica.apply(request.round_number, opened.memory.results[request.result])
+        state.commit_change()
+        self._rounds_done = request.round_number + 1
         self._apply_ns = opened.run_queue.worked_ns(started_ns)
-        self._report(Applied(request.entry_id, digest))
+        if (parameters := self.inbox.take_snapshot(request)) is not None:
+            state.repair(parameters)
+        published = state.publish() if request.publishes else None
+        self._report(Applied(request.entry_id, state.digest), published)
 
-    def _flip(self, entry_id: EntryId) -> None:
-        if entry_id != self._applied_entry:
-            raise RuntimeError(
-                f"cannot flip to the state after entry {entry_id.hex()}, the other copy holds"
-                f" {'nothing' if self._applied_entry is None else self._applied_entry.hex()}"
-            )
-        self._committed_copy = 1 - self._committed_copy
-        self._applied_entry = None
-        if self._speculative is not None:
-            self._speculative.is_committed = True
+    def _restore(self, rounds_done: int, evaluation: HeldOutLoss | None) -> None:
+        """Make the replica hold the committed state, and then pass on the held-out loss."""
+        self._rounds_done = rounds_done
+        self._require_state().restore()
+        self._require_share_computer().opened.replica.observe(evaluation)
 
     def _speculate(self, request: BeginSpeculation) -> None:
         """Start the next round speculatively, and finish it if a matching request arrives."""
         self._end_speculation(is_kept=False)
         share_computer = self._require_share_computer()
-        job, memory = share_computer.opened.job, share_computer.opened.memory
-        assert isinstance(job, SpeculativeJob)
-        assert self._applied_entry is None, "the spare copy still holds an applied state"
-        state, new_state = self._states()
-        buffers = SpeculativeBuffers(
-            state, memory.results[request.result], new_state, memory.sums[request.own_vector]
-        )
+        replica, memory = share_computer.opened.replica, share_computer.opened.memory
+        assert isinstance(replica, SpeculativeReplica)
+        self._require_state().restore()
         speculative = self._speculative = SpeculativeRoundRun(
             request,
-            job,
-            buffers,
+            replica,
+            memory,
             self.inbox,
             serve=self.handle,
             finish=share_computer.finish_bucket,
@@ -419,15 +447,15 @@ class JobRunner:
             raise RuntimeError("no job is open")
         return self._share_computer
 
-    def _states(self) -> tuple[StateBytes, StateBytes]:
-        """Return the committed copy of the state and the spare copy."""
-        states = self._require_share_computer().opened.memory.states
-        return states[self._committed_copy], states[1 - self._committed_copy]
+    def _require_state(self) -> LiveState:
+        if self._state is None:
+            raise RuntimeError("no job is open")
+        return self._state
 
-    def _report(self, report: Report) -> None:
+    def _report(self, report: Report, snapshot: Snapshot | None = None) -> None:
         # Backpressure: this blocks while the daemon is not reading, which bounds memory and pauses
         # the worker of a stopped daemon.
-        self._channel.send(encode(report))
+        send_message(self._channel, report, snapshot)
 
 
 if __name__ == "__main__":

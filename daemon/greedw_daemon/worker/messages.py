@@ -2,31 +2,33 @@
 
 The channel is a SOCK_SEQPACKET socket pair. The kernel preserves message boundaries, so each
 message is one system call, a dying process never leaves a partial message, and no framing is
-needed. Gradients and states never cross the socket. They are in shared memory, or in a separate
-memory file whose descriptor accompanies ``SoloJobFinished``.
+needed. Gradients and states never cross the socket. Gradients are in shared memory, and a
+state is a snapshot file whose descriptor accompanies a message (``SCM_RIGHTS``).
 
 The requests and reports for an open job are defined in ``greedw_p2p.executor.requests``. This
 module adds the messages for starting a worker and opening a job. ``DataProbed``, ``StepTimed``,
 ``JobOpened`` and ``DataRefused`` are replies to the oldest request that still awaits one.
-``Failed`` is the last message of a worker.
+``Failed`` or ``DeviceLost`` is the last message of a worker.
 """
 
 import socket
+import sys
 from collections import deque
-from typing import Annotated, Final
+from typing import Annotated, Final, Protocol
 
 import msgspec
 
+from greedw_daemon.worker.snapshot_files import open_snapshot
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.executor.reports import Applied as Applied
 from greedw_p2p.executor.reports import BucketReady as BucketReady
 from greedw_p2p.executor.reports import Computed as Computed
 from greedw_p2p.executor.reports import Report as WorkReport
 from greedw_p2p.executor.reports import SegmentTrained as SegmentTrained
+from greedw_p2p.executor.reports import SnapshotSaved as SnapshotSaved
 from greedw_p2p.executor.reports import SpeculationReport as SpeculationReport
 from greedw_p2p.executor.reports import Stage as Stage
 from greedw_p2p.executor.reports import StageReached as StageReached
-from greedw_p2p.executor.reports import StateDigested as StateDigested
 from greedw_p2p.executor.requests import RANGES_MAX
 from greedw_p2p.executor.requests import Adopt as Adopt
 from greedw_p2p.executor.requests import Apply as Apply
@@ -34,14 +36,13 @@ from greedw_p2p.executor.requests import BeginSpeculation as BeginSpeculation
 from greedw_p2p.executor.requests import BucketArrived as BucketArrived
 from greedw_p2p.executor.requests import CancelComputation as CancelComputation
 from greedw_p2p.executor.requests import Compute as Compute
-from greedw_p2p.executor.requests import DigestState as DigestState
 from greedw_p2p.executor.requests import Evaluate as Evaluate
 from greedw_p2p.executor.requests import FinishSegment as FinishSegment
-from greedw_p2p.executor.requests import Flip as Flip
 from greedw_p2p.executor.requests import Request as WorkRequest
+from greedw_p2p.executor.requests import SaveSnapshot as SaveSnapshot
 from greedw_p2p.executor.requests import ShareBlocks as ShareBlocks
 from greedw_p2p.executor.requests import TrainSegment as TrainSegment
-from greedw_p2p.ids import ContentDigestField, Counter, StateDigestField
+from greedw_p2p.ids import NO_STATE, ContentDigestField, Counter, StateDigestField
 from greedw_p2p.jobs.job import DataOptions
 from greedw_p2p.jobs.spec import JobSpec, JobState, Text
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
@@ -49,7 +50,8 @@ from greedw_p2p.models.text_settings import TextSettings
 from greedw_p2p.programs.settings import ProgramFindings
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.layout import ElementKind
-from greedw_p2p.reduction.parts import Evaluation
+from greedw_p2p.reduction.parts import Evaluation, FaultText
+from greedw_p2p.snapshot import Snapshot
 
 PACKET_BYTES_MAX: Final = 64 * KIB
 """Maximum message size. It fits two UTF-8 strings of the maximum length."""
@@ -57,13 +59,24 @@ PACKET_BYTES_MAX: Final = 64 * KIB
 assert PACKET_BYTES_MAX > 2 * 4 * TEXT_CHARS_MAX
 assert PACKET_BYTES_MAX > RANGES_MAX * 24 + 4 * KIB
 
+LOSSES_MAX: Final = 32
+"""Maximum number of device losses that a new worker is given. A rollback repeats only the newest
+rounds, and the losses must fit into one message."""
 
-CopyField = Annotated[int, msgspec.Meta(ge=0, lt=2)]
-"""Index of one of the two copies of the state."""
-
+_DESCRIPTOR_BYTES: Final = 4
 
 Samples = Annotated[float, msgspec.Meta(ge=0)]
 """A cost, expressed as the number of samples that take the same time."""
+
+
+class DeviceLost(Record, frozen=True, tag="device-lost"):
+    """Report that a computation made the device unusable, which ends the worker.
+
+    ``round_number`` is None unless the computation was a training round (``device_loss.py``).
+    """
+
+    round_number: Counter | None
+    fault: FaultText
 
 
 # -- requests ---------------------------------------------------------------------------------
@@ -98,23 +111,31 @@ class TimeStep(Record, frozen=True, tag="time-step"):
 
 
 class OpenJob(Record, frozen=True, tag="open-job"):
-    """Request to load and compile a job, and to write its initial state if ``initialise``.
+    """Request to load and compile a job, and to set its initial state if ``initialise``.
 
     The reply is ``JobOpened`` or ``DataRefused``.
+
+    Attributes:
+        directory: the encoded path of the directory for large snapshots. If it is empty, all
+            snapshots are in memory.
+        device_losses: the rounds of this job in which earlier workers lost their device.
     """
 
     spec: JobSpec
     initialise: bool
+    directory: bytes = b""
+    device_losses: tuple[DeviceLost, ...] = ()
 
 
 class ReopenJob(Record, frozen=True, tag="reopen-job"):
-    """Request to load and compile a dead worker's job and resume from its shared memory.
+    """Request to load and compile a dead worker's job in its shared memory, without a state.
 
-    ``current`` is the committed copy of the state. The reply is ``JobOpened`` or ``DataRefused``.
+    The fields and the reply are as for ``OpenJob``.
     """
 
     spec: JobSpec
-    current: CopyField
+    directory: bytes = b""
+    device_losses: tuple[DeviceLost, ...] = ()
 
 
 Request = Preload | ProbeData | TimeStep | OpenJob | ReopenJob | WorkRequest
@@ -162,6 +183,8 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
         order: the order of the buckets (``BucketLayout``).
         warning: a warning about this machine for the job's user, shown after the machine's name.
         round_us: the time that this machine alone needs for a whole round.
+        arithmetic: the signature of the optimizer's rounding (``Replica.arithmetic``).
+        device: the device that the model is on, for the user; empty unless it is a PyTorch model.
     """
 
     buckets: tuple[Annotated[int, msgspec.Meta(ge=1, lt=2**40)], ...]
@@ -174,6 +197,8 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
     order: tuple[Counter, ...] = ()
     warning: Text = ""
     round_us: Counter = 0
+    arithmetic: Annotated[int, msgspec.Meta(ge=0)] = 0
+    device: Text = ""
 
 
 class DataRefused(Record, frozen=True, tag="refused"):
@@ -187,7 +212,7 @@ class SoloJobFinished(Record, frozen=True, tag="trained-to-end"):
     """Report that solo training reached the job's end, even if no segment is requested.
 
     ``losses``, ``weights`` and ``evaluations`` have the same format as in a segment. They cover all
-    rounds that may be uncommitted, which took ``compute_us``. The accompanying memory file holds
+    rounds that may be uncommitted, which took ``compute_us``. The accompanying snapshot holds
     the final state.
     """
 
@@ -199,10 +224,14 @@ class SoloJobFinished(Record, frozen=True, tag="trained-to-end"):
 
 
 class Failed(Record, frozen=True, tag="failed"):
-    """Report of an exception that ends the worker. ``detail`` is the end of the traceback."""
+    """Report of an exception that ends the worker. ``detail`` is the end of the traceback.
+
+    ``saved`` is the digest of the accompanying snapshot of the committed state, if there is one.
+    """
 
     message: Text
     detail: Text
+    saved: StateDigestField = NO_STATE
 
 
 Report = (
@@ -213,8 +242,18 @@ Report = (
     | DataRefused
     | SoloJobFinished
     | Failed
+    | DeviceLost
     | WorkReport
 )
+
+
+class SendReport(Protocol):
+    """A worker's function that sends a report to the daemon."""
+
+    def __call__(self, report: Report, snapshot: Snapshot | None = None) -> None:
+        """Send a report, and with it a snapshot."""
+        ...
+
 
 # -- encoding ---------------------------------------------------------------------------------
 
@@ -228,6 +267,33 @@ def encode(message: Request | Report) -> bytes:
     packet = _ENCODER.encode(message)
     assert len(packet) <= PACKET_BYTES_MAX
     return packet
+
+
+def send_message(
+    channel: socket.socket, message: Request | Report, snapshot: Snapshot | None = None
+) -> None:
+    """Send a message, and with it a snapshot's descriptor; raises OSError."""
+    if snapshot is None:
+        channel.send(encode(message))
+    else:
+        socket.send_fds(channel, [encode(message)], [snapshot.descriptor])
+
+
+def receive_packet(channel: socket.socket, flags: int = 0) -> tuple[bytes, Snapshot | None]:
+    """Return the next packet and its snapshot. The packet is empty at the end of the stream.
+
+    The kernel drops the snapshot if this process has no descriptors left.
+
+    Raises:
+        OSError: the socket has no packet or is disconnected.
+        CheckpointError: the snapshot cannot be read.
+    """
+    space = socket.CMSG_LEN(_DESCRIPTOR_BYTES)
+    packet, ancillary, _, _ = channel.recvmsg(
+        PACKET_BYTES_MAX, space, flags | socket.MSG_CMSG_CLOEXEC
+    )
+    data = ancillary[0][2] if ancillary else b""
+    return packet, open_snapshot(int.from_bytes(data, sys.byteorder)) if data else None
 
 
 def decode_request(packet: bytes) -> Request:
@@ -269,6 +335,14 @@ class Inbox:
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
         self._queue = deque[Request]()
+        self._snapshots: list[tuple[Request, Snapshot]] = []
+
+    def take_snapshot(self, request: Request) -> Snapshot | None:
+        """Remove and return the snapshot that accompanied a request, if any."""
+        for position, (owner, _) in enumerate(self._snapshots):
+            if owner is request:
+                return self._snapshots.pop(position)[1]
+        return None
 
     def next(self) -> Request | None:
         """Wait for the next request; return None once the daemon has closed the socket."""
@@ -295,5 +369,10 @@ class Inbox:
             return None
 
     def _receive(self, flags: int) -> Request | None:
-        packet = self._channel.recv(PACKET_BYTES_MAX, flags)
-        return decode_request(packet) if packet else None
+        packet, snapshot = receive_packet(self._channel, flags)
+        if not packet:
+            return None
+        request = decode_request(packet)
+        if snapshot is not None:
+            self._snapshots.append((request, snapshot))
+        return request

@@ -14,8 +14,7 @@ from greedw_daemon.worker.job_loading import OpenedJob
 from greedw_daemon.worker.messages import BucketReady, Compute, Computed, Evaluate, Report
 from greedw_daemon.worker.pieces import Piece, WorkerShare, whole_pieces
 from greedw_daemon.worker.speculation import SpeculativeRoundRun
-from greedw_p2p.jobs.job import StateBytes
-from greedw_p2p.reduction.parts import MetricSums
+from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 
 class ShareComputer:
@@ -33,30 +32,19 @@ class ShareComputer:
         self._descriptor = descriptor
         self._report = report
         self._throttle = WorkerThrottle(report, is_aborted)
-        self._has_trajectory = False
-        """Whether ``begin_share`` of a local SGD job has been called in this process."""
-
         self._fault = WorkerFault.from_environment()
 
     def compute(
-        self,
-        request: Compute,
-        state: StateBytes,
-        speculative: SpeculativeRoundRun | None,
-        apply_ns: int,
+        self, request: Compute, speculative: SpeculativeRoundRun | None, apply_ns: int
     ) -> None:
         """Compute a share. If it is aborted, send a placeholder report that the daemon ignores."""
         try:
-            self._compute(request, state, speculative, apply_ns)
+            self._compute(request, speculative, apply_ns)
         except ShareAbortedError:
-            self._report(Computed(request.index, request.ballot, 0, math.nan, 0, 0))
+            self._report(Computed(request.index, request.ballot, MetricSums(0, math.nan, 0), 0))
 
     def _compute(
-        self,
-        request: Compute,
-        state: StateBytes,
-        speculative: SpeculativeRoundRun | None,
-        apply_ns: int,
+        self, request: Compute, speculative: SpeculativeRoundRun | None, apply_ns: int
     ) -> None:
         """Compute a share piece by piece. If it extends an earlier share, add to that partial sum.
 
@@ -65,7 +53,6 @@ class ShareComputer:
 
         Args:
             request: the share.
-            state: the state to compute on.
             speculative: the speculative round that computed the share's first samples, if any.
             apply_ns: time that applying the previous round's result took.
         """
@@ -81,7 +68,9 @@ class ShareComputer:
             )
             assert speculative.metrics is not None, "the speculative round has finished"
             partials.append(_mark_non_finite(speculative.metrics, is_finite=speculative.is_finite))
-        self._begin_share(request)
+        self._throttle.begin(request.allowed_percent)
+        units, replica = sum(run.units for run in request.ranges), opened.replica
+        replica.begin_share(units, self._throttle.step_done, extends=request.extends)
         started_ns = opened.run_queue.begin() - worked_ns
         share: WorkerShare | None = None
         pieces = whole_pieces(ranges)
@@ -96,10 +85,13 @@ class ShareComputer:
             pieces = share.pieces()
         has_computed_last_piece = False
         for piece in pieces:
-            accumulate = request.extends or bool(partials)
-            partials.append(self._compute_piece(request, state, piece, accumulate=accumulate))
+            adds = request.extends or (bool(partials) and not replica.accumulates)
+            partials.append(self._compute_piece(request, piece, adds=adds))
             has_computed_last_piece = piece.is_last
-        if not has_computed_last_piece:  # the rest was stolen, or was computed speculatively
+        if not has_computed_last_piece and replica.accumulates:  # the rest was stolen
+            last = Piece(UnitRun(0, 0), is_last=True)
+            partials.append(self._compute_piece(request, last, adds=request.extends))
+        elif not has_computed_last_piece:  # the rest was stolen, or was computed speculatively
             unreported = opened.memory.layout.gradient.send_order[reported_buckets:]
             finite = [self.finish_bucket(request, bucket) for bucket in unreported]
             partials[-1] = _mark_non_finite(partials[-1], is_finite=all(finite))
@@ -117,20 +109,8 @@ class ShareComputer:
         location = memory.layout.gradient.slice_of(bucket)
         return self.opened.is_finite(memory.sums[request.own_vector][location])
 
-    def _begin_share(self, request: Compute) -> None:
-        """Start a share, and call a local SGD job's ``begin_share``.
-
-        The call is skipped if the request extends a trajectory that this process has started.
-        """
-        self._throttle.begin(request.allowed_percent)
-        begin = self.opened.begin_share
-        if begin is not None and not (request.extends and self._has_trajectory):
-            self._has_trajectory = True
-            begin(sum(run.units for run in request.ranges), self._throttle.step_done)
-
-    def _compute_piece(
-        self, request: Compute, state: StateBytes, piece: Piece, *, accumulate: bool
-    ) -> MetricSums:
+    def _compute_piece(self, request: Compute, piece: Piece, *, adds: bool) -> MetricSums:
+        """Compute a piece. With ``adds``, its gradient is added to the share's partial sum."""
         opened, memory = self.opened, self.opened.memory
         own, addend = memory.sums[request.own_vector], memory.sums[1 - request.own_vector]
         is_finite = True
@@ -138,19 +118,15 @@ class ShareComputer:
         def ready(bucket: int) -> None:
             nonlocal is_finite
             location = memory.layout.gradient.slice_of(bucket)
-            if accumulate:
+            if adds:
                 opened.add(own[location], own[location], [addend[location]])
             if piece.is_last:
                 is_finite = self.finish_bucket(request, bucket) and is_finite
 
-        metrics = opened.job.compute(
-            state,
-            request.round_number,
-            piece.samples.start,
-            piece.samples.units,
-            gradient=addend if accumulate else own,
-            ready=ready,
-        )
+        stays_in_replica = opened.replica.accumulates and not piece.is_last
+        gradient = None if stays_in_replica else addend if adds else own
+        on_ready = (lambda _bucket: None) if stays_in_replica else ready
+        metrics = opened.guard.compute(request.round_number, piece.samples, gradient, on_ready)
         return _mark_non_finite(metrics, is_finite=is_finite)
 
 
@@ -166,10 +142,7 @@ def share_report(
     compute_us = (time.perf_counter_ns() - started_ns) // 1000
     # Sum from left to right, so that floats are added in a fixed order.
     total = reduce(MetricSums.plus, partials, MetricSums(0, 0.0, 0)).with_truncated_fault()
-    times_us = compute_us, apply_ns // 1000, waited_us
-    sums = total.samples, total.loss_sum, total.correct
-    rest = total.weight, total.skipped, total.fault
-    return Computed(request.index, request.ballot, *sums, *times_us, *rest)
+    return Computed(request.index, request.ballot, total, compute_us, apply_ns // 1000, waited_us)
 
 
 def _mark_non_finite(partial: MetricSums, *, is_finite: bool) -> MetricSums:

@@ -6,16 +6,18 @@ these page-aligned regions:
 - two ``sums``: one holds this node's gradient sum, and the other an addend or the start of the next
   round's sum;
 - several ``results``: the reduced results of the newest rounds, which every node applies;
-- two copies of the job's state;
 - the ``control`` block, which tracks the samples that are being computed.
 
 They are followed by the labels and vocabulary of the job's data (``greedw_p2p.jobs.model_labels``),
-which checkpoints include.
+which snapshots include.
 
-The first worker sizes the memory once it knows the job, because a worker may block. It reserves
-every page, so that a lack of memory is an immediate error rather than a later SIGBUS. It then seals
+The first worker sizes the memory once it knows the job, because a worker may block. It then seals
 the size, so that neither process can truncate pages that the other has mapped. It checks the
-available memory first, because an excessive reservation does not fail: it triggers the OOM killer.
+available memory first, because an excessive allocation does not fail: it triggers the OOM killer.
+
+The pages of a small job are reserved and prefaulted. Those of a large job (``is_large``) are
+allocated on first use and given back while they are idle, so that a mode pays only for the regions
+that it uses.
 """
 
 import errno
@@ -24,7 +26,7 @@ import mmap
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from pathlib import Path
@@ -36,8 +38,8 @@ from numpy.typing import NDArray
 from greedw_daemon.system import system_calls
 from greedw_daemon.worker.cgroup_limits import free_bytes
 from greedw_p2p.errors import JobError
-from greedw_p2p.jobs.job import Gradient, JobLayout, StateBytes
-from greedw_p2p.limits import ENTRIES_KEPT, KIB, MIB
+from greedw_p2p.jobs.job import Gradient, JobLayout
+from greedw_p2p.limits import ENTRIES_KEPT, KIB, MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
 
 REGION_ALIGNMENT: Final = mmap.PAGESIZE
 """Bytes; regions never share a page or a cache line, and kernels may rely on 64-byte alignment."""
@@ -46,13 +48,12 @@ RESULTS_MIN: Final = 3
 """Minimum number of result regions: the incoming result, the accepted result, and the newest
 committed result."""
 
-STATE_RESULTS_MIN: Final = 4
-"""Minimum number of result regions if results may be the states of solo segments. It is one higher,
-because the worker may still be writing an abandoned state."""
-
 RESULTS_MAX: Final = ENTRIES_KEPT
 RESULTS_BYTES: Final = 256 * MIB
 """Memory budget for keeping more than ``RESULTS_MIN`` results, for peers that catch up."""
+
+PREFAULTED_VECTOR_BYTES_MAX: Final = 16 * MIB
+"""Size of a gradient up to which the memory is prefaulted, whatever the size of the state."""
 
 _SEALS: Final = system_calls.F_SEAL_SHRINK | system_calls.F_SEAL_GROW | system_calls.F_SEAL_SEAL
 
@@ -65,49 +66,32 @@ class Regions:
 
     sums: tuple[int, int]
     results: tuple[int, ...]
-    states: tuple[int, int]
     control: int
     total: int
 
     @classmethod
     def of(cls, layout: JobLayout) -> Self:
         """Return the regions that a job of this layout needs."""
-        count = result_count(layout)
-        sizes = (
-            *(layout.gradient.nbytes,) * 2,
-            *(layout.result_bytes,) * count,
-            *(layout.state_bytes,) * 2,
-            CONTROL_BYTES,
-        )
-        one, other, *results, first, second, control, total = _page_starts(sizes)
-        return cls((one, other), tuple(results), (first, second), control, total)
+        sizes = (*(layout.gradient.nbytes,) * (2 + result_count(layout)), CONTROL_BYTES)
+        one, other, *results, control, total = _page_starts(sizes)
+        return cls((one, other), tuple(results), control, total)
 
 
 def result_count(layout: JobLayout) -> int:
     """Return the number of result regions."""
-    minimum = STATE_RESULTS_MIN if layout.holds_states else RESULTS_MIN
-    return min(RESULTS_MAX, max(minimum, RESULTS_BYTES // max(layout.result_bytes, 1)))
+    return min(RESULTS_MAX, max(RESULTS_MIN, RESULTS_BYTES // max(layout.gradient.nbytes, 1)))
+
+
+def is_large(layout: JobLayout) -> bool:
+    """Return whether a job's memory matters more than the page faults of its first rounds."""
+    has_large_state = layout.state_bytes > SNAPSHOT_IN_MEMORY_BYTES_MAX
+    return has_large_state and layout.gradient.nbytes > PREFAULTED_VECTOR_BYTES_MAX
 
 
 def create_memory() -> int:
     """Return the descriptor of a new, empty memfd. It is closed on exec unless passed on."""
     flags = system_calls.MFD_CLOEXEC | system_calls.MFD_ALLOW_SEALING
     return system_calls.memfd_create("greedw-job", flags)
-
-
-def copy_to_memfd(state: StateBytes) -> int | None:
-    """Return the descriptor of a new memfd with a copy of a state; None if memory is low."""
-    if 2 * state.size > available_bytes():  # its checkpoint will need another copy
-        return None
-    with ExitStack() as undo, suppress(OSError):
-        descriptor = create_memory()
-        undo.callback(os.close, descriptor)
-        with os.fdopen(descriptor, "wb", closefd=False) as file:
-            file.write(state.data)
-        fcntl.fcntl(descriptor, system_calls.F_ADD_SEALS, _SEALS)
-        undo.pop_all()
-        return descriptor
-    return None
 
 
 class SharedMemory:
@@ -118,9 +102,9 @@ class SharedMemory:
 
     def __init__(self, descriptor: int, layout: JobLayout) -> None:
         """Map the memory, which must have been allocated for this layout."""
-        regions = Regions.of(layout)
+        regions = self._regions = Regions.of(layout)
         assert os.fstat(descriptor).st_size >= regions.total
-        mapping = mmap.mmap(descriptor, regions.total)
+        mapping = self._mapping = mmap.mmap(descriptor, regions.total)
         elements = layout.gradient.elements
         self.layout = layout
 
@@ -130,43 +114,52 @@ class SharedMemory:
         one, other = map(vector, regions.sums)
         self.sums: tuple[Gradient, Gradient] = (one, other)
         self.results: tuple[Gradient, ...] = tuple(vector(start) for start in regions.results)
-
-        def state(start: int) -> StateBytes:
-            return np.ndarray(layout.state_bytes, np.uint8, mapping, start)
-
-        first, second = map(state, regions.states)
-        state_starts = regions.results if layout.holds_states else ()
-        self.state_results: tuple[StateBytes, ...] = tuple(map(state, state_starts))
-        """The ``results`` regions viewed as states, if results may be states."""
-
-        self.states: tuple[StateBytes, StateBytes] = (first, second)
         self.control: ShareControl = np.ndarray(CONTROL_WORDS, np.int64, mapping, regions.control)
 
     def prefault(self) -> None:
-        """Prefault the memory by reading a byte of every page. This can take seconds.
+        """Prefault a small job's memory by reading a byte of every page. This can take seconds.
 
         With page faults on first use, the first rounds, one per result region, took three times as
         long on fast links.
         """
-        vectors = [vector.view(np.uint8) for vector in (*self.sums, *self.results)]
-        for region in (*vectors, *self.state_results, *self.states):
-            region[:: mmap.PAGESIZE].sum()
+        if not is_large(self.layout):
+            for vector in (*self.sums, *self.results):
+                vector.view(np.uint8)[:: mmap.PAGESIZE].sum()
+
+    def release_sums(self) -> None:
+        """Give back the pages of a large job's sums, which must have no reader or writer."""
+        if is_large(self.layout):
+            self._release(self._regions.results[0])
+
+    def release_vectors(self) -> None:
+        """Give back the pages of all sums and results, even if arrays still refer to them."""
+        self._release(self._regions.control)
+
+    def _release(self, stop: int) -> None:
+        """Punch a hole into the memory from its start. The hole reads as zeros."""
+        if stop:
+            with suppress(OSError):  # a sandbox may lack the call; the pages then stay allocated
+                self._mapping.madvise(mmap.MADV_REMOVE, 0, stop)
 
     @classmethod
     def allocate(cls, descriptor: int, layout: JobLayout, model_labels: str = "") -> Self:
-        """Size empty memory for this layout, then reserve, seal and map it.
+        """Size empty memory for this layout, then seal and map it.
 
         Raises:
             JobError: if the host does not have enough memory.
         """
         labels_offset, encoded_labels = Regions.of(layout).total, model_labels.encode()
         total = labels_offset + len(encoded_labels)
-        message = f"cannot reserve {total / MIB:.1f} MiB of memory for gradients and state"
+        needed = layout.gradient.nbytes if is_large(layout) else total
+        message = f"cannot reserve {needed / MIB:.1f} MiB of memory for gradients"
         available = available_bytes()
-        if total > available:
+        if needed > available:
             raise JobError(f"{message}: this host has {available / MIB:.1f} MiB left")
         try:
-            os.posix_fallocate(descriptor, 0, total)
+            if is_large(layout):
+                os.ftruncate(descriptor, total)
+            else:
+                os.posix_fallocate(descriptor, 0, total)
         except OSError as error:
             if error.errno not in {errno.ENOMEM, errno.ENOSPC, errno.EFBIG}:
                 raise

@@ -1,4 +1,4 @@
-"""Solo training in the worker, on a private copy of the state.
+"""Solo training in the worker, which advances the replica's state in place.
 
 The worker trains round after round, evaluates on the held-out samples when scheduled, and polls for
 requests between rounds. Rules:
@@ -11,11 +11,12 @@ requests between rounds. Rules:
    round's fault.
 3. The worker reports the end of the job, with the final state, as soon as it reaches it. The daemon
    does not have to wait until the last segment is requested and the other members have it.
+4. Each segment ends with a snapshot. The job's end and its last segment share one.
 """
 
 import math
 import time
-from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import numpy as np
@@ -24,54 +25,46 @@ from msgspec.structs import replace
 from greedw_daemon.worker.duty_cycle import KEEPALIVE_US, DutyCycle
 from greedw_daemon.worker.fault import WorkerFault
 from greedw_daemon.worker.job_loading import OpenedJob
+from greedw_daemon.worker.live_state import LiveState
 from greedw_daemon.worker.messages import (
-    Report,
     SegmentTrained,
+    SendReport,
     SoloJobFinished,
     Stage,
     StageReached,
     TrainSegment,
 )
-from greedw_p2p.ids import NO_CONTENT, NO_STATE
-from greedw_p2p.jobs.job import Gradient, StateBytes
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, StateDigest
 from greedw_p2p.jobs.spec import JobPhase, JobState
-from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
 from greedw_p2p.log.entry import EVALUATIONS_MAX
 from greedw_p2p.log.entry import SEGMENT_ROUNDS_MAX as ROUNDS_MAX
-from greedw_p2p.reduction.content import content_digest
-from greedw_p2p.reduction.layout import ElementKind
-from greedw_p2p.reduction.parts import Evaluation, MetricSums
+from greedw_p2p.reduction.parts import Evaluation, HeldOutLoss, MetricSums
+from greedw_p2p.snapshot import Snapshot
 
 EMPTY_METRICS: Final = MetricSums(0, 0.0, 0)
 SLEEP_US_MAX: Final = 50_000
 """Maximum delay of a request while the worker is in a duty-cycle sleep."""
-
-_NO_CHILD_SUMS: Final = np.zeros((0, 1, 0), np.float32)
 
 
 class SoloTrainer:
     """State of solo training, and the rounds trained since the last delivered segment."""
 
     def __init__(
-        self,
-        opened: OpenedJob,
-        report: Callable[[Report], None],
-        report_job_end: Callable[[SoloJobFinished, StateBytes], None],
-        state: StateBytes,
-        round_number: int,
+        self, opened: OpenedJob, state: LiveState, report: SendReport, round_number: int
     ) -> None:
-        """Start from a copy of ``state``, the state before round ``round_number``."""
+        """Start before round ``round_number``, from the committed state that the replica holds."""
         self.pending_request: TrainSegment | None = None
         """The pending request for a segment, if any."""
 
         self._opened: Final = opened
         self._report: Final = report
-        self._report_job_end: Final = report_job_end
-        self._state = self._next_state = _allocate_state(state.size)
-        if not opened.job.layout.applies_in_place:
-            self._next_state = _allocate_state(state.size)
-        self._state[:] = state
+        self._state: Final = state
+        self._snapshot: Snapshot | None = None
+        """The snapshot of the replica's current state, if one has been written."""
+
+        self._newest_evaluation: HeldOutLoss | None = None
+        self._last_loss = 0.0
         self._first_round = self._round = round_number
         self._ticket = 0
         self._segment_metrics = EMPTY_METRICS
@@ -102,6 +95,11 @@ class SoloTrainer:
         """Whether a request is pending, or another round can be trained before the next request."""
         return self.pending_request is not None or not self._is_paused
 
+    def has_delivered(self, state: StateDigest) -> bool:
+        """Return whether a state is the result of the last delivered segment."""
+        previous = self._previous_segment
+        return previous is not None and previous.result == bytes(state)
+
     def can_continue(self, request: TrainSegment) -> bool:
         """Return whether a request continues from the end of the last delivered segment."""
         is_next = request.round_number == self._first_round
@@ -112,6 +110,7 @@ class SoloTrainer:
         self.pending_request, self._ticket = request, request.ticket
         self._allowed_percent = request.allowed_percent
         self._last_report_ns = time.perf_counter_ns()
+        self._observe(request.evaluation)
 
     def end_segment_early(self) -> None:
         """Deliver the requested segment as soon as it has at least one round."""
@@ -126,12 +125,12 @@ class SoloTrainer:
     def step(self) -> None:
         """Deliver the segment if it is complete; otherwise sleep or train one round."""
         if self.pending_request is not None and self._should_deliver(self.pending_request):
-            self._deliver(self.pending_request)
+            self._deliver()
             return
         now_ns = time.perf_counter_ns()
-        if self.pending_request is not None and now_ns - self._last_report_ns > KEEPALIVE_US * 500:
+        if now_ns - self._last_report_ns > KEEPALIVE_US * 500:
             self._last_report_ns = now_ns
-            self._report(StageReached(Stage.READY))
+            self._report_stage(Stage.READY)
         sleep_us = self._duty_cycle.required_sleep_us(now_ns // 1000)
         if sleep_us:
             time.sleep(min(sleep_us, SLEEP_US_MAX) / 1e6)
@@ -156,16 +155,13 @@ class SoloTrainer:
     def _train(self) -> None:
         """Compute one round, and apply it if its loss and gradient are finite."""
         opened, spec, number = self._opened, self._opened.spec, self._round
-        gradient_sum, mean = opened.memory.sums
         start, stop = spec.batch_range(number)
         started_ns = opened.run_queue.begin()
-        metrics = opened.job.compute(
-            self._state, number, start, stop - start, gradient=gradient_sum, ready=_ignore_bucket
-        ).with_truncated_fault()
+        self._state.begin_change()
+        metrics = opened.guard.train(number, stop - start).with_truncated_fault()
         self._injected_fault.inject(number)
-        if metrics.is_usable and _compute_mean(opened, gradient_sum, stop - start, mean):
-            opened.job.apply(self._state, number, mean, self._next_state)
-            self._state, self._next_state = self._next_state, self._state
+        if metrics.is_usable:
+            self._snapshot, self._last_loss = None, metrics.mean_loss
             self._round += 1
             self._segment_metrics = self._segment_metrics.plus(metrics)
             self._losses.append(metrics.mean_loss)
@@ -181,7 +177,11 @@ class SoloTrainer:
         self._duty_cycle.record_work(
             now_ns // 1000, (now_ns - started_ns) // 1000, self._allowed_percent
         )
-        if self._round > number and self._is_paused:
+        if opened.guard.loss is not None:
+            # The trained rounds are lost with the device, so only an empty segment can be delivered.
+            if self.pending_request is not None and self._round == self._first_round:
+                self._deliver()
+        elif self._round > number and self._is_paused:
             self._report_if_finished()
 
     def _report_if_finished(self) -> None:
@@ -197,9 +197,24 @@ class SoloTrainer:
         evaluations = *previous.evaluations, *self._evaluations
         compute_us = previous.compute_us + self._compute_ns // 1000
         weights = previous.weights + self._packed_weights()
-        self._report_job_end(
-            SoloJobFinished(job, losses, evaluations, compute_us, weights), self._state
-        )
+        with suppress(CheckpointError):  # the last segment tries again
+            finished = SoloJobFinished(job, losses, evaluations, compute_us, weights)
+            self._report(finished, self._save())
+
+    def _save(self) -> Snapshot:
+        if self._snapshot is None:
+            self._snapshot = self._state.save_replica(self._round)
+        return self._snapshot
+
+    def _report_stage(self, stage: Stage) -> None:
+        self._report(StageReached(stage, self._round, self._last_loss))
+
+    def _observe(self, evaluation: HeldOutLoss | None) -> None:
+        """Pass on the newest held-out loss. This trainer's own may be newer than a request's."""
+        newest = self._newest_evaluation
+        if newest is None or (evaluation and evaluation.rounds_done > newest.rounds_done):
+            self._newest_evaluation = evaluation
+        self._opened.replica.observe(self._newest_evaluation)
 
     def _packed_weights(self) -> bytes:
         return np.array(self._weights, "<f4").tobytes() if any(self._weights) else b""
@@ -211,26 +226,21 @@ class SoloTrainer:
         and see it.
         """
         spec = self._opened.spec
-        self._report(StageReached(Stage.SCORING))
-        metrics = self._opened.job.evaluate(self._state, 0, spec.held_out).with_truncated_fault()
-        self._report(StageReached(Stage.READY))
+        self._report_stage(Stage.SCORING)
+        metrics = self._opened.guard.evaluate(0, spec.held_out)
+        self._report_stage(Stage.READY)
         if metrics.is_usable:
             self._evaluations.append(Evaluation(self._round, metrics))
+            self._observe(HeldOutLoss(self._round, metrics.mean_loss))
         accuracy = metrics.correct / metrics.samples
         self._must_pause = not metrics.is_usable or accuracy >= spec.target_accuracy > 0
 
-    def _deliver(self, request: TrainSegment) -> None:
-        """Copy the state into the requested result region and report the segment."""
-        rounds, segment_metrics, result = (
-            self._round - self._first_round,
-            self._segment_metrics,
-            NO_CONTENT,
-        )
-        if rounds:
-            region = self._opened.memory.state_results[request.result]
-            region[:] = self._state
-            result = content_digest(region.data)
-        else:
+    def _deliver(self) -> None:
+        """Report the segment with a snapshot of its state; raises CheckpointError."""
+        rounds, segment_metrics = self._round - self._first_round, self._segment_metrics
+        snapshot = self._save() if rounds else None
+        result = NO_CONTENT if snapshot is None else ContentDigest(snapshot.state)
+        if not rounds:
             segment_metrics = MetricSums(0, math.nan, 0, fault=self._last_fault)
         times_us = self._compute_ns // 1000, self._run_queue_ns // 1000
         last_loss = self._losses[-1] if rounds else 0.0
@@ -254,7 +264,7 @@ class SoloTrainer:
             last_loss=last_loss,
             weights=weights,
         )
-        self._report(self._previous_segment)
+        self._report(self._previous_segment, snapshot)
 
 
 def job_ends_soon(rounds: int, elapsed_us: int, rounds_left: int, min_duration_us: int) -> bool:
@@ -264,36 +274,3 @@ def job_ends_soon(rounds: int, elapsed_us: int, rounds_left: int, min_duration_u
     the followers half of ``min_duration_us``, so an intermediate state would delay the final one.
     """
     return 2 * rounds_left * elapsed_us < rounds * min_duration_us
-
-
-def _allocate_state(nbytes: int) -> StateBytes:
-    return aligned_floats(-(-nbytes // 4)).view(np.uint8)[:nbytes]
-
-
-def _compute_mean(opened: OpenedJob, gradient_sum: Gradient, samples: int, mean: Gradient) -> bool:
-    """Compute the mean gradient from a sum, bit for bit as an all-reduce root does.
-
-    Return whether the sum is finite. If it is not, ``mean`` is invalid.
-    """
-    from greedw_p2p.kernels.quantization import sum_quantized_slots  # noqa: PLC0415 - imports numba
-    from greedw_p2p.kernels.summation import sum_slots  # noqa: PLC0415
-
-    kind, thread_pool = opened.memory.layout.gradient.kind, PROCESS_DEFAULTS.thread_pool
-    runs = split_elements(thread_pool, gradient_sum.size, 2 * gradient_sum.itemsize)
-    finite = [True] * len(runs)
-    divide = sum_quantized_slots if kind is ElementKind.INT8_BLOCKS else sum_slots
-
-    def write(_thread: int, number: int) -> None:
-        run = runs[number]
-        finite[number] = opened.is_finite(gradient_sum[run])
-        if kind is ElementKind.INT64:
-            mean[run] = gradient_sum[run]
-        else:
-            divide(mean, gradient_sum, _NO_CHILD_SUMS, 0, run.start, run.stop, np.float32(samples))
-
-    thread_pool.run(len(runs), write)
-    return all(finite)
-
-
-def _ignore_bucket(_bucket: int) -> None:
-    """Ignore a finished bucket: solo training does not stream buckets."""

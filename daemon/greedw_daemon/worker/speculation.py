@@ -5,16 +5,15 @@ chosen. Instead it applies the result bucket by bucket as it arrives, and comput
 first samples on those buckets. Rules:
 
 1. Correctness does not depend on the speculation. Its work is used only if the later requests match
-   it exactly: apply the same result, commit it, and compute a share that starts with the same
-   samples. Any other request cancels the speculation and is executed normally.
+   it exactly: apply the same result, and compute a share that starts with the same samples. Any
+   other request cancels the speculation and is executed normally.
 2. No bucket and no state of the speculative round leaves the worker before those requests.
-3. It writes only memory that has no reader: the uncommitted copy of the state, and the gradient
-   buffer that does not hold the previous round's share, which may be needed again.
+3. It writes only memory that has no reader: the replica's next state, and the gradient buffer
+   that does not hold the previous round's share, which may be needed again.
 """
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
 
 from greedw_daemon.worker.messages import (
@@ -22,26 +21,16 @@ from greedw_daemon.worker.messages import (
     BeginSpeculation,
     BucketArrived,
     Compute,
-    Flip,
     Inbox,
     Request,
 )
-from greedw_p2p.jobs.job import Gradient, SpeculativeJob, StateBytes
+from greedw_daemon.worker.shared_memory import SharedMemory
+from greedw_p2p.jobs.replica import SpeculativeReplica
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 
 class SpeculationCanceledError(Exception):
     """The daemon's request does not match the speculative round."""
-
-
-@dataclass(frozen=True, slots=True)
-class SpeculativeBuffers:
-    """Buffers of a speculative round. It reads ``state`` and ``result``, and writes the others."""
-
-    state: StateBytes
-    result: Gradient
-    new_state: StateBytes
-    gradient: Gradient
 
 
 class SpeculativeRoundRun:
@@ -50,8 +39,8 @@ class SpeculativeRoundRun:
     def __init__(
         self,
         request: BeginSpeculation,
-        job: SpeculativeJob,
-        memory: SpeculativeBuffers,
+        replica: SpeculativeReplica,
+        memory: SharedMemory,
         inbox: Inbox,
         *,
         serve: Callable[[Request], None],
@@ -61,8 +50,8 @@ class SpeculativeRoundRun:
 
         Args:
             request: the round to start.
-            job: the job.
-            memory: the round's buffers.
+            replica: the job's replica.
+            memory: the job's shared memory.
             inbox: queue of the requests that arrive during the round.
             serve: executes a request that is compatible with the round.
             finish: reports a share's bucket as final, and returns whether it is finite.
@@ -92,12 +81,13 @@ class SpeculativeRoundRun:
         """Intervals of work before the confirmation, as (start, length) in microseconds."""
 
         self._request: Final = request
-        self._job: Final = job
-        self._memory: Final = memory
+        self._replica: Final = replica
+        self._result: Final = memory.results[request.result]
+        self._gradient: Final = memory.sums[request.own_vector]
         self._inbox: Final = inbox
         self._serve: Final = serve
         self._finish: Final = finish
-        self._missing_buckets = set(range(len(job.layout.gradient.buckets)))
+        self._missing_buckets = set(range(len(replica.layout.gradient.buckets)))
         self._final_buckets: list[int] = []
         self._overhead_ns = 0
         self._interval_start_us: int | None = None
@@ -131,12 +121,11 @@ class SpeculativeRoundRun:
         try:
             for bucket in request.arrived:
                 self._apply(bucket)
-            metrics = self._job.compute(
-                self._memory.new_state,
+            metrics = self._replica.compute_ahead(
                 request.round_number + 1,
                 request.samples.start,
                 request.samples.units,
-                gradient=self._memory.gradient,
+                gradient=self._gradient,
                 ready=self._on_bucket_ready,
                 needs=self._wait_for_bucket,
             )
@@ -144,6 +133,11 @@ class SpeculativeRoundRun:
             self._end_interval()
         self.worked_ns = time.perf_counter_ns() - started_ns - self._overhead_ns
         self.metrics = metrics
+
+    def commit(self) -> None:
+        """Make the speculative state the replica's current one; requires ``has_applied``."""
+        self._replica.advance()
+        self.is_committed = True
 
     def _wait_for_bucket(self, bucket: int) -> None:
         """Wait until a bucket of the new state is ready, handling requests in the meantime."""
@@ -179,8 +173,6 @@ class SpeculativeRoundRun:
                     self._apply(bucket)
             case Apply() if self.has_applied(request):
                 self._serve_as_overhead(request)
-            case Flip():
-                self._serve_as_overhead(request)
             case Compute() if self.is_prefix_of(request):
                 self._end_interval()
                 self.confirmed_request = request
@@ -196,10 +188,7 @@ class SpeculativeRoundRun:
     def _apply(self, bucket: int) -> None:
         """Apply one bucket of the result to produce that bucket of the new state."""
         started_ns = time.perf_counter_ns()
-        memory = self._memory
-        self._job.apply_bucket(
-            memory.state, self._request.round_number, memory.result, memory.new_state, bucket
-        )
+        self._replica.apply_bucket(self._request.round_number, self._result, bucket)
         self._missing_buckets.discard(bucket)
         elapsed_ns = time.perf_counter_ns() - started_ns
         self._overhead_ns += elapsed_ns

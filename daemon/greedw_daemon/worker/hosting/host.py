@@ -11,13 +11,13 @@ order, need a thread per process on Python 3.11, and cannot be reaped once the l
 """
 
 import asyncio
-import mmap
 import os
 import socket
 import subprocess
-import sys
 from collections import deque
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Final, Protocol, Self, TypeVar
 
 from greedw_daemon.emulation.conditions import current_slowdown
@@ -29,9 +29,10 @@ from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.hosting.output import WorkerOutput
 from greedw_daemon.worker.hosting.process import ProcessExit, interpreter_error, spawn
 from greedw_daemon.worker.messages import (
-    PACKET_BYTES_MAX,
+    LOSSES_MAX,
     DataProbed,
     DataRefused,
+    DeviceLost,
     Failed,
     JobOpened,
     OpenJob,
@@ -43,18 +44,26 @@ from greedw_daemon.worker.messages import (
     StepTimed,
     TimeStep,
     decode_report,
-    encode,
+    receive_packet,
+    send_message,
     truncate_text,
 )
 from greedw_daemon.worker.resources import WorkerResources, resolve_threads
 from greedw_daemon.worker.run_queue import CpuContention
-from greedw_p2p.errors import DataSetError, GreedwError, MalformedMessageError, WorkerError
-from greedw_p2p.executor.reports import Report
+from greedw_p2p.errors import (
+    CheckpointError,
+    DataSetError,
+    GreedwError,
+    MalformedMessageError,
+    WorkerError,
+)
+from greedw_p2p.executor.reports import Report, SegmentTrained, SnapshotSaved
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo, JobLayout
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
 from greedw_p2p.reduction.layout import BucketLayout
+from greedw_p2p.snapshot import Snapshot
 
 
 class WorkerListener(Protocol):
@@ -64,7 +73,11 @@ class WorkerListener(Protocol):
         """Handle a report from the worker."""
         ...
 
-    def on_final_state(self, report: SoloJobFinished, state: memoryview) -> None:
+    def on_snapshot(self, report: Report, snapshot: Snapshot) -> None:
+        """Take the snapshot that accompanies a report. ``on_report`` follows."""
+        ...
+
+    def on_final_state(self, report: SoloJobFinished, snapshot: Snapshot) -> None:
         """Handle the job's final state, which the worker reached in single-node mode."""
         ...
 
@@ -102,9 +115,6 @@ STDERR_TAIL_LINES_MAX: Final = 20
 _PACKETS_PER_WAKE: Final = 64
 """Maximum number of packets handled before control returns to the event loop."""
 
-_DESCRIPTOR_SPACE: Final = socket.CMSG_SPACE(4)
-_CLOSE_ON_EXEC: Final = int(socket.MSG_CMSG_CLOEXEC)
-
 Reply = Started | DataProbed | StepTimed | JobOpened
 ReplyT = TypeVar("ReplyT", Started, DataProbed, StepTimed, JobOpened)
 
@@ -141,6 +151,18 @@ class Worker:
         self.warning = ""
         """Warning about this machine for the job's user, worded to follow the machine's name."""
 
+        self.arithmetic = 0
+        """The signature of the optimizer's rounding (``Replica.arithmetic``)."""
+
+        self.device = ""
+        """The device that the model is on, for the user; empty unless it is a PyTorch model."""
+
+        self.device_loss: DeviceLost | None = None
+        """The loss of the device, if that ended the worker."""
+
+        self.saved: Snapshot | None = None
+        """The committed state, if the worker saved it after an exception."""
+
         self._job = job
         self._listener = listener
         self._loop = asyncio.get_running_loop()
@@ -150,8 +172,8 @@ class Worker:
         self._is_reaped = False
         self._failure: WorkerError | None = None
         self._stderr_tail = bytearray()
-        self._attached_memory: memoryview | None = None
-        """Shared memory attached to the newest packet."""
+        self._has_lost_report = False
+        """Whether a report was unusable. Later replies would be matched with the wrong requests."""
 
         self._output = WorkerOutput(job, on_line=listener.on_output)
         self._kill_timer: asyncio.TimerHandle | None = None
@@ -268,12 +290,21 @@ class Worker:
         """
         return (await self._call(TimeStep(spec), StepTimed)).step_ns
 
-    async def prepare(self, spec: JobSpec, *, initialise: bool) -> StateDigest | None:
+    async def prepare(
+        self,
+        spec: JobSpec,
+        *,
+        initialise: bool,
+        directory: Path | None = None,
+        device_losses: Sequence[DeviceLost] = (),
+    ) -> StateDigest | None:
         """Load the job's data, compile its code, and map its memory.
 
         Args:
             spec: the complete spec.
-            initialise: also write the initial state.
+            initialise: also set the initial state.
+            directory: the directory for large snapshots; None keeps all in memory.
+            device_losses: the rounds in which earlier workers of the job lost their device.
 
         Returns:
             The digest of the initial state, or None without ``initialise``.
@@ -283,37 +314,48 @@ class Worker:
                 keeps running.
             WorkerError: if the worker fails or is stopped in the meantime.
         """
-        opened = await self._call(OpenJob(spec, initialise), JobOpened)
-        self.memory.map(_layout_of(opened, spec))
+        losses = tuple(device_losses[-LOSSES_MAX:])
+        opened = await self._open(OpenJob(spec, initialise, os.fsencode(directory or ""), losses))
         self.memory.fixed_cost = FixedCost(opened.fixed_units, opened.apply_units)
         self.memory.can_speculate = opened.can_speculate
         self.memory.round_us = opened.round_us
         self.warning = opened.warning
         return opened.state if initialise else None
 
-    async def resume(self, spec: JobSpec, copy: int) -> None:
+    async def resume(
+        self, spec: JobSpec, directory: Path | None = None, device_losses: Sequence[DeviceLost] = ()
+    ) -> None:
         """Load the job's data, compile its code, and continue in a dead worker's memory.
 
-        ``copy`` is the index of the committed copy of the state.
+        The worker has no state until it gets ``Adopt``. The arguments are as for ``prepare``.
 
         Raises:
             DataSetError: if the data has disappeared; the worker keeps running.
             WorkerError: if the worker fails or is stopped in the meantime.
         """
-        opened = await self._call(ReopenJob(spec, copy), JobOpened)
-        self.memory.map(_layout_of(opened, spec))
+        losses = tuple(device_losses[-LOSSES_MAX:])
+        await self._open(ReopenJob(spec, os.fsencode(directory or ""), losses))
 
-    def send(self, request: Request) -> None:
-        """Send a request without waiting for a reply."""
+    async def _open(self, request: OpenJob | ReopenJob) -> JobOpened:
+        opened = await self._call(request, JobOpened)
+        gradient = BucketLayout(opened.buckets, opened.kind, opened.order)
+        self.memory.map(JobLayout(gradient, opened.state_bytes))
+        self.arithmetic, self.device = opened.arithmetic, opened.device
+        return opened
+
+    def send(self, request: Request, snapshot: Snapshot | None = None) -> None:
+        """Send a request, and with it a snapshot, without waiting for a reply."""
         if self.has_ended:
             return
         try:
-            self._channel.send(encode(request))
+            send_message(self._channel, request, snapshot)
         except BlockingIOError:
             # Hundreds of requests are queued, so the worker has been stuck for that many attempts.
             self.end("it stopped reading requests")
         except ConnectionError:
             pass  # the exit is reported when the process is reaped
+        except OSError as error:
+            self.end(f"a request could not be sent to it: {error.strerror}")
 
     def is_contended(self) -> bool:
         """Return whether the worker has competed for its core since the last call."""
@@ -400,7 +442,7 @@ class Worker:
 
     def _channel_readable(self) -> None:
         for _ in range(_PACKETS_PER_WAKE):
-            packet = self._receive()
+            packet, snapshot = self._receive()
             if packet is None:
                 return
             if not packet:
@@ -408,30 +450,36 @@ class Worker:
                 self._loop.remove_reader(self._channel.fileno())
                 self._kill_timer = self._loop.call_later(HANG_UP_GRACE_S, self._process.kill)
                 return
-            self._handle_packet(packet)
+            self._handle_packet(packet, snapshot)
 
-    def _receive(self) -> bytes | None:
-        """Return the next packet: None if there is none yet, and empty bytes at end of stream."""
+    def _receive(self) -> tuple[bytes | None, Snapshot | None]:
+        """Return the next packet and its snapshot.
+
+        The packet is None if there is none yet, and empty at the end of the stream.
+        """
         if self._is_reaped:
-            return None
+            return None, None
         try:
-            packet, ancillary, _, _ = self._channel.recvmsg(
-                PACKET_BYTES_MAX, _DESCRIPTOR_SPACE, _CLOSE_ON_EXEC
-            )
+            return receive_packet(self._channel)
         except BlockingIOError:
-            return None
+            return None, None
         except ConnectionError:
-            return b""
-        self._attached_memory = _map_descriptor(ancillary[0][2]) if ancillary else None
-        return packet
+            return b"", None
+        except CheckpointError as error:
+            self._lose_report(str(error))
+            return None, None
 
-    def _handle_packet(self, packet: bytes) -> None:
+    def _lose_report(self, reason: str) -> None:
+        self._has_lost_report = True
+        self.end(reason)
+
+    def _handle_packet(self, packet: bytes, snapshot: Snapshot | None) -> None:
         try:
             report = decode_report(packet)
         except MalformedMessageError as error:
-            self.end(str(error))
+            self._lose_report(str(error))
             return
-        if self._is_stopping:
+        if self._is_stopping or self._has_lost_report:
             return
         match report:
             case Started() | DataProbed() | StepTimed() | JobOpened():
@@ -443,13 +491,19 @@ class Worker:
                 if not reply_future.done():
                     reply_future.set_exception(DataSetError(message, hint=hint))
             case SoloJobFinished():
-                state, self._attached_memory = self._attached_memory, None
-                if state is not None:  # otherwise the host lacked a descriptor or memory for it
-                    self._listener.on_final_state(report, state)
+                if snapshot is not None:  # otherwise the host lacked a descriptor for it
+                    self._listener.on_final_state(report, snapshot)
             case Failed(message=message, detail=detail):
-                self.has_raised = True
+                self.has_raised, self.saved = True, snapshot
                 self._failure = self._error(f"failed: {message}", detail)
+            case DeviceLost(fault=fault):
+                self.device_loss = report
+                self._failure = self._error(f"lost its device: {fault}", "")
+            case _ if snapshot is None and _needs_snapshot(report):
+                self._lose_report("the daemon has no descriptor left for its snapshot")
             case _:
+                if snapshot is not None:
+                    self._listener.on_snapshot(report, snapshot)
                 self._listener.on_report(report)
 
     def _read_stderr(self) -> bool:
@@ -477,8 +531,10 @@ class Worker:
         for descriptor in (self._channel.fileno(), self._stderr, self._pidfd):
             self._remove_reader(descriptor)
         try:
-            while packet := self._receive():
-                self._handle_packet(packet)
+            packet, snapshot = self._receive()
+            while packet:
+                self._handle_packet(packet, snapshot)
+                packet, snapshot = self._receive()
             while self._read_stderr():
                 pass
             self._output.flush()
@@ -520,19 +576,7 @@ class Worker:
         return WorkerError(message, detail=truncate_text(detail)[-TEXT_CHARS_MAX // 2 + 1 :])
 
 
-def _map_descriptor(ancillary_data: bytes) -> memoryview | None:
-    """Map the memory of a received descriptor, and close the descriptor."""
-    if not ancillary_data:
-        return None
-    descriptor = int.from_bytes(ancillary_data[:4], sys.byteorder)
-    try:
-        return memoryview(mmap.mmap(descriptor, 0, prot=mmap.PROT_READ))
-    except (OSError, ValueError):
-        return None
-    finally:
-        os.close(descriptor)
-
-
-def _layout_of(opened: JobOpened, spec: JobSpec) -> JobLayout:
-    gradient = BucketLayout(opened.buckets, opened.kind, opened.order)
-    return JobLayout(gradient, opened.state_bytes, spec.reserves_state_results)
+def _needs_snapshot(report: Report) -> bool:
+    if isinstance(report, SegmentTrained):
+        return report.rounds > 0
+    return isinstance(report, SnapshotSaved) and not report.error

@@ -80,22 +80,25 @@ class JobMemory:
         """Results of rounds, written by the data plane and by fetches."""
         return self._mapped().results
 
-    def state_result(self, region: int) -> memoryview:
-        """Return a result region as a state buffer."""
-        return self._mapped().state_results[region].data
-
     @property
     def control(self) -> ShareControl:
         """The control block, which tracks the samples that are being computed."""
         return self._mapped().control
 
-    def state(self, copy: int) -> memoryview:
-        """Return one of the two copies of the state."""
-        return self._mapped().states[copy].data
+    @property
+    def resident_bytes(self) -> int:
+        """Size of the pages that are allocated."""
+        return 0 if self._is_closed else 512 * os.fstat(self.descriptor).st_blocks
 
     def close(self) -> None:
-        """Release the memory, which is freed once no process maps it. Idempotent."""
-        self._shared = None
+        """Release the memory. Idempotent.
+
+        The vectors are freed immediately, because ended attempts refer to them until the next full
+        garbage collection, which may be minutes away.
+        """
+        shared, self._shared = self._shared, None
+        if shared is not None:
+            shared.release_vectors()
         if not self._is_closed:
             self._is_closed = True
             os.close(self.descriptor)

@@ -21,6 +21,7 @@ import threadpoolctl
 
 from greedw_daemon.worker.parent_death import die_with_parent
 from greedw_daemon.worker.programs import batch_memory
+from greedw_daemon.worker.snapshot_files import release_inherited_snapshots
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.reading import MicroBatch, Read
 
@@ -152,6 +153,7 @@ def _run_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
         gc.freeze()  # a collection would copy all pages that are shared with the worker
         with suppress(OSError):  # a sandbox may hide /proc
             Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
+        release_inherited_snapshots()
         _reopen_files()
         threadpoolctl.threadpool_limits(1)
         torch: Any = sys.modules.get("torch")

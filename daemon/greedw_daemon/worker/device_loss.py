@@ -1,0 +1,96 @@
+"""Handling of computations that make a device unusable for the rest of the process.
+
+A failed assertion in a GPU kernel, such as for a label out of range, is such a loss. Rules:
+
+1. The round's remaining pieces report the fault without computing, so that the round is skipped.
+   The worker then exits, and the daemon starts another one.
+2. The state is lost with the device, so the job may go back to an earlier round. Every later worker
+   therefore reports the same fault for that round without computing it, and a rollback cannot loop.
+3. A loss outside a training round cannot be skipped. It counts as a crash, and the limit on worker
+   restarts ends a loop.
+"""
+
+import math
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from greedw_daemon.worker.duty_cycle import ShareAbortedError
+from greedw_daemon.worker.messages import DeviceLost
+from greedw_p2p.jobs.job import Gradient
+from greedw_p2p.jobs.replica import Replica
+from greedw_p2p.reduction.faults import NOT_FINITE
+from greedw_p2p.reduction.parts import MetricSums, UnitRun
+
+
+class DeviceGuard:
+    """Runs a replica's computations, and checks its device after each fault."""
+
+    def __init__(self, replica: Replica, earlier_losses: Iterable[DeviceLost]) -> None:
+        self.loss: DeviceLost | None = None
+        """The loss of this process's device. The worker exits after the current request."""
+
+        self._replica: Final = replica
+        self._faults = {loss.round_number: loss.fault for loss in earlier_losses}
+
+    def compute(
+        self,
+        round_number: int,
+        samples: UnitRun,
+        gradient: Gradient | None,
+        ready: Callable[[int], None],
+    ) -> MetricSums:
+        """Call ``Replica.compute``. After a loss, the gradient's unfinished buckets are zeros."""
+        finished: set[int] = set()
+
+        def on_ready(bucket: int) -> None:
+            finished.add(bucket)
+            ready(bucket)
+
+        metrics = self._run(
+            round_number,
+            samples.units,
+            lambda: self._replica.compute(
+                round_number, samples.start, samples.units, gradient=gradient, ready=on_ready
+            ),
+        )
+        if round_number in self._faults and gradient is not None:
+            layout = self._replica.layout.gradient
+            for bucket in layout.send_order:
+                if bucket not in finished:
+                    gradient[layout.slice_of(bucket)] = 0
+                    ready(bucket)
+        return metrics
+
+    def train(self, round_number: int, samples: int) -> MetricSums:
+        """Call ``Replica.train`` for a round of ``samples`` samples."""
+        return self._run(round_number, samples, lambda: self._replica.train(round_number))
+
+    def evaluate(self, start: int, count: int) -> MetricSums:
+        """Call ``Replica.evaluate``. An exception is passed on, also after a loss."""
+        metrics = self._replica.evaluate(start, count).with_truncated_fault()
+        if self._has_lost_device(metrics):
+            self.loss = DeviceLost(None, metrics.fault or NOT_FINITE)
+        return metrics
+
+    def _run(self, round_number: int, samples: int, work: Callable[[], MetricSums]) -> MetricSums:
+        if round_number in self._faults:
+            return MetricSums(samples, math.nan, 0, fault=self._faults[round_number])
+        try:
+            metrics = work()
+        except (ShareAbortedError, ConnectionError):
+            raise
+        except Exception as error:
+            if not self._replica.is_device_lost():
+                raise
+            fault = f"{type(error).__name__}: {error}"
+        else:
+            if not self._has_lost_device(metrics):
+                return metrics
+            fault = metrics.fault or NOT_FINITE
+        metrics = MetricSums(samples, math.nan, 0, fault=fault).with_truncated_fault()
+        self._faults[round_number] = metrics.fault
+        self.loss = DeviceLost(round_number, metrics.fault)
+        return metrics
+
+    def _has_lost_device(self, metrics: MetricSums) -> bool:
+        return (bool(metrics.fault) or not metrics.is_usable) and self._replica.is_device_lost()

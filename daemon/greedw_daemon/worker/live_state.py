@@ -1,0 +1,122 @@
+"""The committed state of a worker's job, which is in the replica, in a snapshot, or in both.
+
+Rules:
+
+1. An adopted snapshot is loaded only when a request needs the state. A machine that only replicates
+   the segments of a solo trainer therefore never loads one.
+2. Solo training overwrites the replica's state, so the committed state must have a snapshot before
+   it starts. Loading that snapshot is the rollback.
+3. The replica's digest counts as unknown while its state changes, so that an exception never leaves
+   a partial state that passes for the committed one.
+"""
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from greedw_daemon.worker.duty_cycle import KEEPALIVE_US
+from greedw_daemon.worker.job_loading import OpenedJob
+from greedw_daemon.worker.messages import Report, Stage, StageReached
+from greedw_daemon.worker.snapshot_files import store_snapshot
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.ids import StateDigest
+from greedw_p2p.snapshot import HEADER_BYTES_MAX, Snapshot
+
+_LABELS_BYTES_MAX: Final = HEADER_BYTES_MAX * 9 // 10
+"""Largest encoded labels and vocabulary in a header. Two million words fit, unless the text
+contains embedded files."""
+
+
+class LiveState:
+    """Tracks the state that a replica holds, and writes and loads its snapshots."""
+
+    def __init__(
+        self,
+        opened: OpenedJob,
+        digest: StateDigest,
+        directory: Path | None,
+        report: Callable[[Report], None],
+    ) -> None:
+        """Start with the replica's state as the committed one; ``digest`` is empty if it has none.
+
+        Large snapshots are written to ``directory``.
+        """
+        self.digest = digest
+        """The digest of the committed state."""
+
+        self._replica: Final = opened.replica
+        self._directory = directory
+        self._report = report
+        self._snapshot: Snapshot | None = None
+        """The snapshot of the committed state, if there is one."""
+
+        self._replica_digest: StateDigest | None = digest
+        self._last_keepalive_ns = 0
+        self._metadata = {"format": "greedw", "job": opened.spec.id}
+        labels = opened.model_labels
+        if labels and len(msgspec.json.encode(labels)) <= _LABELS_BYTES_MAX:
+            self._metadata["legend"] = labels
+
+    def adopt(self, snapshot: Snapshot) -> None:
+        """Make a snapshot the committed state, without loading it."""
+        self.digest, self._snapshot = snapshot.state, snapshot
+
+    def restore(self) -> None:
+        """Load the committed state, unless the replica holds it; raises CheckpointError."""
+        if self._replica_digest != self.digest:
+            assert self._snapshot is not None, "a state outside the replica has a snapshot"
+            self._load(self._snapshot, parameters_only=False)
+
+    def begin_change(self) -> None:
+        """Record that the replica's state is about to change."""
+        self._replica_digest = None
+
+    def commit_change(self) -> None:
+        """Make the replica's changed state the committed one."""
+        self.digest = self._replica_digest = self._replica.digest()
+        self._snapshot = None
+
+    def repair(self, parameters: Snapshot) -> None:
+        """Take another member's parameters if they differ from the committed ones."""
+        if parameters.state != self.digest:
+            self._load(parameters, parameters_only=True)
+            self.digest = parameters.state
+
+    def publish(self) -> Snapshot | None:
+        """Return a snapshot of the committed parameters, or None if there is no memory for it."""
+        content = self._replica.snapshot(parameters_only=True)
+        with suppress(CheckpointError):  # the members then compare digests, and fetch the state
+            return store_snapshot(None, content, self.digest, self._keep_alive)
+        return None
+
+    def save(self, rounds_done: int) -> Snapshot:
+        """Return the committed state's snapshot, writing it if needed; raises CheckpointError."""
+        if self._snapshot is None:
+            if not self.digest or self._replica_digest != self.digest:
+                raise CheckpointError("the worker does not hold the committed state")
+            self._snapshot = self.save_replica(rounds_done)
+        return self._snapshot
+
+    def save_replica(self, rounds_done: int) -> Snapshot:
+        """Write a snapshot of the replica's state, committed or not; raises CheckpointError."""
+        self._last_keepalive_ns = time.perf_counter_ns()
+        if self._replica_digest is None:
+            self._replica_digest = self._replica.digest()
+        metadata = self._metadata | {"round": str(rounds_done)}
+        content = self._replica.snapshot().with_metadata(metadata)
+        return store_snapshot(self._directory, content, self._replica_digest, self._keep_alive)
+
+    def _load(self, snapshot: Snapshot, *, parameters_only: bool) -> None:
+        self._replica_digest, self._last_keepalive_ns = None, time.perf_counter_ns()
+        self._replica.load(snapshot, self._keep_alive, parameters_only=parameters_only)
+        self._replica_digest = snapshot.state
+
+    def _keep_alive(self) -> None:
+        now_ns = time.perf_counter_ns()
+        if now_ns - self._last_keepalive_ns >= 500 * KEEPALIVE_US:
+            self._last_keepalive_ns = now_ns
+            self._report(StageReached(Stage.READY))
