@@ -1,1 +1,1 @@
-"""The per-job state machine on a node: worker requests, state copies and result buffers."""
+"""The per-job state machine on a node: worker requests, snapshots and result buffers."""

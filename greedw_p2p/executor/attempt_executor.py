@@ -8,10 +8,11 @@ Rules:
 2. After computing its share, a worker may start the next round speculatively on the incoming
    result, bucket by bucket. It assumes that the attempt's result will be committed and that the
    next share starts with the expected samples. Correctness does not depend on either assumption.
-3. A speculative round writes only unused memory: the spare state copy, and the vector that does not
-   hold the current share, which may be needed again.
+3. A speculative round writes only unused memory: the worker's buffer for the next state, and the
+   vector that does not hold the current share, which may be needed again.
 4. The request to apply a result carries the speculative round's ticket only if the round was
    started on exactly that result.
+5. An accepted result is only kept. It changes the state when its entry is committed.
 """
 
 import math
@@ -19,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from greedw_p2p.executor import events as ev
+from greedw_p2p.executor.committed_state import CommittedState
 from greedw_p2p.executor.reports import Computed, SegmentTrained
 from greedw_p2p.executor.request_queue import WorkerQueue, WorkerState
 from greedw_p2p.executor.requests import (
@@ -31,11 +33,10 @@ from greedw_p2p.executor.requests import (
 from greedw_p2p.executor.results import ResultRing
 from greedw_p2p.executor.shares import Runs, Share, ShareKey, missing_runs
 from greedw_p2p.executor.solo_training import SoloSegment, SoloTraining
-from greedw_p2p.executor.state_copies import StateCopies
-from greedw_p2p.ids import ContentDigest, NodeId
+from greedw_p2p.ids import ContentDigest, EntryId, NodeId, StateDigest
 from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node.effects import BeginAttempt, FetchResult
-from greedw_p2p.node.events import AttemptFinished, ResultFetched, ResultNotFetched
+from greedw_p2p.node.effects import ApplyResult, BeginAttempt, FetchResult
+from greedw_p2p.node.events import AttemptFinished, ResultFetched, ResultNotFetched, StateApplied
 from greedw_p2p.plan.shares.stealable_blocks import split_into_blocks
 from greedw_p2p.reduction.parts import UnitRun
 
@@ -75,7 +76,7 @@ class RunningAttempt:
 class AttemptExecutor:
     """Coordinator of one job's attempts and their buffers on node ``me``."""
 
-    def __init__(self, me: NodeId, queue: WorkerQueue, copies: StateCopies) -> None:
+    def __init__(self, me: NodeId, queue: WorkerQueue, state: CommittedState) -> None:
         self.results = ResultRing(0)
         self.can_speculate = False
         """Whether the job supports speculative rounds, which start on a partial result."""
@@ -85,15 +86,26 @@ class AttemptExecutor:
 
         self._me: Final = me
         self._queue: Final = queue
-        self._copies: Final = copies
+        self._state: Final = state
         self._solo: Final = SoloTraining(queue)
         self._running: RunningAttempt | None = None
         self._share: Share | None = None
-        self._active_fetch: tuple[FetchResult, int] | None = None
+        self._active_fetch: tuple[FetchResult, int | None] | None = None
+        self._accepted: ApplyResult | None = None
         self._last_ticket = 0
         self._share_us = SPECULATION_US_MIN
         """The compute time of the latest share. Until one is measured, shares are assumed long
         enough for speculation."""
+
+    @property
+    def snapshots(self) -> frozenset[StateDigest]:
+        """The snapshots that the caller must hold."""
+        named = self._state.snapshot, *self._solo.snapshots, *self._queue.unsent_snapshots
+        return frozenset(state for state in named if state)
+
+    @property
+    def _can_compute(self) -> bool:
+        return self._queue.has_worker and not self._state.is_lost
 
     # -- attempts -------------------------------------------------------------------------------
 
@@ -101,10 +113,12 @@ class AttemptExecutor:
         """Request this node's share, or its missing part, and join the attempt."""
         attempt = event.attempt
         self._leave_attempt()
-        region = self._reserve_region() if attempt.kind.trains else None
-        if attempt.kind is EntryKind.SEGMENT and region is not None:
-            self._start_segment(event, region)
+        if self._state.is_lost:
+            self._state.lose()  # the loss may have been reported before the job started
+        if attempt.kind is EntryKind.SEGMENT:
+            self._start_segment(event)
             return
+        region = self._reserve_region() if attempt.kind.trains else None
         spans = attempt.plan.spans_of(self._me)
         runs = tuple(UnitRun(attempt.start + span.start, span.units) for span in spans)
         running = self._running = RunningAttempt(attempt, runs, region)
@@ -114,7 +128,7 @@ class AttemptExecutor:
         request: Compute | Evaluate | None = None
         if missing_ranges == ():
             pass  # the share is complete or being computed
-        elif not self._queue.has_worker:
+        elif not self._can_compute:
             share = None
         elif share is not None and missing_ranges is not None:
             share.extend(runs)
@@ -149,45 +163,30 @@ class AttemptExecutor:
                 # Another region already holds this result, so this region was freed.
                 running.region, running.ticket = None, 0
 
-    def commit(self) -> None:
-        """Advance to a new committed state, which makes the current share obsolete."""
-        self._solo.on_committed(self.results.accepted, self._copies.version)
-        self.results.commit()
-        self._queue.cancel(self._share)
-
     def _leave_attempt(self) -> None:
         """Release the previous attempt's resources; its region receives no more data."""
-        running = self._running
-        region = None if running is None or running.digest is not None else running.region
-        if region is not None and self._solo.release_region(region):
-            self.results.release(region)
-        self._running = None
+        running, self._running = self._running, None
+        if running is not None and running.region is not None and running.digest is None:
+            self.results.release(running.region)
+        self._solo.cancel()
 
-    def _start_segment(self, event: ev.AttemptStarted, region: int) -> None:
+    def _start_segment(self, event: ev.AttemptStarted) -> None:
         """Start a solo segment, which needs both partial-sum vectors and so discards the share."""
         self._queue.cancel(self._share)
         self._share = None
-        self._running = RunningAttempt(event.attempt, (), region)
-        if self._queue.has_worker:
-            self._solo.begin(event, region, self._copies.version)
+        if self._can_compute:
+            self._state.save_before_segment(event.attempt.round_number)
+            self._solo.begin(event, self._state.version)
 
     def on_segment_finished(self, segment: object, report: SegmentTrained) -> None:
         """Handle the worker's report of a finished solo segment."""
         assert isinstance(segment, SoloSegment), "the reply must belong to a solo segment"
-        is_current, running = self._solo.on_finished(segment, report), self._running
         is_canceled = not report.rounds and math.isfinite(report.metric_sums.loss_sum)
-        if not is_current or running is None or is_canceled:
-            self.results.release(segment.region)
-            if running is not None and running.region == segment.region:
-                running.region = None
-            return
-        if report.rounds:
-            self.results.publish(segment.region, report.result, is_state=True)
-            running.digest = report.result
-        self._queue.out.append(ev.SegmentEnded(segment.attempt, report))
+        if self._solo.on_finished(segment, report) and not is_canceled:
+            self._queue.out.append(ev.SegmentEnded(segment.attempt, report))
 
     def _key_of(self, attempt: BeginAttempt) -> ShareKey:
-        return self._copies.version, attempt.kind, attempt.round_number
+        return self._state.version, attempt.kind, attempt.round_number
 
     def _request(
         self,
@@ -201,7 +200,8 @@ class AttemptExecutor:
         if attempt.kind is not EntryKind.ROUND:
             return Evaluate(attempt.index, attempt.ballot, runs)
         share = attempt.index, attempt.ballot, attempt.round_number, runs
-        return Compute(*share, extends, blocks, event.allowed_percent, self.own_vector)
+        options = event.allowed_percent, self.own_vector, attempt.evaluation
+        return Compute(*share, extends, blocks, *options)
 
     def _offer_for_stealing(self, event: ev.AttemptStarted, share: Share) -> ShareBlocks | None:
         """Offer a new share for work stealing and return its blocks; None if it is not split."""
@@ -287,7 +287,7 @@ class AttemptExecutor:
             if running.ticket:
                 self._queue.submit(BucketArrived(running.ticket, bucket))
 
-    def speculation_for(self, digest: ContentDigest) -> tuple[int, int]:
+    def _speculation_for(self, digest: ContentDigest) -> tuple[int, int]:
         """Return the ticket and sample count of this result's speculative round, or (0, 0)."""
         running = self._running
         if running is None or running.digest != digest or running.next_run is None:
@@ -296,9 +296,7 @@ class AttemptExecutor:
 
     def on_worker_lost(self) -> None:
         """Discard the speculative round and the solo segment of a worker that has exited."""
-        region = self._solo.on_worker_lost()
-        if region is not None:
-            self.results.release(region)
+        self._solo.on_worker_lost()
         self.discard_speculation()
 
     def discard_speculation(self, ticket: int | None = None) -> None:
@@ -338,7 +336,7 @@ class AttemptExecutor:
             or self._share_us < SPECULATION_US_MIN
         ):
             return
-        if queue.state is WorkerState.READY and self._copies.is_spare_free and not queue.has_unsent:
+        if queue.state is WorkerState.READY and not self._state.is_pending and not queue.has_unsent:
             self._last_ticket += 1
             running.ticket = self._last_ticket
             args = (
@@ -351,14 +349,44 @@ class AttemptExecutor:
 
     # -- results --------------------------------------------------------------------------------
 
+    def accept(self, effect: ApplyResult) -> bool:
+        """Keep an accepted result until the next commit; return False if it is missing."""
+        if not self._holds(effect.digest, is_state=effect.is_state):
+            return False
+        self._accepted = effect
+        self.results.accept(None if effect.is_state else effect.digest)
+        self._solo.accept(effect.digest if effect.is_state else None)
+        return True
+
+    def commit(self, entry_id: EntryId) -> None:
+        """Advance the state by the accepted result, which makes the current share obsolete."""
+        effect = self._accepted
+        if effect is None or effect.entry_id != entry_id:
+            return
+        self._accepted = None
+        self._queue.cancel(self._share)
+        if effect.is_state:
+            self._state.adopt(StateDigest(effect.digest))
+            self._queue.out.append(StateApplied(entry_id, StateDigest(effect.digest)))
+        elif self._queue.state is WorkerState.FAILED:
+            self._state.lose()
+        else:
+            region = self.results.find(effect.digest)
+            assert region is not None, "an accepted result is never evicted"
+            self._state.apply(effect, region, *self._speculation_for(effect.digest))
+        self._solo.on_committed(effect.digest, self._state.version)
+        self.results.commit()
+
     def fetch(self, request: FetchResult) -> None:
         """Fetch a result that no local attempt will produce, replacing any fetch in progress."""
-        if self.results.find(request.digest) is not None:
+        if self._holds(request.digest, is_state=request.is_state):
+            if request.is_state:
+                self._solo.add_result(request.digest)
             self._queue.out.append(ResultFetched(request.index, request.digest))
             return
-        if self._active_fetch is not None:
+        if self._active_fetch is not None and self._active_fetch[1] is not None:
             self.results.release(self._active_fetch[1])
-        region = self._reserve_region()
+        region = None if request.is_state else self._reserve_region()
         self._active_fetch = request, region
         self._queue.out.append(ev.FetchInto(request, region))
 
@@ -366,16 +394,24 @@ class AttemptExecutor:
         """Handle the success or failure of a fetch."""
         if self._active_fetch is None or self._active_fetch[0].digest != event.digest:
             return  # a newer fetch has replaced this one
-        (request, region), self._active_fetch = self._active_fetch, None
-        if isinstance(event, ResultFetched):
-            self.results.publish(region, event.digest, is_state=request.is_state)
+        region, self._active_fetch = self._active_fetch[1], None
+        if region is None:
+            if isinstance(event, ResultFetched):
+                self._solo.add_result(event.digest)
+        elif isinstance(event, ResultFetched):
+            self.results.publish(region, event.digest)
         else:
             self.results.release(region)
         self._queue.out.append(event)
 
+    def _holds(self, digest: ContentDigest, *, is_state: bool) -> bool:
+        if is_state:
+            return StateDigest(digest) in self.snapshots
+        return self.results.find(digest) is not None
+
     def _reserve_region(self) -> int:
         """Reserve a result region, detaching it from the running attempt if necessary."""
-        region = self.results.reserve(self._copies.applied_region)
+        region = self.results.reserve(self._state.applied_region)
         running = self._running
         if running is not None and running.region == region:
             running.region, running.ticket = None, 0

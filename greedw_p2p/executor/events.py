@@ -233,7 +233,7 @@ class SnapshotSettled(msgspec.Struct, frozen=True):
 
 
 class StartWorker(msgspec.Struct, frozen=True):
-    """Start a replacement worker on the same memory; answered by Opened or WorkerExited."""
+    """Start a replacement worker, without a state; answered by Opened or WorkerExited."""
 
 
 class EndWorker(msgspec.Struct, frozen=True):

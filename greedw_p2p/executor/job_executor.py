@@ -3,36 +3,40 @@
 Rules:
 
 1. This package makes every decision about which region of the job's memory is written, read or
-   retained. ``state_copies.py`` manages the state copies, ``attempt_executor.py`` and
-   ``results.py`` the other regions, and ``request_queue.py`` the requests to the worker. The caller
-   (the daemon or the simulator) performs the effects in order, before the next event.
+   retained, and which snapshots are held. ``committed_state.py`` manages the state,
+   ``attempt_executor.py`` and ``results.py`` the regions, and ``request_queue.py`` the requests to
+   the worker. The caller (the daemon or the simulator) performs the effects in order, before the
+   next event.
 2. Unanswered requests that still matter are reissued to a replacement worker. A worker whose job
    code raised an exception is not replaced, because the replacement would raise it too.
 3. A lost or stalled worker is reported to the node immediately, so that the other members can
-   continue without it. Its recovery is reported once the committed state is complete.
+   continue without it. Its recovery is reported once the committed state is complete, or with an
+   empty digest if the state was lost.
+4. The caller stores a snapshot before it passes on the event that announces it, and attaches it to
+   ``Adopt``. It drops the snapshots that are not in ``snapshots_in_use`` once no event is queued.
 """
 
 from typing import Final
 
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.attempt_executor import AttemptExecutor
+from greedw_p2p.executor.committed_state import CommittedState
 from greedw_p2p.executor.reports import (
     Applied,
     BucketReady,
     Computed,
     Report,
     SegmentTrained,
+    SnapshotSaved,
     SpeculationReport,
     Stage,
     StageReached,
-    StateDigested,
 )
 from greedw_p2p.executor.request_queue import WorkerQueue
 from greedw_p2p.executor.request_queue import WorkerState as WorkerState
 from greedw_p2p.executor.requests import FinishSegment
 from greedw_p2p.executor.results import ResultRing
-from greedw_p2p.executor.state_copies import StateCopies
-from greedw_p2p.ids import JobId, NodeId, StateDigest
+from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
 from greedw_p2p.jobs.registry import allows_solo
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import (
@@ -47,13 +51,12 @@ from greedw_p2p.node.events import (
     JobLoaded,
     ResultFetched,
     ResultNotFetched,
-    StateApplied,
     WorkerFailed,
     WorkerLost,
 )
 
 RESTARTS_MAX: Final = 3
-"""Maximum number of worker restarts per job."""
+"""Maximum number of worker restarts per job, not counting those after a lost device."""
 
 
 class JobExecutor:
@@ -65,8 +68,9 @@ class JobExecutor:
         self._restarts = 0
         self._spec: JobSpec | None = None
         self._queue: Final = WorkerQueue()
-        self._copies: Final = StateCopies(self._queue)
-        self._attempts: Final = AttemptExecutor(me, self._queue, self._copies)
+        self._arithmetic = 0
+        self._state: Final = CommittedState(job, self._queue)
+        self._attempts: Final = AttemptExecutor(me, self._queue, self._state)
 
     # -- queries --------------------------------------------------------------------------------
 
@@ -81,45 +85,39 @@ class JobExecutor:
         return self._queue.watchdog.progress
 
     @property
-    def copy(self) -> int:
-        """The index of the committed copy of the state."""
-        return self._copies.committed
+    def state(self) -> StateDigest | None:
+        """The digest of the committed state, or of its predecessor while a result is being applied.
+
+        It is None until the job's initial state is loaded, and empty while the state is lost.
+        """
+        return self._state.digest
 
     @property
-    def state(self) -> StateDigest | None:
-        """The digest of the committed copy; None until the job's initial state is loaded."""
-        return self._copies.state
+    def snapshots_in_use(self) -> frozenset[StateDigest]:
+        """The snapshots that the caller must hold."""
+        return self._attempts.snapshots
 
     @property
     def own_vector(self) -> int:
         """The index of the vector that holds this node's partial sum."""
         return self._attempts.own_vector
 
-    @property
-    def pending_region(self) -> int | None:
-        """The region of the result that is still being applied to yield the committed state."""
-        return self._copies.applied_region if self._copies.is_state_pending else None
-
     def region_of(self, digest: bytes) -> int | None:
         """Return the region that holds a complete result, or None."""
         return self._attempts.results.find(digest)
-
-    def holds_state(self, region: int) -> bool:
-        """Return whether the result in a region is the state after a solo segment."""
-        return self._attempts.results.holds_state(region)
 
     # -- events ---------------------------------------------------------------------------------
 
     def handle(self, event: ev.Event) -> list[ev.Effect]:
         """Handle one event and return the effects that the caller must perform, in order."""
         out = self._queue.out = []
-        attempts, copies = self._attempts, self._copies
+        attempts = self._attempts
         match event:
             case (
                 BucketReady()
                 | Computed()
                 | Applied()
-                | StateDigested()
+                | SnapshotSaved()
                 | StageReached()
                 | SegmentTrained()
                 | SpeculationReport()
@@ -132,10 +130,12 @@ class JobExecutor:
             case AttemptFinished():
                 attempts.on_attempt_finished(event)
             case ApplyResult():
-                self._apply(event)
+                if not attempts.accept(event):
+                    self._fail(
+                        "the accepted result is not in the job's memory, so it cannot be applied"
+                    )
             case FlipState(entry_id):
-                if copies.flip(entry_id):
-                    attempts.commit()
+                attempts.commit(entry_id)
             case ev.ShareClosed(runs):
                 attempts.close_share(runs)
             case ev.TimePassed(elapsed_us):
@@ -144,38 +144,26 @@ class JobExecutor:
                 attempts.fetch(event)
             case ResultFetched() | ResultNotFetched():
                 attempts.on_fetch_finished(event)
-            case ev.ReadStarted(copy):
-                copies.pin(copy)
-            case ev.ReadEnded(copy):
-                copies.unpin(copy)
             case ev.StateReceived(state):
-                copies.install(state)
-            case ev.CopyWritten(state):
-                copies.on_written(state)
+                self._state.adopt(state)
+            case ev.SnapshotWanted():
+                self._state.on_snapshot_wanted()
+            case ev.ParametersFetched(entry_id):
+                self._state.on_parameters_fetched(entry_id)
             case ev.SpeculationSkipped(ticket):
                 attempts.discard_speculation(ticket)
             case ev.Opened():
                 self._open(event)
             case ev.Loaded(state):
-                copies.state = state
+                self._state.on_loaded(state)
             case LoadJob():
                 self._report_loaded()
             case EndSegment():
                 if self._queue.has_worker:  # a replacement worker has no segment to end
                     self._queue.submit(FinishSegment())
-            case ev.WorkerExited(reason, is_permanent):
-                self._on_worker_exited(reason, is_permanent=is_permanent)
+            case ev.WorkerExited():
+                self._on_worker_exited(event)
         return out
-
-    def _apply(self, effect: ApplyResult) -> None:
-        """Ask the worker to compute the state after an entry into the spare copy."""
-        results = self._attempts.results
-        region = results.find(effect.digest)
-        if region is None:
-            self._fail("the accepted result is not in the job's memory, so it cannot be applied")
-            return
-        results.accept(effect.digest)
-        self._copies.apply(effect, region, *self._attempts.speculation_for(effect.digest))
 
     # -- the worker -----------------------------------------------------------------------------
 
@@ -185,7 +173,9 @@ class JobExecutor:
         stage = report.stage if isinstance(report, StageReached) else None
         extra_units = self._spec.held_out if self._spec and stage is Stage.SCORING else 0
         queue.watchdog.on_message(
-            reports_progress=stage is Stage.COMPUTING, extra_units=extra_units
+            reports_progress=stage is Stage.COMPUTING,
+            is_loading=stage is Stage.LOADING,
+            extra_units=extra_units,
         )
         if not queue.has_worker:
             return
@@ -198,14 +188,15 @@ class JobExecutor:
             case SegmentTrained(rounds=rounds, compute_us=compute_us):
                 context = queue.on_reply(compute_us // max(rounds, 1))
                 self._attempts.on_segment_finished(context, report)
-            case Applied(entry_id, state):
-                if self._copies.on_applied(queue.on_reply(), state):
-                    queue.out.append(StateApplied(entry_id, state))
-            case StateDigested():
-                self._copies.on_drained(queue.on_reply())
+            case Applied(state=state):
+                self._state.on_applied(queue.on_reply(), state)
+            case SnapshotSaved(error=error):
+                if not self._state.on_saved(queue.on_reply(), report):
+                    self._fail(f"it cannot save the snapshot that single-node mode needs: {error}")
+                    return
             case StageReached() | SpeculationReport():
                 pass  # only a liveness signal
-        if was_silent or (queue.state is WorkerState.BEHIND and not self._copies.is_state_pending):
+        if was_silent or (queue.state is WorkerState.BEHIND and not self._state.is_pending):
             self._on_worker_available()
 
     def _tick(self, elapsed_us: int) -> None:
@@ -216,6 +207,8 @@ class JobExecutor:
         queue, watchdog = self._queue, self._queue.watchdog
         if not queue.has_worker:
             return
+        if self._state.awaits_parameters:
+            watchdog.progress += 1  # the fetch has its own timeout
         is_hung = watchdog.tick(elapsed_us)
         silent_s, allowed_s = watchdog.silent_us / 1e6, watchdog.hang_timeout_us / 1e6
         if is_hung:
@@ -241,46 +234,51 @@ class JobExecutor:
                     min(event.spec.batch, event.spec.samples), event.round_us
                 )
         self._queue.state = WorkerState.READY
-        self._copies.on_worker_ready(event.copy)
+        self._arithmetic = event.arithmetic
+        self._state.on_worker_ready()
         self._on_worker_available()
 
     def _on_worker_available(self) -> None:
         """Mark the worker as available, and report it once the committed state is complete."""
-        is_pending = self._copies.is_state_pending
+        is_pending = self._state.is_pending
         self._queue.state = WorkerState.BEHIND if is_pending else WorkerState.READY
         self._report_loaded()
 
     def _report_loaded(self) -> None:
-        state = self._copies.state
+        state = self._state.digest
         if self._queue.state is WorkerState.READY and state is not None:
             assert self._spec is not None, "a worker has opened the job"
-            self._queue.out.append(JobLoaded(self._spec, state))
+            self._queue.out.append(JobLoaded(self._spec, state, arithmetic=self._arithmetic))
 
-    def _on_worker_exited(self, reason: str, *, is_permanent: bool) -> None:
+    def _on_worker_exited(self, event: ev.WorkerExited) -> None:
         """Handle a worker's exit: restart it, unless the restart limit is reached."""
-        queue, had_worker = self._queue, self._queue.has_worker
+        queue, had_worker, reason = self._queue, self._queue.has_worker, event.reason
         if self._spec is None or queue.state is WorkerState.FAILED:
             return  # the code that opens the job handles the error, or the job has already failed
-        queue.reset()
-        self._copies.on_worker_lost()
-        self._attempts.on_worker_lost()
-        if is_permanent:
-            self._fail(reason)
-        elif not self._restarts_left:
+        if event.is_permanent:
+            self._fail(reason, event.saved)
+        elif not self._restarts_left and not event.is_device_lost:
             restart_note = f"\nthe worker has already been restarted {self._restarts} times"
-            self._fail(reason + restart_note if had_worker else reason)
+            self._fail(reason + restart_note if had_worker else reason, event.saved)
         else:
-            queue.state = WorkerState.ABSENT
-            self._restarts_left -= 1
+            self._discard_worker(WorkerState.ABSENT, event.saved)
+            self._restarts_left -= not event.is_device_lost
             self._restarts += 1
             if had_worker:
                 queue.out.append(WorkerLost(self._job, reason))
                 self._attempts.abort_share()
             queue.out.append(ev.StartWorker())
 
-    def _fail(self, reason: str) -> None:
-        """Fail the job on this node; its memory remains readable."""
+    def _fail(self, reason: str, saved: StateDigest = NO_STATE) -> None:
+        """Fail the job on this node; its results and snapshots remain readable."""
         if self._queue.state is not WorkerState.FAILED:
-            self._queue.state = WorkerState.FAILED
+            self._discard_worker(WorkerState.FAILED, saved)
             self._queue.out.append(WorkerFailed(self._job, reason))
             self._attempts.abort_share()
+
+    def _discard_worker(self, successor: WorkerState, saved: StateDigest) -> None:
+        """Discard the worker's requests and its live state."""
+        self._queue.reset()
+        self._queue.state = successor
+        self._state.on_worker_lost(saved, is_permanent=successor is WorkerState.FAILED)
+        self._attempts.on_worker_lost()

@@ -13,8 +13,16 @@ from enum import StrEnum
 from typing import Final
 
 from greedw_p2p.executor.events import Effect
-from greedw_p2p.executor.requests import CancelComputation, Compute, Evaluate, Request, TrainSegment
+from greedw_p2p.executor.requests import (
+    Adopt,
+    CancelComputation,
+    Compute,
+    Evaluate,
+    Request,
+    TrainSegment,
+)
 from greedw_p2p.executor.watchdog import WorkerWatchdog
+from greedw_p2p.ids import StateDigest
 
 
 class WorkerState(StrEnum):
@@ -31,7 +39,7 @@ class WorkerState(StrEnum):
     """The worker has been silent for longer than usual, but may recover."""
 
     FAILED = "failed"
-    """The worker failed permanently. The job's memory can still be read."""
+    """The worker failed permanently. The job's results and snapshots can still be read."""
 
 
 _CONNECTED_STATES: Final = (WorkerState.READY, WorkerState.BEHIND, WorkerState.SILENT)
@@ -44,7 +52,7 @@ class _QueuedRequest:
     request: Request
     context: object
     units: int | None
-    waits_for_copy: bool
+    is_held: bool
 
     @property
     def is_computation(self) -> bool:
@@ -75,6 +83,11 @@ class WorkerQueue:
         return bool(self._unsent)
 
     @property
+    def unsent_snapshots(self) -> list[StateDigest]:
+        """The snapshots that unsent ``Adopt`` requests name."""
+        return [q.request.state for q in self._unsent if isinstance(q.request, Adopt)]
+
+    @property
     def awaits_reply(self) -> bool:
         """Whether a reply from the worker is outstanding."""
         return bool(self._sent)
@@ -90,7 +103,7 @@ class WorkerQueue:
         context: object = None,
         units: int | None = None,
         *,
-        waits_for_copy: bool = False,
+        is_held: bool = False,
     ) -> None:
         """Queue a request for the running worker, and send it as soon as its turn comes.
 
@@ -99,9 +112,9 @@ class WorkerQueue:
             context: the context to return with the reply; None if the request has no reply.
             units: the approximate number of samples, for the watchdog. 0 means no more work than
                 the latest computation, and None that the request is not timed.
-            waits_for_copy: hold this request, and all later ones, until ``release``.
+            is_held: hold this request, and all later ones, until ``release``.
         """
-        self._unsent.append(_QueuedRequest(request, context, units, waits_for_copy))
+        self._unsent.append(_QueuedRequest(request, context, units, is_held))
         self._send()
 
     def withdraw(self, context: object) -> bool:
@@ -123,9 +136,9 @@ class WorkerQueue:
         self.out.append(request)
 
     def release(self) -> None:
-        """Unblock the requests that wait for a state copy."""
+        """Unblock the requests that were submitted with ``is_held``."""
         for queued in self._unsent:
-            queued.waits_for_copy = False
+            queued.is_held = False
         self._send()
 
     def on_reply(self, compute_us: int = 0) -> object:
@@ -149,9 +162,9 @@ class WorkerQueue:
                 self._sent.append(queued)
             # Start the timer only now, so that time in the queue does not count as worker silence.
             if queued.units is not None:
-                self.watchdog.on_request(queued.units)
+                self.watchdog.on_request(queued.units, type(queued.request))
             self.out.append(queued.request)
 
     def _must_wait(self, queued: _QueuedRequest) -> bool:
         is_busy = queued.is_computation and any(sent.is_computation for sent in self._sent)
-        return is_busy or queued.waits_for_copy
+        return is_busy or queued.is_held

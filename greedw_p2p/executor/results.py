@@ -5,15 +5,22 @@ Rules:
 1. An accepted result is never overwritten until it is committed or another result is accepted,
    because this node has acknowledged that it holds these bytes. Neither is a result that the worker
    is applying.
-2. The newest committed results are kept for lagging peers, as far as space allows.
+2. The newest committed results are kept for lagging peers, as far as space allows. A job with only
+   ``RESULTS_MIN`` regions is large, and a region costs memory only once it is written. Such a job
+   overwrites older committed results first, so that steady rounds use two regions.
 3. Of the results that are neither accepted nor committed, the newest is evicted last, because the
    node may be about to accept it.
 4. A region has no digest while it is being written, so a partial result is never served.
 """
 
 from dataclasses import dataclass
+from typing import Final
 
 from greedw_p2p.ids import ContentDigest
+
+RESULTS_MIN: Final = 3
+"""Minimum number of result regions: for the incoming, the accepted and the newest committed result.
+"""
 
 
 @dataclass(slots=True)
@@ -26,15 +33,15 @@ class _Region:
     completed_at: int = 0
     """The logical time at which the result became complete, on the same clock."""
 
-    is_state: bool = False
-    """Whether the result is a full state from a solo segment."""
-
 
 class ResultRing:
     """The numbered regions that hold one job's results."""
 
     def __init__(self, count: int) -> None:
         self._regions = [_Region() for _ in range(count)]
+        self._unused = set(range(count))
+        """The regions that have never been reserved."""
+
         self._accepted: ContentDigest | None = None
         self._clock = 0
 
@@ -45,27 +52,31 @@ class ResultRing:
         """
         newest = max([r.completed_at for r in self._regions if not r.committed_at], default=0)
         protected = {applied_region, None if self._accepted is None else self.find(self._accepted)}
+        newest_commit = max(region.committed_at for region in self._regions)
+
+        def eviction_order(number: int) -> tuple[int, ...]:
+            region = self._regions[number]
+            if number in self._unused and len(self._regions) <= RESULTS_MIN:
+                return True, False, newest_commit, -1  # just before the newest committed result
+            is_newest = region.completed_at == newest
+            return region.digest is not None, is_newest, region.committed_at, region.completed_at
+
         free = [
-            (
-                region.digest is not None,
-                region.completed_at == newest,
-                region.committed_at,
-                region.completed_at,
-                number,
-            )
+            number
             for number, region in enumerate(self._regions)
             if not region.is_reserved and number not in protected
         ]
         assert free, "one attempt and one fetch at a time leave a region free"
-        number = min(free)[-1]
+        number = min(free, key=eviction_order)
+        self._unused.discard(number)
         self._regions[number] = _Region(is_reserved=True)
         return number
 
-    def publish(self, number: int, digest: ContentDigest, *, is_state: bool = False) -> None:
+    def publish(self, number: int, digest: ContentDigest) -> None:
         """Record that a reserved region holds a complete result; free it if it is a duplicate."""
         assert self._regions[number].is_reserved
         if self.find(digest) is None:
-            self._regions[number] = _Region(digest, completed_at=self._tick(), is_state=is_state)
+            self._regions[number] = _Region(digest, completed_at=self._tick())
         else:
             self.release(number)
 
@@ -81,18 +92,12 @@ class ResultRing:
                 return number
         return None
 
-    def holds_state(self, number: int) -> bool:
-        """Return whether a region holds a full state rather than a reduced gradient."""
-        return self._regions[number].is_state
+    def accept(self, digest: ContentDigest | None) -> None:
+        """Protect a stored result from eviction until it is committed or another is accepted.
 
-    @property
-    def accepted(self) -> ContentDigest | None:
-        """The digest of the most recently accepted result; None once it is committed."""
-        return self._accepted
-
-    def accept(self, digest: ContentDigest) -> None:
-        """Protect a stored result from eviction until it is committed or another is accepted."""
-        assert self.find(digest) is not None
+        None stands for a solo segment's result, which has no region.
+        """
+        assert digest is None or self.find(digest) is not None
         self._accepted = digest
 
     def commit(self) -> None:

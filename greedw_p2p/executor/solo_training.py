@@ -1,15 +1,17 @@
-"""Track the solo segments that this node has requested from its worker.
+"""Track the solo segments that this node has requested from its worker, and their results.
 
 Rules:
 
-1. The worker trains a segment in its private memory, and finally writes the state to a result
-   region. That region stays reserved until the worker replies, even if the segment is canceled.
+1. A segment's result is a snapshot, which the caller holds. The snapshot of an accepted segment is
+   kept until the next commit or until another result is accepted. So are the newest snapshots that
+   the node may be about to accept.
 2. The worker continues speculatively while the other members fetch the state. The next segment
    continues that work if exactly that state has been committed and nothing else has changed it. The
    worker is stopped as soon as another node's result is committed, because its work is then
    useless.
 """
 
+from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,16 +19,19 @@ from greedw_p2p.executor.events import AttemptStarted
 from greedw_p2p.executor.reports import SegmentTrained
 from greedw_p2p.executor.request_queue import WorkerQueue
 from greedw_p2p.executor.requests import CancelComputation, TrainSegment
-from greedw_p2p.ids import ContentDigest
+from greedw_p2p.ids import ContentDigest, StateDigest
 from greedw_p2p.node.effects import BeginAttempt
+
+UNACCEPTED_KEPT: Final = 2
+"""Number of unaccepted segment results that are kept: one that was trained and one that was fetched.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class SoloSegment:
-    """A requested solo segment; the worker writes the resulting state to ``region``."""
+    """A requested solo segment."""
 
     attempt: BeginAttempt
-    region: int
     ticket: int
 
 
@@ -42,6 +47,8 @@ class SoloTraining:
         """A canceled segment that the worker has not replied to yet. The next segment waits for it.
         """
 
+        self._accepted: ContentDigest | None = None
+        self._unaccepted: deque[ContentDigest] = deque(maxlen=UNACCEPTED_KEPT)
         self._last_ticket = 0
         self._last_finished: tuple[ContentDigest, int] | None = None
         """The state digest and the ticket of the newest finished segment."""
@@ -49,37 +56,45 @@ class SoloTraining:
         self._committed_segment: tuple[int, int] = 0, 0
         """The ticket of the segment whose state was committed, and that state's version."""
 
-    def begin(self, event: AttemptStarted, region: int, version: int) -> None:
+    @property
+    def snapshots(self) -> list[StateDigest]:
+        """The results of the open entry that the caller must hold."""
+        return [StateDigest(digest) for digest in (self._accepted, *self._unaccepted) if digest]
+
+    def add_result(self, digest: ContentDigest) -> None:
+        """Record that the caller holds a segment's snapshot."""
+        if digest in self._unaccepted:
+            self._unaccepted.remove(digest)
+        self._unaccepted.append(digest)
+
+    def accept(self, digest: ContentDigest | None) -> None:
+        """Keep the snapshot of the accepted segment; None if a round was accepted instead."""
+        self._accepted = digest
+
+    def begin(self, event: AttemptStarted, version: int) -> None:
         """Request a segment that starts from this version of the committed state."""
         attempt = event.attempt
         self._last_ticket += 1
         ticket, committed_version = self._committed_segment
-        segment = self._segment = SoloSegment(attempt, region, self._last_ticket)
+        segment = self._segment = SoloSegment(attempt, self._last_ticket)
         request = TrainSegment(
             segment.ticket,
             ticket if committed_version == version else 0,
             attempt.round_number,
             attempt.min_duration_us,
-            region,
             event.allowed_percent,
+            attempt.evaluation,
         )
         self._queue.submit(request, segment, attempt.stop - attempt.start)
 
-    def release_region(self, region: int) -> bool:
-        """Cancel the segment that uses a region, and return whether the region is free now.
-
-        If it is not, it becomes free with the worker's reply.
-        """
-        segment = self._segment
-        if segment is None or segment.region != region:
-            return True
-        self._segment = None
-        if self._queue.withdraw(segment):
-            return True
+    def cancel(self) -> None:
+        """Cancel the current segment, if there is one."""
+        segment, self._segment = self._segment, None
+        if segment is None or self._queue.withdraw(segment):
+            return
         assert self._canceled is None, "the worker has one computation at a time"
         self._canceled = segment
         self._queue.send_immediately(CancelComputation())
-        return False
 
     def on_finished(self, segment: SoloSegment, report: SegmentTrained) -> bool:
         """Handle the worker's reply for a segment; return False if the segment was canceled."""
@@ -89,10 +104,13 @@ class SoloTraining:
         self._segment = None
         if report.rounds:
             self._last_finished = report.result, segment.ticket
+            self.add_result(report.result)
         return True
 
-    def on_committed(self, result: ContentDigest | None, version: int) -> None:
+    def on_committed(self, result: ContentDigest, version: int) -> None:
         """Record the result that produced this version of the committed state."""
+        self._accepted = None
+        self._unaccepted.clear()
         if self._last_finished is None:
             return
         if self._last_finished[0] == result:
@@ -101,8 +119,7 @@ class SoloTraining:
             self._last_finished = None
             self._queue.send_immediately(CancelComputation())
 
-    def on_worker_lost(self) -> int | None:
-        """Discard all pending segments; return the region of a canceled one, if any."""
-        dropped, self._canceled = self._canceled, None
-        self._segment, self._last_finished, self._committed_segment = None, None, (0, 0)
-        return None if dropped is None else dropped.region
+    def on_worker_lost(self) -> None:
+        """Discard all pending segments. The results of finished ones remain."""
+        self._segment = self._canceled = self._last_finished = None
+        self._committed_segment = 0, 0

@@ -9,6 +9,8 @@ suspended, so was its worker, and that time must not count against the worker.
 from collections import deque
 from typing import Final
 
+from greedw_p2p.executor.requests import Apply, Compute, Request, SaveSnapshot
+
 HANG_TIMEOUT_US_MIN: Final = 30_000_000
 """Minimum silence in microseconds before a worker counts as hung. It allows for kernel compilation
 and swapping."""
@@ -30,7 +32,12 @@ TICK_US_MAX: Final = 1_000_000
 daemon does not cause a timeout."""
 
 EWMA_WEIGHT: Final = 0.3
-"""Weight of the latest computation in the EWMA of the time per sample."""
+"""Weight of the latest computation in the EWMA of the time per sample, and of the latest ``Apply``
+in the EWMA of its duration."""
+
+SNAPSHOT_TIMEOUT_US: Final = TIMEOUT_FACTOR * TICK_US_MAX
+"""Minimum timeout in microseconds while a worker saves or loads a snapshot, which it reports about
+once a second."""
 
 
 class WorkerWatchdog:
@@ -50,6 +57,12 @@ class WorkerWatchdog:
         based on ``_longest_silence_us``, the longest gap between messages since the last reply."""
 
         self._outstanding_units: deque[int] = deque()
+        self._outstanding_kinds: deque[type[Request]] = deque()
+        self._is_loading = False
+        self._apply_us: float | None = None
+        """The usual silence during an ``Apply``; None until one has finished. An optimizer step of
+        a large model can take much longer than a small share."""
+
         self._unit_us = 0.0
         self._calibration_units = self._calibration_us = 0
         self._newest_units = self._extra_units = 0
@@ -64,6 +77,7 @@ class WorkerWatchdog:
             and bool(self._outstanding_units and self._outstanding_units[0])
             and not self._reports_progress
         )
+        is_first |= self._apply_us is None and self._current_kind is Apply
         return self._timeout_us(FIRST_TIMEOUT_US if is_first else HANG_TIMEOUT_US_MIN)
 
     @property
@@ -82,18 +96,21 @@ class WorkerWatchdog:
         """
         self._calibration_units, self._calibration_us = units, round_us
 
-    def on_request(self, units: int) -> None:
+    def on_request(self, units: int, kind: type[Request] = Compute) -> None:
         """Record a request of ``units`` samples that expects a reply.
 
-        Pass 0 for work that takes no longer than the latest computation. Applying a result is an
-        example: like a computation, it reads every parameter.
+        With 0 samples, the request gets at least the timeouts of the latest computation.
         """
         if not self._outstanding_units:
             self.silent_us = 0
         self._outstanding_units.append(units)
+        self._outstanding_kinds.append(kind)
 
     def on_reply(self, compute_us: int = 0) -> None:
         """Record the reply to the oldest request, and update the EWMA of the time per sample."""
+        if self._outstanding_kinds.popleft() is Apply:
+            usual_us = self._longest_silence_us if self._apply_us is None else self._apply_us
+            self._apply_us = usual_us + EWMA_WEIGHT * (self._longest_silence_us - usual_us)
         self._longest_silence_us, self._reports_progress = 0, False
         units = self._outstanding_units.popleft()
         if units and compute_us:
@@ -112,18 +129,22 @@ class WorkerWatchdog:
         ``FIRST_TIMEOUT_US`` too.
         """
         self.silent_us = self._longest_silence_us = self._extra_units = 0
-        self._reports_progress = False
+        self._reports_progress = self._is_loading = False
         self._outstanding_units.clear()
+        self._outstanding_kinds.clear()
         self._awaits_first_computation = True
 
-    def on_message(self, *, reports_progress: bool = False, extra_units: int = 0) -> None:
+    def on_message(
+        self, *, reports_progress: bool = False, is_loading: bool = False, extra_units: int = 0
+    ) -> None:
         """Record a message from the worker.
 
         ``reports_progress`` means that the worker sends periodic reports until its next reply.
         ``extra_units`` is the number of samples that it computes before its next message, in
-        addition to the requested ones.
+        addition to the requested ones. ``is_loading`` means that it is reading or writing a
+        snapshot.
         """
-        self._extra_units = extra_units
+        self._extra_units, self._is_loading = extra_units, is_loading
         self._longest_silence_us = max(self._longest_silence_us, self.silent_us)
         self._reports_progress |= reports_progress
         self.silent_us = 0
@@ -138,7 +159,17 @@ class WorkerWatchdog:
             self.progress += 1
         return self.silent_us > self.hang_timeout_us
 
+    @property
+    def _current_kind(self) -> type[Request] | None:
+        return self._outstanding_kinds[0] if self._outstanding_kinds else None
+
     def _timeout_us(self, min_us: int) -> int:
+        if self._is_loading or self._current_kind is SaveSnapshot:
+            min_us = max(min_us, SNAPSHOT_TIMEOUT_US)
+        if self._current_kind is Apply:
+            # The round that was measured at job load includes an optimizer step.
+            apply_us = self._calibration_us if self._apply_us is None else self._apply_us
+            min_us = max(min_us, int(TIMEOUT_FACTOR * apply_us))
         if self._reports_progress:  # independent of the request's total duration
             return max(min_us, TIMEOUT_FACTOR * (self._longest_silence_us + TICK_US_MAX))
         units = (self._outstanding_units[0] if self._outstanding_units else 0) or self._newest_units
