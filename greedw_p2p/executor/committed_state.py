@@ -84,10 +84,10 @@ class CommittedState:
 
     # -- changes of the state -------------------------------------------------------------------
 
-    def on_loaded(self, state: StateDigest) -> None:
+    def on_loaded(self, state: StateDigest, rounds_done: int) -> None:
         """Record the initial state, unless a snapshot has replaced it already."""
         if self.digest is None:
-            self.digest = state
+            self.digest, self._rounds_done = state, rounds_done
 
     def apply(self, effect: ApplyResult, region: int, ticket: int, units: int) -> None:
         """Ask the worker to apply the result of a committed round.
@@ -208,9 +208,7 @@ class CommittedState:
         saves, self._saves = self._saves, []
         for save in saves:
             if save.wanted is not None:
-                error = (
-                    "" if save.wanted == saved else "the worker exited before it saved the state"
-                )
+                error = "" if save.wanted == saved else "the worker exited before saving the state"
                 self._queue.out.append(SnapshotSettled(save.wanted, error))
         if self.is_lost or self.digest == NO_STATE:
             return

@@ -155,7 +155,7 @@ class JobExecutor:
             case ev.Opened():
                 self._open(event)
             case ev.Loaded(state):
-                self._state.on_loaded(state)
+                self._state.on_loaded(state, self._spec.first_round if self._spec else 0)
             case LoadJob():
                 self._report_loaded()
             case EndSegment():

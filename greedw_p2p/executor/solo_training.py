@@ -23,8 +23,7 @@ from greedw_p2p.ids import ContentDigest, StateDigest
 from greedw_p2p.node.effects import BeginAttempt
 
 UNACCEPTED_KEPT: Final = 2
-"""Number of unaccepted segment results that are kept: one that was trained and one that was fetched.
-"""
+"""Number of unaccepted segment results that are kept: a trained one and a fetched one."""
 
 
 @dataclass(slots=True, eq=False)
