@@ -108,10 +108,13 @@ class Context:
     """Whether the running job's state is missing, so that entries are committed without it."""
 
     awaits_state: bool = False
-    """Whether a state is being installed in the worker; no round is committed until it arrives."""
+    """Whether a state is being fetched; no round is committed until it arrives."""
 
     worker_down: JobId | None = None
-    """The job whose worker died and is being restarted; its state is still in memory."""
+    """The job whose worker died and is being restarted."""
+
+    lost_state: tuple[LineageId, JobId] | None = None
+    """The newest job whose state died with this node's worker, and the lineage at that time."""
 
     has_minority_state: bool = False
     """Whether a quorum of the others has a different state while this node is bound by its vote for

@@ -26,7 +26,7 @@ from greedw_p2p.node.consensus.leading import Leading
 from greedw_p2p.node.consensus.message_filter import InstanceMessage, MessageFilter
 from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Boot, Context
-from greedw_p2p.node.effects import Effect, Severity
+from greedw_p2p.node.effects import Effect, Severity, WriteCheckpoint
 from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataWaitEnded
 from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.outbox import Outbox
@@ -36,6 +36,7 @@ from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.link_monitor import LinkMonitor
 from greedw_p2p.node.peers.probing import PeerProber
 from greedw_p2p.node.peers.versions import VersionTracker
+from greedw_p2p.node.recovery.lost_state import LostStateMonitor
 from greedw_p2p.node.recovery.recovery import Recovery
 from greedw_p2p.node.reporting.changes import ChangeReporter
 from greedw_p2p.node.reporting.health import HealthMonitor
@@ -57,6 +58,7 @@ WorkerEvent = (
     | events.StateInstalled
     | events.StateNotInstalled
     | events.StateApplied
+    | events.StateLost
     | events.WorkerLost
     | events.WorkerFailed
 )
@@ -129,9 +131,11 @@ class Node:
             self._context, self._voting, self._drop_out_of_job, self._connections.send_heartbeats
         )
         self._health = HealthMonitor(self._context, self._voting, self._submission, self._replicas)
+        self._lost_state = LostStateMonitor(self._context, self._drop_out_of_job)
         self._recovery = Recovery(
             self._context,
             self._voting,
+            self._lost_state,
             discard_buffered=self._message_filter.discard_buffered,
             announce=self._connections.send_heartbeats,
         )
@@ -165,7 +169,11 @@ class Node:
         self._context.now_us = max(now_us, self._context.now_us)
         self._dispatch(event)
         self._settle()
-        return self._context.out.take()
+        effects = self._context.out.take()
+        for effect in effects:
+            if isinstance(effect, WriteCheckpoint):
+                self._lost_state.checkpoint_started(effect.checkpoint)
+        return effects
 
     def leave_stuck_us(self, now_us: int) -> int:
         """Return how long a leave has been blocked by anything but the current round."""
@@ -276,6 +284,7 @@ class Node:
                 self._voting.on_not_fetched(event)
             case events.CheckpointEnded():
                 self._checkpointing.ended(event)
+                self._lost_state.checkpoint_ended(event)
                 self._recovery.checkpoint_ended(event)
             case (
                 events.Recover()
@@ -297,6 +306,7 @@ class Node:
             case events.Restart(after):
                 self._recovery.restart(after)
             case events.SubmitJob():
+                self._replicas.record_arithmetic(event.spec.id, event.arithmetic)
                 self._submission.submit(event, submission_blocker(self._context, self._voting.open))
             case events.StopJob():
                 self._submission.stop(event, submission_blocker(self._context, self._voting.open))
@@ -317,6 +327,7 @@ class Node:
                 self._checkpointing.advance()
                 return
             case events.JobLoaded():
+                self._replicas.record_arithmetic(event.spec.id, event.arithmetic)
                 self._voting.on_loaded(event)
                 self._submission.loaded(event)
                 self._catch_up.loaded(event)
@@ -332,6 +343,8 @@ class Node:
                 self._catch_up.installed(event)
             case events.StateNotInstalled():
                 self._catch_up.not_installed(event)
+            case events.StateLost(job):
+                self._voting.on_state_lost(job)
             case events.WorkerLost():
                 self._voting.on_worker_lost(event)
             case events.WorkerFailed():

@@ -312,13 +312,15 @@ class Restart(msgspec.Struct, frozen=True):
 class SubmitJob(msgspec.Struct, frozen=True):
     """A user submits a job. ``spec`` is complete, because the local worker has loaded it.
 
-    ``round_us`` is the time of a round on this node alone, 0 if unknown.
+    ``round_us`` is the time of a round on this node alone, 0 if unknown. ``arithmetic`` is the
+    same as in ``JobLoaded``.
     """
 
     request: int
     spec: JobSpec
     state: StateDigest
     round_us: int = 0
+    arithmetic: int = 0
 
 
 class StopJob(msgspec.Struct, frozen=True):

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from greedw_p2p.ids import Ballot, ContentDigest, EntryId, EntryIndex, MemberId, NodeId, StateDigest
+from greedw_p2p.ids import Ballot, ContentDigest, EntryId, EntryIndex, MemberId, NodeId
 from greedw_p2p.log.acceptor import Acceptor
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import Ledger
@@ -109,13 +109,8 @@ class OpenEntry:
     is_result_lost: bool = False
     """Whether all reachable holders have repeatedly failed to deliver the result."""
 
-    speculated: dict[EntryId, StateDigest | None] = field(
-        default_factory=dict[EntryId, "StateDigest | None"]
-    )
-    """Digests of states computed from accepted entries; None while the worker computes."""
-
-    speculated_result: ContentDigest | None = None
-    """The result most recently applied speculatively."""
+    kept: Entry | None = None
+    """The value whose result the executor keeps, to apply it if the value is chosen."""
 
     @classmethod
     def after(cls, ledger: Ledger, member: MemberId) -> "OpenEntry":
@@ -148,14 +143,11 @@ class OpenEntry:
         accepted = self.acceptor.accepted_ballot
         return accepted is None or accepted < self.state_refusal[1]
 
-    def speculate(self, value: Entry) -> None:
-        """Record that ``value`` is applied speculatively, replacing any earlier speculation."""
-        if self.speculated_result is not None and self.speculated_result != value.result:
-            # Only the result from which the second state copy was computed is safe from being
-            # overwritten.
-            self.held_results.discard(self.speculated_result)
-        self.speculated_result = value.result
-        self.speculated = {value.id(): None}
+    def keep(self, value: Entry) -> None:
+        """Record that the executor keeps the result of ``value`` instead of an earlier one."""
+        if self.kept is not None and self.kept.result != value.result:
+            self.held_results.discard(self.kept.result)  # it may be overwritten from now on
+        self.kept = value
 
     def discard_unaccepted_results(self) -> None:
         """Discard all held results except the accepted one, as the others may be overwritten."""

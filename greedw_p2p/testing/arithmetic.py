@@ -3,10 +3,12 @@
 A sample's gradient is a short integer vector that depends only on the sample and on the state it
 was computed on. The sum over any split of a batch can therefore be checked exactly, and a gradient
 of the wrong state is detected. A state is the digest of the previous state and the applied result.
+
+The low four bits of a digest's last byte do not affect any sum. They hold a flag for a flipped bit,
+and the rounding of the device that computed the state.
 """
 
 import hashlib
-from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -23,6 +25,9 @@ BUCKET_VALUES: Final = 2
 
 BUCKETS: Final = SIM_VALUES // BUCKET_VALUES
 
+CORRUPTION_BIT: Final = 0x01
+ROUNDING_BITS: Final = 0x0E
+
 
 def gradient(state: StateDigest, epoch: int, start: int, count: int) -> Sums:
     """Return the gradient sum over the samples [start, start + count) of an epoch."""
@@ -38,26 +43,32 @@ def digest_of(values: Sums) -> ContentDigest:
 
 def next_state(state: StateDigest, values: Sums) -> StateDigest:
     """Return the state after applying a result to ``state``."""
-    after = hashlib.blake2b(state + _encode(values), digest_size=16).digest()
-    return with_corruption_bit(StateDigest(after), is_corrupted=False)
+    after = hashlib.blake2b(value_of(state) + _encode(values), digest_size=16).digest()
+    return value_of(StateDigest(after))
 
 
-def state_values(state: StateDigest) -> Sums:
-    """Encode a state as a vector that fits a result region."""
-    return int.from_bytes(state), *(len(state) for _ in range(SIM_VALUES - 1))
+def value_of(state: StateDigest) -> StateDigest:
+    """Return the exact state that a digest stands for, without corruption and rounding."""
+    return _with_bits(state, CORRUPTION_BIT | ROUNDING_BITS, 0)
 
 
-def state_of(values: Sequence[int]) -> StateDigest:
-    """Decode a state from the vector that ``state_values`` returned."""
-    return StateDigest(values[0].to_bytes(values[1]))
+def with_rounding(state: StateDigest, rounding: int = 0) -> StateDigest:
+    """Return a state's digest on a device with a rounding from 1 to 7; 0 gives the exact state."""
+    return _with_bits(state, ROUNDING_BITS, rounding << 1)
 
 
-def with_corruption_bit(state: StateDigest, *, is_corrupted: bool) -> StateDigest:
-    """Return a state's digest, with the last bit set if the state is corrupted.
+def corrupted(state: StateDigest) -> StateDigest:
+    """Return a state's digest after a bit flip; it stays corrupted on disk and on other hosts."""
+    return _with_bits(state, CORRUPTION_BIT, CORRUPTION_BIT)
 
-    A corrupted state thus stays corrupted on disk and on any host that fetches it.
-    """
-    return StateDigest(state[:-1] + bytes([state[-1] & 0xFE | is_corrupted])) if state else state
+
+def is_corrupted(state: StateDigest) -> bool:
+    """Return whether a state has a flipped bit."""
+    return bool(state and state[-1] & CORRUPTION_BIT)
+
+
+def _with_bits(state: StateDigest, mask: int, bits: int) -> StateDigest:
+    return StateDigest(state[:-1] + bytes([state[-1] & ~mask | bits])) if state else state
 
 
 def _encode(values: Sums) -> bytes:

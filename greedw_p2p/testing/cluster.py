@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from greedw_p2p.config import Address, Config
-from greedw_p2p.executor.events import SegmentEnded
+from greedw_p2p.executor.events import FetchParameters, SegmentEnded
 from greedw_p2p.ids import (
     ClusterId,
     ContentDigest,
@@ -35,7 +35,7 @@ from greedw_p2p.testing.oracle import Oracle, ViolationError
 from greedw_p2p.testing.outbox import SendToSelf
 from greedw_p2p.testing.trace import Trace
 from greedw_p2p.testing.transfers import Transfers
-from greedw_p2p.testing.worker import measured_round_us
+from greedw_p2p.testing.worker import SimWorker, measured_round_us
 from greedw_p2p.wire.messages import StealingMessage
 
 CLUSTER: Final = ClusterId("c" * 32)
@@ -209,7 +209,9 @@ class SimCluster:
         host.load_for_submission(spec, INITIAL_STATE)
         round_us = measured_round_us(spec, host.unit_us)
         host.deliver(
-            events.SubmitJob(self._last_request_id, spec, INITIAL_STATE, round_us=round_us)
+            events.SubmitJob(
+                self._last_request_id, spec, INITIAL_STATE, round_us, host.program.rounding
+            )
         )
         return spec.id
 
@@ -367,6 +369,18 @@ class SimCluster:
             host.on_result_fetch_failed(effect, "not connected")
             return
         self.transfers.fetch(host, holder, effect)
+
+    def fetch_parameters(self, host: SimHost, effect: FetchParameters) -> None:
+        """Fetch a reference member's parameters, or fail if the hosts are not connected."""
+        holder = self._by_node[effect.holder]
+        if not self.connections.is_connected(host.node_id, holder.node_id):
+            host.on_parameters_fetched(effect, None)
+            return
+        self.transfers.fetch_parameters(host, holder, effect)
+
+    def applied(self, host: SimHost, worker: SimWorker, event: events.StateApplied) -> None:
+        """Report a host's state after an entry to the oracle."""
+        self.oracle.on_state_applied(host, worker, event)
 
     def fetch_data(self, host: SimHost, effect: effects.FetchData) -> None:
         """Fetch a job's data from its holder, or fail if the hosts are not connected."""

@@ -2,15 +2,16 @@
 
 from typing import TYPE_CHECKING, Protocol
 
-from greedw_p2p.executor.events import SegmentEnded
+from greedw_p2p.executor.events import FetchParameters, SegmentEnded
 from greedw_p2p.ids import EntryIndex, LineageId, MemberId, NodeId
-from greedw_p2p.node import effects
+from greedw_p2p.node import effects, events
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt
 from greedw_p2p.testing.outbox import SendToSelf
 from greedw_p2p.wire.messages import StealingMessage
 
 if TYPE_CHECKING:
     from greedw_p2p.testing.host import SimHost
+    from greedw_p2p.testing.worker import SimWorker
 
 
 class ClusterServices(Protocol):
@@ -50,6 +51,14 @@ class ClusterServices(Protocol):
 
     def fetch(self, host: "SimHost", effect: effects.FetchResult) -> None:
         """Fetch a result from its holder."""
+        ...
+
+    def fetch_parameters(self, host: "SimHost", effect: FetchParameters) -> None:
+        """Fetch the parameters that a round's reference member publishes."""
+        ...
+
+    def applied(self, host: "SimHost", worker: "SimWorker", event: events.StateApplied) -> None:
+        """Report a host's state after an entry to the oracle."""
         ...
 
     def fetch_data(self, host: "SimHost", effect: effects.FetchData) -> None:

@@ -60,6 +60,9 @@ permanently."""
 FREEZE_REMAINDER: Final = 4
 """Remainder (see ``WORKER_FAULT_MODULUS``) that selects a brief freeze of the worker."""
 
+DEVICE_LOSS_REMAINDER: Final = 3
+"""Remainder (see ``WORKER_FAULT_MODULUS``) that selects the loss of the worker's device."""
+
 FREEZE_US_MAX: Final = 1_500_000
 """Maximum duration of a worker freeze. Peers wait at least 2 s for an unresponsive worker, and a
 job may stall for at most 6 s."""
@@ -311,6 +314,8 @@ class FaultInjector:
             if host.workers[job].is_alive:
                 if fault.amount % WORKER_FAULT_MODULUS == FREEZE_REMAINDER:
                     host.workers[job].freeze(min(fault.duration_us, FREEZE_US_MAX))
+                elif fault.amount % WORKER_FAULT_MODULUS == DEVICE_LOSS_REMAINDER:
+                    host.workers[job].lose_device(fault.duration_us)
                 elif fault.amount % WORKER_FAULT_MODULUS == 0:
                     host.kill_worker(job, "worker died: signal 9, for the fourth time")
                 else:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from greedw_p2p.config import Address, Member
 from greedw_p2p.executor import events as work
 from greedw_p2p.ids import (
+    EntryId,
     Incarnation,
     JobId,
     MemberId,
@@ -31,18 +32,19 @@ from greedw_p2p.testing.process import FIXED_US as FIXED_US
 from greedw_p2p.testing.programs import SimProgram
 from greedw_p2p.testing.states import SimStates
 from greedw_p2p.testing.worker import SimWorker
-from greedw_p2p.wire.messages import StealingMessage
+from greedw_p2p.wire.messages import Heartbeat, StealingMessage
 
 RESULTS_KEPT = 8
 LOAD_US = 20_000
 APPLY_US = 300
+SNAPSHOT_US = 2_000
 
 
 class SimHost:
     """One simulated machine.
 
-    ``load_us`` is its time to load a job, ``unit_us`` its time per sample, and ``apply_us`` its
-    time to apply a result.
+    ``load_us`` is its time to load a job, ``unit_us`` its time per sample, ``apply_us`` its
+    time to apply a result, and ``snapshot_us`` its time to write or read a snapshot.
     """
 
     def __init__(
@@ -60,6 +62,7 @@ class SimHost:
         self.allowed_percent = 100
         self.load_us = LOAD_US
         self.apply_us = APPLY_US
+        self.snapshot_us = SNAPSHOT_US
         self.results_kept = RESULTS_KEPT
         self.infinite_rounds: frozenset[int] = frozenset()
         """Training rounds whose gradients are not finite when this host computes them."""
@@ -75,6 +78,9 @@ class SimHost:
         self.states = SimStates(name, self.workers, self.disk)
         self.failed_jobs: set[JobId] = set()
         """Jobs that this host has abandoned, or has cause to abandon, in this incarnation."""
+
+        self.signatures: dict[MemberId, int] = {}
+        """The arithmetic signature in the newest heartbeat from each peer."""
 
         self.is_powered_off = False
         self.refusal_reason = ""
@@ -236,6 +242,11 @@ class SimHost:
     def _handle(self, event: events.Event) -> None:
         if self.node is None:
             return
+        if isinstance(event, events.MessageReceived) and isinstance(event.message, Heartbeat):
+            self.signatures[event.sender] = event.message.arithmetic
+        elif isinstance(event, events.StateLost) and event.job in self.workers:
+            worker = self.workers[event.job]
+            worker.unreported_losses = max(0, worker.unreported_losses - 1)
         self._execute(deque(self.node.handle(event, self.now_us)))
 
     def _execute(self, pending: deque[effects.Effect]) -> None:
@@ -262,6 +273,7 @@ class SimHost:
         for job in tuple(self.workers):
             self._unload(job)
         self.failed_jobs.clear()
+        self.signatures.clear()
         self.states.reset()
         self._data_plane.reset()
         self._checkpoint_writer.reset()
@@ -278,13 +290,13 @@ class SimHost:
         self.data.is_present = True
         self._start_worker(spec, state).open()
 
-    def kill_worker(self, job: JobId, reason: str) -> None:
-        """Kill a job's worker permanently. Its computation is lost, but its memory remains."""
+    def kill_worker(self, job: JobId, reason: str, *, saves: bool = False) -> None:
+        """End a job's worker permanently. With ``saves``, it first tries to write a snapshot."""
         self.failed_jobs.add(job)
-        self.workers[job].fail(reason)
+        self.workers[job].fail(reason, saves=saves)
 
     def crash_worker(self, job: JobId, reason: str, *, restart_after_us: int) -> None:
-        """Crash a job's worker; the daemon starts a replacement on the same memory."""
+        """Crash a job's worker; the daemon starts a replacement."""
         self.workers[job].crash(reason, restart_after_us)
 
     def _start_worker(self, spec: JobSpec, state: StateDigest) -> SimWorker:
@@ -325,6 +337,27 @@ class SimHost:
     def fetch(self, request: effects.FetchResult) -> None:
         """Start fetching a result's bytes."""
         self._services.fetch(self, request)
+
+    def fetch_parameters(self, request: work.FetchParameters) -> None:
+        """Start fetching the reference member's parameters."""
+        self._services.fetch_parameters(self, request)
+
+    def published(self, entry_id: EntryId) -> StateDigest | None:
+        """Return the parameters that this host has published after an entry, or None."""
+        candidates = (worker.published.get(entry_id) for worker in self.workers.values())
+        return next(filter(None, candidates), None)
+
+    def on_parameters_fetched(
+        self, request: work.FetchParameters, state: StateDigest | None
+    ) -> None:
+        """Pass fetched parameters to the workers; ``state`` is None if the fetch failed."""
+        for worker in tuple(self.workers.values()):
+            worker.on_parameters_fetched(request.entry_id, state)
+
+    def report_applied(self, job: JobId, event: events.StateApplied) -> None:
+        """Report the state after an entry to the oracle."""
+        if job in self.workers:
+            self._services.applied(self, self.workers[job], event)
 
     def request_data(self, request: effects.FetchData) -> None:
         """Start fetching a job's data."""
@@ -450,7 +483,7 @@ class SimHost:
             case effects.InstallState(spec=spec):
                 if spec.id in self.workers:
                     self._running_job = spec.id
-                    self.workers[spec.id].cancel_install()
+                    self.workers[spec.id].expect_state(effect)
                 self._services.install(self, effect)
             case effects.WriteCheckpoint():
                 self._write_checkpoint(effect)
@@ -475,11 +508,14 @@ class SimHost:
                 pass
 
     def _write_checkpoint(self, request: effects.WriteCheckpoint) -> None:
-        checkpoint = request.checkpoint
-        if self.states.read(checkpoint.state) or not checkpoint.state:
-            self._checkpoint_writer.write(request)
-        else:
-            self.deliver_later(0, events.CheckpointEnded(checkpoint.index, "it is not in memory"))
+        def on_settled(is_saved: bool) -> None:  # noqa: FBT001 - a callback
+            if is_saved:
+                self._checkpoint_writer.write(request)
+            else:
+                error = "its state could not be saved"
+                self.deliver_later(0, events.CheckpointEnded(request.checkpoint.index, error))
+
+        self.states.read(request.checkpoint.state, on_settled)
 
     def load_later(self, request: effects.LoadJob) -> None:
         """Load a job whose data is present; the worker is ready after ``load_us``."""

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId
 from greedw_p2p.log.entry import Entry
+from greedw_p2p.testing.arithmetic import with_rounding
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.oracle_history import LineageHistory, running_job
 from greedw_p2p.testing.recovery_oracle import RecoveryOracle
@@ -38,7 +39,11 @@ class LivenessCheck:
         """
         history, job = self._histories[self._recovery.newest], self._newest_entry().job
         state = history.states[history.chosen[history.newest]]
-        holders = {host.member.id for host in self._hosts if host.disk.has_state(state)}
+        holders = {
+            host.member.id
+            for host in self._hosts
+            if any(with_rounding(c.state) == state for _, c in host.disk.checkpoints())
+        }
         return job is not None and all(
             host.member.id in holders
             or job.spec.id in host.failed_jobs

@@ -25,8 +25,9 @@ from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import DurableState
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import genesis
-from greedw_p2p.node import effects
-from greedw_p2p.testing.arithmetic import gradient
+from greedw_p2p.node import effects, events
+from greedw_p2p.node.consensus.parameter_repair import reference_member
+from greedw_p2p.testing.arithmetic import gradient, value_of, with_rounding
 from greedw_p2p.testing.attempt import SimAttempt
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.liveness import LivenessCheck
@@ -38,6 +39,7 @@ from greedw_p2p.testing.oracle_history import (
 )
 from greedw_p2p.testing.oracle_history import ViolationError as ViolationError
 from greedw_p2p.testing.recovery_oracle import RecoveryOracle
+from greedw_p2p.testing.worker import SimWorker
 from greedw_p2p.wire import messages as m
 
 _NO_STATE: Final = StateDigest(b"")
@@ -70,6 +72,9 @@ class Oracle:
         self._non_finite_rounds: set[tuple[JobId, int]] = set()
         """Rounds whose gradients were not finite on some host."""
 
+        self._may_differ: set[tuple[MemberId, EntryId]] = set()
+        """Rounds that a node accepted before it learned the reference member's signature."""
+
         self._has_checkpoint: set[NodeId] = set()
         self._durable: dict[NodeId, DurableState] = {}
         self.recovery = RecoveryOracle(self._histories, hosts, self._require, self.id_of)
@@ -98,6 +103,7 @@ class Oracle:
         }
         self._effect_checks: dict[type, Callable[[SimHost, LineageHistory, Any], None]] = {
             effects.Committed: self._check_commit,
+            effects.ApplyResult: self._record_signatures,
             effects.FlipState: self._check_state_flip,
             effects.Persist: self._check_persist,
             effects.BeginAttempt: self._check_attempt_start,
@@ -138,6 +144,8 @@ class Oracle:
             return
         if not host.is_finite_at(host.node_id, attempt_spec.round_number):
             self._non_finite_rounds.add((attempt_spec.spec.id, attempt_spec.round_number))
+        if not attempt.base:
+            return  # the state was lost after the share was computed
         if attempt_spec.round_number in host.program.faulty_rounds:
             return  # the program raised, so the sum is arbitrary and must never be applied
         epoch = attempt_spec.spec.epoch_of(attempt_spec.round_number)
@@ -146,6 +154,32 @@ class Oracle:
         self._require(
             attempt.own == expected, f"{host.name} has a partial sum of the wrong state or samples"
         )
+
+    def on_state_applied(
+        self, host: SimHost, worker: SimWorker, event: events.StateApplied
+    ) -> None:
+        """Check that a host has exactly the reference member's parameters after a chosen entry.
+
+        The rounding may differ only if the host could not fetch these parameters, or could not know
+        that it needs them. It then cannot vote on the next round (``_check_memory``).
+        """
+        entry_id = event.entry_id
+        history = next((h for h in self._histories.values() if entry_id in h.states), None)
+        self._require(history is not None, f"{host.name} applied an entry that was not chosen")
+        assert history is not None, "checked above"
+        entry, state = history.entries[entry_id], history.states[entry_id]
+        self._require(
+            value_of(event.state) == state,
+            f"{host.name} computed a wrong state after entry {entry.index}",
+        )
+        is_excused = entry_id in worker.unrepaired or (host.member.id, entry_id) in self._may_differ
+        if entry.kind is EntryKind.ROUND and not is_excused and not worker.is_corrupted:
+            reference = next(h for h in self._hosts if h.node_id == reference_member(entry).node)
+            self._require(
+                event.state == with_rounding(state, reference.program.rounding),
+                f"{host.name} and {reference.name} have different parameters after entry "
+                f"{entry.index}",
+            )
 
     def on_solo_segment(self, host: SimHost, effect: SegmentEnded) -> None:
         """Record the round at which a solo segment failed because of non-finite gradients."""
@@ -286,7 +320,7 @@ class Oracle:
         assert entry.job is not None, "a round belongs to a job"
         worker = host.workers.get(entry.job.spec.id)
         self._require(
-            worker is not None and worker.digest == entry.state,
+            worker is not None and (worker.digest == entry.state or worker.unreported_losses > 0),
             f"{label} was cast without holding the previous state",
         )
         self._require(
@@ -366,7 +400,10 @@ class Oracle:
             raise self._violation(
                 f"{host.name} reports a value of entry {heartbeat.committed} that was not chosen"
             )
-        is_correct = heartbeat.state in (_NO_STATE, history.states.get(heartbeat.entry_id))
+        is_correct = with_rounding(heartbeat.state) in (
+            _NO_STATE,
+            history.states.get(heartbeat.entry_id),
+        )
         if not is_correct and not host.is_corrupted:
             raise self._violation(
                 f"{host.name} reports a wrong state after entry {heartbeat.committed}"
@@ -383,11 +420,19 @@ class Oracle:
             return
         worker = host.workers.get(message.job)
         has_diverged = worker is not None and worker.memory.divergences > 1
+        is_state_lost = message.reason.startswith(
+            "the job's state was lost"
+        ) and self._has_lost_state(message.job)
         self._require(
-            has_diverged or bool(host.refusal_reason),
+            has_diverged or is_state_lost or bool(host.refusal_reason),
             f"{host.name} abandons {message.job} without cause",
         )
         host.failed_jobs.add(message.job)
+
+    def _has_lost_state(self, job: JobId) -> bool:
+        """Return whether the state of a job has died with a worker on any running host."""
+        workers = (host.workers[job] for host in self._hosts if job in host.workers)
+        return any(not worker.digest for worker in workers)
 
     def _check_snapshot(self, host: SimHost, history: LineageHistory, message: m.Snapshot) -> None:
         self._check_committed_state(host, history, message.checkpoint, "a snapshot")
@@ -407,7 +452,7 @@ class Oracle:
         entry_id = self.id_of(checkpoint.entry)
         job = checkpoint.entry.job
         self._require(
-            checkpoint.state == history.states[entry_id]
+            with_rounding(checkpoint.state) == history.states[entry_id]
             or (job is None and not checkpoint.state)
             or host.is_corrupted,
             f"{host.name} creates {description} with a wrong state after entry {checkpoint.index}",
@@ -431,10 +476,17 @@ class Oracle:
         )
         self._committed[me] = (history.lineage, entry.index)
 
+    def _record_signatures(
+        self, host: SimHost, history: LineageHistory, effect: effects.ApplyResult
+    ) -> None:
+        entry = history.entries[effect.entry_id]
+        if entry.kind is EntryKind.ROUND and not host.signatures.get(reference_member(entry)):
+            self._may_differ.add((host.member.id, effect.entry_id))
+
     def _check_state_flip(
         self, host: SimHost, history: LineageHistory, effect: effects.FlipState
     ) -> None:
-        """Check that the copy that becomes current holds the state after a chosen entry."""
+        """Check that the result that is applied yields the state after a chosen entry."""
         me, entry_id = host.member.id, effect.entry_id
         self._require(
             me not in self._pending_flips, f"{host.name} switched states twice for one entry"
@@ -445,10 +497,10 @@ class Oracle:
             state is not None, f"{host.name} switched to the state of an entry that was not chosen"
         )
         entry = history.entries[entry_id]
-        assert entry.job is not None, "only a round writes the second state copy"
+        assert entry.job is not None, "only a round or a solo segment is applied"
         worker = host.workers.get(entry.job.spec.id)
         self._require(
-            worker is not None and worker.current == state,
+            _has_state(worker, state),
             f"{host.name} has a wrong state after entry {entry.index}",
         )
 
@@ -467,7 +519,7 @@ class Oracle:
         worker = host.workers.get(effect.spec.id)
         state = history.states[history.chosen[before.index]]
         self._require(
-            worker is not None and worker.current == state,
+            _has_state(worker, state),
             f"{host.name} computes entry {effect.index} on a state that is not committed",
         )
 
@@ -546,3 +598,8 @@ class Oracle:
 
     def _violation(self, message: str) -> ViolationError:
         return ViolationError(f"{message}\n{self._replay()}")
+
+
+def _has_state(worker: SimWorker | None, state: StateDigest | None) -> bool:
+    """Return whether a worker has a state, or has lost it without its node knowing yet."""
+    return worker is not None and (worker.current == state or worker.unreported_losses > 0)

@@ -26,7 +26,7 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobPhase, JobState
 from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.testing.arithmetic import digest_of, gradient, next_state, state_values
+from greedw_p2p.testing.arithmetic import digest_of, gradient, next_state, with_rounding
 from greedw_p2p.wire.messages import Start
 
 _FIRST: Final = EntryIndex(0)
@@ -218,7 +218,8 @@ def state_after(require: Require, before: Entry, state: StateDigest, entry: Entr
     # A proposer without the state omits its digest, and can only change the members and the job.
     omits_state = entry.state == NO_STATE and entry.kind is EntryKind.CONFIG
     require(
-        entry.state == state or omits_state, f"{label} starts from a state that was never committed"
+        with_rounding(entry.state) == state or omits_state,
+        f"{label} starts from a state that was never committed",
     )
     if not entry.kind.trains:
         return state
@@ -264,7 +265,7 @@ def _state_after_segment(
         start, end = spec.batch_range(number)
         state = next_state(state, gradient(state, spec.epoch_of(number), start, end - start))
     require(
-        entry.result == digest_of(state_values(state)),
+        with_rounding(StateDigest(entry.result)) == state,
         f"{label} has a wrong state after its solo segment",
     )
     return state

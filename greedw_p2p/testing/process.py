@@ -1,9 +1,10 @@
 """A simulated worker process that executes requests in order, in virtual time.
 
-It mirrors ``greedw_daemon.worker``, with integers in place of tensors. It starts a speculative
-round on a result that is still arriving, serves the requests that match that round, and discards
-the round on any other request. It can slow down, stall, raise an exception or die between any two
-work units.
+It mirrors ``greedw_daemon.worker``, with integers in place of tensors. It has one live state,
+which dies with it and which solo training overwrites. It loads an adopted snapshot only when it
+needs the state. It starts a speculative round on a result that is still arriving, serves the
+requests that match that round, and discards the round on any other request. It can slow down,
+stall, raise an exception or die between any two work units.
 """
 
 import math
@@ -18,9 +19,9 @@ from greedw_p2p.executor.reports import (
     Computed,
     Report,
     SegmentTrained,
+    SnapshotSaved,
     Stage,
     StageReached,
-    StateDigested,
 )
 from greedw_p2p.executor.requests import (
     Adopt,
@@ -29,14 +30,13 @@ from greedw_p2p.executor.requests import (
     BucketArrived,
     CancelComputation,
     Compute,
-    DigestState,
     Evaluate,
     FinishSegment,
-    Flip,
     Request,
+    SaveSnapshot,
     TrainSegment,
 )
-from greedw_p2p.ids import NO_CONTENT, Ballot, EntryId, EntryIndex, JobId, NodeId, StateDigest
+from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, JobId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EVALUATIONS_MAX
 from greedw_p2p.reduction.parts import Evaluation, MetricSums, UnitRun
@@ -44,13 +44,13 @@ from greedw_p2p.testing.arithmetic import (
     BUCKET_VALUES,
     BUCKETS,
     Sums,
-    digest_of,
+    corrupted,
     gradient,
+    is_corrupted,
     next_state,
-    state_of,
-    state_values,
+    with_rounding,
 )
-from greedw_p2p.testing.memory import HALF_WRITTEN, SimMemory, SimState, garbage
+from greedw_p2p.testing.memory import SimMemory, garbage
 from greedw_p2p.testing.programs import (
     SAMPLE_ERROR,
     ConsecutiveFaultCounter,
@@ -81,6 +81,7 @@ class ProcessHost(Protocol):
     """The host interface that a simulated process uses."""
 
     apply_us: int
+    snapshot_us: int
 
     @property
     def node_id(self) -> NodeId:
@@ -104,8 +105,8 @@ class ProcessHost(Protocol):
         """Crash a job's worker; a replacement is started."""
         ...
 
-    def kill_worker(self, job: JobId, reason: str) -> None:
-        """Kill a job's worker permanently."""
+    def kill_worker(self, job: JobId, reason: str, *, saves: bool) -> None:
+        """End a job's worker permanently. With ``saves``, it first tries to write a snapshot."""
         ...
 
 
@@ -116,6 +117,9 @@ class _SimSpeculativeRound:
     request: BeginSpeculation
     applied_buckets: dict[int, list[int]] = field(default_factory=dict[int, list[int]])
     """Values of the result buckets applied so far, by bucket index."""
+
+    next_state: StateDigest = NO_STATE
+    """The state after the result, once all buckets are applied."""
 
     is_committed: bool = False
     pending_compute: Compute | None = None
@@ -139,34 +143,36 @@ class _SimSpeculativeRound:
 class _SimSoloTraining:
     """State of solo training. The rounds [first, next) have not been reported yet."""
 
-    state: StateDigest
     first_round: int
     next_round: int
     ticket: int = 0
+    delivered: StateDigest = NO_STATE
+    """The state of the newest delivered segment."""
+
     elapsed_us: int = 0
     evaluations: list[Evaluation] = field(default_factory=list[Evaluation])
 
-    def train(self, spec: JobSpec, round_us: int) -> None:
-        """Train one more round."""
+    def train(self, spec: JobSpec, state: StateDigest, round_us: int) -> StateDigest:
+        """Train one more round, and return the state after it."""
         start, end = spec.batch_range(self.next_round)
-        values = gradient(self.state, spec.epoch_of(self.next_round), start, end - start)
-        self.state = next_state(self.state, values)
+        values = gradient(state, spec.epoch_of(self.next_round), start, end - start)
         self.next_round += 1
         self.elapsed_us += round_us
         if spec.is_evaluated_after(self.next_round):
             metric_sums = MetricSums(spec.held_out, spec.held_out * 0.5, spec.held_out // 2)
             self.evaluations.append(Evaluation(self.next_round, metric_sums))
+        return next_state(state, values)
 
 
 class SimProcess:
-    """The worker process of one job. ``current`` is the index of its initial state copy."""
+    """The worker process of one job. ``state`` is its initial state; empty for a replacement."""
 
     def __init__(
         self,
         host: ProcessHost,
         spec: JobSpec,
         memory: SimMemory,
-        current: int,
+        state: StateDigest,
         report: Callable[[Report], None],
         program: SimProgram | None = None,
     ) -> None:
@@ -178,7 +184,13 @@ class SimProcess:
         self._host = host
         self._spec = spec
         self._memory = memory
-        self._current = current
+        self._live = state
+        self._snapshot = NO_STATE
+        """The snapshot of the committed state, if the process has one."""
+
+        self._is_stale = False
+        """Whether the live state is not the committed one, which must be loaded before its use."""
+
         self._report = report
         self._program = program or SimProgram()
         self._faults = ConsecutiveFaultCounter()
@@ -186,12 +198,16 @@ class SimProcess:
         """Whether a sample of the current share raised an exception."""
 
         self._has_computed = False
-        self._applied_entry: EntryId | None = None
         self._speculative: _SimSpeculativeRound | None = None
         self._solo: _SimSoloTraining | None = None
         self._inbox: deque[Request] = deque()
         self._is_asleep = True
         self._coroutine = self._serve()
+
+    @property
+    def intact_state(self) -> StateDigest:
+        """The committed state that the process could save before it exits; empty if it has none."""
+        return NO_STATE if self._is_stale else self._live
 
     def submit(self, request: Request) -> None:
         """Queue a request, to be executed after all earlier ones."""
@@ -237,6 +253,7 @@ class SimProcess:
             case Compute():
                 yield from self._compute(request)
             case Evaluate(index, ballot, ranges):
+                yield from self._load()
                 yield FIXED_US
                 if self._program.failure_mode is not None:
                     yield from self._simulate_failure(self._program.failure_mode)
@@ -247,17 +264,20 @@ class SimProcess:
                 metric_sums = self._program.report_metrics(
                     None, MetricSums(units, units * 0.5, units // 2)
                 )
-                self._report(_computed(index, ballot, metric_sums, elapsed_us))
+                self._report(Computed(index, ballot, metric_sums, elapsed_us))
             case Apply():
                 yield from self._apply(request)
-            case Flip(entry_id):
-                self._flip(entry_id)
-            case Adopt():
+            case Adopt(state):
                 self._speculative = None
-                self._current, self._applied_entry = 1 - self._current, None
-            case DigestState():
+                self._snapshot, self._is_stale = state, True
+                if self._solo is not None and self._solo.delivered != state:
+                    self._solo = None
+            case SaveSnapshot():
                 self._speculative = None
-                self._report(StateDigested(self._memory.states[self._current].digest))
+                yield from self._load()
+                yield from self._transfer_snapshot()
+                self._snapshot = self._live
+                self._report(SnapshotSaved(self._live))
             case BeginSpeculation():
                 yield from self._speculate(request)
             case TrainSegment():
@@ -265,46 +285,49 @@ class SimProcess:
             case BucketArrived() | CancelComputation() | FinishSegment():
                 pass  # the computation that the request refers to has already ended
 
+    # -- the state --------------------------------------------------------------------------------
+
+    def _load(self) -> ProcessCoroutine:
+        """Make the live state the committed one, which discards any solo training."""
+        self._solo = None
+        if self._is_stale:
+            assert self._snapshot, "a worker has overwritten its state, and has no snapshot of it"
+            yield from self._transfer_snapshot()
+            self._live, self._is_stale = self._snapshot, False
+        assert self._live, "a worker is asked to compute without a state"
+
+    def _transfer_snapshot(self) -> ProcessCoroutine:
+        """Spend the time to write or read a snapshot, and report the progress once a second."""
+        seconds, rest_us = divmod(self._host.snapshot_us, PROGRESS_REPORT_US)
+        for _ in range(seconds):
+            yield PROGRESS_REPORT_US
+            self._report(StageReached(Stage.LOADING))
+        yield rest_us
+
     def _apply(self, request: Apply) -> ProcessCoroutine:
-        self._applied_entry = None
-        if request.is_state:
-            self._speculative = None
-            self._memory.states[1 - self._current] = HALF_WRITTEN
-            yield self._host.apply_us
-            self._copy_state(self._memory.results[request.result])
-        elif self._speculative is None or not self._speculative.has_applied(request):
-            self._speculative = None
-            self._memory.states[1 - self._current] = HALF_WRITTEN
-            yield self._host.apply_us
-            self._write_state(self._memory.results[request.result])
-        self._report_applied(request)
+        speculative = self._speculative
+        if speculative is not None and speculative.has_applied(request):
+            self._commit_speculation(speculative, request)
+            return
+        self._speculative = None
+        yield from self._load()
+        self._is_stale, self._snapshot = True, NO_STATE  # a half-applied state cannot be saved
+        yield self._host.apply_us
+        self._advance(request, next_state(self._live, tuple(self._memory.results[request.result])))
 
-    def _report_applied(self, request: Apply) -> None:
-        self._applied_entry = request.entry_id
-        state = self._memory.states[1 - self._current]
-        if state.is_corrupted:
-            self._memory.record_divergence(self._current)
-        self._report(Applied(request.entry_id, state.digest))
+    def _commit_speculation(self, speculative: _SimSpeculativeRound, request: Apply) -> None:
+        speculative.is_committed = True
+        self._advance(request, speculative.next_state)
 
-    def _write_state(self, result: list[int]) -> None:
-        """Apply a result and write the new state into the spare copy."""
-        memory = self._memory
-        state = memory.states[self._current]
-        after = next_state(state.value, tuple(result))
-        is_corrupted = state.is_corrupted or memory.corrupts_next_state
-        memory.states[1 - self._current] = SimState(after, is_corrupted)
-
-    def _copy_state(self, result: list[int]) -> None:
-        """Write a result that is itself a state into the spare copy."""
-        memory = self._memory
-        is_corrupted = memory.states[self._current].is_corrupted or memory.corrupts_next_state
-        memory.states[1 - self._current] = SimState(state_of(result), is_corrupted)
-
-    def _flip(self, entry_id: EntryId) -> None:
-        assert entry_id == self._applied_entry, "a worker flips to a state that it has not computed"
-        self._current, self._applied_entry = 1 - self._current, None
-        if self._speculative is not None:
-            self._speculative.is_committed = True
+    def _advance(self, request: Apply, exact: StateDigest) -> None:
+        """Make the state after a round the live one, with this host's rounding or a repair."""
+        memory, state = self._memory, with_rounding(exact, self._program.rounding)
+        if is_corrupted(self._live) or memory.corrupts_next_state:
+            memory.divergences += not is_corrupted(self._live)
+            state, memory.corrupts_next_state = corrupted(state), False
+        self._live = memory.parameters.get(request.entry_id, state)
+        self._is_stale, self._snapshot = False, NO_STATE
+        self._report(Applied(request.entry_id, self._live))
 
     # -- shares -----------------------------------------------------------------------------------
 
@@ -319,6 +342,7 @@ class SimProcess:
         elapsed_us = FIXED_US if speculative is None else speculative.elapsed_us
         if speculative is None:
             self._is_faulty = False
+            yield from self._load()
             yield FIXED_US
             if not request.extends:
                 self._memory.sums[request.own_vector][:] = garbage()
@@ -347,7 +371,9 @@ class SimProcess:
                 elapsed_us += step_us
                 yield step_us
                 if step_us >= PROGRESS_REPORT_US and CancelComputation() in self._inbox:
-                    self._report(Computed(request.index, request.ballot, 0, math.nan, 0, 0))
+                    self._report(
+                        Computed(request.index, request.ballot, MetricSums(0, math.nan, 0), 0)
+                    )
                     return
                 if step_us >= PROGRESS_REPORT_US:
                     self._report(StageReached(Stage.COMPUTING))
@@ -363,15 +389,14 @@ class SimProcess:
             self._memory.sums[request.own_vector],
             self._memory.sums[1 - request.own_vector],
         )
-        values = self._gradient(self._current, request.round_number, run)
+        values = self._gradient(self._live, request.round_number, run)
         if accumulate:
             other[:] = values
             own[:] = [one + more for one, more in zip(own, values, strict=True)]
         else:
             own[:] = values
 
-    def _gradient(self, copy: int, round_number: int, run: UnitRun) -> Sums:
-        state = self._memory.states[copy].value
+    def _gradient(self, state: StateDigest, round_number: int, run: UnitRun) -> Sums:
         return gradient(state, self._spec.epoch_of(round_number), run.start, run.units)
 
     def _finish(self, request: Compute, units: int, elapsed_us: int) -> ProcessCoroutine:
@@ -393,7 +418,7 @@ class SimProcess:
         fault = f"sample {units}: {SAMPLE_ERROR}" if request.round_number in faulty_rounds else ""
         metric_sums = MetricSums(units, loss_sum, units // 2, fault=fault)
         metric_sums = self._program.report_metrics(request.round_number, metric_sums)
-        self._report(_computed(*position, metric_sums, elapsed_us))
+        self._report(Computed(*position, metric_sums, elapsed_us))
 
     def _simulate_failure(
         self, failure_mode: ProgramFailureMode, round_number: int | None = None
@@ -412,7 +437,7 @@ class SimProcess:
             case ProgramFailureMode.RAISES:
                 self._is_faulty = True
                 if round_number is None or self._faults.record_fault(round_number):
-                    host.kill_worker(job, "worker failed: a sample cannot be read")
+                    host.kill_worker(job, "worker failed: a sample cannot be read", saves=True)
                     yield None
 
     # -- solo training ----------------------------------------------------------------------------
@@ -431,8 +456,8 @@ class SimProcess:
             or previous_ticket != solo.ticket
             or request.round_number != solo.first_round
         ):
-            state = memory.states[self._current].value
-            solo = _SimSoloTraining(state, request.round_number, request.round_number)
+            yield from self._load()
+            solo = _SimSoloTraining(request.round_number, request.round_number)
         solo.ticket, self._solo = request.ticket, solo
         memory.sums[0][:] = memory.sums[1][:] = garbage()
         while solo.next_round < spec.rounds and (
@@ -455,11 +480,12 @@ class SimProcess:
                 self._solo = None
                 self._report(SegmentTrained(0, MetricSums(0, 0.0, 0), NO_CONTENT, 0, 0))
                 return
-            solo.train(spec, round_us)
+            exact = solo.train(spec, self._live, round_us)
+            self._live, self._is_stale = with_rounding(exact, self._program.rounding), True
             self._report(StageReached(Stage.READY))
-        yield from self._deliver(request, solo)
+        yield from self._deliver(solo)
 
-    def _deliver(self, request: TrainSegment, solo: "_SimSoloTraining") -> ProcessCoroutine:
+    def _deliver(self, solo: _SimSoloTraining) -> ProcessCoroutine:
         """Deliver the segment's state, and start the next segment from it."""
         rounds, units = (
             solo.next_round - solo.first_round,
@@ -468,11 +494,8 @@ class SimProcess:
         result, elapsed_us = NO_CONTENT, solo.elapsed_us
         metric_sums = MetricSums(units, units * 0.5 if rounds else math.nan, units // 2)
         if rounds:
-            region = self._memory.results[request.result]
-            region[:] = garbage()
-            yield self._host.apply_us
-            region[:] = state_values(solo.state)
-            result = digest_of(tuple(region))
+            yield from self._transfer_snapshot()
+            solo.delivered, result = self._live, ContentDigest(self._live)
         solo.first_round, solo.elapsed_us = solo.next_round, 0
         evaluations, solo.evaluations = tuple(solo.evaluations), []
         self._has_computed = True
@@ -481,9 +504,8 @@ class SimProcess:
     # -- speculative rounds -----------------------------------------------------------------------
 
     def _speculate(self, request: BeginSpeculation) -> ProcessCoroutine:
-        assert self._applied_entry is None, "the spare copy still holds an applied state"
+        yield from self._load()
         speculative = self._speculative = _SimSpeculativeRound(request)
-        self._memory.states[1 - self._current] = HALF_WRITTEN
         self._memory.sums[request.own_vector][:] = garbage()
         for bucket in request.arrived:
             self._apply_bucket(speculative, bucket)
@@ -492,7 +514,6 @@ class SimProcess:
                 yield None
             elif not self._handle_while_speculating(speculative):
                 return
-        copy = 1 - self._current
         self._is_faulty = False
         failure_mode = self._program.failure_for(request.samples)
         if failure_mode is not None:
@@ -504,7 +525,7 @@ class SimProcess:
                 if not self._handle_while_speculating(speculative):
                     return
         self._memory.sums[request.own_vector][:] = self._gradient(
-            copy, request.round_number + 1, request.samples
+            speculative.next_state, request.round_number + 1, request.samples
         )
         if speculative.pending_compute is not None:
             yield from self._compute(speculative.pending_compute)
@@ -514,13 +535,9 @@ class SimProcess:
         span = slice(bucket * BUCKET_VALUES, (bucket + 1) * BUCKET_VALUES)
         speculative.applied_buckets[bucket] = self._memory.results[speculative.request.result][span]
         if len(speculative.applied_buckets) == BUCKETS:
-            self._write_state(
-                [
-                    value
-                    for number in range(BUCKETS)
-                    for value in speculative.applied_buckets[number]
-                ]
-            )
+            buckets = (speculative.applied_buckets[number] for number in range(BUCKETS))
+            result = tuple(value for values in buckets for value in values)
+            speculative.next_state = next_state(self._live, result)
 
     def _handle_while_speculating(self, speculative: _SimSpeculativeRound) -> bool:
         """Handle the next request during a speculative round.
@@ -533,9 +550,7 @@ class SimProcess:
                 if ticket == speculative.request.ticket:
                     self._apply_bucket(speculative, bucket)
             case Apply() if speculative.has_applied(request):
-                self._report_applied(request)
-            case Flip(entry_id):
-                self._flip(entry_id)
+                self._commit_speculation(speculative, request)
             case Compute() if speculative.is_prefix_of(request):
                 speculative.pending_compute = request
             case _:
@@ -543,16 +558,6 @@ class SimProcess:
                 self._speculative = None
                 return False
         return True
-
-
-def _computed(
-    index: EntryIndex, ballot: Ballot, metric_sums: MetricSums, elapsed_us: int
-) -> Computed:
-    sums, rest = (
-        (metric_sums.samples, metric_sums.loss_sum, metric_sums.correct),
-        (metric_sums.weight, metric_sums.skipped),
-    )
-    return Computed(index, ballot, *sums, elapsed_us, 0, 0, *rest, metric_sums.fault)
 
 
 def _step_sizes(units: int) -> Iterator[int]:

@@ -119,6 +119,12 @@ class RunProfile:
     allowed_percent: int = 100
     """CPU limit of each host, in percent. A limit below 100 disables speculative rounds."""
 
+    roundings: tuple[int, ...] = (0,)
+    """Choices for the rounding of a host's optimizer. Hosts that differ need parameter repair."""
+
+    snapshot_us_choices: tuple[int, ...] = (2 * MILLI, 40 * MILLI)
+    """Choices for the time to write or read a snapshot, drawn once per run."""
+
     recomputed_shares_max: int = 0
     """Number of shares that may be recomputed after a fault before the job counts as stalled."""
 
@@ -194,6 +200,7 @@ _PROGRAMS: Final = {"programs": 10, "resets": 1, "pauses": 1, "crashes": 1, "joi
 _LONG_ROUNDS: Final = {"crashes": 5, "pauses": 5, "joins": 3, "workers": 3, "partitions": 2}
 _BAD_MEMORY: Final = {"bit-flips": 6, "resets": 3, "partial-writes": 3, "delays": 1}
 _LINKS: Final = {"resets": 3, "partial-writes": 3, "crashes": 2, "pauses": 2, "joins": 1}
+_UNLIKE: Final = {**_LINKS, "workers": 4, "slow-nodes": 1, "stops": 1}
 
 _SOLO: Final = {**_MIXED, "slow-nodes": 8, CONGESTION: 6, "workers": 6}
 
@@ -306,11 +313,12 @@ PROFILES: Final = (
     ),
     RunProfile(
         "workers",
-        "workers crash, hang and restart during speculative rounds",
+        "workers crash, hang or lose their device, and the state dies with them",
         (2, 4),
         _WORKERS,
         faults=(10, 25),
         targeted_faults=(0, 2),
+        snapshot_us_choices=(2 * MILLI, 40 * MILLI, 300 * MILLI),
     ),
     RunProfile(
         "programs",
@@ -332,6 +340,7 @@ PROFILES: Final = (
         unit_us_choices=(MILLI // 2, 2 * MILLI, 8 * MILLI),
         share=(4, 8),
         horizon_us=20 * SECOND,
+        snapshot_us_choices=(2 * MILLI, 40 * MILLI, 300 * MILLI),
         solo_enabled=True,
         batches=300,
     ),
@@ -358,6 +367,15 @@ PROFILES: Final = (
         faults=(2, 8),
         horizon_us=15 * SECOND,
         data_percent=30,
+    ),
+    RunProfile(
+        "unlike",
+        "hosts whose optimizers round differently, and that need parameter repair",
+        (2, 5),
+        _UNLIKE,
+        spare_hosts=1,
+        targeted_faults=(0, 2),
+        roundings=(1, 1, 2, 3),
     ),
 )
 

@@ -51,6 +51,9 @@ class SimProgram:
         self.restarts_max = UNLIMITED_RESTARTS
         """Maximum number of worker restarts."""
 
+        self.rounding = 0
+        """The rounding of the optimizer on this host, and its signature; 0 for exact steps."""
+
     def failure_for(self, run: UnitRun) -> ProgramFailureMode | None:
         """Return the failure that a range of samples causes, or None."""
         if self.failure_mode is None and self.bad_samples:

@@ -28,6 +28,7 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.log.durable import DurableState, Succession
 from greedw_p2p.log.entry import Entry
+from greedw_p2p.testing.arithmetic import with_rounding
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.oracle_history import (
     LineageHistory,
@@ -158,7 +159,7 @@ class RecoveryOracle:
         self._require(origin is not None, f"{host.name} recovers from an entry that was not chosen")
         assert origin is not None, "checked above"
         before = origin.entries[first.previous]
-        state = value.genesis.state
+        state = with_rounding(value.genesis.state)
         self._require(
             first.job == before.job
             and (state == origin.states[first.previous] or not (state or running_job(before))),

@@ -66,6 +66,10 @@ class RunPlan:
 
     style: PlanStyle
     micro_batch_size: int
+    roundings: tuple[int, ...]
+    """Rounding of each host's optimizer."""
+
+    snapshot_us: int
     replay: str
     """Command line that reproduces the run."""
 
@@ -109,6 +113,8 @@ def plan_seed(
         style=rng.choice(profile.styles),
         micro_batch_size=rng.choice((1, 1, 2, 3)),
         without_data=_draw_hosts_without_data(rng, profile, total),
+        roundings=tuple(rng.choice(profile.roundings) for _ in range(total)),
+        snapshot_us=rng.choice(profile.snapshot_us_choices),
         replay=_replay_command(seed, profile, nodes, kinds),
     )
     assert len(plan.unit_us) == total

@@ -61,8 +61,11 @@ class Run:
         profile = planned.profile
         total = planned.hosts + planned.spare_hosts
         cluster = self.cluster = SimCluster(total, planned.seed, profile.network, planned.replay)
-        for host, unit_us in zip(cluster.hosts, planned.unit_us, strict=True):
-            host.unit_us = unit_us
+        for host, unit_us, rounding in zip(
+            cluster.hosts, planned.unit_us, planned.roundings, strict=True
+        ):
+            host.unit_us, host.program.rounding = unit_us, rounding
+            host.snapshot_us = planned.snapshot_us
             host.allowed_percent = profile.allowed_percent
             host.program.restarts_max = profile.worker_restarts_max
         if profile.solo_enabled:  # inject faults while a slow member loads the job, too

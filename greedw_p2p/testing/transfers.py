@@ -3,14 +3,18 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from greedw_p2p.executor.events import FetchParameters
 from greedw_p2p.ids import NodeId
 from greedw_p2p.node import effects
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.job_data import DATA_BYTES
 from greedw_p2p.testing.network import SimNetwork
 
-TransferRequest = effects.FetchResult | effects.InstallState | effects.FetchData
+TransferRequest = effects.FetchResult | effects.InstallState | effects.FetchData | FetchParameters
 CHANNEL = "content"
+PARAMETERS_TIMEOUT_US = 3_000_000
+PARAMETERS_POLL_US = 5_000
+"""Interval at which a holder checks whether it has applied the round that a peer asks for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +55,22 @@ class Transfers:
 
         self._start(host, holder, request, serve, self._state_bytes)
 
+    def fetch_parameters(self, host: SimHost, holder: SimHost, request: FetchParameters) -> None:
+        """Fetch the parameters that ``holder`` publishes, or fail after a timeout."""
+
+        def serve() -> Callable[[], None] | None:
+            state = holder.published(request.entry_id)
+            return None if state is None else lambda: host.on_parameters_fetched(request, state)
+
+        def time_out() -> None:
+            transfer = self._active.get((host.node_id, FetchParameters))
+            if transfer is not None and transfer.request is request:
+                self.cancel(host, FetchParameters)
+                fail(host, request, "it timed out")
+
+        self._start(host, holder, request, serve, self._result_bytes)
+        host.call_later(PARAMETERS_TIMEOUT_US, time_out)
+
     def fetch_data(self, host: SimHost, holder: SimHost, request: effects.FetchData) -> None:
         """Fetch a job's data from ``holder``, or fail if it does not have the data."""
         self._start(
@@ -68,7 +88,7 @@ class Transfers:
 
     def abort(self, receiver: SimHost, sender: SimHost, reason: str) -> None:
         """Fail all transfers from ``sender`` to ``receiver``."""
-        for kind in (effects.FetchResult, effects.InstallState, effects.FetchData):
+        for kind in (effects.FetchResult, effects.InstallState, effects.FetchData, FetchParameters):
             transfer = self._active.get((receiver.node_id, kind))
             if transfer is not None and transfer.holder is sender:
                 del self._active[receiver.node_id, kind]
@@ -97,13 +117,20 @@ class Transfers:
 
         def respond() -> None:
             action = serve()
+            if action is None and isinstance(request, FetchParameters):
+                if self._active.get(key) is transfer:
+                    holder.call_later(PARAMETERS_POLL_US, respond)
+                return
             size = 0 if action is None else nbytes
             self._network.send(
                 holder.node_id, host.node_id, CHANNEL, lambda: finish(action), nbytes=size
             )
 
         def on_request() -> None:
-            holder.call_later(0, respond)
+            if isinstance(request, effects.InstallState):
+                holder.call_later(0, lambda: holder.states.after_saving(request.state, respond))
+            else:
+                holder.call_later(0, respond)
 
         self._network.send(host.node_id, holder.node_id, "control", on_request)
 
@@ -114,5 +141,7 @@ def fail(host: SimHost, request: TransferRequest, reason: str) -> None:
         host.on_state_fetch_failed(request, reason)
     elif isinstance(request, effects.FetchData):
         host.data.on_fetch_failed(request, reason)
+    elif isinstance(request, FetchParameters):
+        host.on_parameters_fetched(request, None)
     else:
         host.on_result_fetch_failed(request, reason)

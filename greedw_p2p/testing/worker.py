@@ -1,31 +1,30 @@
-"""A job on a simulated host: the real executor with a simulated worker process and memory."""
+"""A job on a simulated host: the real executor with a simulated worker process and memory.
+
+The host holds the snapshots that the executor uses, and a few more for its peers.
+"""
 
 from collections import deque
+from collections.abc import Callable
 from typing import Final, Protocol
 
 import msgspec
 
 from greedw_p2p.executor import events as work
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
-from greedw_p2p.executor.requests import BeginSpeculation
-from greedw_p2p.ids import JobId, StateDigest
+from greedw_p2p.executor.reports import Applied, Report, SegmentTrained, SnapshotSaved
+from greedw_p2p.executor.requests import Adopt, Apply, BeginSpeculation
+from greedw_p2p.executor.results import RESULTS_MIN
+from greedw_p2p.ids import NO_STATE, EntryId, JobId, StateDigest
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node import effects, events
-from greedw_p2p.testing.arithmetic import Sums, digest_of, next_state, state_of
+from greedw_p2p.testing.arithmetic import Sums, digest_of, is_corrupted, next_state, value_of
 from greedw_p2p.testing.data_plane import SimDataPlane
-from greedw_p2p.testing.memory import HALF_WRITTEN, SimMemory, SimState
+from greedw_p2p.testing.memory import SimMemory
 from greedw_p2p.testing.process import FIXED_US, ProcessHost, SimProcess
 from greedw_p2p.testing.programs import SimProgram
 
-RESULTS_MIN: Final = 3
-"""Minimum number of result regions: for the incoming, the accepted and the newest committed result.
-"""
-
-STATES_KEPT: Final = 2
-COPY_US: Final = 200
-COPY_UNITS: Final = 5
-"""Copying a state takes as long as computing this many samples, because a slow machine also copies
-slowly. It takes at least ``COPY_US``."""
+PUBLISHED_KEPT: Final = 3
+"""Number of newest rounds whose published parameters a host serves."""
 
 CONTENDED_ROUND_INTERVAL: Final = 8
 """One in this many speculative rounds is declined, to simulate contention for the host's cores."""
@@ -45,6 +44,14 @@ class WorkerHost(ProcessHost, Protocol):
         """Start fetching a result."""
         ...
 
+    def fetch_parameters(self, request: work.FetchParameters) -> None:
+        """Start fetching the reference member's parameters."""
+        ...
+
+    def report_applied(self, job: JobId, event: events.StateApplied) -> None:
+        """Report the state after an entry to the oracle."""
+        ...
+
     def at_step(self, step: str) -> bool:
         """Run the fault hook at a step; return False if the host crashed."""
         ...
@@ -58,9 +65,20 @@ class SimWorker:
     ) -> None:
         self.spec: Final = spec
         self.executor: Final = JobExecutor(spec.id, host.node_id, host.program.restarts_max)
-        self.memory: Final = SimMemory.of(state, max(results, RESULTS_MIN))
-        self.kept_states: deque[StateDigest] = deque(maxlen=STATES_KEPT)
-        """States that were copied for other hosts to fetch."""
+        self.memory: Final = SimMemory.of(max(results, RESULTS_MIN))
+        self.snapshots: set[StateDigest] = set()
+        self.published: dict[EntryId, StateDigest] = {}
+        self.unrepaired: set[EntryId] = set()
+        """The entries for which the fetch of the reference parameters failed."""
+
+        self.unreported_losses = 0
+        """The number of ``StateLost`` events that the node has not handled yet."""
+
+        self.digest = state
+        """The digest of the committed state as reported to the node; empty if it is lost."""
+
+        self.current = value_of(state)
+        """The exact committed state, even while the worker is still computing it."""
 
         self._host = host
         self._data_plane = bulk
@@ -71,7 +89,13 @@ class SimWorker:
         self._crash_count = 0
         self._events: deque[work.Event] = deque()
         self._active_fetch: work.FetchInto | None = None
-        self._active_install: tuple[effects.InstallState, int] | None = None
+        self._active_install: effects.InstallState | None = None
+        self._accepted: effects.ApplyResult | None = None
+        self._publishing: EntryId | None = None
+        self._waiting: dict[StateDigest, list[Callable[[bool], None]]] = {}
+        """The callbacks that wait for a snapshot, by its digest."""
+
+        self._is_unloaded = False
         self._is_closed = False
 
     # -- status --------------------------------------------------------------------------------
@@ -98,42 +122,20 @@ class SimWorker:
         return self._process is None
 
     @property
-    def current(self) -> StateDigest:
-        """The committed state, even while the worker is still computing it."""
-        state, pending_region = self.memory.states[self.executor.copy], self.executor.pending_region
-        if pending_region is None:
-            return state.value
-        values = self._values(pending_region)
-        return (
-            state_of(values)
-            if self.executor.holds_state(pending_region)
-            else next_state(state.value, values)
-        )
-
-    @property
-    def digest(self) -> StateDigest:
-        """The digest of the committed state's bytes, which reflects any corruption."""
-        state = self.memory.states[self.executor.copy]
-        return SimState(self.current, state.is_corrupted).digest
-
-    @property
     def is_corrupted(self) -> bool:
         """Whether the committed state has a flipped bit."""
-        return self.memory.states[self.executor.copy].is_corrupted
-
-    def has_state(self, state: StateDigest) -> bool:
-        """Return whether this job can serve a state."""
-        return state in (self.digest, *self.kept_states)
+        return is_corrupted(self.digest)
 
     def result(self, digest: bytes) -> Sums | None:
-        """Return the result with a digest, or None if it is missing or was overwritten."""
+        """Return the result with a digest, or None if it is missing or was overwritten.
+
+        A solo segment's result is a snapshot, and has no values.
+        """
+        if digest in self.snapshots:
+            return ()
         region = self.executor.region_of(digest)
         values = None if region is None else self._values(region)
         return values if values is not None and digest_of(values) == digest else None
-
-    @property
-    def _copy_us(self) -> int:
-        return max(COPY_US, COPY_UNITS * self._host.unit_us)
 
     def _values(self, region: int) -> Sums:
         return tuple(self.memory.results[region])
@@ -146,9 +148,7 @@ class SimWorker:
 
     def open(self) -> None:
         """Start the first process, and report the job as loaded."""
-        copy = self.executor.copy
-        self._start_process(copy)
-        self.post(work.Opened(self.spec, len(self.memory.results), copy, can_speculate=True))
+        self._start_process(self._initial_state)
         self.post(work.Loaded(self._initial_state))
 
     def crash(self, reason: str, restart_after_us: int) -> None:
@@ -159,14 +159,24 @@ class SimWorker:
             self._crash_count += 1
             self.post(work.WorkerExited(reason))
 
-    def fail(self, reason: str) -> None:
-        """Kill the process permanently."""
+    def lose_device(self, restart_after_us: int) -> None:
+        """Make the process exit because its device is unusable, which is not a crash."""
+        if self._process is not None and self._process.is_alive:
+            self._process.is_alive = False
+            self._restart_after_us = restart_after_us
+            self.post(work.WorkerExited("the device was lost", is_device_lost=True))
+
+    def fail(self, reason: str, *, saves: bool) -> None:
+        """End the process permanently; with ``saves``, it first writes a snapshot if it can."""
         if self._process is None:
             self.open()
         assert self._process is not None, "the process was started above"
+        saved = self._process.intact_state if saves and self._process.is_alive else NO_STATE
         self._process.is_alive = False
         self._kill_reason = reason
-        self.post(work.WorkerExited(reason, is_permanent=True))
+        if saved:
+            self.snapshots.add(saved)
+        self.post(work.WorkerExited(reason, is_permanent=True, saved=saved))
 
     def freeze(self, duration_us: int) -> None:
         """Suspend only the worker process, for ``duration_us`` microseconds."""
@@ -176,65 +186,111 @@ class SimWorker:
             self._host.call_later(duration_us, process.resume)
 
     def close(self) -> None:
-        """Shut down, because the job was unloaded or the host's process has exited."""
-        self._is_closed = True
-        if self._process is not None:
-            self._process.is_alive = False
+        """Shut down after the job was unloaded, once the requested snapshots are written."""
+        self._is_unloaded = True
+        if not self._waiting:
+            self._is_closed = True
+            if self._process is not None:
+                self._process.is_alive = False
 
-    def _start_process(self, copy: int) -> None:
+    def _start_process(self, state: StateDigest) -> None:
+        host = self._host
         self._process = SimProcess(
-            self._host, self.spec, self.memory, copy, self.post, self._host.program
+            host, self.spec, self.memory, state, self._on_report, host.program
+        )
+        regions = len(self.memory.results)
+        self.post(
+            work.Opened(self.spec, regions, can_speculate=True, arithmetic=host.program.rounding)
         )
 
     def _restart(self) -> None:
-        """Load the job in a new process, which starts from the currently committed copy."""
+        """Load the job in a new process, which has no state."""
         assert not self._kill_reason, "a worker was restarted after it failed permanently"
         assert not self._exceeded_restart_limit, "a crashing worker was restarted beyond the limit"
-        copy = self.executor.copy
 
         def restart() -> None:
             if not self._is_closed and self.executor.worker is WorkerState.ABSENT:
-                self._start_process(copy)
-                self.post(work.Opened(self.spec, len(self.memory.results), copy))
+                self._start_process(NO_STATE)
 
         self._host.call_later(self._restart_after_us, restart)
 
-    # -- memory access by the host -------------------------------------------------------------
+    # -- snapshots and fetched data ------------------------------------------------------------
 
-    def keep_state(self, state: StateDigest) -> None:
-        """Copy the committed state so that other hosts can fetch it."""
-        assert self.digest == state, "only the committed state can be kept"
-        if state not in self.kept_states:
-            self.kept_states.append(state)
-            self.read_state()
-
-    def read_state(self) -> None:
-        """Simulate a read of the committed copy, and check that it is not overwritten."""
-        copy = self.executor.copy
-        state = self.memory.states[copy]
-        self.post(work.ReadStarted(copy))
-
-        def done() -> None:
-            is_same = self.memory.states[copy] == state
-            assert self._is_closed or is_same, "a state was overwritten while it was being read"
-            self.post(work.ReadEnded(copy))
-
-        self._host.call_later(self._copy_us, done)
-
-    def cancel_install(self) -> None:
-        """Cancel the pending installation of a state, because another state replaces it."""
-        self._active_install = None
+    def with_snapshot(self, state: StateDigest, on_settled: Callable[[bool], None]) -> None:
+        """Get a snapshot of the committed state, and call back with whether that succeeded."""
+        if state in self.snapshots or state != self.executor.state:
+            on_settled(state in self.snapshots)
+            return
+        self._waiting.setdefault(state, []).append(on_settled)
+        self.post(work.SnapshotWanted())
 
     def on_state_fetched(self, request: effects.InstallState, elapsed_us: int) -> None:
-        """Start installing a fetched state."""
-        self._active_install = request, elapsed_us
+        """Make a fetched snapshot the committed state, unless its request was replaced."""
+        if request is not self._active_install:
+            return
+        self.snapshots.add(request.state)
+        self.memory.divergences += is_corrupted(request.state)
+        self.digest, self.current = request.state, value_of(request.state)
         self.post(work.StateReceived(request.state))
+        if self._host.at_step("installed"):
+            event = events.StateInstalled(self.spec.id, request.state, elapsed_us)
+            self._host.deliver_later(0, event)
+
+    def expect_state(self, request: effects.InstallState) -> None:
+        """Record the start of a state transfer, which replaces any earlier one."""
+        self._active_install = request
 
     def on_result_fetched(self, request: effects.FetchResult, values: Sums) -> None:
-        """Store a fetched result in its region, unless its request was replaced."""
-        if self._active_fetch is not None and self._active_fetch.request is request:
+        """Store a fetched result, unless its request was replaced."""
+        if self._active_fetch is None or self._active_fetch.request is not request:
+            return
+        if self._active_fetch.region is None:
+            self.snapshots.add(StateDigest(request.digest))
+        else:
             self.memory.results[self._active_fetch.region][:] = values
-            self.post(events.ResultFetched(request.index, request.digest))
+        self.post(events.ResultFetched(request.index, request.digest))
+
+    def on_parameters_fetched(self, entry_id: EntryId, state: StateDigest | None) -> None:
+        """Store the reference member's parameters; ``state`` is None if the fetch failed."""
+        if state is None:
+            self.unrepaired.add(entry_id)
+        else:
+            self.memory.parameters = {entry_id: state}
+        self.post(work.ParametersFetched(entry_id))
+
+    def _on_report(self, report: Report) -> None:
+        """Store the snapshot that accompanies a report, and pass the report on."""
+        match report:
+            case SnapshotSaved(state):
+                self.snapshots.add(state)
+            case SegmentTrained(rounds, result=result) if rounds:
+                self.snapshots.add(StateDigest(result))
+            case Applied(entry_id, state) if entry_id == self._publishing:
+                newest = [*self.published.items(), (entry_id, state)][-PUBLISHED_KEPT:]
+                self.published = dict(newest)
+            case _:
+                pass
+        self.post(report)
+
+    def _on_snapshot_settled(self, effect: work.SnapshotSettled) -> None:
+        is_held = effect.state in self.snapshots
+        assert is_held or effect.error, "a snapshot is reported as saved, but has another state"
+        for on_settled in self._waiting.pop(effect.state, ()):
+            on_settled(is_held)
+        if self._is_unloaded:
+            self.close()
+
+    def _track_commit(self, event: work.Event) -> None:
+        """Compute the state after a commit for the oracle, independently of the executor."""
+        if isinstance(event, effects.ApplyResult):
+            self._accepted = event
+        elif isinstance(event, effects.FlipState) and (accepted := self._accepted) is not None:
+            self._accepted, values = None, self.result(accepted.digest)
+            assert values is not None, "an accepted result was overwritten or dropped"
+            if accepted.is_state:
+                self.current = value_of(StateDigest(accepted.digest))
+            elif self.current:
+                self.current = next_state(self.current, values)
 
     # -- executor events and effects -----------------------------------------------------------
 
@@ -244,10 +300,13 @@ class SimWorker:
         if len(self._events) > 1:
             return
         while self._events and not self._is_closed:
+            self._track_commit(self._events[0])
             for effect in self.executor.handle(self._events[0]):
                 if not self._is_closed:
                     self._perform(effect)
             self._events.popleft()
+        if self.snapshots:
+            self.snapshots &= self.executor.snapshots_in_use
 
     def _perform(self, effect: work.Effect) -> None:
         bulk, host = self._data_plane, self._host
@@ -269,10 +328,17 @@ class SimWorker:
             case work.FetchInto(request):
                 self._active_fetch = effect
                 host.fetch(request)
-            case work.WriteCopy():
-                self._write_copy(effect)
-            case work.Installed():
-                self._notify_installed()
+            case work.FetchParameters():
+                host.fetch_parameters(effect)
+            case work.SnapshotSettled():
+                self._on_snapshot_settled(effect)
+            case _:
+                self._perform_for_worker(effect)
+
+    def _perform_for_worker(self, effect: work.Effect) -> None:
+        """Perform an effect that controls the process, or that reports on it to the node."""
+        host = self._host
+        match effect:
             case work.StartWorker():
                 self._restart()
             case work.EndWorker(reason):
@@ -287,41 +353,29 @@ class SimWorker:
                     0,
                     msgspec.structs.replace(effect, round_us=measured_round_us(spec, host.unit_us)),
                 )
-            case (
-                events.StateApplied()
-                | events.ResultFetched()
-                | events.ResultNotFetched()
-                | events.WorkerLost()
-            ):
+            case events.StateApplied(state=state):
+                self.digest = state
+                host.report_applied(self.spec.id, effect)
+                host.deliver_later(0, effect)
+            case events.StateLost():
+                self.digest = self.current = NO_STATE
+                self.unreported_losses += 1
+                host.deliver_later(0, effect)
+            case events.ResultFetched() | events.ResultNotFetched() | events.WorkerLost():
                 host.deliver_later(0, effect)
             case BeginSpeculation(ticket=ticket) if not ticket % CONTENDED_ROUND_INTERVAL:
                 self.post(work.SpeculationSkipped(ticket))
             case _:
                 assert self._process is not None, "a worker request requires a process"
+                if isinstance(effect, Adopt):
+                    assert effect.state in self.snapshots, "a worker adopts a dropped snapshot"
+                if isinstance(effect, Apply) and effect.publishes:
+                    self._publishing = effect.entry_id
                 self._process.submit(effect)
 
     def _wake(self) -> None:
         if self._process is not None:
             self._process.wake()
-
-    def _write_copy(self, effect: work.WriteCopy) -> None:
-        self.memory.states[effect.copy] = HALF_WRITTEN
-        request = self._active_install
-
-        def written() -> None:
-            if request is not None and self._active_install is request:
-                state = self.memory.states[effect.copy] = SimState.of(effect.state)
-                self.memory.divergences += state.is_corrupted
-                self.post(work.CopyWritten(effect.state))
-
-        self._host.call_later(self._copy_us, written)
-
-    def _notify_installed(self) -> None:
-        assert self._active_install is not None, "a state is being installed"
-        (request, elapsed_us), self._active_install = self._active_install, None
-        if self._host.at_step("installed"):
-            event = events.StateInstalled(self.spec.id, request.state, elapsed_us)
-            self._host.deliver_later(0, event)
 
 
 def measured_round_us(spec: JobSpec, unit_us: int) -> int:

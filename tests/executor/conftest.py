@@ -4,7 +4,7 @@ from typing import Any, Final, TypeVar
 
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor
-from greedw_p2p.executor.reports import BucketReady, Computed
+from greedw_p2p.executor.reports import BucketReady, Computed, SnapshotSaved
 from greedw_p2p.ids import (
     Ballot,
     ContentDigest,
@@ -19,7 +19,7 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node.effects import ApplyResult, BeginAttempt
+from greedw_p2p.node.effects import ApplyResult, BeginAttempt, FlipState
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.plan.plan import NodeUnits, Plan
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
@@ -28,7 +28,7 @@ from greedw_p2p.view import Stripe, Tree
 ME: Final = MemberId(NodeId("0" * 32), Incarnation(1))
 OTHER: Final = MemberId(NodeId("f" * 32), Incarnation(1))
 BATCH: Final = 8
-FIRST_STATE: Final = StateDigest(b"the first state.")
+FIRST_STATE: Final = StateDigest(b"the first state0")
 SPEC: Final = JobSpec(
     id=JobId("job-1"),
     kind="mnist-2nn",
@@ -111,8 +111,8 @@ def apply(number: int, digest: ContentDigest, round_number: int = 0) -> ApplyRes
     return ApplyResult(entry(number), digest, BATCH, SPEC, round_number)
 
 
-def opened(copy: int = 0) -> ev.Opened:
-    return ev.Opened(SPEC, 3, copy, can_speculate=True)
+def opened() -> ev.Opened:
+    return ev.Opened(SPEC, 3, can_speculate=True)
 
 
 def loaded() -> JobExecutor:
@@ -120,6 +120,20 @@ def loaded() -> JobExecutor:
     assert work.handle(opened()) == []
     assert work.handle(ev.Loaded(FIRST_STATE)) == []
     return work
+
+
+def with_snapshot() -> JobExecutor:
+    """Return an executor whose caller holds a snapshot of the first state."""
+    work = loaded()
+    work.handle(ev.SnapshotWanted())
+    assert work.handle(SnapshotSaved(FIRST_STATE)) == [ev.SnapshotSettled(FIRST_STATE)]
+    return work
+
+
+def commit(work: JobExecutor, request: ApplyResult) -> list[ev.Effect]:
+    """Accept and commit a result, and return the effects of the commit."""
+    assert work.handle(request) == []
+    return work.handle(FlipState(request.entry_id))
 
 
 def only(effects: list[ev.Effect], kind: type[EffectT]) -> EffectT:
@@ -132,7 +146,7 @@ def kinds(effects: list[ev.Effect]) -> list[type]:
 
 
 def computed(samples: int = 8, compute_us: int = 1000) -> Computed:
-    return Computed(*WHERE, samples, 0.5, 1, compute_us)
+    return Computed(*WHERE, MetricSums(samples, 0.5, 1), compute_us)
 
 
 def ready(bucket: int) -> BucketReady:

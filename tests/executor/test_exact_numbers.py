@@ -10,10 +10,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.attempt_executor import SPECULATION_US_MIN
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
-from greedw_p2p.executor.requests import Request
-from greedw_p2p.ids import ContentDigest, EntryIndex, NodeId, StateDigest
+from greedw_p2p.executor.reports import Report, SnapshotSaved
+from greedw_p2p.executor.requests import Adopt, Request
+from greedw_p2p.ids import NO_STATE, ContentDigest, EntryIndex, NodeId, StateDigest
 from greedw_p2p.node.effects import FetchResult, FlipState
-from greedw_p2p.node.events import ResultFetched
+from greedw_p2p.node.events import ResultFetched, StateApplied, StateLost
 from greedw_p2p.testing.arithmetic import (
     BUCKET_VALUES,
     BUCKETS,
@@ -22,7 +23,7 @@ from greedw_p2p.testing.arithmetic import (
     gradient,
     next_state,
 )
-from greedw_p2p.testing.memory import HALF_WRITTEN, SimMemory, SimState
+from greedw_p2p.testing.memory import SimMemory
 from greedw_p2p.testing.process import SimProcess
 
 from .conftest import FIRST_STATE, ME, OTHER, SPEC, apply, attempt_started, entry, finished
@@ -33,7 +34,7 @@ RESULTS = 3
 class Host:
     """A fake host that queues actions until the test runs them."""
 
-    apply_us = 1
+    apply_us = snapshot_us = 1
     unit_us = SPECULATION_US_MIN
     node_id = ME.node
 
@@ -52,7 +53,7 @@ class OneNode(RuleBasedStateMachine):
 
     @initialize()
     def load(self) -> None:
-        self.host, self.memory = Host(), SimMemory.of(FIRST_STATE, RESULTS)
+        self.host, self.memory = Host(), SimMemory.of(RESULTS)
         self.executor = JobExecutor(SPEC.id, ME.node, restarts_max=1000)
         self.state, self.round, self.ballot, self.entry = FIRST_STATE, 0, 0, 0
         self.joined: ev.JoinAttempt | None = None
@@ -60,25 +61,27 @@ class OneNode(RuleBasedStateMachine):
         self.arrived = 0
         self.held: set[ContentDigest] = set()
         self.applied: int | None = None
-        self.awaits_state = False
-        self.copy_to_open: int | None = None
+        self.knows_state, self.is_lost, self.is_restarting = True, False, False
+        self.snapshots: set[StateDigest] = set()
+        self.wanted: set[StateDigest] = set()
         self.events: deque[ev.Event] = deque()
-        self.process = self.start_process(0)
-        self.dispatch(ev.Opened(SPEC, RESULTS, 0, can_speculate=True))
+        self.process = self.start_process(FIRST_STATE)
+        self.dispatch(ev.Opened(SPEC, RESULTS, can_speculate=True))
         self.dispatch(ev.Loaded(FIRST_STATE))
 
-    def start_process(self, copy: int) -> SimProcess:
-        return SimProcess(self.host, SPEC, self.memory, copy, self.dispatch)
+    def start_process(self, state: StateDigest) -> SimProcess:
+        return SimProcess(self.host, SPEC, self.memory, state, self.on_report)
+
+    def on_report(self, report: Report) -> None:
+        if isinstance(report, SnapshotSaved):
+            self.snapshots.add(report.state)
+        self.dispatch(report)
 
     @property
     def result(self) -> Sums:
         """The round's reduced result, which is independent of the shares."""
         start, stop = SPEC.batch_range(self.round)
         return gradient(self.state, SPEC.epoch_of(self.round), start, stop - start)
-
-    @property
-    def knows_state(self) -> bool:
-        return self.executor.state == self.state and self.executor.pending_region is None
 
     def dispatch(self, event: ev.Event) -> None:
         self.events.append(event)
@@ -87,6 +90,7 @@ class OneNode(RuleBasedStateMachine):
                 for effect in self.executor.handle(self.events[0]):
                     self.perform(effect)
                 self.events.popleft()
+            self.snapshots &= self.executor.snapshots_in_use
 
     def perform(self, effect: ev.Effect) -> None:
         match effect:
@@ -102,24 +106,26 @@ class OneNode(RuleBasedStateMachine):
             case ev.OwnShareLost(spec) if self.joined and self.joined.attempt is spec:
                 self.joined = None
             case ev.FetchInto(spec, region):
+                assert region is not None
                 self.memory.results[region][:] = self.result
                 self.dispatch(ResultFetched(spec.index, spec.digest))
             case ResultFetched(digest=digest):
                 self.held.add(digest)
-            case ev.WriteCopy(copy, state):
-                self.memory.states[copy] = HALF_WRITTEN
-                self.host.pending.append(lambda: self.written(copy, state))
-            case ev.Installed(state):
-                self.awaits_state = False
-            case ev.StartWorker():
-                self.copy_to_open = self.executor.copy
+            case StateApplied(state=state):
+                assert state == self.state
+                self.knows_state = True
+            case StateLost():
+                self.knows_state, self.is_lost, self.joined = False, True, None
+                self.applied = None
+            case ev.SnapshotSettled(state, error):
+                assert state in self.snapshots or (error and self.is_restarting)
+                self.wanted.discard(state)
+            case Adopt(state):
+                assert state in self.snapshots
+                self.process.submit(effect)
             case _:
                 if isinstance(effect, Request):
                     self.process.submit(effect)
-
-    def written(self, copy: int, state: StateDigest) -> None:
-        self.memory.states[copy] = SimState(state)
-        self.dispatch(ev.CopyWritten(state))
 
     # -- rules -------------------------------------------------------------------------------------
 
@@ -129,7 +135,7 @@ class OneNode(RuleBasedStateMachine):
             if self.host.pending:
                 self.host.pending.popleft()()
 
-    @precondition(lambda self: self.executor.worker is WorkerState.READY and not self.awaits_state)
+    @precondition(lambda self: self.executor.worker is WorkerState.READY and not self.is_lost)
     @rule(first=st.integers(0, 3), units=st.integers(1, 5))
     def begin(self, first: int, units: int) -> None:
         digest = digest_of(self.result)
@@ -174,6 +180,7 @@ class OneNode(RuleBasedStateMachine):
         self.round += 1
         self.joined = None
         self.held.clear()
+        self.knows_state = False
         committed, self.applied = self.applied, None
         self.dispatch(FlipState(entry(committed)))
 
@@ -183,39 +190,35 @@ class OneNode(RuleBasedStateMachine):
         self.state = StateDigest(bytes([number]) * 16)
         self.applied = self.joined = None
         self.held.clear()
-        self.awaits_state = True
+        self.knows_state, self.is_lost = True, False
+        self.snapshots.add(self.state)
         self.dispatch(ev.StateReceived(self.state))
 
+    @precondition(lambda self: self.knows_state)
     @rule()
-    def read(self) -> None:
-        copy = self.executor.copy
-        before = self.memory.states[copy]
-        self.dispatch(ev.ReadStarted(copy))
+    def want_snapshot(self) -> None:
+        self.wanted.add(self.state)
+        self.dispatch(ev.SnapshotWanted())
 
-        def done() -> None:
-            assert self.memory.states[copy] == before
-            self.dispatch(ev.ReadEnded(copy))
-
-        self.host.pending.append(done)
-
-    @precondition(lambda self: self.copy_to_open is None)
+    @precondition(lambda self: not self.is_restarting)
     @rule()
     def kill_worker(self) -> None:
-        self.process.is_alive = False
+        self.process.is_alive, self.is_restarting = False, True
         self.dispatch(ev.WorkerExited("it died"))
 
-    @precondition(lambda self: self.copy_to_open is not None)
+    @precondition(lambda self: self.is_restarting)
     @rule()
     def restart_worker(self) -> None:
-        assert self.copy_to_open is not None
-        copy, self.copy_to_open = self.copy_to_open, None
-        self.process = self.start_process(copy)
-        self.dispatch(ev.Opened(SPEC, RESULTS, copy))
+        self.process, self.is_restarting = self.start_process(NO_STATE), False
+        self.dispatch(ev.Opened(SPEC, RESULTS))
 
     @invariant()
     def committed_state_is_correct(self) -> None:
-        if self.knows_state:
-            assert self.memory.states[self.executor.copy].value == self.state
+        assert not self.knows_state or self.executor.state == self.state
+
+    @invariant()
+    def no_snapshot_is_awaited_from_an_idle_worker(self) -> None:
+        assert self.host.pending or not self.wanted
 
     @invariant()
     def held_results_are_intact(self) -> None:

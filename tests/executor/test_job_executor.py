@@ -1,17 +1,16 @@
 """The job executor's state machine, event by event."""
 
+import msgspec
+
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor
-from greedw_p2p.executor.reports import Applied, StateDigested
+from greedw_p2p.executor.reports import Applied
 from greedw_p2p.executor.requests import (
-    Adopt,
     Apply,
     BeginSpeculation,
     BucketArrived,
     Compute,
-    DigestState,
     Evaluate,
-    Flip,
 )
 from greedw_p2p.ids import ContentDigest, EntryIndex
 from greedw_p2p.log.entry import EntryKind
@@ -19,7 +18,6 @@ from greedw_p2p.node.effects import FetchResult, FlipState
 from greedw_p2p.node.events import (
     ResultFetched,
     ResultNotFetched,
-    StateApplied,
     WorkerFailed,
 )
 from greedw_p2p.reduction.parts import UnitRun
@@ -27,16 +25,15 @@ from greedw_p2p.view import Speed
 
 from .conftest import (
     AFTER,
-    FIRST_STATE,
     LATER,
     LONG_US,
     ME,
     OTHER,
-    SECOND_US,
     A,
     B,
     apply,
     attempt_started,
+    commit,
     computed,
     entry,
     finish_round,
@@ -124,7 +121,7 @@ def test_share_not_started_before_its_round_commits_is_not_computed() -> None:
     executor.handle(attempt_started((4, 3), ballot=1))
     executor.handle(finished(A, ballot=1))
     assert executor.handle(apply(1, A)) == []
-    assert kinds(executor.handle(FlipState(entry(1)))) == [Apply, Flip]
+    assert kinds(executor.handle(FlipState(entry(1)))) == [Apply]
     assert executor.handle(computed(3)) == []
 
 
@@ -158,12 +155,12 @@ def test_accepted_result_is_not_overwritten_until_it_is_applied() -> None:
     executor = loaded()
     finish_round(executor)
     region = executor.region_of(A)
-    assert only(executor.handle(apply(1, A)), Apply).result == region
+    executor.handle(apply(1, A))
     for ballot in range(1, 9):
         effects = executor.handle(attempt_started((0, 8), ballot=ballot))
         assert only(effects, ev.JoinAttempt).region != region
         executor.handle(finished(ContentDigest(bytes([ballot]) * 16), ballot=ballot))
-    executor.handle(FlipState(entry(1)))
+    assert only(executor.handle(FlipState(entry(1))), Apply).result == region
     for ballot in range(9, 19):  # committed, but not yet applied
         effects = executor.handle(attempt_started((0, 8), index=2, ballot=ballot))
         assert only(effects, ev.JoinAttempt).region != region
@@ -185,93 +182,22 @@ def test_results_are_fetched_one_at_a_time_into_a_separate_region() -> None:
     assert executor.handle(missing) == [missing]
 
 
+def test_steady_rounds_of_a_large_job_use_two_regions() -> None:
+    executor, used = loaded(), set[int]()
+    for number in range(1, 9):
+        digest = ContentDigest(bytes([number]) * 16)
+        effects = executor.handle(attempt_started((0, 8), index=number, round_number=number))
+        used.add(only(effects, ev.JoinAttempt).region)
+        executor.handle(computed())
+        executor.handle(finished(digest, index=number))
+        commit(executor, apply(number, digest, number))
+        executor.handle(Applied(entry(number), AFTER))
+    assert len(used) == 2
+
+
 def test_result_that_is_not_in_memory_is_never_applied() -> None:
     failed = only(loaded().handle(apply(1, A)), WorkerFailed)
     assert "the accepted result is not in the job's memory" in failed.reason
-
-
-# -- state copies ----------------------------------------------------------------------------------
-
-
-def test_copies_swap_after_both_the_commit_and_the_apply_in_either_order() -> None:
-    for commit_first in (True, False):
-        executor = loaded()
-        finish_round(executor)
-        executor.handle(apply(1, A))
-        steps = [FlipState(entry(1)), Applied(entry(1), AFTER)]
-        first, second = steps if commit_first else reversed(steps)
-        executor.handle(first)
-        assert (executor.copy, executor.state) == (0, FIRST_STATE)
-        executor.handle(second)
-        assert (executor.copy, executor.state) == (1, AFTER)
-
-
-def test_commit_of_an_entry_other_than_the_applied_one_is_ignored() -> None:
-    executor = loaded()
-    finish_round(executor)
-    assert executor.handle(FlipState(entry(1))) == []
-    executor.handle(apply(1, A))
-    executor.handle(Applied(entry(1), AFTER))
-    assert executor.handle(FlipState(entry(2))) == []
-    assert executor.handle(FlipState(entry(1))) == [Flip(entry(1))]
-    assert executor.handle(FlipState(entry(1))) == []
-
-
-def test_only_the_latest_apply_counts_even_for_the_same_entry() -> None:
-    executor = loaded()
-    finish_round(executor)
-    for number in (1, 2, 1):
-        executor.handle(apply(number, A))
-    executor.handle(FlipState(entry(1)))
-    assert executor.handle(Applied(entry(1), AFTER)) == [], "its copy is about to be overwritten"
-    assert executor.handle(Applied(entry(2), LATER)) == []
-    assert executor.copy == 0
-    assert executor.handle(Applied(entry(1), AFTER)) == [StateApplied(entry(1), AFTER)]
-    assert executor.copy == 1
-
-
-def test_copy_being_read_is_not_written_and_later_requests_wait() -> None:
-    executor = loaded()
-    finish_round(executor)
-    executor.handle(ev.ReadStarted(1))
-    assert executor.handle(apply(1, A)) == []
-    assert Compute not in kinds(executor.handle(attempt_started((0, 5), index=2, round_number=1)))
-    for _ in range(20):  # the wait does not count as a worker stall
-        assert executor.handle(ev.TimePassed(SECOND_US)) == []
-    assert kinds(executor.handle(ev.ReadEnded(1))) == [Apply, Compute]
-
-
-def test_state_is_installed_once_the_worker_and_readers_release_the_copy() -> None:
-    executor = loaded()
-    executor.handle(ev.ReadStarted(1))
-    assert executor.handle(ev.StateReceived(AFTER)) == [DigestState()]
-    assert executor.handle(StateDigested(FIRST_STATE)) == []
-    assert executor.handle(ev.ReadEnded(1)) == [ev.WriteCopy(1, AFTER)]
-    assert executor.handle(ev.CopyWritten(AFTER)) == [Adopt(), ev.Installed(AFTER)]
-    assert (executor.copy, executor.state) == (1, AFTER)
-
-
-def test_state_is_installed_while_a_committed_result_is_still_being_applied() -> None:
-    """The copies swap when the apply finishes, so the new state goes into the other copy."""
-    executor = loaded()
-    finish_round(executor)
-    executor.handle(apply(1, A))
-    executor.handle(FlipState(entry(1)))
-    executor.handle(ev.StateReceived(LATER))
-    assert executor.handle(Applied(entry(1), AFTER)) == []
-    assert executor.copy == 1
-    assert executor.handle(StateDigested(AFTER)) == [ev.WriteCopy(0, LATER)]
-    executor.handle(ev.CopyWritten(LATER))
-    assert (executor.copy, executor.state) == (0, LATER)
-
-
-def test_later_state_replaces_one_that_is_being_installed() -> None:
-    executor = loaded()
-    executor.handle(ev.StateReceived(AFTER))
-    executor.handle(ev.StateReceived(LATER))
-    assert executor.handle(StateDigested(FIRST_STATE)) == []
-    assert executor.handle(ev.CopyWritten(AFTER)) == []
-    assert executor.handle(StateDigested(FIRST_STATE)) == [ev.WriteCopy(1, LATER)]
 
 
 # -- speculative rounds ----------------------------------------------------------------------------
@@ -295,8 +221,7 @@ def test_speculative_round_starts_on_the_arriving_result_with_a_separate_vector(
     assert executor.handle(ev.ResultBucket(2)) == [BucketArrived(speculation.ticket, 2)]
     executor.handle(finished(A))
     assert speculation.result == executor.region_of(A)
-    assert only(executor.handle(apply(1, A)), Apply).speculation_ticket == speculation.ticket
-    executor.handle(FlipState(entry(1)))
+    assert only(commit(executor, apply(1, A)), Apply).speculation_ticket == speculation.ticket
     executor.handle(Applied(entry(1), AFTER))
     following = only(executor.handle(attempt_started((0, 8), index=2, round_number=1)), Compute)
     assert following.own_vector == speculation.own_vector
@@ -307,7 +232,7 @@ def test_result_other_than_the_speculated_one_is_applied_normally() -> None:
     executor.handle(finished(A))
     executor.handle(FetchResult(EntryIndex(1), B, OTHER.node))
     executor.handle(ResultFetched(EntryIndex(1), B))
-    assert only(executor.handle(apply(1, B)), Apply).speculation_ticket == 0
+    assert only(commit(executor, apply(1, B)), Apply).speculation_ticket == 0
 
 
 def test_result_already_in_memory_is_applied_from_its_region_without_speculation() -> None:
@@ -315,14 +240,11 @@ def test_result_already_in_memory_is_applied_from_its_region_without_speculation
     executor = loaded()
     finish_round(executor, compute_us=LONG_US)
     executor.handle(apply(1, A))
-    executor.handle(Applied(entry(1), AFTER))
     executor.handle(ev.StateReceived(LATER))  # the round is repeated from another state
-    executor.handle(StateDigested(FIRST_STATE))
-    executor.handle(ev.CopyWritten(LATER))
     executor.handle(attempt_started((0, 8), ballot=1))
     assert BeginSpeculation in kinds(executor.handle(computed(compute_us=LONG_US)))
     executor.handle(finished(A, ballot=1))
-    assert only(executor.handle(apply(2, A)), Apply).speculation_ticket == 0
+    assert only(commit(executor, apply(2, A)), Apply).speculation_ticket == 0
 
 
 def test_speculation_covers_only_samples_that_cannot_be_stolen() -> None:
@@ -351,17 +273,11 @@ def test_no_speculation_if_it_gains_nothing_or_the_host_is_throttled() -> None:
     ).reports_buckets
 
 
-def test_no_speculation_while_the_other_copy_is_in_use() -> None:
-    executor = loaded()
-    finish_round(executor)
-    executor.handle(apply(1, A))
-    executor.handle(Applied(entry(1), AFTER))
-    executor.handle(attempt_started((0, 4), ballot=1))
-    assert kinds(executor.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
-    reading = loaded()
-    reading.handle(attempt_started((0, 8)))
-    reading.handle(ev.ReadStarted(1))
-    assert kinds(reading.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
+def test_speculative_round_is_discarded_if_the_parameters_need_a_repair() -> None:
+    executor, _ = with_speculation()
+    executor.handle(finished(A))
+    commit(executor, msgspec.structs.replace(apply(1, A), repair_from=OTHER.node))
+    assert only(executor.handle(ev.ParametersFetched(entry(1))), Apply).speculation_ticket == 0
 
 
 def test_speculation_that_the_shell_skipped_is_discarded() -> None:
@@ -369,4 +285,4 @@ def test_speculation_that_the_shell_skipped_is_discarded() -> None:
     executor.handle(ev.SpeculationSkipped(speculation.ticket))
     assert executor.handle(ev.ResultBucket(0)) == []
     executor.handle(finished(A))
-    assert only(executor.handle(apply(1, A)), Apply).speculation_ticket == 0
+    assert only(commit(executor, apply(1, A)), Apply).speculation_ticket == 0

@@ -55,7 +55,7 @@ def computed(*values: float) -> Computed:
     samples_, loss_sum, correct, compute_us, apply_us = values
     sizes = int(correct), int(compute_us), int(apply_us)
     where = EntryIndex(1), Ballot(0, NodeId("0" * 32))
-    return Computed(*where, int(samples_), loss_sum, *sizes)
+    return Computed(*where, MetricSums(int(samples_), loss_sum, sizes[0]), *sizes[1:])
 
 
 def test_extended_share_sums_the_metrics_of_its_parts_and_resets_its_buckets() -> None:

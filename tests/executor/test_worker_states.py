@@ -4,14 +4,14 @@ import pytest
 
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import RESTARTS_MAX, JobExecutor, WorkerState
-from greedw_p2p.executor.reports import Applied, Stage, StageReached, StateDigested
-from greedw_p2p.executor.requests import Adopt, Apply, Compute, DigestState, Flip
-from greedw_p2p.ids import EntryIndex
-from greedw_p2p.node.effects import FetchResult, FlipState, LoadJob
+from greedw_p2p.executor.reports import Applied, SnapshotSaved, Stage, StageReached
+from greedw_p2p.executor.requests import Adopt, Apply, Compute
+from greedw_p2p.ids import NO_STATE
+from greedw_p2p.node.effects import LoadJob
 from greedw_p2p.node.events import (
     JobLoaded,
-    ResultFetched,
     StateApplied,
+    StateLost,
     WorkerFailed,
     WorkerLost,
 )
@@ -19,26 +19,29 @@ from greedw_p2p.node.events import (
 from .conftest import (
     AFTER,
     FIRST_STATE,
+    LATER,
     ME,
     OTHER,
     SECOND_US,
     SPEC,
     A,
-    B,
     apply,
     attempt_started,
+    commit,
     computed,
     entry,
     finish_round,
+    finished,
     kinds,
     loaded,
     only,
     opened,
+    with_snapshot,
 )
 
 
 def test_lost_worker_is_replaced_and_its_incomplete_share_is_reported_lost() -> None:
-    executor = loaded()
+    executor = with_snapshot()
     executor.handle(attempt_started((0, 8)))
     effects = executor.handle(ev.WorkerExited("it died"))
     assert kinds(effects) == [WorkerLost, ev.OwnShareLost, ev.StartWorker]
@@ -46,12 +49,12 @@ def test_lost_worker_is_replaced_and_its_incomplete_share_is_reported_lost() -> 
         ev.JoinAttempt,
         ev.OwnShareLost,
     ]
-    assert executor.handle(opened()) == [JobLoaded(SPEC, FIRST_STATE)]
+    assert executor.handle(opened()) == [Adopt(FIRST_STATE), JobLoaded(SPEC, FIRST_STATE)]
     assert Compute in kinds(executor.handle(attempt_started((0, 8), ballot=2)))
 
 
 def test_complete_share_is_reused_while_there_is_no_worker() -> None:
-    executor = loaded()
+    executor = with_snapshot()
     executor.handle(attempt_started((0, 8)))
     executor.handle(computed())
     assert kinds(executor.handle(ev.WorkerExited("it died"))) == [WorkerLost, ev.StartWorker]
@@ -59,75 +62,82 @@ def test_complete_share_is_reused_while_there_is_no_worker() -> None:
     assert kinds(again) == [ev.JoinAttempt, ev.AddOwnMetrics]
 
 
-def test_accepted_result_is_applied_by_the_next_worker() -> None:
+def test_state_without_a_snapshot_is_lost_until_another_is_received() -> None:
     executor = loaded()
-    finish_round(executor)
-    requests = executor.handle(apply(1, A))
-    executor.handle(ev.WorkerExited("it died"))
-    assert executor.handle(opened()) == [*requests, JobLoaded(SPEC, FIRST_STATE)]
+    effects = executor.handle(ev.WorkerExited("it died"))
+    assert kinds(effects) == [StateLost, WorkerLost, ev.StartWorker]
+    assert executor.handle(opened()) == [JobLoaded(SPEC, NO_STATE)]
+    effects = executor.handle(attempt_started((0, 8)))
+    assert kinds(effects) == [StateLost, ev.JoinAttempt, ev.OwnShareLost]
+    executor.handle(finished(A))
+    assert kinds(commit(executor, apply(1, A))) == [StateLost]
+    assert executor.handle(ev.StateReceived(LATER)) == [Adopt(LATER)]
+    assert Compute in kinds(executor.handle(attempt_started((0, 8), index=3)))
 
 
-def test_next_worker_is_reported_loaded_once_the_committed_state_is_complete() -> None:
-    executor = loaded()
+def test_job_without_state_loses_nothing() -> None:
+    executor = JobExecutor(SPEC.id, ME.node)
+    executor.handle(opened())
+    executor.handle(ev.Loaded(NO_STATE))
+    assert kinds(executor.handle(ev.WorkerExited("it died"))) == [WorkerLost, ev.StartWorker]
+    assert executor.handle(opened()) == [JobLoaded(SPEC, NO_STATE)]
+    assert Compute in kinds(executor.handle(attempt_started((0, 8))))
+
+
+@pytest.mark.parametrize("commits_first", [True, False])
+def test_next_worker_applies_the_committed_result_to_the_snapshot_before_it_is_reported_loaded(
+    commits_first: bool,
+) -> None:
+    executor = with_snapshot()
     finish_round(executor)
-    requests = executor.handle(apply(1, A))
-    executor.handle(FlipState(entry(1)))
-    executor.handle(ev.WorkerExited("it died"))
-    assert executor.handle(opened()) == [*requests, Flip(entry(1))]
+    if commits_first:
+        commit(executor, apply(1, A))
+    assert StateLost not in kinds(executor.handle(ev.WorkerExited("it died")))
+    if not commits_first:
+        assert commit(executor, apply(1, A)) == []
+    assert kinds(executor.handle(opened())) == [Adopt, Apply]
     assert executor.worker is WorkerState.BEHIND
     assert executor.handle(LoadJob(SPEC, FIRST_STATE, OTHER.node)) == []
     effects = executor.handle(Applied(entry(1), AFTER))
     assert effects == [StateApplied(entry(1), AFTER), JobLoaded(SPEC, AFTER)]
 
 
-@pytest.mark.parametrize("has_new_worker", [True, False])
-def test_complete_state_commits_without_a_worker_and_the_next_round_builds_on_it(
-    has_new_worker: bool,
-) -> None:
-    """The peers continue, so the next round's result must be applied to this state."""
+def test_failed_worker_leaves_the_state_that_it_saved_until_the_next_round_commits() -> None:
     executor = loaded()
     finish_round(executor)
-    executor.handle(apply(1, A))
-    executor.handle(Applied(entry(1), AFTER))
-    executor.handle(ev.WorkerExited("it died"))
-    if has_new_worker:
-        executor.handle(opened())
-        assert executor.handle(FlipState(entry(1))) == [Adopt()]
-    else:
-        assert executor.handle(FlipState(entry(1))) == []
-    assert (executor.copy, executor.state) == (1, AFTER)
-    executor.handle(FetchResult(EntryIndex(2), B, OTHER.node))
-    executor.handle(ResultFetched(EntryIndex(2), B))
-    executor.handle(apply(2, B, round_number=1))
-    if not has_new_worker:
-        # The new worker started loading the job before the commit.
-        assert kinds(executor.handle(opened(copy=0))) == [Adopt, Apply, JobLoaded]
-
-
-def test_complete_state_commits_even_after_a_permanent_worker_failure() -> None:
-    executor = loaded()
-    finish_round(executor)
-    executor.handle(apply(1, A))
-    executor.handle(Applied(entry(1), AFTER))
-    executor.handle(ev.WorkerExited("ValueError", is_permanent=True))
-    assert executor.handle(FlipState(entry(1))) == []
-    assert (executor.copy, executor.state) == (1, AFTER)
+    exited = ev.WorkerExited("ValueError", is_permanent=True, saved=FIRST_STATE)
+    assert kinds(executor.handle(exited)) == [WorkerFailed]
+    assert executor.snapshots_in_use == {FIRST_STATE}
     assert executor.region_of(A) is not None
+    assert kinds(commit(executor, apply(1, A))) == [StateLost]
+
+
+def test_state_is_lost_if_the_worker_fails_before_it_has_applied_the_committed_result() -> None:
+    executor = with_snapshot()
+    finish_round(executor)
+    commit(executor, apply(1, A))
+    effects = executor.handle(ev.WorkerExited("ValueError", is_permanent=True))
+    assert kinds(effects) == [StateLost, WorkerFailed]
+
+
+def test_restarts_after_a_lost_device_are_not_limited() -> None:
+    executor = loaded()
+    for _ in range(3 * RESTARTS_MAX):
+        exited = ev.WorkerExited("assertion", is_device_lost=True, saved=FIRST_STATE)
+        assert kinds(executor.handle(exited)) == [WorkerLost, ev.StartWorker]
+        assert Adopt(FIRST_STATE) in executor.handle(opened())
+    assert ev.StartWorker() in executor.handle(ev.WorkerExited("it died"))
 
 
 def test_worker_exit_before_the_job_is_opened_is_left_to_the_caller() -> None:
     assert JobExecutor(SPEC.id, ME.node).handle(ev.WorkerExited("it died")) == []
 
 
-def test_state_is_installed_even_if_the_worker_dies_during_the_install() -> None:
+def test_state_that_arrives_without_a_worker_is_adopted_by_the_next_one() -> None:
     executor = loaded()
-    executor.handle(ev.StateReceived(AFTER))
-    executor.handle(StateDigested(FIRST_STATE))
     executor.handle(ev.WorkerExited("it died"))
-    assert executor.handle(ev.CopyWritten(AFTER)) == []
-    assert kinds(executor.handle(opened())) == [DigestState, JobLoaded]
-    assert executor.handle(StateDigested(FIRST_STATE)) == [ev.WriteCopy(1, AFTER)]
-    assert ev.Installed(AFTER) in executor.handle(ev.CopyWritten(AFTER))
+    assert executor.handle(ev.StateReceived(AFTER)) == []
+    assert executor.handle(opened()) == [Adopt(AFTER), JobLoaded(SPEC, AFTER)]
 
 
 def test_worker_restarts_are_limited_and_never_follow_an_exception() -> None:
@@ -138,12 +148,12 @@ def test_worker_restarts_are_limited_and_never_follow_an_exception() -> None:
     failed = only(executor.handle(ev.WorkerExited("it died")), WorkerFailed)
     assert failed.reason == "it died\nthe worker has already been restarted 3 times"
     assert executor.worker is WorkerState.FAILED
-    raised = loaded().handle(ev.WorkerExited("ValueError", is_permanent=True))
+    raised = with_snapshot().handle(ev.WorkerExited("ValueError", is_permanent=True))
     assert raised == [WorkerFailed(SPEC.id, "ValueError")]
 
 
 def test_failing_restart_is_retried_a_few_times_and_reported_once() -> None:
-    executor = loaded()
+    executor = with_snapshot()
     assert kinds(executor.handle(ev.WorkerExited("it died"))) == [WorkerLost, ev.StartWorker]
     for _ in range(RESTARTS_MAX - 1):
         assert executor.handle(ev.WorkerExited("no memory")) == [ev.StartWorker()]
@@ -166,22 +176,37 @@ def test_stalled_worker_is_reported_and_ended_after_the_hang_timeout() -> None:
     assert effects == [ev.EndWorker("it did not respond for 31 s; the limit is 30 s")]
 
 
-@pytest.mark.parametrize("is_committed", [True, False])
-def test_recovered_worker_is_reported_loaded_once_the_committed_state_is_complete(
-    is_committed: bool,
-) -> None:
+def test_recovered_worker_is_reported_loaded_once_the_committed_state_is_complete() -> None:
     executor = loaded()
     finish_round(executor)
-    executor.handle(apply(1, A))
-    if is_committed:
-        executor.handle(FlipState(entry(1)))
+    commit(executor, apply(1, A))
     for _ in range(3):
         executor.handle(ev.TimePassed(SECOND_US))
     assert executor.worker is WorkerState.SILENT
-    sign = executor.handle(StageReached(Stage.READY))
-    assert kinds(sign) == ([] if is_committed else [JobLoaded])
-    effects = executor.handle(Applied(entry(1), AFTER))
-    assert kinds(effects) == ([StateApplied, JobLoaded] if is_committed else [StateApplied])
+    assert executor.handle(StageReached(Stage.READY)) == []
+    assert kinds(executor.handle(Applied(entry(1), AFTER))) == [StateApplied, JobLoaded]
+
+
+def test_slow_optimizer_step_is_not_killed_and_later_not_taken_for_a_stall() -> None:
+    executor, reports = loaded(), list[type]()
+    finish_round(executor)
+    for number in (1, 2):
+        commit(executor, apply(number, A))
+        reports += [k for _ in range(40) for k in kinds(executor.handle(ev.TimePassed(SECOND_US)))]
+        executor.handle(Applied(entry(number), AFTER))
+        assert reports == [WorkerLost]
+
+
+def test_late_reports_about_a_snapshot_are_not_taken_for_a_stall() -> None:
+    executor = loaded()
+    finish_round(executor)
+    executor.handle(ev.SnapshotWanted())
+    executor.handle(attempt_started((0, 8), index=2, round_number=1))
+    for report in (SnapshotSaved(FIRST_STATE), computed()):
+        for _ in range(10):
+            executor.handle(StageReached(Stage.LOADING))
+            assert not any(executor.handle(ev.TimePassed(SECOND_US)) for _ in range(5))
+        executor.handle(report)
 
 
 def test_repeated_load_is_acknowledged_only_while_a_worker_has_the_job() -> None:

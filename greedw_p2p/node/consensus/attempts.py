@@ -129,6 +129,7 @@ class Attempts:
                 speeds=ledger.view.speeds if steals else (),
                 next_samples=next_samples(ledger.view, job, attempt.kind, attempt.plan, me),
                 min_duration_us=min_duration_us,
+                evaluation=job.newest_evaluation,
             )
         )
 

@@ -2,8 +2,8 @@
 
 Rules:
 
-1. Nothing derived from an accepted entry leaves this node before the entry is committed. The entry
-   is only applied speculatively to the second state copy, and the commit makes that copy current.
+1. Nothing derived from an accepted entry leaves this node before the entry is committed. Its
+   result is only kept, and the worker applies it after the commit.
 2. A round is acknowledged only if the previous state and the round's result are in memory, and its
    contributions cover exactly its samples. Any entry is acknowledged only after its config change,
    if any, is persisted. If the entry names a state while this node is still computing its own, the
@@ -14,8 +14,9 @@ Rules:
 4. A node that does not compute its job's state, because its worker has failed or the state is
    missing, only follows the log (``is_log_only``). It commits without applying, and acknowledges
    entries that need no state, so that membership changes and the end of the job can be committed.
-   It acknowledges a round only while it still has the previous state, which stays in memory after a
-   worker failure until the next round is committed.
+   It acknowledges a round only while it still has the previous state. That state survives a worker
+   failure only as a snapshot, and only until the next round is committed.
+5. A node whose state died with its worker catches up like a joining node.
 """
 
 from collections.abc import Callable
@@ -34,6 +35,7 @@ from greedw_p2p.node.consensus.fetching import (
     is_behind,
     record_failed_fetch,
 )
+from greedw_p2p.node.consensus.parameter_repair import publishes_parameters, repair_source
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import (
     ApplyResult,
@@ -185,9 +187,6 @@ class Voting:
 
     def on_applied(self, event: StateApplied) -> None:
         """Record the digest of a state that the worker has computed."""
-        entry = self.open
-        if entry is not None and event.entry_id in entry.speculated:
-            entry.speculated[event.entry_id] = event.state
         if self._applying == event.entry_id:
             self._applying = None
             self._set_state(event.state)
@@ -216,6 +215,22 @@ class Voting:
         if self.open is not None:
             self._attempts.abort(self.open, "its worker died or stalled")
             self._process_pending()
+
+    def on_state_lost(self, job: JobId) -> None:
+        """Continue without a state that died with its worker."""
+        context = self._context
+        context.lost_state = context.lineage, job
+        running = None if context.ledger is None else context.ledger.running_job
+        is_current = job == self._finished_job or (running is not None and running.spec.id == job)
+        if not is_current or context.lacks_state or context.awaits_state:
+            return
+        reason = "the worker had the only copy on this machine"
+        context.out.log(Severity.WARNING, "state lost", job=job, reason=reason)
+        self.abort_attempt("its worker died")
+        context.drop_state()
+        self._applying = None
+        self._unload_when_applied()
+        self._process_pending()
 
     def on_loaded(self, event: JobLoaded) -> None:
         """Take part in attempts again."""
@@ -371,8 +386,8 @@ class Voting:
             return
         self._persist_before_ack(entry, message)
         entry.acceptor.accept(message.ballot, value)
-        if self._should_apply(value) and value.id() not in entry.speculated:
-            self._apply(entry, value)
+        if self._should_apply(value):
+            self._keep_result(entry, value)
         ack = Ack(entry.index, entry.previous, message.ballot, value.id(), value.state)
         context.out.send(sender, ack)
 
@@ -414,11 +429,14 @@ class Voting:
         )
         self._context.persist_vote(ledger.index, ledger.config, accepted)
 
-    def _apply(self, entry: OpenEntry, value: Entry) -> None:
+    def _keep_result(self, entry: OpenEntry, value: Entry) -> None:
+        """Have the executor keep a value's result, unless it already does."""
+        if entry.kept is not None and entry.kept.id() == value.id():
+            return
         job = self._ledger().running_job
         assert job is not None, "a round belongs to a running job"
         assert value.outcome is not None, "a round has an outcome"
-        entry.speculate(value)
+        entry.keep(value)
         self._context.out.emit(
             ApplyResult(
                 entry_id=value.id(),
@@ -427,20 +445,25 @@ class Voting:
                 spec=job.spec,
                 round_number=job.next_round,
                 is_state=value.kind is EntryKind.SEGMENT,
+                evaluation=job.newest_evaluation,
+                publishes=publishes_parameters(self._context, value),
+                repair_from=repair_source(self._context, value),
             )
         )
 
     def _commit(self, entry: OpenEntry, value: Entry) -> None:
         context = self._context
         ledger = self._ledger()
-        if self._should_apply(value) and value.id() not in entry.speculated:
-            self._apply(entry, value)
-        if value.id() in entry.speculated:
-            context.out.emit(FlipState(value.id()))
+        if value.kind.trains:
+            self._applying = value.id() if self._should_apply(value) else None
+            context.state = None
+            if self._applying is not None:
+                self._keep_result(entry, value)
+                context.out.emit(FlipState(value.id()))
         self._attempts.cancel(entry)
         before = ledger.running_job
         ledger.commit(value)
-        self._advance_state(entry, before, value)
+        self._start_or_end_job(before, value)
         context.measurements.committed(entry, value, context.now_us)
         context.slow_rounds.committed(entry, value, context.now_us)
         self.open = OpenEntry.after(ledger, context.id)
@@ -448,22 +471,16 @@ class Voting:
         context.persist(ledger.index, ledger.config)
         self._on_commit(value)
 
-    def _advance_state(self, entry: OpenEntry, before: JobState | None, value: Entry) -> None:
-        """Update the state digest for a committed entry, and handle a job's start or end."""
+    def _start_or_end_job(self, before: JobState | None, value: Entry) -> None:
+        """Handle the start or the end of a job in a committed entry."""
         context = self._context
         running = self._ledger().running_job
-        if value.kind.trains:
-            digest = entry.speculated.get(value.id())
-            applies = digest is None and value.id() in entry.speculated
-            self._applying = value.id() if applies else None
-            if digest is None:
-                context.state = None
-            else:
-                self._set_state(digest)
         if before is None and running is not None:
             log_job_start(context, running.spec, value.config)
             context.measurements.reset_for_job()
             self._set_state(running.initial_state)
+            if context.lost_state is not None and context.lost_state[1] == running.spec.id:
+                context.drop_state()  # the worker died between loading the job and its start
         if before is not None and running is None:
             self._finished_job = before.spec.id
             log_job_end(context, value.job)

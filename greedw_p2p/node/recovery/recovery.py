@@ -40,6 +40,7 @@ from greedw_p2p.node.lineage_state import (
 from greedw_p2p.node.peers.versions import describe_mismatch, upgrade_advice
 from greedw_p2p.node.recovery.acceptor import RecoveryAcceptor
 from greedw_p2p.node.recovery.lineages import LineageTracker
+from greedw_p2p.node.recovery.lost_state import LostStateMonitor
 from greedw_p2p.node.recovery.proposer import RecoveryProposer
 from greedw_p2p.node.recovery.reincarnation import Reincarnation
 from greedw_p2p.node.stats.stall_reason import StallReason, diagnose_stall
@@ -75,12 +76,13 @@ class Recovery:
         self,
         context: Context,
         voting: Voting,
+        lost_state: LostStateMonitor,
         *,
         discard_buffered: Callable[[], None],
         announce: Callable[[], None],
     ) -> None:
         self._context = context
-        self._reincarnation = Reincarnation(context, voting)
+        self._reincarnation = Reincarnation(context, voting, lost_state)
         self._acceptor = RecoveryAcceptor(context, self._reincarnation)
         self._proposer = RecoveryProposer(context, self._reincarnation, on_chosen=self._on_chosen)
         self._lineages = LineageTracker(

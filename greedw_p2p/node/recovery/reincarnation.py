@@ -20,10 +20,10 @@ Rules:
    member also waits ``MISSING_MEMBERS_WAIT_US``, because others may still obtain the state. The
    same applies if the round lacks the votes of missing members, and rule 2 lets the others recover
    without them once this incarnation has ended.
-5. A member that lacks the job's state also ends its incarnation if no node can have that state:
-   every other member is proven dead or reports lacking it, and every connected non-member reports
-   lacking it too. This happens if half of the members, including the oldest, chose a round and then
-   all failed. The job then resumes from an older state.
+5. A member that lacks the job's state also ends its incarnation if no node can have that state
+   (``lost_state.py``). This happens if the workers of all its holders died, or if half of the
+   members, including the oldest, chose a round and then all failed. The job then resumes from a
+   checkpoint.
 6. If the checkpoint cannot be written, the node keeps its state, logs an error and retries later.
 7. For an upgrade, all members end their incarnations after the same entry, on an operator's
    request. They take part in no later entry, so their checkpoints hold the newest state. A member
@@ -42,6 +42,7 @@ from greedw_p2p.node.effects import Severity, Stopped, WriteCheckpoint
 from greedw_p2p.node.events import CheckpointEnded
 from greedw_p2p.node.lineage_state import is_quorum_visible, known_incarnations, state_in_memory
 from greedw_p2p.node.peers.reachability import peers_reaching
+from greedw_p2p.node.recovery.lost_state import LostStateMonitor, lacks_state
 
 CONFIG_DEAD_TICKS = 10
 """Time for which a config must appear dead, because this node may not yet know a later config with
@@ -65,9 +66,10 @@ LINGER_US = 5_000_000
 class Reincarnation:
     """Decides whether this incarnation may end, and ends it."""
 
-    def __init__(self, context: Context, voting: Voting) -> None:
+    def __init__(self, context: Context, voting: Voting, lost_state: LostStateMonitor) -> None:
         self._context = context
         self._voting = voting
+        self._lost_state = lost_state
         self._dead_since_us: int | None = None
         self._stuck_since_us: int | None = None
         self._blocked_since_us: int | None = None
@@ -89,7 +91,11 @@ class Reincarnation:
             self._stuck_since_us = None
         elif self._stuck_since_us is None:
             self._stuck_since_us = now_us
-        if not self._blocks_round() and not self._state_is_lost():
+        if self._has_stopped:
+            return
+        if self._lost_state.tick():
+            self._stop()
+        elif not self._blocks_round() and not self._lost_state.is_lost():
             self._blocked_since_us = None
         elif self._blocked_since_us is None:
             self._blocked_since_us = now_us
@@ -237,36 +243,16 @@ class Reincarnation:
     def _blocks_round(self) -> bool:
         """Return whether the proposed round needs votes that members like this one cannot cast."""
         context, open_entry, ledger = self._context, self._voting.open, self._context.ledger
-        if self._has_stopped or open_entry is None or ledger is None or not context.is_member:
+        if open_entry is None or ledger is None or not context.is_member:
             return False
         job = ledger.running_job
         if not open_entry.cannot_vote_on_round or job is None or job.spec.id != context.lost_job:
             return False
         config = ledger.config
         dead = dead_members(config, known_incarnations(context))
-        unable = tuple(m for m in config.ids if m == context.id or self._lacks_state(m))
+        unable = tuple(m for m in config.ids if m == context.id or lacks_state(context, m))
         able = tuple(m for m in self._visible_members(config) if m not in unable and m not in dead)
         return not config.is_quorum(able) and config.is_quorum((*dead, *unable, *able))
-
-    def _state_is_lost(self) -> bool:
-        """Return whether no node can supply this member with the running job's state."""
-        context, ledger = self._context, self._context.ledger
-        if self._has_stopped or ledger is None or ledger.running_job is None:
-            return False
-        if not context.is_member or not context.is_log_only or context.state is not None:
-            return False
-        if any(not self._lacks_state(p.member.id) for p in context.peers.all() if p.connected):
-            return False
-        dead = dead_members(ledger.config, known_incarnations(context))
-        members = (m for m in ledger.config.ids if m != context.id and m not in dead)
-        return all(self._lacks_state(member) for member in members)
-
-    def _lacks_state(self, member: MemberId) -> bool:
-        """Return whether a member is reachable and reports that it lacks the job's state."""
-        peer = self._context.peers.get(member)
-        if peer is None or peer.heartbeat is None or not self._context.peers.is_reachable(member):
-            return False
-        return not peer.heartbeat.capable and not peer.heartbeat.state
 
     def _config_is_dead(self) -> bool:
         config = self._context.config

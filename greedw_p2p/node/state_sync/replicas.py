@@ -13,6 +13,10 @@ differs has suffered a compute or memory error. Rules:
    rejected it for ``MISMATCH_TIMEOUT_US`` discards its own.
 5. A node that has discarded its state fetches it from another member and rejoins, once per job.
    After a second mismatch the job ends on this node, and the daemon keeps running.
+6. A mismatch is no hardware fault if the program has its own optimizer or a member's arithmetic
+   signature is not 0, because such optimizers round differently on unlike devices. The node fetches
+   the state again, however often that happens. It also takes a signature of its own, so that it is
+   repaired after every later round (``parameter_repair.py``).
 """
 
 from collections.abc import Callable
@@ -30,6 +34,9 @@ from greedw_p2p.node.status import HealthWarning
 MISMATCH_TIMEOUT_US: Final = 24 * TICK_US
 """Time for which a node rejects the proposer's state if no state has a quorum. Even the least
 frequent heartbeats arrive within it."""
+
+SIGNATURE_DIGITS: Final = 15
+"""Number of hexadecimal digits of the node id that form a node's own signature, below 2**63."""
 
 
 class ReplicaChecker:
@@ -56,8 +63,18 @@ class ReplicaChecker:
         """The newest job whose state was discarded, the number of discards, and the round of the
         last one."""
 
+        self._always_repaired: JobId | None = None
+        """The newest job in which this node has a signature of its own."""
+
+    def record_arithmetic(self, job: JobId, arithmetic: int) -> None:
+        """Record a loaded job's signature, unless another job runs or rule 6 has replaced it."""
+        ledger = self._context.ledger
+        running = None if ledger is None else ledger.running_job
+        if job != self._always_repaired and (running is None or running.spec.id == job):
+            self._context.arithmetic = arithmetic
+
     def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
-        """Log an error, once per peer, if a replica has another state after the same entry."""
+        """Log, once per peer, that a replica has another state after the same entry."""
         context, ledger = self._context, self._context.ledger
         if ledger is None or not context.state or ledger.running_job is None:
             return
@@ -65,7 +82,7 @@ class ReplicaChecker:
         if differs and ledger.entry_id == heartbeat.entry_id and sender not in self._reported_peers:
             self._reported_peers.add(sender)
             context.out.log(
-                Severity.ERROR,
+                Severity.DEBUG if self._may_round_differently(ledger) else Severity.ERROR,
                 "replicas differ",
                 peer=context.name_of(sender.node),
                 entry=ledger.index,
@@ -122,20 +139,25 @@ class ReplicaChecker:
         return (HealthWarning("replica", text, advice),)
 
     def discard_state(self, theirs: StateDigest | None) -> None:
-        """Discard the diverged state. It is fetched again only after the job's first mismatch."""
+        """Discard the diverged state. After a second hardware fault it is not fetched again."""
         context, ledger = self._context, self._context.ledger
         job = None if ledger is None else ledger.running_job
         assert ledger is not None, "only members compare states"
         assert job is not None, "comparing states requires a running job"
-        known = self._last_discard
-        times = known[1] + 1 if known is not None and known[0] == job.spec.id else 1
-        self._last_discard = job.spec.id, times, job.next_round
+        times = 0
+        if self._may_round_differently(ledger):
+            self._always_repaired = job.spec.id
+            context.arithmetic = int(context.me.node[:SIGNATURE_DIGITS], 16) or 1
+        else:
+            known = self._last_discard
+            times = known[1] + 1 if known is not None and known[0] == job.spec.id else 1
+            self._last_discard = job.spec.id, times, job.next_round
         self._reported_peers.clear()
         context.has_minority_state = False
         other = "the other replicas" if theirs is None else short(theirs)
         context.out.log(
-            Severity.ERROR,
-            "replica diverged",
+            Severity.ERROR if times else Severity.INFO,
+            "replica diverged" if times else "replica rounded differently",
             job=job.spec.id,
             round=job.next_round,
             reason=f"{short(context.state or b'')} at {context.my_name} differs from {other} after"
@@ -147,6 +169,15 @@ class ReplicaChecker:
         if times > 1 and context.lost_job != job.spec.id:
             self._end_job(job.spec.id, reason)
         self._send_heartbeats()
+
+    def _may_round_differently(self, ledger: Ledger) -> bool:
+        """Return whether rounding can explain a mismatch in the running job (rule 6)."""
+        context, job = self._context, ledger.running_job
+        program = None if job is None else job.spec.program
+        if program is not None and program.findings is not None and program.findings.has_optimizer:
+            return True
+        heartbeats = (peer.heartbeat for peer in context.peers.all() if peer.connected)
+        return bool(context.arithmetic) or any(h and h.state and h.arithmetic for h in heartbeats)
 
     def _holders(self, ledger: Ledger) -> dict[StateDigest, list[MemberId]]:
         """Group this node and its reachable peers by their state after the newest entry."""

@@ -13,6 +13,7 @@ from greedw_p2p.testing.mutants.programs import PROGRAMS
 from greedw_p2p.testing.mutants.proposers import PROPOSERS
 from greedw_p2p.testing.mutants.recovery import RECOVERY
 from greedw_p2p.testing.mutants.rounds import ROUNDS
+from greedw_p2p.testing.mutants.states import STATES
 from greedw_p2p.testing.mutants.stealing import STEALING
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -21,12 +22,13 @@ MUTANTS: tuple[Mutant, ...] = (
     *ROUNDS,
     *STEALING,
     *EXECUTOR,
+    *STATES,
     *PROGRAMS,
     *RECOVERY,
     *DURABILITY,
 )
-"""All mutants: acceptors, proposers, rounds, work stealing, the executor, programs, recovery and
-durability."""
+"""All mutants: acceptors, proposers, rounds, work stealing, the executor, states, programs,
+recovery and durability."""
 
 
 def mutant_named(name: str) -> Mutant | None:

@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.executor.events import WorkerExited
 from greedw_p2p.executor.job_executor import JobExecutor
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.node.consensus.leading import Leading
@@ -17,14 +18,13 @@ from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 # ruff: noqa: SLF001 - mutants patch private members
 
 
-def _restarts_after_exceptions(self: JobExecutor, reason: str, *, is_permanent: bool) -> None:
-    del is_permanent
-    _original_on_worker_exited(self, reason, is_permanent=False)
+def _restarts_after_exceptions(self: JobExecutor, event: WorkerExited) -> None:
+    _original_on_worker_exited(self, msgspec.structs.replace(event, is_permanent=False))
 
 
-def _does_not_count_restarts(self: JobExecutor, reason: str, *, is_permanent: bool) -> None:
+def _does_not_count_restarts(self: JobExecutor, event: WorkerExited) -> None:
     before = self._restarts_left
-    _original_on_worker_exited(self, reason, is_permanent=is_permanent)
+    _original_on_worker_exited(self, event)
     self._restarts_left = before
 
 

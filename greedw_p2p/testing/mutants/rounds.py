@@ -3,16 +3,13 @@
 from collections.abc import Sequence
 from typing import Final
 
-import msgspec
-
-from greedw_p2p.executor.job_executor import JobExecutor
-from greedw_p2p.executor.state_copies import PendingApply, StateCopies
-from greedw_p2p.ids import EntryId, NodeId, StateDigest
+from greedw_p2p.executor.attempt_executor import AttemptExecutor
+from greedw_p2p.ids import NodeId, StateDigest
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.consensus.voting import Voting
-from greedw_p2p.node.effects import ApplyResult, KeepState
+from greedw_p2p.node.effects import ApplyResult, FlipState
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.state_sync.catch_up import StateCatchUp
 from greedw_p2p.plan import planner
@@ -21,7 +18,6 @@ from greedw_p2p.plan.shares import allocation
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt, SimStripe
 from greedw_p2p.testing.data_plane import SimDataPlane
 from greedw_p2p.testing.mutants.mutant import Mutant, combine_patches, patch_attribute
-from greedw_p2p.testing.worker import SimWorker
 from greedw_p2p.view import Speed
 from greedw_p2p.wire.messages import Ack, Snapshot
 
@@ -59,41 +55,27 @@ def _checks_only_first_stripe(self: SimAttempt) -> list[SimStripe]:
 _original_commit: Final = Voting._commit
 
 
-def _commits_any_speculative_state(self: Voting, entry: OpenEntry, value: Entry) -> None:
-    """Commit the speculative state, regardless of the entry that it was computed for."""
-    if entry.speculated and value.id() not in entry.speculated:
-        entry.speculated = {value.id(): next(iter(entry.speculated.values()))}
+def _commits_any_kept_result(self: Voting, entry: OpenEntry, value: Entry) -> None:
+    """Apply the kept result, regardless of the entry that it belongs to."""
+    if entry.kept is not None and entry.kept.id() != value.id():
+        self._context.out.emit(FlipState(entry.kept.id()))
+        entry.kept = value
     _original_commit(self, entry, value)
-
-
-_original_flip: Final = StateCopies.flip
-
-
-def _flips_to_any_state(self: StateCopies, entry_id: EntryId) -> bool:
-    if isinstance(self._pending, PendingApply):
-        self._pending.effect = msgspec.structs.replace(self._pending.effect, entry_id=entry_id)
-    return _original_flip(self, entry_id)
 
 
 _original_serve: Final = StateCatchUp._serve
 
 
-def _serves_speculative_state(self: StateCatchUp, ledger: Ledger) -> None:
-    """Serve a speculative state, computed from an accepted but uncommitted entry."""
-    opened = self._voting.open
-    speculative = () if opened is None else tuple(s for s in opened.speculated.values() if s)
-    if not speculative or ledger.running_job is None:
+def _serves_accepted_segment(self: StateCatchUp, ledger: Ledger) -> None:
+    """Serve the state of an accepted but uncommitted solo segment."""
+    kept = None if self._voting.open is None else self._voting.open.kept
+    if kept is None or kept.kind is not EntryKind.SEGMENT:
         _original_serve(self, ledger)
         return
-    self._context.out.emit(KeepState(speculative[0]))
     for requester in self._requesters:
-        checkpoint = Checkpoint(ledger.entry, ledger.view, speculative[0], ledger.trail)
+        checkpoint = Checkpoint(ledger.entry, ledger.view, StateDigest(kept.result), ledger.trail)
         self._context.out.send(requester, Snapshot(checkpoint))
     self._requesters = []
-
-
-def _keeps_any_state(self: SimWorker, state: StateDigest) -> None:
-    self.kept_states.append(state)
 
 
 _original_process_pending: Final = Voting._process_pending
@@ -129,15 +111,15 @@ def _claims_any_result(self: OpenEntry, entry: Entry) -> bool:
     return True
 
 
-_original_apply: Final = JobExecutor._apply
+_original_accept: Final = AttemptExecutor.accept
 
 
-def _applies_newest_result(self: JobExecutor, request: ApplyResult) -> None:
-    """Apply the newest result, from another round, if the requested one is missing."""
-    results = self._attempts.results
+def _accepts_newest_result(self: AttemptExecutor, request: ApplyResult) -> bool:
+    """Keep the newest result, from another round, if the requested one is missing."""
+    results = self.results
     if results.find(request.digest) is None:
         max(results._regions, key=lambda region: region.completed_at).digest = request.digest
-    _original_apply(self, request)
+    return _original_accept(self, request)
 
 
 _original_spans_for_attempt: Final = allocation.spans_for_attempt
@@ -176,20 +158,15 @@ ROUNDS: Final = (
     ),
     Mutant(
         "any-state-taken-over",
-        "a commit adopts the speculative state even if it was computed for another entry",
-        combine_patches(
-            patch_attribute(Voting, "_commit", _commits_any_speculative_state),
-            patch_attribute(StateCopies, "flip", _flips_to_any_state),
-        ),
+        "a commit applies the accepted result even if it belongs to another entry",
+        patch_attribute(Voting, "_commit", _commits_any_kept_result),
         profiles=("plots", "mixed", "power"),
     ),
     Mutant(
         "uncommitted-state-served",
-        "a joining node receives a state computed from an accepted but uncommitted entry",
-        combine_patches(
-            patch_attribute(StateCatchUp, "_serve", _serves_speculative_state),
-            patch_attribute(SimWorker, "keep_state", _keeps_any_state),
-        ),
+        "a joining node receives the state of an accepted but uncommitted solo segment",
+        patch_attribute(StateCatchUp, "_serve", _serves_accepted_segment),
+        profiles=("alone",),
     ),
     Mutant(
         "ack-without-state",
@@ -207,7 +184,7 @@ ROUNDS: Final = (
         "a node applies its newest result without comparing the digest",
         combine_patches(
             patch_attribute(OpenEntry, "holds", _claims_any_result),
-            patch_attribute(JobExecutor, "_apply", _applies_newest_result),
+            patch_attribute(AttemptExecutor, "accept", _accepts_newest_result),
         ),
     ),
     Mutant(

@@ -169,9 +169,9 @@ def test_speculating_on_another_result_discards_the_previous_result(
     other = msgspec.structs.replace(one, result=ContentDigest(b"x" * 16))
     entry = OpenEntry.after(Ledger.founded(voter.lineage, one.config), voter.me)
     entry.held_results |= {one.result, other.result}
-    entry.speculate(one)
+    entry.keep(one)
     assert entry.holds(one)
-    entry.speculate(other)
+    entry.keep(other)
     assert (entry.holds(one), entry.holds(other)) == (False, True)
 
 

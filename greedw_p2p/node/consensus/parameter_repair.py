@@ -1,0 +1,49 @@
+"""Parameter repair between members whose optimizers round differently.
+
+Rules:
+
+1. Each round has one reference member, which every node derives from the entry: the entry's leader
+   if it took part in the round, otherwise the first participant in the config.
+2. The reference member publishes its parameters if a peer that follows the rounds reports another
+   signature (``Context.arithmetic``). Such a peer takes these parameters after its own step.
+3. Signatures come from heartbeats, which may be stale, and a fetch may fail. The comparison of
+   state digests (``replicas.py``) detects the resulting differences.
+"""
+
+from greedw_p2p.ids import MemberId, NodeId
+from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.node.context import Context
+
+
+def reference_member(value: Entry) -> MemberId:
+    """Return the member whose parameters the others take after a round."""
+    participants = [part.member for part in value.contributions]
+    members = [member for member in value.config.ids if member in participants] or participants
+    return next((member for member in members if member.node == value.leader), members[0])
+
+
+def publishes_parameters(context: Context, value: Entry) -> bool:
+    """Return whether a peer needs this node's parameters after an entry."""
+    if value.kind is not EntryKind.ROUND or reference_member(value) != context.id:
+        return False
+    standby = () if context.ledger is None else context.ledger.view.standby
+    return any(
+        heartbeat.arithmetic != context.arithmetic
+        and (heartbeat.capable or heartbeat.state or heartbeat.min_round_interval_us)
+        for peer in context.peers.all()
+        if peer.connected
+        and peer.member.node not in standby
+        and (heartbeat := peer.heartbeat) is not None
+    )
+
+
+def repair_source(context: Context, value: Entry) -> NodeId | None:
+    """Return the node whose parameters this node needs after an entry, if any."""
+    if value.kind is not EntryKind.ROUND:
+        return None
+    reference = reference_member(value)
+    if reference == context.id:
+        return None
+    peer = context.peers.get(reference)
+    arithmetic = 0 if peer is None or peer.heartbeat is None else peer.heartbeat.arithmetic
+    return None if arithmetic == context.arithmetic else reference.node
