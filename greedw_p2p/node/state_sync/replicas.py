@@ -70,8 +70,11 @@ class ReplicaChecker:
         """Record a loaded job's signature, unless another job runs or rule 6 has replaced it."""
         ledger = self._context.ledger
         running = None if ledger is None else ledger.running_job
-        if job != self._always_repaired and (running is None or running.spec.id == job):
+        if job == self._always_repaired or (running is not None and running.spec.id != job):
+            return
+        if arithmetic != self._context.arithmetic:
             self._context.arithmetic = arithmetic
+            self._send_heartbeats()  # the peers need the signature before the first round ends
 
     def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
         """Log, once per peer, that a replica has another state after the same entry."""
