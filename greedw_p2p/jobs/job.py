@@ -92,6 +92,8 @@ class DataSetInfo:
     text: TextSettings | None = None
     description: tuple[str, ...] = field(default=(), compare=False)
     findings: ProgramFindings | None = field(default=None, compare=False)
+    parameters: int = field(default=0, compare=False)
+    """The number of a program's trainable parameters."""
 
 
 class Job(Protocol):

@@ -103,22 +103,56 @@ def open_replica(spec: JobSpec) -> Replica:
     """
     from greedw_p2p.jobs.flat_replica import flat_replica  # noqa: PLC0415
 
-    return flat_replica(spec, open_job(spec), state_arrays(spec))
+    if spec.kind != PROGRAM:
+        return flat_replica(spec, open_job(spec), state_arrays(spec))
+    from greedw_p2p.jobs.programs.program import NumpyProgramJob, open_model  # noqa: PLC0415
+    from greedw_p2p.programs.numpy_backend import NumpyBackend  # noqa: PLC0415
+
+    inner = _inner_spec(spec)
+    program, backend = open_model(inner)
+    if isinstance(backend, NumpyBackend):
+        job = _wrapped(spec, NumpyProgramJob(inner, program, backend))
+        return flat_replica(spec, job, state_arrays(spec))
+    from greedw_p2p.jobs.pytorch.opening import torch_replica  # noqa: PLC0415
+
+    return torch_replica(spec, inner, program, backend)
+
+
+def keep_loaded(spec: JobSpec, replica: Replica) -> None:
+    """Keep a replica's model for the next job that this process opens, as loading is slow."""
+    if spec.kind == PROGRAM and replica.accumulates:
+        from greedw_p2p.jobs.pytorch.opening import keep_model  # noqa: PLC0415
+
+        keep_model(spec, replica)
 
 
 def open_job(spec: JobSpec) -> Job:
-    """Load a job's data and allocate its scratch memory.
+    """Load the data of a job with a flat state, and allocate its scratch memory.
 
     Raises:
         JobError: this version of greedw does not support the job kind or the spec.
         DataSetError: the data cannot be read, or is not the data set that the spec names.
     """
-    if spec.local is None:
-        job = _family_of(spec.kind).open_job(_unquantized_spec(spec))
-    else:
-        from greedw_p2p.jobs.wrappers.local_sgd import open_local_sgd  # noqa: PLC0415
+    return _wrapped(spec, _family_of(spec.kind).open_job(_inner_spec(spec)))
 
-        job = open_local_sgd(spec, _family_of(spec.kind))
+
+def _inner_spec(spec: JobSpec) -> JobSpec:
+    """Return the spec of the job that computes float32 gradients, one step per round."""
+    if spec.local is None:
+        return _unquantized_spec(spec)
+    if spec.kind == TEXT_CNN or spec.reduction is Reduction.EXACT:
+        feature = spec.kind if spec.kind == TEXT_CNN else "exact sums"
+        raise JobError(f"local steps are not supported with {feature}")
+    from greedw_p2p.jobs.wrappers.local_sgd import inner_spec  # noqa: PLC0415
+
+    return inner_spec(spec)
+
+
+def _wrapped(spec: JobSpec, job: Job) -> Job:
+    if spec.local is not None:
+        from greedw_p2p.jobs.wrappers.local_sgd import LocalSgdJob  # noqa: PLC0415
+
+        job = LocalSgdJob(spec, job)
     if spec.reduction == Reduction.FLOAT32:
         return job
     if spec.reduction == Reduction.INT8:

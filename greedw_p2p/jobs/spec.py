@@ -232,6 +232,12 @@ class JobSpec(Record, frozen=True):
         return findings is not None and findings.has_optimizer
 
     @property
+    def is_size_free(self) -> bool:
+        """Whether each machine chooses the size of a program's forward passes itself."""
+        findings = None if self.program is None else self.program.findings
+        return findings is not None and findings.is_size_free and self.reduction != Reduction.EXACT
+
+    @property
     def metric_names(self) -> tuple[str, ...]:
         """The names of the values that a program's ``metrics()`` returns."""
         findings = None if self.program is None else self.program.findings

@@ -28,6 +28,10 @@ class ProgramHost:
     device_description: str = ""
     """The device that the open model is on, for the user; empty for a numpy model."""
 
+    micro_batch_max: int = sys.maxsize
+    """The largest micro-batch that fits into the host's memory, for a job that lets each machine
+    choose the size."""
+
     make_reader: Callable[[Read], Reader] = PlainReader
 
     measure_headroom: Callable[[Callable[[], object]], float] = _unlimited

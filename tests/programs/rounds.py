@@ -1,5 +1,7 @@
 """In-process simulation of the rounds that several nodes compute for a program's job."""
 
+import os
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -12,13 +14,15 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.kinds import PROGRAM, PROGRAM_DEFAULTS
 from greedw_p2p.jobs.programs.trained import model_file_of
-from greedw_p2p.jobs.registry import open_data, open_job
+from greedw_p2p.jobs.registry import open_data, open_replica, state_arrays
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.programs.numpy_backend import numpy_model_file
 from greedw_p2p.programs.settings import ProgramOptions, ProgramSettings
 from greedw_p2p.reduction.parts import MetricSums
+from greedw_p2p.snapshot import Snapshot, write_snapshot
 
 Split = Sequence[tuple[int, int]]
 """Each node's (first micro-batch, count), in the order in which the shares are summed."""
@@ -71,50 +75,64 @@ def notes_of(path: Path, **use: Any) -> str:
     )
 
 
+def no_step():
+    pass
+
+
+def snapshot_of(replica: Any, **options: Any) -> Snapshot:
+    """Write a replica's state to a file, as a worker does."""
+    with tempfile.TemporaryFile() as file:
+        write_snapshot(file.fileno(), replica.snapshot(**options), replica.digest())
+        return Snapshot(os.dup(file.fileno()))
+
+
+def flat_state(spec: JobSpec, snapshot: Snapshot) -> StateBytes:
+    """Return the parameters and the built-in optimizer's vectors, as ``export`` reads them."""
+    arrays = state_arrays(spec)
+    state = aligned_floats(sum(array.nbytes for array in arrays) // 4).view(np.uint8)
+    for array in arrays:
+        if array.name in snapshot.arrays:
+            snapshot.read_array(array.name, state[array.offset :][: array.nbytes].data)
+    return state
+
+
 class Rounds:
-    """A replica of a job, whose rounds are split among any number of simulated nodes."""
+    """The replicas of a job, whose rounds are split among any number of simulated nodes."""
 
     def __init__(self, spec: JobSpec, nodes: int = 1) -> None:
         self.spec = spec
-        self.jobs = [open_job(spec) for _ in range(nodes)]
-        self.job: Any = self.jobs[0]
-        self.program: Any = getattr(self.job, "_job", self.job)
-        """The job without its reduction wrapper."""
-
-        self.job.warm()
-        self.state, self.other = self.memory(), self.memory()
-        self.job.initial_state(self.state)
+        self.replicas: list[Any] = []
+        for _ in range(nodes):
+            replica = open_replica(spec)
+            replica.warm()
+            replica.initialize()
+            self.replicas.append(replica)
+        self.replica: Any = self.replicas[0]
         self.number = 0
         self.losses: list[float] = []
 
-    def memory(self) -> StateBytes:
-        return aligned_floats(self.job.layout.state_bytes // 4).view(np.uint8)
+    @property
+    def state(self) -> StateBytes:
+        """A copy of the first replica's state."""
+        return flat_state(self.spec, snapshot_of(self.replica))
+
+    def share(self, replica: Any, start: int, count: int) -> tuple[Floats, MetricSums]:
+        """Compute one share of the next round."""
+        share, ready = aligned_floats(replica.layout.gradient.elements), list[int]()
+        replica.begin_share(count, no_step, extends=False)
+        metrics = replica.compute(self.number, start, count, gradient=share, ready=ready.append)
+        assert ready == list(replica.layout.gradient.send_order)
+        assert metrics.samples == count
+        return share, metrics
 
     def sum(self, split: Split | None = None) -> Floats:
         """Return the sum of all shares of the next round."""
         start, stop = self.spec.batch_range(self.number)
-        micro_batch_size, metric_sums, total = (
-            self.spec.micro_batch_size,
-            MetricSums(0, 0.0, 0),
-            None,
-        )
+        size, metric_sums, total = self.spec.micro_batch_size, MetricSums(0, 0.0, 0), None
         for node, (first, count) in enumerate(split or [(0, stop)]):
-            begin, end = (
-                min(start + first * micro_batch_size, stop),
-                min(start + (first + count) * micro_batch_size, stop),
-            )
-            share, ready_buckets = aligned_floats(self.job.layout.gradient.elements), list[int]()
-            job = self.jobs[node % len(self.jobs)]
-            partial = job.compute(
-                self.state,
-                self.number,
-                begin,
-                end - begin,
-                gradient=share,
-                ready=ready_buckets.append,
-            )
-            assert ready_buckets == list(job.layout.gradient.send_order)
-            assert partial.samples == end - begin
+            begin, end = min(start + first * size, stop), min(start + (first + count) * size, stop)
+            replica = self.replicas[node % len(self.replicas)]
+            share, partial = self.share(replica, begin, end - begin)
             metric_sums = metric_sums.plus(partial)
             if total is None:
                 total = share
@@ -125,8 +143,8 @@ class Rounds:
         assert total is not None
         return total
 
-    def step(self, split: Split | None = None) -> None:
-        """Compute a round and apply it."""
+    def mean(self, split: Split | None = None) -> Floats:
+        """Return the result of the next round."""
         result = self.sum(split)
         if self.spec.reduction is not Reduction.EXACT:
             is_quantized = self.spec.reduction is Reduction.INT8
@@ -134,14 +152,34 @@ class Rounds:
             start, stop = self.spec.batch_range(self.number)
             no_slots = np.empty((0, 1, 0), np.float32)
             divide(result, result, no_slots, 0, 0, len(result), np.float32(stop - start))
-        self.job.apply(self.state, self.number, result, self.other)
-        self.state, self.other = self.other, self.state
+        return result
+
+    def step(self, split: Split | None = None) -> None:
+        """Compute a data-parallel round and apply it."""
+        result = self.mean(split)
+        unchanged = result.copy()
+        for replica in self.replicas:
+            replica.apply(self.number, result)
+        assert result.tobytes() == unchanged.tobytes(), "peers may still fetch the result"
         self.number += 1
+
+    def train(self) -> None:
+        """Train a round in single-node mode."""
+        self.metric_sums = self.replica.train(self.number)
+        self.losses.append(self.metric_sums.mean_loss)
+        self.number += 1
+
+    def evaluate(self) -> MetricSums:
+        return self.replica.evaluate(0, self.spec.held_out)
 
     def arrays(self) -> dict[str, Any]:
         """Return the trained model's arrays under the names that its framework uses."""
-        job = getattr(self.program, "inner", self.program)
-        return arrays_of(model_file_of(job._program, job._backend), self.state, self.number)
+        if trainer := getattr(self.replica, "trainer", None):
+            file = model_file_of(trainer.program, trainer.backend)
+        else:
+            job = getattr(self.replica.job, "_job", self.replica.job)
+            file = numpy_model_file(getattr(job, "inner", job).flat.locations)
+        return arrays_of(file, self.state, self.number)
 
 
 def arrays_of(file: ModelFile, state: StateBytes, rounds: int) -> dict[str, Any]:

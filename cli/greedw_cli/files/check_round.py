@@ -1,6 +1,6 @@
 """The subprocess in which ``greedw check`` runs a trial round of a program.
 
-It runs the job as a member's worker does, with the same memory layout and the same calls. Usage:
+It runs the job as a member's worker does, with the same calls. Usage:
 ``check_round DESCRIPTOR TRIAL DEVICE``.
 """
 
@@ -15,11 +15,11 @@ import msgspec
 from greedw_cli.files.check_program import RoundTrial, TrialResult
 from greedw_cli.isolation import serve
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.worker.programs.program_memory import memory_headroom
+from greedw_daemon.worker.programs.program_memory import check_micro_batch, memory_headroom
 from greedw_p2p.errors import ConfigError, DaemonError, GreedwError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.limits import KIB
 from greedw_p2p.programs.machine import PROGRAM_HOST
 
@@ -51,44 +51,39 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
         precision=options.precision,
     )
     spec = request.spec(JobId("check-1"), data_info)
-    # Imported lazily: they load numba, which would delay reporting a program's import error.
-    from greedw_daemon.worker.shared_memory import SharedMemory, create_memory  # noqa: PLC0415
-    from greedw_p2p.jobs.programs.program import open_job  # noqa: PLC0415
+    # Imported lazily: it loads numpy, which would delay reporting a program's import error.
+    from greedw_p2p.kernels.arrays import aligned_floats  # noqa: PLC0415
 
-    job = open_job(spec)
-    memory = SharedMemory.allocate(create_memory(), job.layout)
-    memory.prefault()
-    job.warm()
-    state, new_state = memory.states
-    job.initial_state(state)
+    replica = open_replica(spec)
+    gradient = aligned_floats(replica.layout.gradient.elements)
+    replica.warm()
+    replica.initialize()
+    if spec.is_size_free:
+        check_micro_batch(replica, spec, gradient)
     start, stop = spec.batch_range(0)
 
-    def compute(positions: range, buffer_index: int) -> float:
+    def compute(positions: range) -> float:
         start_s = time.perf_counter()
-        result = job.compute(
-            state,
-            0,
-            positions.start,
-            len(positions),
-            gradient=memory.sums[buffer_index],
-            ready=lambda _: None,
+        replica.begin_share(len(positions), lambda: None, extends=False)
+        result = replica.compute(
+            0, positions.start, len(positions), gradient=gradient, ready=lambda _: None
         )
         if result.fault:
             raise GreedwError(result.fault)
         return time.perf_counter() - start_s
 
     first = range(start, min(start + spec.micro_batch_size, stop))
-    compute(first, 0)
-    seconds = compute(first, 1)
-    batch_s = _batch_seconds(compute, range(start, stop), seconds, len(first))
-    job.apply(state, 0, memory.sums[0], new_state)
-    job.evaluate(new_state, 0, min(spec.held_out, spec.micro_batch_size))
+    compute(first)
+    batch_s = _batch_seconds(compute, range(start, stop), compute(first), len(first))
+    gradient /= len(first)
+    replica.apply(0, gradient)
+    replica.evaluate(0, min(spec.held_out, spec.micro_batch_size))
     return TrialResult(
         digest=data_info.digest.hex(),
-        parameters=job.parameter_count,
+        parameters=data_info.parameters,
         samples=spec.samples,
         held_out=spec.held_out,
-        round_bytes=job.layout.gradient.nbytes,
+        round_bytes=replica.layout.gradient.nbytes,
         memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KIB,
         batch_ms=round(1000 * batch_s, 3),
         notes=tuple(line.removeprefix("note: ") for line in data_info.description),
@@ -96,11 +91,11 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
 
 
 def _batch_seconds(
-    compute: Callable[[range, int], float], positions: range, seconds: float, samples: int
+    compute: Callable[[range], float], positions: range, seconds: float, samples: int
 ) -> float:
     """Return the time of a whole batch, extrapolated from a part if the batch is slow."""
     projected = seconds / samples * len(positions)
-    return compute(positions, 0) if projected < _MEASURE_S_MAX else projected
+    return compute(positions) if projected < _MEASURE_S_MAX else projected
 
 
 if __name__ == "__main__":

@@ -114,10 +114,8 @@ def open_data(request: ProbeData) -> DataSetInfo:
 def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> int:
     """Return the nanoseconds that a local step takes on this machine.
 
-    Arguments and errors are as for ``open_job``, which reuses the loaded data.
+    Arguments and errors are as for ``open_job``, which reuses a loaded PyTorch model.
     """
-    from greedw_p2p.jobs.flat_replica import FlatReplica  # noqa: PLC0415 - imports numba
-    from greedw_p2p.jobs.wrappers.local_sgd import cache_inner_job  # noqa: PLC0415
     from greedw_p2p.kernels.arrays import aligned_floats  # noqa: PLC0415
 
     if spec.kind == kinds.PROGRAM:
@@ -137,8 +135,7 @@ def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> 
 
     size = min(spec.micro_batch_size, spec.samples)
     sample_ns = measure_sample_ns(time_of, size) * (1.0 if lab_node is None else lab_node.slowdown)
-    if isinstance(replica, FlatReplica):
-        cache_inner_job(spec, replica.job)
+    registry.keep_loaded(spec, replica)
     return int(size * sample_ns)
 
 
@@ -166,10 +163,6 @@ def open_job(
         check_vectors(spec)
         warnings.append(check_installed(Path(spec.data_dir).parent))
         PROGRAM_HOST.warn = warnings.append
-    if request.initialise and spec.local is None:
-        from greedw_p2p.jobs.wrappers.local_sgd import clear_cached_jobs  # noqa: PLC0415 - imports numba
-
-        clear_cached_jobs()
     replica = _load(spec, threads, report)
     labels = pop_cached_labels(spec.data_digest)
     memory = SharedMemory.allocate(descriptor, replica.layout, labels)

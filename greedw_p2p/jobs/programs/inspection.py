@@ -244,6 +244,7 @@ def program_info(program: Program, backend: ModelBackend) -> DataSetInfo:
         len(program.train),
         len(program.held_out),
         ELEMENT_BYTES * flat.elements,
+        parameters=flat.parameter_count,
     )
 
 

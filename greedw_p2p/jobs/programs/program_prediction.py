@@ -150,9 +150,10 @@ def _call_model(model: Any, batch: Batch) -> Any:  # noqa: ANN401
 def _load_model(job: TrainedProgram, program: Program) -> _LoadedModel:
     if not job.file.is_torch:
         return _LoadedModel(job.model(program), program.collate or stack_samples, nullcontext)
-    from greedw_p2p.programs.pytorch.tensors import device_of, torch  # noqa: PLC0415
+    from greedw_p2p.programs.pytorch.devices import select_device  # noqa: PLC0415
+    from greedw_p2p.programs.pytorch.tensors import torch  # noqa: PLC0415
 
-    device = device_of(PROGRAM_HOST.device)
+    device = select_device()
     collate = program.collate or torch.utils.data.default_collate
     model = job.model(program, device)
     return _LoadedModel(model, lambda samples: to_device(collate(samples), device), torch.no_grad)

@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.jobs.programs.inspection import TRIAL_SAMPLES, ModelRecipe
 from greedw_p2p.jobs.programs.share_tracker import ShareTracker, split
-from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobSpec, Reduction
+from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobSpec
 from greedw_p2p.programs.errors import ProgramError, UnsupportedError, is_out_of_memory
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.model_backend import BatchScore, ModelBackend
@@ -45,13 +45,7 @@ class ProgramRunner:
     def __init__(self, spec: JobSpec, program: Program, backend: ModelBackend) -> None:
         """Use a model that has passed its trial run."""
         self._spec, self._program, self._backend = spec, program, backend
-        findings = None if spec.program is None else spec.program.findings
-        self.is_size_free: Final = (
-            findings is not None and findings.is_size_free and spec.reduction is not Reduction.EXACT
-        )
-        self.size_limit = spec.batch if self.is_size_free else spec.micro_batch_size
-        """The largest micro-batch on this machine. It may be lowered if ``is_size_free``."""
-
+        self._size_limit = spec.batch
         orders = EpochOrders if ModelRecipe.from_spec(spec).is_from_0_2 else EpochOrders.of_program
         self._orders = orders(spec.seed, spec.samples)
         self._share_tracker = ShareTracker(spec)
@@ -64,6 +58,13 @@ class ProgramRunner:
         """Whether a full micro-batch has ever been computed, which shows that one fits in memory.
         """
 
+    @property
+    def size_limit(self) -> int:
+        """The largest micro-batch on this machine."""
+        if self._spec.is_size_free:
+            return min(self._size_limit, PROGRAM_HOST.micro_batch_max)
+        return self._spec.micro_batch_size
+
     def warm(self) -> None:
         """Run trials on short micro-batches and on held-out samples.
 
@@ -73,7 +74,7 @@ class ProgramRunner:
         spec = self._spec
         for number in sorted({0, spec.rounds_per_epoch - 1}):
             start, stop = spec.batch_range(number)
-            if not self.is_size_free and (size := (stop - start) % spec.micro_batch_size):
+            if not spec.is_size_free and (size := (stop - start) % spec.micro_batch_size):
                 self._try_short_batch(MicroBatch(0, stop - size, stop))
         if spec.held_out:
             size = min(
@@ -125,14 +126,14 @@ class ProgramRunner:
             except ProgramError as error:
                 context = format_samples(self._sample_indices(micro_batch))
                 raise ProgramError(f"{context}: {error}", hint=error.hint) from error
-            self._has_fit_in_memory |= self.is_size_free or count == self._spec.micro_batch_size
+            self._has_fit_in_memory |= self._spec.is_size_free or count == self._spec.micro_batch_size
         return results
 
     def halve_micro_batches(self) -> bool:
         """Halve the size that did not fit into memory; return False if that is not possible."""
-        if not self.is_size_free or self._largest_size <= 1:
+        if not self._spec.is_size_free or self._largest_size <= 1:
             return False
-        self.size_limit = -(-self._largest_size // 2)
+        self._size_limit = -(-self._largest_size // 2)
         return True
 
     def fault_metrics(self, round_number: int, samples: int, fault: ProgramError) -> MetricSums:
@@ -247,7 +248,7 @@ class ProgramRunner:
         if not self._has_fit_in_memory and is_out_of_memory(fault):
             context = f"{self._spec.micro_batch_size} samples at a time do not fit in memory"
             hint = "try a smaller --micro-batch"
-            if self.is_size_free:
+            if self._spec.is_size_free:
                 context, hint = "a single sample does not fit in memory", "use a smaller model"
             raise ProgramError(f"{context}: {fault}", hint=hint) from fault
         last, self._last_failed_round = self._last_failed_round, round_number

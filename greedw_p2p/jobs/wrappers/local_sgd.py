@@ -29,14 +29,12 @@ Rules:
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import numpy as np
 
-from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
-from greedw_p2p.jobs.kinds import TEXT_CNN
 from greedw_p2p.jobs.spec import JobSpec, LocalSgdSettings, Reduction
 from greedw_p2p.kernels import finite
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
@@ -45,12 +43,6 @@ from greedw_p2p.optim.schedule import rate_factor
 from greedw_p2p.optim.settings import ADAPTIVE, OptimizerKind, ScheduleSettings
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
 from greedw_p2p.reduction.parts import MetricSums
-
-if TYPE_CHECKING:
-    from greedw_p2p.jobs.job import JobFamily
-
-_cached_jobs: Final[dict[JobSpec, Job]] = {}
-"""The job that was loaded to time its steps. ``open_local_sgd`` reuses it, as loading is slow."""
 
 
 def inner_spec(spec: JobSpec) -> JobSpec:
@@ -82,32 +74,6 @@ def inner_spec(spec: JobSpec) -> JobSpec:
 def _step_scale_of(local: LocalSgdSettings) -> float:
     """Return the factor by which a local step is scaled relative to a single-node step."""
     return math.sqrt(local.members) if local.optimizer.kind in ADAPTIVE else 1.0
-
-
-def open_local_sgd(spec: JobSpec, family: "JobFamily") -> "LocalSgdJob":
-    """Load a job's data and wrap the job for local SGD.
-
-    Raises:
-        JobError: the job kind does not support local SGD, or the job uses exact sums.
-        DataSetError: the data cannot be read, or is not the data set that the spec names.
-    """
-    if spec.kind == TEXT_CNN or spec.reduction is Reduction.EXACT:
-        feature = spec.kind if spec.kind == TEXT_CNN else "exact sums"
-        raise JobError(f"local steps are not supported with {feature}")
-    inner = inner_spec(spec)
-    cached = _cached_jobs.pop(inner, None)
-    return LocalSgdJob(spec, family.open_job(inner) if cached is None else cached)
-
-
-def cache_inner_job(spec: JobSpec, job: Job) -> None:
-    """Cache the inner job for a later job that differs only in its number of local steps."""
-    if isinstance(job, LocalSgdJob):
-        _cached_jobs[inner_spec(spec)] = job.inner
-
-
-def clear_cached_jobs() -> None:
-    """Discard the job cached by ``cache_inner_job``, if local SGD is not used after all."""
-    _cached_jobs.clear()
 
 
 def inner_round(spec: JobSpec, round_number: int, position: int) -> int:

@@ -138,6 +138,8 @@ class ProgramOptimizer:
         """Replace the parts' state with a snapshot's; raises CheckpointError or ProgramError."""
         if OPTIMIZER not in snapshot.metadata:
             raise CheckpointError("the state file lacks the state of optimizer()")
+        if not self._parts:
+            self.reset()
         self.clear()  # two sets of moments may not fit on the device
 
         def read(name: str) -> Tensor:

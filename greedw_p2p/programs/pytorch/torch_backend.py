@@ -293,11 +293,13 @@ class TorchBackend:
     def _set_observed_state(self, perturbed_values: list[Floats], call: LossCall) -> None:
         """Set the parameters and the step counters for a call. Fills ``perturbed_values`` once."""
         state = self.state
-        state.restore_initial()
+        is_perturbed = call.is_negated or not call.is_initial
+        if not perturbed_values or not is_perturbed:
+            state.restore_initial()
         if not perturbed_values:
             perturbed_values += perturbed(floats_of(slot.storage) for slot in state.slots)
         self._reset()
-        if call.is_negated or not call.is_initial:
+        if is_perturbed:
             for slot, values in zip(state.slots, perturbed_values, strict=True):
                 slot.set(torch.from_numpy(np.asarray(-values) if call.is_negated else values))
         for slot in self._trial.writes.step_counters & set(self._trial.replicated):

@@ -18,9 +18,14 @@ from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.machine import PROGRAM_HOST
 
 _TRIAL_SAMPLES: Final = 2
 """Number of samples in the trial: the minimum for batch normalization."""
+
+
+_ACTIVATION_MARGIN: Final = 2
+"""The fraction 1 / n of the free memory that activations may use. Samples vary in size."""
 
 
 def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> None:
@@ -42,7 +47,7 @@ def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> N
 def check_micro_batch(
     replica: Replica, spec: JobSpec, gradient: Gradient, free: Callable[[], int] = available_bytes
 ) -> None:
-    """Refuse a job whose micro-batches are too large, extrapolating from a few samples.
+    """Fit the micro-batches to the free memory, or refuse a job whose size is fixed and too large.
 
     Raises:
         ProgramError: a micro-batch is too large. The message has the needed and the free memory.
@@ -57,6 +62,13 @@ def check_micro_batch(
             lambda: replica.compute(0, 0, samples, gradient=gradient, ready=lambda _: None)
         )
 
+    if spec.is_size_free:
+        step_samples = spec.batch if spec.local is None else spec.micro_batch_size
+        PROGRAM_HOST.micro_batch_max = trial_samples
+        bytes_used_by(trial_samples)  # later calls do not count the memory that stays in use
+        budget_bytes = max(free() - footprint_bytes(spec), free() // 2) // _ACTIVATION_MARGIN
+        _raise_size_limit(bytes_used_by, step_samples, budget_bytes)
+        return
     trial_bytes = bytes_used_by(trial_samples)
     # Linear scaling is an upper bound, because some memory does not depend on the sample count.
     if trial_bytes * full_samples <= (available := free()) * trial_samples:
@@ -75,6 +87,18 @@ def check_micro_batch(
         if spec.program and spec.program.findings and not spec.program.findings.is_splittable:
             hint = "its loss needs whole batches, so choose a smaller --batch"
         raise _too_large(spec, needed_bytes, available, hint)
+
+
+def _raise_size_limit(bytes_used_by: Callable[[int], int], samples: int, budget_bytes: int) -> None:
+    """Raise ``micro_batch_max`` toward ``samples``, as far as the activations fit a budget.
+
+    Linear scaling is an upper bound, so each size that is tried fits if the previous one did.
+    """
+    while (size := PROGRAM_HOST.micro_batch_max) < samples:
+        fitting = size * budget_bytes // max(bytes_used_by(size), 1)
+        PROGRAM_HOST.micro_batch_max = max(fitting, 1)
+        if fitting < 2 * size:
+            return
 
 
 def memory_headroom(work: Callable[[], object]) -> float:

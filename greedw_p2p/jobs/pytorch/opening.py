@@ -1,0 +1,27 @@
+"""Creation of the replica that a PyTorch program's job needs."""
+
+from greedw_p2p.jobs.programs.inspection import cache_model
+from greedw_p2p.jobs.pytorch.local_sgd import LocalSgdTorchReplica
+from greedw_p2p.jobs.pytorch.replica import ExactTorchReplica, TorchReplica
+from greedw_p2p.jobs.pytorch.trainer import Trainer
+from greedw_p2p.jobs.replica import Replica
+from greedw_p2p.jobs.spec import JobSpec, Reduction
+from greedw_p2p.programs.model_backend import ModelBackend
+from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.pytorch.torch_backend import TorchBackend
+
+
+def torch_replica(spec: JobSpec, inner: JobSpec, program: Program, backend: ModelBackend) -> Replica:
+    """Return a job's replica. In the spec ``inner``, each round is one optimizer step."""
+    assert isinstance(backend, TorchBackend), "the model is not a dict of numpy arrays"
+    trainer = Trainer(inner, program, backend, spec.optimizer_steps)
+    if spec.local is not None:
+        return LocalSgdTorchReplica(spec, trainer)
+    return (ExactTorchReplica if spec.reduction is Reduction.EXACT else TorchReplica)(spec, trainer)
+
+
+def keep_model(spec: JobSpec, replica: Replica) -> None:
+    """Return a replica's model to its initial values, and cache it for the next job."""
+    assert isinstance(replica, TorchReplica | LocalSgdTorchReplica)
+    replica.trainer.initialize()
+    cache_model(spec, replica.trainer.program, replica.trainer.backend)
