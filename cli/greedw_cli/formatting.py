@@ -70,6 +70,13 @@ def loss(value: float | None) -> str:
     return "-" if value is None else f"{value:#.3g}"
 
 
+def metric(value: float | None) -> str:
+    """Format a program's metric with at least four significant digits, or a dash for None."""
+    if value is None:
+        return "-"
+    return f"{value:,.0f}" if 1000 <= abs(value) < 1e9 else f"{value:.4g}"
+
+
 def listing(names: Sequence[str]) -> str:
     """Return ``a``, ``a and b``, ``a, b and c``."""
     return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)

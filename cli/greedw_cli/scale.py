@@ -47,4 +47,6 @@ class Scale:
             chosen = tens if len(tens) > 1 else inside
             return chosen[:: math.ceil(len(chosen) / TICKS_MAX) or 1]
         step = next(value for value in series if (self.high - self.low) / value <= TICKS_MAX + 0.5)
-        return [n * step for n in range(math.ceil(self.low / step), int(self.high / step) + 1)]
+        return [
+            n * step for n in range(math.ceil(self.low / step), math.floor(self.high / step) + 1)
+        ]

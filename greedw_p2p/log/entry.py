@@ -118,11 +118,15 @@ class Entry(Record, frozen=True, dict=True):
     @property
     def is_finite(self) -> bool:
         """Whether all losses and metrics are finite; an entry with NaN would not equal itself."""
-        losses = () if self.job is None else (self.job.loss, self.job.held_out_loss)
-        all_metrics = (self.outcome, *(evaluation.metrics for evaluation in self.evaluations))
-        return all(math.isfinite(loss) for loss in losses if loss is not None) and all(
-            metrics.is_usable for metrics in all_metrics if metrics is not None
-        )
+        job = self.job
+        values = [] if job is None else [job.loss, job.held_out_loss, *job.metric_values]
+        for sums in (self.outcome, *(evaluation.metrics for evaluation in self.evaluations)):
+            if sums is None:
+                continue
+            if not sums.is_usable:
+                return False
+            values += (value for pair in sums.named for value in pair)
+        return all(math.isfinite(value) for value in values if value is not None)
 
 
 def unpack_floats(packed: bytes) -> tuple[float, ...]:

@@ -184,6 +184,11 @@ class JobStatus(msgspec.Struct, frozen=True):
     """Held-out samples that ``held_out_loss`` omits because their loss is not finite."""
 
     skips: tuple[SkipStatus, ...] = ()
+    steps: int = 0
+    """The job's length in optimizer steps, if it was given with ``--steps``; otherwise 0."""
+
+    metrics: dict[str, float | None] = {}
+    """The values of a program's ``metrics()`` after round ``accuracy_round``; None if unknown."""
 
 
 class EdgeStatus(msgspec.Struct, frozen=True):

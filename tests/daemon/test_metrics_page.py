@@ -11,6 +11,7 @@ import pytest
 
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.monitoring.endpoint import MetricsEndpoint
+from greedw_daemon.monitoring.metrics import METRICS
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = DOCS / "monitoring.md"
@@ -21,9 +22,12 @@ def generated() -> str:
     """Return the page's table."""
     rows: list[str] = []
     for family in MetricsEndpoint(EventFeed()).registry.collect():
-        sample = family.samples[0]
-        label = "".join(f"{{{name}}}" for name in sample.labels)
-        rows.append(f"| `{sample.name}{label}` | {family.type} | {family.documentation} |\n")
+        if family.samples:
+            series, labels = family.samples[0].name, list(family.samples[0].labels)
+        else:  # a program's metrics have series only while its job is the newest
+            series, labels = family.name, [m.label for m in METRICS if m.name == family.name]
+        label = "".join(f"{{{name}}}" for name in labels)
+        rows.append(f"| `{series}{label}` | {family.type} | {family.documentation} |\n")
     return "".join(rows)
 
 

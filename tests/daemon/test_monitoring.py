@@ -39,7 +39,16 @@ STATUS: Mapping[str, Any] = {
         {"state": "failed", "is_self": False, "is_leader": False},
         {"state": "failed", "is_self": False, "is_leader": False},
     ],
-    "jobs": [{"state": "waiting", "round": 7, "rounds": 320, "loss": 0.25, "accuracy": None}],
+    "jobs": [
+        {
+            "state": "waiting",
+            "round": 7,
+            "rounds": 320,
+            "loss": 0.25,
+            "accuracy": None,
+            "metrics": {},
+        }
+    ],
     "checkpoint": {"job": "mnist-2nn-3f09ac", "round": 5, "age_ms": 1500, "error": "disk full"},
     "totals": msgspec.to_builtins(RoundTotals(7, 1792, 3_000_000, 5_000_000, 1_000_000, 4096)),
 }

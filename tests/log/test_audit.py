@@ -275,6 +275,15 @@ def test_entries_of_a_whole_job_fold_into_a_complete_trail_of_one_run() -> None:
     assert [(node.name, node.samples) for node in report.nodes] == [("1", 12), ("2", 28)]
 
 
+def test_partial_last_epoch_of_a_job_with_steps_is_complete() -> None:
+    spec = SPEC.with_steps(7)
+    job = JobState.started(spec, StateDigest(b"s")).after_round(1.0, spec.rounds)
+    trail = trail_of(spec, [valid_round(number) for number in range(7)])
+    report = audit(JobRecord(job, trail), lambda node: node[-1])
+    assert (report.complete, report.samples, report.expected) == (True, 24, 24)
+    assert report.epochs == (EpochSamples(1, 2, 10, 10), EpochSamples(3, 3, 4, 4))
+
+
 def test_trail_restarts_with_each_job_and_is_kept_by_other_entries() -> None:
     job = JobState.started(SPEC, StateDigest(b"s"))
     trail = trail_of(SPEC, [valid_round(0)])

@@ -35,6 +35,8 @@ def _strategy(info: types.Type) -> st.SearchStrategy[Any]:
             return st.one_of([_strategy(option) for option in options])
         case types.VarTupleType(item_type=item):
             return st.lists(_strategy(item), min_size=info.min_length or 0, max_size=2).map(tuple)
+        case types.TupleType(item_types=items):
+            return st.tuples(*map(_strategy, items))
         case types.EnumType(cls=cls):
             return st.sampled_from(list(cls))
         case _:
@@ -58,7 +60,7 @@ def _scalar(info: types.Type) -> st.SearchStrategy[Any]:  # noqa: PLR0911 - one 
         case types.StrType(pattern=r"^[0-9a-f]{32}\Z"):
             return _hex_ids
         case types.StrType(pattern=str(pattern)):
-            return st.from_regex(pattern, fullmatch=True)
+            return st.from_regex(pattern, fullmatch=True).map(lambda text: text[: info.max_length])
         case types.StrType():
             return st.text(min_size=info.min_length or 0, max_size=min(info.max_length or 9, 9))
         case types.BytesType():

@@ -2,6 +2,7 @@
 
 import pytest
 
+from greedw_daemon.worker.messages import PACKET_BYTES_MAX
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import (
     Ballot,
@@ -20,12 +21,27 @@ from greedw_p2p.limits import (
     ENTRY_LINKS_MAX,
     MEMBERS_MAX,
     NAME_CHARS_MAX,
+    TEXT_CHARS_MAX,
 )
 from greedw_p2p.links.cell import COST_CODE_MAX, LATENCY_CODE_MAX, LinkCell, Source
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import AcceptedConfig, DurableState, Succession
-from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind
-from greedw_p2p.reduction.parts import Contribution, MetricSums
+from greedw_p2p.log.entry import (
+    CONTRIBUTIONS_MAX,
+    EVALUATIONS_MAX,
+    LOSS_BYTES,
+    SEGMENT_ROUNDS_MAX,
+    Entry,
+    EntryKind,
+)
+from greedw_p2p.record import pack
+from greedw_p2p.reduction.parts import (
+    FAULT_CHARS_MAX,
+    METRICS_MAX,
+    Contribution,
+    Evaluation,
+    MetricSums,
+)
 from greedw_p2p.view import RoundReport, Speed, Stripe, Tree, View, ViewDelta, Workload
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import (
@@ -50,6 +66,9 @@ LINKS = tuple(
     for b in NODES
 )
 BALLOT = Ballot(2**31, NODES[0])
+SUMS = MetricSums(COUNT, 1.0, COUNT, 1.0, COUNT, "f" * FAULT_CHARS_MAX, ((1.0, 1.0),) * METRICS_MAX)
+EVALUATIONS = (Evaluation(COUNT, SUMS),) * EVALUATIONS_MAX
+LOSSES = bytes(LOSS_BYTES * SEGMENT_ROUNDS_MAX)
 
 
 def largest() -> list[ControlMessage]:
@@ -76,7 +95,10 @@ def largest() -> list[ControlMessage]:
         previous=EntryId(b"p" * 16),
         state=StateDigest(b"s" * 16),
         result=ContentDigest(b"r" * 16),
-        outcome=MetricSums(COUNT, 1.0, COUNT),
+        outcome=SUMS,
+        evaluations=EVALUATIONS,
+        losses=LOSSES,
+        weights=LOSSES,
         contributions=tuple(
             Contribution(ids[n % MEMBERS_MAX], COUNT, COUNT) for n in range(CONTRIBUTIONS_MAX)
         ),
@@ -103,3 +125,8 @@ def largest() -> list[ControlMessage]:
 @pytest.mark.parametrize("message", largest(), ids=lambda message: type(message).__name__)
 def test_longest_message_of_the_largest_cluster_fits_a_frame(message: ControlMessage) -> None:
     assert len(encode(message)) <= CONTROL_HEADER_BYTES_MAX
+
+
+def test_longest_solo_segment_leaves_room_for_the_job_in_a_packet_of_the_worker() -> None:
+    segment_bytes = sum(len(pack(evaluation)) for evaluation in EVALUATIONS) + 2 * len(LOSSES)
+    assert segment_bytes + 3 * TEXT_CHARS_MAX <= PACKET_BYTES_MAX

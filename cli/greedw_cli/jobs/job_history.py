@@ -114,9 +114,15 @@ class CurveHistory:
                 return
             history = CurveReader(self._state_dir, job.resumed_from)
             history.update()
-            for curve in (history.curves.rounds, history.curves.accuracy, history.curves.held_out):
+            curves = history.curves
+            for curve in (
+                curves.rounds,
+                curves.accuracy,
+                curves.held_out,
+                *curves.metrics.values(),
+            ):
                 _truncate(curve, job.first_round)
-            yield history.curves
+            yield curves
             job = known.get(str(job.resumed_from))
 
 

@@ -18,7 +18,7 @@ from greedw_daemon.jobs.local_sgd_request import LOCAL_STEPS_MAX
 from greedw_p2p.data.paths import absolute_text, path_of
 from greedw_p2p.errors import ConfigError, DaemonError, Exit
 from greedw_p2p.jobs.kinds import TEXT_CNN, training_kinds
-from greedw_p2p.jobs.spec import PlanStyle, Reduction
+from greedw_p2p.jobs.spec import EPOCHS_MAX, STEPS_MAX, PlanStyle, Reduction
 from greedw_p2p.optim.settings import (
     LEARNING_RATE_MAX,
     WEIGHT_DECAY_MAX,
@@ -27,7 +27,6 @@ from greedw_p2p.optim.settings import (
 )
 from greedw_p2p.programs.settings import Precision
 
-EPOCHS_MAX: Final = 1_000_000
 PROGRAM_SUFFIX: Final = ".py"
 """File name suffix of a user's program."""
 
@@ -83,6 +82,7 @@ _RULES: Final[dict[str, _Rule]] = {
     "embeddings": _Rule(str, lambda value: bool(value.strip()), "must not be empty"),
     "static": _Rule(bool, lambda _: True, "must be true or false"),
     "epochs": _integer_range(1, EPOCHS_MAX),
+    "steps": _integer_range(1, STEPS_MAX),
     "batch": _integer_range(1, 2**31 - 1),
     "seed": _integer_range(0, 2**62 - 1),
     "lr": _Rule(
@@ -134,6 +134,8 @@ _RULES: Final[dict[str, _Rule]] = {
 
 _NUMBER: Final = re.compile(r"[+-]?\d{1,18}(?:\.\d*)?(?:[eE][+-]?\d{1,2})?", re.ASCII)
 _PATHS: Final = ("data", "embeddings")
+_LENGTHS: Final = ("epochs", "steps")
+"""Alternative ways to give a job's length. Either one on the command line overrides the file."""
 
 
 def build_request(options: Mapping[str, Value | None], config: Path | None) -> dict[str, Value]:
@@ -148,6 +150,8 @@ def build_request(options: Mapping[str, Value | None], config: Path | None) -> d
         DaemonError: neither source specifies what to train.
     """
     file_values = {} if config is None else _read(config)
+    if any(options.get(name) is not None for name in _LENGTHS):
+        file_values = {name: value for name, value in file_values.items() if name not in _LENGTHS}
     request: dict[str, Value] = {}
     for name, rule in _RULES.items():
         value = options.get(name)

@@ -7,6 +7,7 @@ from greedw_cli import formatting
 from greedw_cli.jobs.job_text import (
     RANKING,
     TRAINING,
+    metric_texts,
     short_loss,
     short_score,
     terms_of,
@@ -20,7 +21,7 @@ _DIGEST_CHARS: Final = 10
 
 
 def job_lines(jobs: Sequence[JobDetails]) -> list[str]:
-    """Return the table's lines; each job is followed by its data summary and messages."""
+    """Return the table's lines; each job is followed by its metrics, data and messages."""
     rows = [_row(job) for job in jobs]
     kinds = {terms_of(job.kind).loss for job in jobs}
     widths = {
@@ -31,6 +32,8 @@ def job_lines(jobs: Sequence[JobDetails]) -> list[str]:
     lines = [_format(_HEADER, widths)]
     for job, row in zip(jobs, rows, strict=True):
         lines.append(_format(row, widths))
+        if metrics := metric_texts(job):
+            lines.append(f"  {', '.join(metrics)}")
         lines += [f"  {line}" for line in (*job.about[:1], *job.reason.splitlines())]
         lines += [f"  warning: {text}".replace("\n", "\n  ") for text in warnings_of(job)]
         lines += [f"  {line}" for line in job.lesson.splitlines()]

@@ -131,6 +131,17 @@ def score_text(job: JobDetails) -> str:
     )
 
 
+def metric_texts(job: JobDetails) -> list[str]:
+    """Return each of a program's metrics that has a value, with its name."""
+    known = ((name, value) for name, value in job.metrics.items() if value is not None)
+    return [f"{name} {formatting.metric(value)}" for name, value in known]
+
+
+def scores_text(job: JobDetails) -> str:
+    """Return the held-out accuracy or loss, followed by a program's metrics."""
+    return ", ".join([score_text(job), *metric_texts(job)])
+
+
 def short_score(job: JobDetails) -> str:
     """Return the held-out accuracy or loss in compact form."""
     if reports_only_loss(job):

@@ -17,7 +17,7 @@ from greedw_cli.daemon import AsJson, StateDir, connect, convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, known_jobs
 from greedw_cli.jobs.job_options import checked_learning_rate, parse_resumed_steps
 from greedw_cli.jobs.job_table import job_lines
-from greedw_cli.jobs.job_text import RANKING, loss_text, reports_only_loss, score_text, terms_of
+from greedw_cli.jobs.job_text import RANKING, loss_text, reports_only_loss, scores_text, terms_of
 from greedw_cli.jobs.progress import Reporter, follow
 from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.lazy_commands import LazyCommand, LazyGroup
@@ -26,6 +26,7 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.local_sgd_request import ModeChoice, ModeName
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.kinds import PROGRAM
+from greedw_p2p.jobs.spec import STEPS_MAX
 
 PREPARE_TIMEOUT_S: Final = 300.0
 """Timeout of a submission: every member first loads the data and may compile kernels."""
@@ -90,6 +91,18 @@ def resume(
             help="Total passes over the data, including those already done. Default: as before.",
         ),
     ] = None,
+    steps: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=STEPS_MAX,
+            show_default=False,
+            help=(
+                "Total optimizer steps, including those already done, instead of --epochs. With "
+                "local SGD, the steps of all nodes together, rounded up to whole rounds."
+            ),
+        ),
+    ] = None,
     lr: Annotated[
         float | None,
         typer.Option(
@@ -125,6 +138,7 @@ def resume(
         "job": job or "",
         "checkpoint": "" if checkpoint is None else str(checkpoint.absolute()),
         "epochs": epochs,
+        "steps": steps,
         "learning_rate": lr,
         "local_steps": local_steps,
         "without": without or [],
@@ -286,6 +300,8 @@ class Submission:
         with contextlib.suppress(DaemonError):  # the job is running even if this call fails
             started = [job for job in known_jobs(self._client) if job.id == self._job]
             for job in started:
+                if note := steps_note(job, self._request.get("steps")):
+                    print_stderr(f"note: {note}")
                 skip_warnings = {
                     skip.text for skip in job.skips
                 }  # printed while the job is followed
@@ -372,6 +388,18 @@ def _failure_hint(job: JobDetails) -> str:
     return f"{fix}; or if a machine was at fault, {resume_hint}"
 
 
+def steps_note(job: JobDetails, requested: int | None) -> str:
+    """Explain why a job has another number of steps than ``--steps`` requested; else empty."""
+    if requested is None or job.steps in {0, requested}:
+        return ""
+    if job.steps > requested:
+        return f"--steps {requested} is rounded up to {job.steps:,}, a whole number of rounds"
+    return (
+        f"without local SGD, the samples of --steps {requested} take "
+        f"{formatting.plural(job.steps, 'step')} of {job.batch:,} samples"
+    )
+
+
 def choice_lines(choice: ModeChoice) -> list[str]:
     """Describe the mode that ``--local-steps auto`` chose, with each mode's time per step."""
     names = {
@@ -415,7 +443,7 @@ def result_sentence(job: JobDetails, seconds: float, *, embedded: bool) -> str:
     rounds = formatting.plural(job.round - job.first_round, "round")
     if job.skipped_rounds:
         rounds = f"{rounds} ({job.skipped_rounds:,} skipped)"
-    return f"Done: {score_text(job)} on {samples}, {rounds}, {seconds:.1f} s."
+    return f"Done: {scores_text(job)} on {samples}, {rounds}, {seconds:.1f} s."
 
 
 # ``greedw jobs [JOB] [--follow]`` lists or follows; ``greedw jobs audit [JOB]`` is a subcommand.

@@ -18,7 +18,9 @@ from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList
 from greedw_cli.jobs.job_text import (
     loss_text,
+    metric_texts,
     score_text,
+    scores_text,
     short_loss,
     skipped_text,
     terms_of,
@@ -120,7 +122,8 @@ class Reporter:
         if self._live is not None:
             detail_rows = self._detail() if self._detail is not None else []
             bar = round_bar(job, remaining_s, self._console.width - _MARGIN_COLUMNS)
-            self._live.update(Group(bar, *_reason(job), *detail_rows), refresh=self._is_live)
+            rows = bar, *_metrics_row(job), *_reason(job), *detail_rows
+            self._live.update(Group(*rows), refresh=self._is_live)
             if not self._is_live:  # started lazily: an empty display leaves a blank line
                 self._is_live = True
                 self._live.start(refresh=True)
@@ -141,7 +144,7 @@ def round_text(job: JobDetails, remaining_s: float | None) -> str:
     if job.loss is not None:
         parts.append(loss_text(job))
     if job.accuracy is not None:
-        parts.append(score_text(job))
+        parts.append(scores_text(job))
     reason = _progress_reason(job)
     if job.state == "running":
         if remaining_s is not None:
@@ -264,6 +267,12 @@ def _progress_reason(job: JobDetails) -> str:
     is_error = job.state in {"failed", "paused"}
     is_skip = any(skip.cause in job.reason for skip in job.skips)
     return "" if job.handing_over or is_error or is_skip else job.reason
+
+
+def _metrics_row(job: JobDetails) -> list[RenderableType]:
+    """Return a row with a program's metrics, which would leave no room for the bar."""
+    texts = metric_texts(job)
+    return [Text(f"  {', '.join(texts)}")] if texts else []
 
 
 def _reason(job: JobDetails) -> list[RenderableType]:

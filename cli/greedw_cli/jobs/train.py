@@ -62,6 +62,16 @@ def train(
         ),
     ] = None,
     epochs: Annotated[int | None, typer.Option(help="Passes over the data.")] = None,
+    steps: Annotated[
+        int | None,
+        typer.Option(
+            show_default=False,
+            help=(
+                "End after this many optimizer steps, instead of --epochs. With --local-steps, "
+                "the steps of all nodes together, rounded up to whole rounds."
+            ),
+        ),
+    ] = None,
     batch: Annotated[
         int | None, typer.Option(help="Global batch size: samples per round, across all nodes.")
     ] = None,
@@ -267,7 +277,7 @@ def train(
             rich_help_panel=_LEARNING_RATE,
             help=(
                 "With --schedule step: epochs between changes of the learning rate. Default: a "
-                "third of all epochs."
+                "third of the job."
             ),
         ),
     ] = None,
@@ -313,7 +323,8 @@ def train(
 ) -> None:
     """Train a model on the cluster, and follow the job until it ends.
 
-    Options that are not given default to values that suit the model.
+    Options that are not given default to values that suit the model. If a program defines
+    optimizer(), that function replaces the optimizer and learning rate options, except --clip-norm.
     """
     options = {
         "kind": kind,
@@ -321,6 +332,7 @@ def train(
         "embeddings": embeddings,
         "static": static or None,
         "epochs": epochs,
+        "steps": steps,
         "batch": batch,
         "seed": seed,
         "lr": lr,

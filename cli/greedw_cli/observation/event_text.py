@@ -8,6 +8,8 @@ from typing import Final
 
 import msgspec
 
+from greedw_cli import formatting
+
 Field = str | int | float | None
 
 _PLURAL_OF_ONE: Final = re.compile(r"(?<![\d,])1 (member|round)s\b")
@@ -172,11 +174,21 @@ def full_text(event: str, fields: Mapping[str, Field]) -> str:
     template = _FORMATS.get(event)
     if template is not None:
         try:
-            return _fix_plurals(template.format_map(_with_cause_first(fields)))
+            text = _fix_plurals(template.format_map(_with_cause_first(fields)))
+            return text + (_metrics_suffix(fields) if event == "job finished" else "")
         except (KeyError, ValueError):  # another greedw version sends different fields
             pass
     listed = ", ".join(f"{n} {value}" for n, value in fields.items() if value not in ("", None))
     return f"{event} ({listed})" if listed else event
+
+
+def _metrics_suffix(fields: Mapping[str, Field]) -> str:
+    """Return the known values of a program's metrics, from the fields ``metric_NAME``."""
+    return "".join(
+        f", {name.removeprefix('metric_')} {formatting.metric(value)}"
+        for name, value in fields.items()
+        if name.startswith("metric_") and isinstance(value, int | float)
+    )
 
 
 def _with_cause_first(fields: Mapping[str, Field]) -> Mapping[str, Field]:

@@ -14,7 +14,7 @@ from greedw_cli.console import make_console, print_json, print_line
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect, convert, fetch_status
 from greedw_cli.dashboard_address import display_url
 from greedw_cli.jobs.job_history import seconds_left
-from greedw_cli.jobs.job_text import loss_text, score_text, terms_of, warnings_of, work_text
+from greedw_cli.jobs.job_text import loss_text, scores_text, terms_of, warnings_of, work_text
 from greedw_cli.observation import event_text
 from greedw_cli.observation.node_table import node_table
 from greedw_cli.observation.status_advice import NAMED_MAX, advice, remedies
@@ -432,7 +432,7 @@ def _job_text(job: JobDetails) -> str:
     name = job.id.rpartition("-")[0] if job.kind == PROGRAM else job.kind
     text = f"{name} ({job.id}) {job.state}{_REDUCTION_SUFFIX[job.reduction]}, {loss_text(job)}"
     if job.accuracy is not None:
-        text += f", {score_text(job)} (round {job.accuracy_round:,})"
+        text += f", {scores_text(job)} (round {job.accuracy_round:,})"
     return f"{text}\n{job.reason}" if job.reason and job.state != "waiting" else text
 
 

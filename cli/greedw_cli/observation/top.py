@@ -32,9 +32,7 @@ from greedw_p2p.errors import DaemonError, Exit
 REFRESH_S: Final = 1.0
 QUIT: Final = "q"
 _HELP: Final = "Press an underlined letter to sort by that column, again to reverse; q quits."
-_STATUS_LABELS: Final = frozenset(
-    {"job", "missing", "work", "balance", "loss", "change", "accuracy"}
-)
+_STATUS_LABELS: Final = frozenset({"job", "missing", "work", "balance"})
 _KEY_BYTES: Final = 16
 """Read size that holds a whole escape sequence, so that arrow keys are ignored as a unit."""
 
@@ -115,10 +113,10 @@ class TopScreen:
             return Group(Text(self._error))
         job = newest_job(node)
         first, *rest = status_lines(node, seconds_left(self._state_dir, job))
+        rows = [first, *((label, text) for label, text in rest if label in _STATUS_LABELS)]
         if job is not None:
-            rest += sparkline_rows(job, self._history.update(node.jobs), width)
-        shown = [labelled(label, text) for label, text in rest if label in _STATUS_LABELS]
-        lines = "\n".join([labelled(*first), *shown]).splitlines()
+            rows += sparkline_rows(job, self._history.update(node.jobs), width)
+        lines = "\n".join(labelled(*row) for row in rows).splitlines()
         members = sort_members(node.members, self._sort_column, is_reversed=self._is_reversed)
         return Group(
             *(Text(line, no_wrap=True, overflow="ellipsis") for line in lines),
@@ -155,18 +153,22 @@ COLUMNS_MAX: Final = 60
 _LABEL_COLUMNS: Final = 32
 """Columns reserved for a sparkline's label and its first and last values."""
 
+_NAME_COLUMNS: Final = 11
+"""Width of the label column. A metric with a longer name has a shorter sparkline."""
+
 
 def sparkline_rows(job: JobDetails, jobs: Sequence[JobCurves], width: int) -> list[tuple[str, str]]:
-    """Return labeled sparklines of the loss and the accuracy, where there is data."""
+    """Return labeled sparklines of the loss, accuracy and metrics, where there is data."""
     columns = min(COLUMNS_MAX, width - _LABEL_COLUMNS)
     lines = (
         (terms_of(job.kind).loss, [each.rounds for each in jobs], formatting.loss),
         ("accuracy", [each.accuracy for each in jobs], formatting.percent),
+        *((name, [each.metric(name) for each in jobs], formatting.metric) for name in job.metrics),
     )
     return [
         (label, text)
         for label, curves, format_value in lines
-        if (text := _sparkline(curves, columns, format_value))
+        if (text := _sparkline(curves, columns - max(len(label) - _NAME_COLUMNS, 0), format_value))
     ]
 
 

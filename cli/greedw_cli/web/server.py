@@ -90,7 +90,7 @@ class DashboardServer(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """Handles GET requests."""
+    """Handles GET and HEAD requests."""
 
     protocol_version = "HTTP/1.1"  # keep-alive avoids a TLS handshake per request
     timeout = IDLE_S
@@ -101,7 +101,8 @@ class _Handler(BaseHTTPRequestHandler):
         assert isinstance(server, DashboardServer), (
             "only the dashboard's server creates this handler"
         )
-        secret, slash, name = self.path[1:].partition("/")
+        path, _, _ = self.path.partition("?")  # chat programs add parameters to shared links
+        secret, slash, name = path[1:].partition("/")
         if not secrets.compare_digest(secret.encode(errors="replace"), server.secret):
             text = b"Open the full URL that greedw web printed."
             self._send(HTTPStatus.NOT_FOUND, "text/plain", text)
@@ -114,6 +115,10 @@ class _Handler(BaseHTTPRequestHandler):
         else:
             self._send(HTTPStatus.NOT_FOUND, "text/plain", b"Not found.")
 
+    def do_HEAD(self) -> None:
+        """Send the headers of the response to GET."""
+        self.do_GET()
+
     def _send(
         self, status: HTTPStatus, content_type: str, body: bytes, **extra_headers: str
     ) -> None:
@@ -125,7 +130,8 @@ class _Handler(BaseHTTPRequestHandler):
         for name, value in (HEADERS | own | extra_headers).items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(body)
+        if self.command != "HEAD":
+            self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - inherited name
         """Suppress the access log, because request paths contain the secret."""

@@ -4,7 +4,7 @@ import re
 from typing import Final, NamedTuple
 
 from greedw_cli import formatting
-from greedw_cli.jobs.job_text import loss_text, score_text, skipped_text, terms_of
+from greedw_cli.jobs.job_text import loss_text, scores_text, skipped_text, terms_of
 from greedw_cli.observation.status import HEALTHY, status_lines, verdict_of
 from greedw_cli.status_details import JobDetails, NodeDetails, newest_job, unavailable_members
 from greedw_p2p.explain.responses import BottleneckStatus
@@ -129,7 +129,7 @@ def _split_reason(job: JobDetails) -> tuple[str, NextStep]:
 
 def _ended_text(job: JobDetails) -> str:
     if job.state == "finished":
-        score = loss_text(job) if job.accuracy is None else score_text(job)
+        score = loss_text(job) if job.accuracy is None else scores_text(job)
         caveat = ", but the model did not learn" if job.lesson else ""
         return f"{display_name(job)} finished{caveat}: {score}."
     outcome = f"{display_name(job)} {'is' if job.state == 'paused' else 'was'} {job.state}"
@@ -212,7 +212,7 @@ def progress_details(job: JobDetails) -> list[str]:
     details: list[str] = []
     has_fixed_length = not terms_of(job.kind).ends_on_convergence
     if has_fixed_length and job.epochs > 1:
-        epoch = min(job.epochs, 1 + job.round * job.epochs // job.rounds)
+        epoch = min(job.epochs, 1 + job.round // -(-job.samples // job.batch))
         details.append(f"epoch {epoch:,} of {job.epochs:,}")
     details.append(f"round {job.round:,} of {'' if has_fixed_length else 'at most '}{job.rounds:,}")
     return [*details, *filter(None, [_REDUCTION_TEXT[job.reduction]])]

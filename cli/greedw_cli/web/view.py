@@ -274,6 +274,16 @@ def _charts(job: JobDetails, jobs: Sequence[JobCurves], axis: Axis) -> list[char
         )
         candidates = [
             score,
+            *(
+                charts.line_chart(
+                    name,
+                    [each.metric(name) for each in jobs],
+                    axis,
+                    formatting.metric,
+                    newest=value,
+                )
+                for name, value in job.metrics.items()
+            ),
             charts.line_chart("Loss", losses, axis, formatting.loss, newest=mean),
             charts.throughput_chart("Samples per second", jobs, axis, batch),
         ]

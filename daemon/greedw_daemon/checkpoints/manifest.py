@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.errors import CheckpointError, MalformedMessageError
-from greedw_p2p.jobs.kinds import is_pagerank
+from greedw_p2p.jobs.kinds import PROGRAM, is_pagerank
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.record import pack, unpack
@@ -41,6 +41,8 @@ class JobDescription(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
 
     ``options`` contains the groups of settings that differ from their defaults. It is omitted if
     there are none, so that manifests written before the groups existed still validate.
+    Likewise, only a job with ``--steps`` has ``steps``, and only a program with ``metrics()`` has
+    ``metrics``. ``learning_rate`` and ``momentum`` are None for a program with ``optimizer()``.
     """
 
     id: str
@@ -51,8 +53,8 @@ class JobDescription(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
     epoch: int
     epochs: int
     batch: int
-    learning_rate: float
-    momentum: float
+    learning_rate: float | None
+    momentum: float | None
     seed: int
     samples: int
     held_out: int
@@ -63,6 +65,8 @@ class JobDescription(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
     loss: float | None
     accuracy: float | None
     options: dict[str, dict[str, str | int | float]] | None = None
+    steps: int | None = None
+    metrics: dict[str, float | None] | None = None
 
 
 class MemberDescription(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -186,8 +190,8 @@ def _job(checkpoint: Checkpoint) -> JobDescription | None:
         epoch=spec.epoch_of(job.next_round),
         epochs=spec.epochs,
         batch=spec.batch,
-        learning_rate=spec.learning_rate,
-        momentum=spec.momentum,
+        learning_rate=None if spec.has_optimizer else spec.learning_rate,
+        momentum=None if spec.has_optimizer else spec.momentum,
         seed=spec.seed,
         samples=spec.samples,
         held_out=spec.held_out,
@@ -198,6 +202,8 @@ def _job(checkpoint: Checkpoint) -> JobDescription | None:
         loss=job.loss,
         accuracy=job.accuracy,
         options=_options(spec),
+        steps=spec.steps or None,
+        metrics=job.metrics or None,
     )
 
 
@@ -224,6 +230,11 @@ def _options(spec: JobSpec) -> dict[str, dict[str, str | int | float]] | None:
             "optimizer": local_optimizer[0],
             "momentum": local_optimizer[1],
         }
+    if spec.has_optimizer:
+        clip_norm = (spec.optimizer if spec.local is None else spec.local.optimizer).clip_norm
+        options["optimizer"] = {"kind": PROGRAM, "clip_norm": clip_norm}
+        if spec.local is not None:
+            options["local_steps"] = {"batch": spec.micro_batch_size, "optimizer": PROGRAM}
     if is_pagerank(spec.kind):
         options["pagerank"] = {"damping": spec.damping, "tolerance": spec.target_loss}
     return options or None

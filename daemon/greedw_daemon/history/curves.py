@@ -111,6 +111,7 @@ class _Line(msgspec.Struct):
     change: float | None = None
     accuracy: float | None = None
     weight: float = 0.0
+    metrics: dict[str, float | None] = {}
 
 
 _LINE: Final = msgspec.json.Decoder(_Line)
@@ -124,6 +125,9 @@ class JobCurves(msgspec.Struct):
     held_out: Curve = msgspec.field(default_factory=Curve)
     measured_s: float = 0.0
     """Total evaluation time. Each evaluation is timed from the preceding round or evaluation."""
+
+    metrics: dict[str, Curve] = {}
+    """The curve of each of a program's metrics, per evaluation."""
 
     @classmethod
     def read(cls, path: Path) -> Self:
@@ -159,11 +163,19 @@ class JobCurves(msgspec.Struct):
             self.held_out.add(parsed.time, parsed.round, parsed.samples, value)
             if parsed.accuracy is not None:
                 self.accuracy.add(parsed.time, parsed.round, parsed.samples, parsed.accuracy)
+            for name, metric in parsed.metrics.items():
+                if metric is not None:
+                    curve = self.metrics.setdefault(name, Curve())
+                    curve.add(parsed.time, parsed.round, parsed.samples, metric)
         elif parsed.event == "round":
             weight = parsed.weight if parsed.weight > 0 else 1.0
             self.rounds.add(
                 parsed.time, parsed.round, parsed.samples, value, self.measured_s, weight
             )
+
+    def metric(self, name: str) -> Curve:
+        """Return the curve of a program's metric; empty if it has had no value."""
+        return self.metrics.get(name, Curve())
 
     @property
     def end_s(self) -> float:

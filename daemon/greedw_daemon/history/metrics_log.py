@@ -53,7 +53,8 @@ class RoundMetrics(msgspec.Struct, frozen=True, omit_defaults=True, tag="round",
 
     ``round`` counts from 1, ``epoch`` is the fractional number of completed epochs, and ``time`` is
     Unix time in seconds on this node's clock. ``weight`` and ``skipped`` are defined as in
-    ``MetricSums`` and are omitted if they are 0.
+    ``MetricSums`` and are omitted if they are 0. ``learning_rate`` is None for a program with
+    ``optimizer()``.
     """
 
     time: float
@@ -61,7 +62,7 @@ class RoundMetrics(msgspec.Struct, frozen=True, omit_defaults=True, tag="round",
     epoch: float
     samples: int
     loss: float
-    learning_rate: float
+    learning_rate: float | None
     nodes: int
     weight: float | None = None
     skipped: int = 0
@@ -83,7 +84,7 @@ class RankingMetrics(msgspec.Struct, frozen=True, tag="round", tag_field="event"
 class EvaluationMetrics(
     msgspec.Struct, frozen=True, omit_defaults=True, tag="evaluation", tag_field="event"
 ):
-    """The accuracy and the mean loss on the held-out samples after a round."""
+    """The accuracy, mean loss and a program's metrics on the held-out samples after a round."""
 
     time: float
     round: int
@@ -93,6 +94,7 @@ class EvaluationMetrics(
     accuracy: float
     weight: float | None = None
     skipped: int = 0
+    metrics: dict[str, float | None] = {}
 
 
 _Line = RoundMetrics | RankingMetrics | EvaluationMetrics
@@ -225,7 +227,7 @@ def _entry_lines(entry: Entry, time_s: float, previous_commit_s: float) -> list[
         return _segment_lines(entry, job, time_s, previous_commit_s, unpack_floats(entry.weights))
     if is_pagerank(spec.kind):
         return [RankingMetrics(time_s, rounds_done, outcome.samples, loss, nodes)]
-    learning_rate = spec.learning_rate_of(rounds_done - 1)
+    learning_rate = _learning_rate(spec, rounds_done - 1)
     counts = outcome.weight or None, outcome.skipped
     return [
         RoundMetrics(
@@ -258,7 +260,7 @@ def _segment_lines(
         if is_pagerank(spec.kind):
             lines.append(RankingMetrics(time_s, rounds_done, stop - start, loss, 1))
             continue
-        epoch, learning_rate = rounds_done / spec.rounds_per_epoch, spec.learning_rate_of(number)
+        epoch, learning_rate = rounds_done / spec.rounds_per_epoch, _learning_rate(spec, number)
         weight = weights[position - 1] if len(weights) == rounds else None
         lines.append(
             RoundMetrics(time_s, rounds_done, epoch, stop - start, loss, learning_rate, 1, weight)
@@ -268,9 +270,14 @@ def _segment_lines(
     return lines
 
 
+def _learning_rate(spec: JobSpec, round_number: int) -> float | None:
+    return None if spec.has_optimizer else spec.learning_rate_of(round_number)
+
+
 def _evaluation_line(evaluation: Evaluation, spec: JobSpec, time_s: float) -> EvaluationMetrics:
     """Return the metrics line for an evaluation."""
     rounds_done, metrics = evaluation.rounds_done, evaluation.metrics
     epoch, counts = rounds_done / spec.rounds_per_epoch, (metrics.weight or None, metrics.skipped)
     score = metrics.mean_loss, metrics.correct / max(metrics.samples, 1)
-    return EvaluationMetrics(time_s, rounds_done, epoch, metrics.samples, *score, *counts)
+    named = spec.named_metrics(metrics)
+    return EvaluationMetrics(time_s, rounds_done, epoch, metrics.samples, *score, *counts, named)

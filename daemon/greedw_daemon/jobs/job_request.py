@@ -28,6 +28,8 @@ from greedw_p2p.jobs.kinds import (
     training_kinds,
 )
 from greedw_p2p.jobs.spec import (
+    EPOCHS_MAX,
+    STEPS_MAX,
     EvaluateEvery,
     JobSpec,
     MicroBatchSize,
@@ -36,7 +38,7 @@ from greedw_p2p.jobs.spec import (
     Shares,
 )
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
-from greedw_p2p.models.text_settings import TextUse
+from greedw_p2p.models.text_settings import TextSettings, TextUse
 from greedw_p2p.optim.settings import (
     ADAPTIVE,
     WITH_MOMENTUM,
@@ -59,6 +61,7 @@ WHOLE_BATCH_MAX: Final = 65_536
 """Maximum size of a batch that cannot be split; the upper bound of ``MicroBatchSize``."""
 
 ExcludedMembers = Annotated[tuple[str, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
+Steps = Annotated[int, msgspec.Meta(ge=1, le=STEPS_MAX)]
 Fields = tuple[str, ...]
 
 _UNUSED_OPTIONS: Final[dict[OptimizerKind, Fields]] = {
@@ -67,6 +70,12 @@ _UNUSED_OPTIONS: Final[dict[OptimizerKind, Fields]] = {
     for kind in OptimizerKind
 }
 """Options that each optimizer does not use. Silently ignoring them would hide mistakes."""
+
+_OPTIMIZER_OPTIONS: Final = (
+    "optimizer", "learning_rate", "momentum", "weight_decay", "beta1", "beta2", "epsilon",
+    "schedule", "warmup_rounds", "step_epochs", "step_factor",
+)  # fmt: skip
+"""Options that a program's ``optimizer()`` replaces."""
 
 RequestT = TypeVar("RequestT", bound=msgspec.Struct)
 NumberT = TypeVar("NumberT", int, float)
@@ -77,7 +86,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     kind: str
     data_dir: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
-    epochs: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] | None = None
+    epochs: Annotated[int, msgspec.Meta(ge=1, le=EPOCHS_MAX)] | None = None
     batch: Annotated[int, msgspec.Meta(ge=1, lt=2**31)] | None = None
     learning_rate: Annotated[float, msgspec.Meta(gt=0, lt=1e6)] | None = None
     momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] | None = None
@@ -88,8 +97,8 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     beta2: Beta | None = None
     epsilon: Epsilon | None = None
     clip_norm: ClipNorm = 0.0
-    schedule: ScheduleKind = ScheduleKind.CONSTANT
-    warmup_rounds: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] = 0
+    schedule: ScheduleKind | None = None
+    warmup_rounds: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] | None = None
     step_epochs: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] | None = None
     step_factor: StepFactor | None = None
     evaluate_every: EvaluateEvery = 1
@@ -124,6 +133,9 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)] = 1
     """Number of participants. Set by the daemon for local SGD."""
 
+    steps: Steps | None = None
+    """The job's length in optimizer steps, instead of ``epochs``."""
+
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
         """Validate a command's arguments.
@@ -139,21 +151,40 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 hint=f"choose one of: {', '.join(training_kinds())}",
                 exit_code=Exit.WRONG_USAGE,
             )
-        _reject_unused(
-            request, request.effective_optimizer, _UNUSED_OPTIONS[request.effective_optimizer]
-        )
+        check_one_length(request.epochs, request.steps)
+        if request.kind != PROGRAM:  # only its inspection shows whether a program has optimizer()
+            request.check_optimizer(None)
         if request.kind != TEXT_CNN and (request.embeddings or request.static):
             raise DaemonError(
                 f"{request.kind} has no embedding layer",
                 hint=f"omit embeddings and static, or train {TEXT_CNN}",
                 exit_code=Exit.WRONG_USAGE,
             )
-        if request.schedule is not ScheduleKind.STEP:
-            _reject_unused(request, request.schedule, ("step_epochs", "step_factor"))
         request.check_program()
         if request.local_steps is not None:
             check_local_sgd_supported(request.kind, request.reduction)
         return request
+
+    def check_optimizer(self, findings: ProgramFindings | None) -> None:
+        """Reject options that the optimizer or schedule ignores, or ``optimizer()`` replaces.
+
+        Raises:
+            DaemonError: an option does not apply (exit 2).
+        """
+        if findings is None or not findings.has_optimizer:
+            optimizer, schedule = self.effective_optimizer, self.schedule or ScheduleKind.CONSTANT
+            _reject_unused(self, optimizer, _UNUSED_OPTIONS[optimizer])
+            if schedule is not ScheduleKind.STEP:
+                _reject_unused(self, schedule, ("step_epochs", "step_factor"))
+        elif given := [field for field in _OPTIMIZER_OPTIONS if getattr(self, field) is not None]:
+            names = ("lr" if field == "learning_rate" else field for field in given)
+            options = ", ".join(f"--{name.replace('_', '-')}" for name in names)
+            raise DaemonError(
+                f"{self.program_name or 'the program'} defines optimizer(), which replaces "
+                f"{options}",
+                hint=f"omit {options}, and set the optimizer and its schedule in optimizer()",
+                exit_code=Exit.WRONG_USAGE,
+            )
 
     def check_program(self) -> None:
         """Reject program-only options for built-in models, and a data path for a program.
@@ -220,12 +251,15 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         batch_factor = self.members if per_member else 1
         rounds = steps * self.members // batch_factor
+        # A default that does not change stays unset, so that it does not count as a given option.
+        is_default_kept = defaults_of(self.kind).optimizer is LOCAL_OPTIMIZER
         return msgspec.structs.replace(
             self,
             local_steps=None,
-            optimizer=self.effective_optimizer,
+            optimizer=self.optimizer if is_default_kept else self.effective_optimizer,
             batch=batch_factor * size,
-            warmup_rounds=rounds * self.warmup_rounds,
+            steps=self.steps and -(-self.steps // batch_factor),
+            warmup_rounds=self.warmup_rounds and rounds * self.warmup_rounds,
             evaluate_rounds=rounds * self.evaluate_rounds,
         )
 
@@ -246,12 +280,14 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 self.micro_batch,
                 self.precision or Precision.FLOAT32,
                 tuple(option for option, is_given in is_option_given.items() if is_given),
+                self._epochs,
+                self.steps or 0,
             )
         if self.kind != TEXT_CNN:
             return None
         defaults = DEFAULTS[self.kind]
         return TextUse(
-            _or_default(self.epochs, defaults.epochs),
+            self._epochs,
             _or_default(self.batch, defaults.batch),
             _or_default(self.seed, defaults.seed),
             self.embeddings,
@@ -262,10 +298,12 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the job's complete spec for a data set.
 
         Raises:
-            DaemonError: a round needs more samples than the data set has, or the warm-up is at
-                least as long as the job (exit 2).
+            DaemonError: a round needs more samples than the data set has, the job is too long, the
+                warm-up is at least as long as the job, or an option does not apply (exit 2).
         """
         defaults = defaults_of(self.kind)
+        if self.kind == PROGRAM:
+            self.check_optimizer(data_info.findings)
         if self.batch is not None and self.batch > data_info.samples:
             raise DaemonError(
                 f"a round of {self.batch:,} samples is too large: the data set has "
@@ -281,7 +319,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             data_digest=data_info.digest,
             samples=data_info.samples,
             held_out=data_info.held_out,
-            epochs=_or_default(self.epochs, defaults.epochs),
+            epochs=self._epochs,
             batch=batch,
             learning_rate=_or_default(
                 self.learning_rate,
@@ -311,16 +349,40 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             max_share_percent=self.max_share_percent,
             excluded_nodes=tuple(NodeId(node) for node in self.without),
         )
+        if spec.has_optimizer:
+            clipping = OptimizerSettings(OptimizerKind.SGD, clip_norm=self.clip_norm)
+            spec = msgspec.structs.replace(
+                spec, optimizer=clipping, learning_rate=1.0, momentum=0.0
+            )
         if self.local_steps is not None:
             steps, stealing = max(self.local_steps, 1), self.stealing is not False
             spec = with_local_steps(spec, steps, self.members, stealing=stealing)
-        if self.warmup_rounds >= spec.rounds:
+        if self.steps is not None:
+            spec = with_total_steps(spec, self.steps)
+            spec = msgspec.structs.replace(spec, text=self._text_settings(spec))
+        if self.warmup_rounds is not None and self.warmup_rounds >= spec.rounds:
             raise DaemonError(
                 f"a warm-up of {self.warmup_rounds:,} rounds is too long: the job has only "
                 f"{spec.rounds:,}",
                 exit_code=Exit.WRONG_USAGE,
             )
         return msgspec.structs.replace(spec, schedule=self._schedule_settings(spec))
+
+    @property
+    def _epochs(self) -> int:
+        return _or_default(self.epochs, defaults_of(self.kind).epochs)
+
+    def _text_settings(self, spec: JobSpec) -> TextSettings | None:
+        """Return text settings whose ``touched`` covers every round of a job with ``steps``.
+
+        The words were counted before the job's epochs were known, for the default number of epochs.
+        A longer job uses an upper bound.
+        """
+        text = spec.text
+        if text is None or not text.touched or spec.epochs <= self._epochs:
+            return text
+        touched = min(spec.batch * text.longest, text.vocabulary - 1)
+        return msgspec.structs.replace(text, touched=touched)
 
     @property
     def _default_batch(self) -> int:
@@ -345,6 +407,9 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return None
         digest = ContentDigest(bytes.fromhex(self.program))
         precision = self.precision or Precision.FLOAT32
+        is_size_fixed = self.micro_batch is not None or self.reduction is Reduction.EXACT
+        if findings is not None and is_size_fixed:
+            findings = msgspec.structs.replace(findings, is_size_free=False)
         return ProgramSettings(digest, self.program_bytes, precision, findings)
 
     def _optimizer_settings(self) -> OptimizerSettings:
@@ -360,12 +425,15 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def _schedule_settings(self, spec: JobSpec) -> ScheduleSettings:
-        if self.schedule is not ScheduleKind.STEP:
-            return ScheduleSettings(self.schedule, self.warmup_rounds)
+        kind, warmup_rounds = self.schedule or ScheduleKind.CONSTANT, self.warmup_rounds or 0
+        if kind is not ScheduleKind.STEP:
+            return ScheduleSettings(kind, warmup_rounds)
         epochs = _or_default(self.step_epochs, -(-spec.epochs // DEFAULT_SCHEDULE_STEPS))
         factor = _or_default(self.step_factor, ScheduleSettings().step_factor)
         length = epochs * spec.rounds_per_epoch
-        return ScheduleSettings(self.schedule, self.warmup_rounds, length, factor)
+        if spec.steps and self.step_epochs is None:
+            length = -(-spec.rounds // DEFAULT_SCHEDULE_STEPS)
+        return ScheduleSettings(kind, warmup_rounds, length, factor)
 
 
 class AllReduceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -474,6 +542,36 @@ class PageRankRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             streams_buckets=self.divides,
             undirected=self.undirected,
         )
+
+
+def check_one_length(epochs: int | None, steps: int | None) -> None:
+    """Check that a job's length is not given twice.
+
+    Raises:
+        DaemonError: both ``epochs`` and ``steps`` are given (exit 2).
+    """
+    if epochs is not None and steps is not None:
+        raise DaemonError(
+            "--epochs and --steps both set the length of the job",
+            hint="omit one of them",
+            exit_code=Exit.WRONG_USAGE,
+        )
+
+
+def with_total_steps(spec: JobSpec, steps: int) -> JobSpec:
+    """Return the spec of a job that ends after ``steps`` optimizer steps.
+
+    Raises:
+        DaemonError: the job would have more than ``EPOCHS_MAX`` epochs (exit 2).
+    """
+    steps_max = spec.steps_before(EPOCHS_MAX * spec.rounds_per_epoch)
+    if steps > steps_max:
+        raise DaemonError(
+            f"{steps:,} steps are more than {EPOCHS_MAX:,} epochs of {spec.samples:,} samples",
+            hint=f"use --steps {steps_max} or fewer",
+            exit_code=Exit.WRONG_USAGE,
+        )
+    return spec.with_steps(steps)
 
 
 def _reject_unused(

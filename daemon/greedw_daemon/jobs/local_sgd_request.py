@@ -11,7 +11,7 @@ from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NodeId
 from greedw_p2p.jobs.kinds import TEXT_CNN
 from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, JobSpec, LocalSgdSettings, Reduction
-from greedw_p2p.optim.settings import OptimizerKind
+from greedw_p2p.optim.settings import OptimizerKind, ScheduleKind
 from greedw_p2p.plan.mode import Mode, select
 
 LOCAL_STEPS_MAX: Final = 1_000_000
@@ -108,6 +108,9 @@ def choose_local_steps(
     target = -(-COMPUTE_TO_ALL_REDUCE_RATIO * all_reduce_ns // max(step_ns, 1))
     steps = spec.samples // (spec.micro_batch_size * members)
     steps_max = steps // -(-ROUNDS_MIN // spec.epochs)
+    if spec.steps:
+        samples = spec.samples_between(0, spec.rounds)
+        steps_max = min(steps, samples // (spec.micro_batch_size * members * ROUNDS_MIN))
     return LocalStepsChoice(max(min(target, steps_max), 1), all_reduce_ns / 1e6, step_ns / 1e6)
 
 
@@ -198,7 +201,7 @@ def with_resized_rounds(spec: JobSpec, steps: int, members: int) -> JobSpec:
 
     Each sample is still used once per epoch. If the job stopped in the middle of an epoch, the
     completed part must be a whole number of rounds of the new size, so the nearest such size is
-    used.
+    used. A length that was given in steps is rounded up to whole rounds of the new size.
 
     Raises:
         DaemonError: the job has no local steps, or too few samples for one round (exit 2).
@@ -216,8 +219,13 @@ def with_resized_rounds(spec: JobSpec, steps: int, members: int) -> JobSpec:
     completed_steps = rounds * spec.batch // spec.micro_batch_size
     size = _nearest_divisor(completed_steps, target) if completed_steps else target
     resized = msgspec.structs.replace(spec, first_round=0, batch=size * spec.micro_batch_size)
+    if spec.steps:
+        resized = resized.with_steps(max(spec.steps, spec.steps_before(spec.first_round)))
     size_ratio, schedule = resized.batch / spec.batch, spec.schedule
-    epochs = schedule.step_rounds // spec.rounds_per_epoch
+    epochs, extra_rounds = divmod(schedule.step_rounds, spec.rounds_per_epoch)
+    step_rounds = epochs * resized.rounds_per_epoch
+    if schedule.kind is ScheduleKind.STEP:
+        step_rounds += round(extra_rounds / size_ratio)
     return msgspec.structs.replace(
         resized,
         local=msgspec.structs.replace(spec.local, members=members),
@@ -225,7 +233,7 @@ def with_resized_rounds(spec: JobSpec, steps: int, members: int) -> JobSpec:
         schedule=msgspec.structs.replace(
             schedule,
             warmup_rounds=min(round(schedule.warmup_rounds / size_ratio), resized.rounds - 1),
-            step_rounds=max(epochs * resized.rounds_per_epoch, 1),
+            step_rounds=max(step_rounds, 1),
         ),
     )
 

@@ -9,12 +9,17 @@ from typing import Annotated, Any, Final, Self
 import msgspec
 
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
-from greedw_daemon.jobs.job_request import ExcludedMembers
+from greedw_daemon.jobs.job_request import (
+    ExcludedMembers,
+    Steps,
+    check_one_length,
+    with_total_steps,
+)
 from greedw_daemon.jobs.local_sgd_request import LOCAL_STEPS_MAX
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM, training_kinds
-from greedw_p2p.jobs.spec import JobSpec, JobState
+from greedw_p2p.jobs.spec import EPOCHS_MAX, JobSpec, JobState
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.optim.settings import LEARNING_RATE_MAX
 
@@ -32,31 +37,34 @@ class ResumeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A user's request to resume a job.
 
     ``job`` is a job id or a prefix of one; empty selects the job of the newest checkpoint.
-    ``checkpoint`` names a checkpoint directory to use instead. ``epochs`` replaces the job's total
-    number of epochs. ``learning_rate`` and ``local_steps`` apply to the remaining rounds. The
+    ``checkpoint`` names a checkpoint directory to use instead. ``epochs`` or ``steps`` replaces the
+    job's total length. ``learning_rate`` and ``local_steps`` apply to the remaining rounds. The
     members in ``without`` are excluded in addition to those that the job already excluded, unless
     ``all_members`` clears the earlier exclusions.
     """
 
     job: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
     checkpoint: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
-    epochs: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] | None = None
+    epochs: Annotated[int, msgspec.Meta(ge=1, le=EPOCHS_MAX)] | None = None
     learning_rate: Annotated[float, msgspec.Meta(gt=0, le=LEARNING_RATE_MAX)] | None = None
     local_steps: Annotated[int, msgspec.Meta(ge=1, le=LOCAL_STEPS_MAX)] | None = None
     without: ExcludedMembers = ()
     all_members: bool = False
+    steps: Steps | None = None
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
         """Validate a command's arguments.
 
         Raises:
-            DaemonError: a value is out of range (exit 2).
+            DaemonError: a value is out of range, or the length is given twice (exit 2).
         """
         try:
-            return msgspec.convert(arguments, cls)
+            request = msgspec.convert(arguments, cls)
         except msgspec.ValidationError as error:
             raise DaemonError(f"resume: {error}", exit_code=Exit.WRONG_USAGE) from error
+        check_one_length(request.epochs, request.steps)
+        return request
 
 
 def choose_checkpoint(
@@ -92,33 +100,30 @@ def resumed_spec(stored: StoredCheckpoint, request: ResumeRequest) -> JobSpec:
     """Return the spec of the job that resumes from a checkpoint, with a new job id.
 
     Raises:
-        DaemonError: the job is already complete, or has done more epochs than requested.
+        DaemonError: the job is already complete, has done more epochs or steps than requested, or
+            has no learning rate to change.
     """
     job = stored.checkpoint.entry.job
     if job is None:
         raise DaemonError(f"{stored.path} contains no job", exit_code=Exit.WRONG_USAGE)
     spec = job.spec
-    if request.epochs is None and job.has_reached_target:
+    if request.epochs is None and request.steps is None and job.has_reached_target:
+        length = f"--steps {spec.steps}" if spec.steps else f"--epochs {spec.epochs}"
         target = "target accuracy" if spec.held_out else "tolerance"
         raise DaemonError(
             f"nothing is left to do: the job {spec.id} has reached its {target}",
-            hint=f"to continue without a target: greedw resume {spec.id} --epochs {spec.epochs}",
+            hint=f"to continue without a target: greedw resume {spec.id} {length}",
             exit_code=Exit.WRONG_USAGE,
         )
     if request.learning_rate is not None and spec.kind not in {*training_kinds(), PROGRAM}:
         raise DaemonError(f"a {spec.kind} job has no learning rate", exit_code=Exit.WRONG_USAGE)
-    epochs = spec.epochs if request.epochs is None else request.epochs
-    if epochs * spec.rounds_per_epoch < job.next_round or _is_done(job, epochs):
-        current_epoch = -(-job.next_round // spec.rounds_per_epoch)
+    if request.learning_rate is not None and spec.has_optimizer:
         raise DaemonError(
-            f"nothing is left to do: the job {spec.id} has completed round {job.next_round} in "
-            f"epoch {current_epoch}, and {epochs} epochs were requested",
-            hint=(
-                f"to train further: greedw resume {spec.id} --epochs N, with N above "
-                f"{current_epoch}"
-            ),
+            f"the program of the job {spec.id} defines optimizer(), which replaces --lr",
+            hint="omit --lr; or set the learning rate in optimizer(), and train again",
             exit_code=Exit.WRONG_USAGE,
         )
+    spec = _with_requested_length(job, request)
     program = spec.program
     if program is not None and request.learning_rate is not None:
         factor = program.group_rate_factor * request.learning_rate / spec.learning_rate
@@ -127,7 +132,6 @@ def resumed_spec(stored: StoredCheckpoint, request: ResumeRequest) -> JobSpec:
         spec,
         program=program,
         id=new_job_id(spec.id.rpartition("-")[0] if spec.kind == PROGRAM else spec.kind),
-        epochs=epochs,
         learning_rate=request.learning_rate or spec.learning_rate,
         first_round=job.next_round,
         resumed_from=spec.id,
@@ -238,8 +242,30 @@ def _newest(
     return None
 
 
-def _is_done(job: JobState, epochs: int) -> bool:
-    """Return whether a job has completed all rounds and its final evaluation."""
-    spec = job.spec
+def _with_requested_length(job: JobState, request: ResumeRequest) -> JobSpec:
+    """Return the job's spec with the requested length, starting at round 0.
+
+    Raises:
+        DaemonError: no round and no evaluation is left, or the job is too long (exit 2).
+    """
+    spec = msgspec.structs.replace(job.spec, first_round=0)
+    if request.epochs is not None:
+        spec = msgspec.structs.replace(spec, epochs=request.epochs, steps=0)
+    if request.steps is not None:
+        spec = with_total_steps(spec, request.steps)
+        if request.local_steps is not None:  # rounded up later, to rounds of the new size
+            spec = msgspec.structs.replace(spec, steps=request.steps)
     is_evaluated = spec.held_out == 0 or job.evaluated == job.next_round
-    return epochs * spec.rounds_per_epoch == job.next_round and is_evaluated
+    if spec.rounds > job.next_round or (spec.rounds == job.next_round and not is_evaluated):
+        return spec
+    if spec.steps:
+        option, done = "--steps", spec.steps_before(job.next_round)
+        progress = f"{done} steps, and {request.steps or spec.steps} steps"
+    else:
+        option, done = "--epochs", -(-job.next_round // spec.rounds_per_epoch)
+        progress = f"round {job.next_round} in epoch {done}, and {spec.epochs} epochs"
+    raise DaemonError(
+        f"nothing is left to do: the job {spec.id} has completed {progress} were requested",
+        hint=f"to train further: greedw resume {spec.id} {option} N, with N above {done}",
+        exit_code=Exit.WRONG_USAGE,
+    )

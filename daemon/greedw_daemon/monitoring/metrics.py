@@ -1,8 +1,9 @@
 """The daemon's metrics: their names, help texts and sources in the status.
 
 Names start with ``greedw_``, values use base units (seconds, bytes, ratios), and counters end with
-``_total``. Every series exists from startup, so that alerting rules never see a missing one;
-unknown values are NaN. ``docs/monitoring.md`` lists the metrics, and a test checks that list.
+``_total``. Every series except a program's own metrics exists from startup, so that alerting rules
+never see a missing one; unknown values are NaN. ``docs/monitoring.md`` lists the metrics, and a
+test checks that list.
 """
 
 from collections.abc import Callable, Mapping
@@ -86,6 +87,13 @@ def _of_job(
         return nan if found is None else found
 
     return _of_status(value, nan)
+
+
+def _program_metrics(snapshot: MetricsSnapshot) -> Values:
+    """Return the values of the newest job's ``metrics()``."""
+    jobs = () if snapshot.status is None else snapshot.status["jobs"]
+    metrics: Mapping[str, float | None] = jobs[-1]["metrics"] if jobs else {}
+    return {name: nan if value is None else value for name, value in metrics.items()}
 
 
 def _total(name: str, scale: float = 1.0) -> Callable[[MetricsSnapshot], Values]:
@@ -179,6 +187,13 @@ METRICS: Final = (
         MetricKind.GAUGE,
         "Accuracy on held-out samples in the newest evaluation, from 0 to 1.",
         _of_job(lambda job: job["accuracy"]),
+    ),
+    Metric(
+        "greedw_job_metric",
+        MetricKind.GAUGE,
+        "Values of the program's metrics() on held-out samples in the newest evaluation.",
+        _program_metrics,
+        label="name",
     ),
     Metric(
         "greedw_rounds",

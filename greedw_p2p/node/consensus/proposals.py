@@ -17,6 +17,7 @@ Rules:
    speed, or a CPU limit. If the solo trainer cannot lead, the next best member does.
 """
 
+import math
 from collections.abc import Sequence
 from typing import TypeAlias
 
@@ -44,6 +45,7 @@ from greedw_p2p.plan.fold import preferred_root
 from greedw_p2p.plan.mode import substitutes
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.faults import NOT_FINITE, Fault, group_by_cause
+from greedw_p2p.reduction.parts import Evaluation, MetricSums
 from greedw_p2p.view import RoundReport, ViewDelta
 
 Cells: TypeAlias = tuple[LinkCell, ...]
@@ -143,7 +145,11 @@ class Proposals:
 
     def round_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
         """Return the entry for a finished attempt that has this node as its root."""
-        attempt, outcome = entry.attempt, event.outcome
+        attempt, outcome = entry.attempt, _with_finite_metrics(event.outcome)
+        evaluations = tuple(
+            Evaluation(each.rounds_done, _with_finite_metrics(each.metrics))
+            for each in event.evaluations
+        )
         assert attempt is not None, "a round is proposed by the root of its attempt"
         self._context.links.merge(event.links)
         faulty = [report for report in event.reports if report.fault]
@@ -152,11 +158,12 @@ class Proposals:
             if outcome.skipped:
                 after = job.with_skipped_steps(outcome.skipped, self._faults(event, faulty))
             loss = outcome.mean_loss if event.last_loss is None else event.last_loss
-            after = after.after_round(loss, event.rounds, event.evaluations)
+            after = after.after_round(loss, event.rounds, evaluations)
         else:
             faults = [outcome.fault, *(report.fault for report in faulty)]
             after = job.with_skipped_held_out(outcome.skipped, faults)
-            after = after.after_evaluation(outcome.correct / outcome.samples, outcome.mean_loss)
+            accuracy = outcome.correct / outcome.samples
+            after = after.after_evaluation(accuracy, outcome.mean_loss, outcome.named)
         reports = tuple(sorted(map(_without_fault, event.reports)))
         if attempt.kind is EntryKind.EVALUATION or is_benchmark(job.spec.kind):
             reports = tuple(_without_units(report) for report in reports)
@@ -168,7 +175,7 @@ class Proposals:
             result=event.digest,
             outcome=outcome,
             contributions=event.contributions,
-            evaluations=event.evaluations,
+            evaluations=evaluations,
             losses=event.losses,
             weights=event.weights,
         )
@@ -393,6 +400,14 @@ class Proposals:
     def _ledger(self) -> Ledger:
         assert self._context.ledger is not None, "a proposer has a ledger"
         return self._context.ledger
+
+
+def _with_finite_metrics(sums: MetricSums) -> MetricSums:
+    """Give weight 0 to a program's metrics whose sums overflowed, which voters would reject."""
+    if not sums.named:
+        return sums
+    named = tuple(pair if all(map(math.isfinite, pair)) else (0.0, 0.0) for pair in sums.named)
+    return msgspec.structs.replace(sums, named=named)
 
 
 def _without_fault(report: RoundReport) -> RoundReport:

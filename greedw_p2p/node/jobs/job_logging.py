@@ -30,6 +30,7 @@ def log_job_end(context: Context, ended: JobState | None) -> None:
         loss=ended.loss,
         accuracy=ended.accuracy,
         reason=ended.reason,
+        **{f"metric_{name}": value for name, value in ended.metrics.items()},
     )
 
 

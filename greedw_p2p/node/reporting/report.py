@@ -313,6 +313,8 @@ def job_status(
         skipped_samples=0 if state is None else state.skipped_samples,
         held_out_skipped=0 if state is None else state.held_out_skipped,
         skips=skips,
+        steps=spec.steps,
+        metrics=dict.fromkeys(spec.metric_names) if state is None else state.metrics,
     )
 
 

@@ -73,6 +73,21 @@ def test_page_and_files_are_served_on_one_connection_only_under_the_secret_path(
             assert (answer.status, b"page" in body) == (404, False)
 
 
+def test_query_is_ignored_and_head_gets_the_headers_without_the_body() -> None:
+    with (
+        server() as dashboard,
+        closing(HTTPConnection("127.0.0.1", dashboard.server_port, timeout=LIMIT_S)) as connection,
+    ):
+        for path, status, length in ((f"/{SECRET}/", 200, "11"), ("/", 404, "42")):
+            connection.request("HEAD", path)
+            answer = connection.getresponse()
+            assert (answer.status, answer.getheader("Content-Length")) == (status, length)
+            answer.read()
+        assert get(connection, f"/{SECRET}/?x=1")[1] == b"<p>page</p>"
+        assert get(connection, f"/{SECRET}?x=/")[0].status == 308
+        assert get(connection, f"/?{SECRET}/")[0].status == 404
+
+
 def test_idle_connections_do_not_block_others_and_the_connection_limit_holds(
     tmp_path: Path,
 ) -> None:

@@ -1,0 +1,179 @@
+"""Jobs whose length is given in optimizer steps."""
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from greedw_daemon.checkpoints import manifest
+from greedw_daemon.checkpoints.store import StoredCheckpoint
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.local_sgd_request import ROUNDS_MIN, choose_local_steps, with_resized_rounds
+from greedw_daemon.jobs.resumption import ResumeRequest, resumed_spec
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
+from greedw_p2p.jobs.job import DataSetInfo
+from greedw_p2p.jobs.kinds import PROGRAM, TEXT_CNN
+from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
+from greedw_p2p.log.checkpoint import Checkpoint
+from greedw_p2p.programs.settings import ProgramOptions
+from tests.daemon.checkpoint_victim import checkpoint_at
+
+JOB = JobId("job-1")
+
+
+def spec_of(samples: int = 95, **options: Any) -> JobSpec:
+    request = JobRequest.parse({"kind": "mnist-2nn", "batch": 10} | options)
+    return request.spec(JOB, DataSetInfo(NO_CONTENT, samples, 10))
+
+
+def stored_after(spec: JobSpec, rounds: int) -> StoredCheckpoint:
+    """Return the checkpoint of a job that was evaluated after ``rounds`` rounds."""
+    job = JobState.started(spec, NO_STATE).after_round(1.0, rounds).after_evaluation(0.5)
+    base = checkpoint_at(1)
+    entry = msgspec.structs.replace(base.entry, job=job)
+    checkpoint = Checkpoint(entry, base.view, base.state, base.trail)
+    hashes = manifest.FileHashes("state", 0, "", 0, base.state.hex())
+    described = manifest.describe(checkpoint, hashes, number=1, written_s=1)
+    return StoredCheckpoint(path=Path("checkpoint"), manifest=described, checkpoint=checkpoint)
+
+
+@pytest.mark.parametrize(
+    ("steps", "epochs", "evaluated"), [(1, 1, [1]), (10, 1, [10]), (23, 3, [10, 20, 23])]
+)
+def test_job_ends_after_its_steps_with_a_final_evaluation(
+    steps: int, epochs: int, evaluated: list[int]
+) -> None:
+    job, found = JobState.started(spec_of(steps=steps), NO_STATE), []
+    assert (job.spec.rounds, job.spec.optimizer_steps, job.spec.epochs) == (steps, steps, epochs)
+    while job.phase is JobPhase.RUNNING:
+        if job.evaluation_due:
+            found.append(job.next_round)
+            job = job.after_evaluation(0.5)
+        else:
+            job = job.after_round(1.0)
+    assert (job.next_round, found) == (steps, evaluated)
+
+
+def test_optimizer_steps_of_whole_epochs_count_a_short_last_batch() -> None:
+    assert spec_of(epochs=3).optimizer_steps == 30
+    local = spec_of(epochs=3, local_steps=2, members=2)
+    assert (local.rounds, local.optimizer_steps) == (9, 30)
+
+
+@given(st.integers(60, 300), st.integers(1, 200), st.integers(1, 3), st.integers(1, 2))
+def test_local_steps_are_rounded_up_to_the_fewest_whole_rounds(
+    samples: int, steps: int, local_steps: int, members: int
+) -> None:
+    spec = spec_of(samples, steps=steps, local_steps=local_steps, members=members)
+    per_round = [len(range(*spec.batch_range(number), 10)) for number in range(spec.rounds)]
+    assert sum(per_round[:-1]) < steps <= sum(per_round) == spec.optimizer_steps == spec.steps
+    assert spec.epochs == spec.epoch_of(spec.rounds - 1) + 1
+
+
+def test_schedules_span_the_steps() -> None:
+    cosine = spec_of(steps=24, schedule="cosine", learning_rate=1.0)
+    assert cosine.learning_rate_of(12) == pytest.approx(0.5)
+    step = spec_of(steps=6, schedule="step", learning_rate=1.0, step_factor=0.5)
+    assert [step.learning_rate_of(n) for n in range(6)] == [1, 1, 0.5, 0.5, 0.25, 0.25]
+    assert spec_of(steps=25, schedule="step", step_epochs=2).schedule.step_rounds == 20
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"steps": 5, "epochs": 1}, "--epochs and --steps both"),
+        ({"steps": 0}, "steps"),
+        ({"steps": 10_000_001}, "more than 1,000,000 epochs"),
+        ({"steps": 5, "warmup_rounds": 5}, "the job has only 5"),
+    ],
+)
+def test_invalid_length_is_rejected(options: dict[str, int], message: str) -> None:
+    with pytest.raises(DaemonError, match=message) as refused:
+        spec_of(**options)
+    assert refused.value.exit_code == Exit.WRONG_USAGE
+
+
+def test_inspection_of_a_program_gets_the_length() -> None:
+    def length(**options: Any) -> tuple[int, int]:
+        found = JobRequest(PROGRAM, **options).data_use()
+        assert isinstance(found, ProgramOptions)
+        return found.epochs, found.steps
+
+    assert length(epochs=3) == (3, 0)
+    assert length(steps=7)[1] == 7
+
+
+def test_automatic_local_steps_leave_enough_rounds() -> None:
+    spec = spec_of(100_000, steps=600, local_steps=0, members=2)
+    choice = choose_local_steps(spec, 2, all_reduce_ns=10**12, step_ns=1)
+    assert spec_of(100_000, steps=600, local_steps=choice.steps, members=2).rounds == ROUNDS_MIN
+
+
+@pytest.mark.parametrize("per_member", [False, True])
+def test_job_without_local_steps_trains_on_the_same_samples(*, per_member: bool) -> None:
+    request = JobRequest("mnist-2nn", steps=60, batch=10, local_steps=0, members=3)
+    plain = request.without_local_steps(4, 10, per_member=per_member)
+    spec = plain.spec(JOB, DataSetInfo(NO_CONTENT, 9000, 10))
+    assert spec.samples_between(0, spec.rounds) == 600
+
+
+@pytest.mark.parametrize("steps", [3, 300])
+def test_text_job_has_room_for_the_words_of_every_round(steps: int, tmp_path: Path) -> None:
+    path = tmp_path / "texts.tsv"
+    texts = (" ".join(f"w{n}x{k}" for k in range(1 + n % 9)) for n in range(40))
+    path.write_text("".join(f"c{n % 2}\t{text}\n" for n, text in enumerate(texts)))
+
+    def spec_for(**options: Any) -> JobSpec:
+        request = JobRequest(TEXT_CNN, batch=8, **options)
+        return request.spec(JOB, open_data(TEXT_CNN, str(path), request.data_use()))
+
+    spec = spec_for(steps=steps)
+    counted = spec_for(epochs=spec.epochs).text
+    assert spec.text is not None
+    assert counted is not None
+    assert counted.touched <= spec.text.touched < spec.text.vocabulary
+
+
+def test_resume_keeps_or_replaces_the_length() -> None:
+    def length(spec: JobSpec, **request: Any) -> tuple[int, int, int]:
+        resumed = resumed_spec(stored_after(spec, 13), ResumeRequest.parse(request))
+        assert resumed.first_round == 13
+        return resumed.rounds, resumed.epochs, resumed.steps
+
+    assert length(spec_of(steps=23)) == (23, 3, 23)
+    assert length(spec_of(steps=13), steps=41) == (41, 5, 41)
+    assert length(spec_of(steps=13), epochs=2) == (20, 2, 0)
+    assert length(spec_of(epochs=9), steps=14) == (14, 2, 14)
+    with pytest.raises(DaemonError, match="--epochs and --steps both"):
+        length(spec_of(epochs=9), steps=14, epochs=3)
+
+
+@pytest.mark.parametrize("steps", [None, 2, 13])
+def test_resume_of_completed_steps_says_how_to_train_further(steps: int | None) -> None:
+    spec = msgspec.structs.replace(spec_of(steps=13), first_round=5)
+    with pytest.raises(DaemonError, match="has completed 13 steps") as refused:
+        resumed_spec(stored_after(spec, 8), ResumeRequest(steps=steps))
+    assert refused.value.hint.endswith("--steps N, with N above 13")
+    assert refused.value.exit_code == Exit.WRONG_USAGE
+
+
+def test_resume_with_other_local_steps_rounds_up_once_and_keeps_the_schedule() -> None:
+    spec = spec_of(8000, steps=180, local_steps=10, members=2, schedule="step")
+    resumed = resumed_spec(stored_after(spec, 2), ResumeRequest(steps=202, local_steps=2))
+    resized = with_resized_rounds(resumed, 2, 2)
+    assert (resized.first_round, resized.rounds, resized.optimizer_steps) == (10, 51, 204)
+    assert resized.steps_before(resized.schedule.step_rounds) == 60
+
+
+def test_manifest_has_steps_only_if_they_were_given() -> None:
+    for spec, steps in ((spec_of(steps=23), 23), (spec_of(epochs=3), None)):
+        text = manifest.as_json(stored_after(spec, 13).manifest)
+        assert (b'"steps"' in text, b'"metrics"' in text) == (steps is not None, False)
+        job = manifest.parse(text)[0].job
+        assert job is not None
+        assert (job.steps, job.epoch, job.epochs, job.rounds) == (steps, 1, 3, spec.rounds)
