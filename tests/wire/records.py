@@ -25,7 +25,7 @@ def strategy_of(kind: type[Record]) -> st.SearchStrategy[Any]:
     return _strategy(types.type_info(kind))
 
 
-def _strategy(info: types.Type) -> st.SearchStrategy[Any]:
+def _strategy(info: types.Type) -> st.SearchStrategy[Any]:  # noqa: PLR0911 - one per type
     match info:
         case types.Metadata(type=inner):
             return _strategy(inner)
