@@ -75,6 +75,9 @@ class MemberStatus(msgspec.Struct, frozen=True):
     rests: bool = False
     """Whether the member is on standby: it keeps a replica, but the job is faster without it."""
 
+    device: str = ""
+    """The device of the newest job's PyTorch model on the member; empty if none or unknown."""
+
 
 class NewcomerStatus(msgspec.Struct, frozen=True):
     """A connected node that is waiting for admission.
@@ -139,6 +142,13 @@ class SkipStatus(msgspec.Struct, frozen=True):
     text: str
 
 
+class LiveStatus(msgspec.Struct, frozen=True):
+    """The solo trainer's newest round and that round's loss, which are not committed yet."""
+
+    round: int
+    loss: float | None
+
+
 class JobStatus(msgspec.Struct, frozen=True):
     """One job. ``digests`` maps a node's name to its state digest after its latest round.
 
@@ -189,6 +199,14 @@ class JobStatus(msgspec.Struct, frozen=True):
 
     metrics: dict[str, float | None] = {}
     """The values of a program's ``metrics()`` after round ``accuracy_round``; None if unknown."""
+
+    live: LiveStatus | None = None
+    """The solo trainer's progress beyond ``round``. It is lost if the trainer fails."""
+
+    @property
+    def newest_round(self) -> int:
+        """The number of trained rounds, including those that are not committed yet."""
+        return self.round if self.live is None else self.live.round
 
 
 class EdgeStatus(msgspec.Struct, frozen=True):

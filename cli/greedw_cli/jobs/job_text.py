@@ -42,12 +42,26 @@ def terms_of(kind: str) -> JobTerms:
 
 
 def loss_text(job: JobDetails) -> str:
-    """Return the recent loss and its trend."""
+    """Return the recent loss and its trend, followed by the solo trainer's newest loss."""
+    if not (newest := live_loss_text(job)):
+        return _committed_loss_text(job)
+    return newest if job.loss is None else f"{_committed_loss_text(job)}, {newest}"
+
+
+def live_loss_text(job: JobDetails) -> str:
+    """Return the solo trainer's newest loss, which is not committed yet; empty if none."""
+    if job.live is None or job.live.loss is None:
+        return ""
+    return f"newest {terms_of(job.kind).loss} {formatting.loss(job.live.loss)}"
+
+
+def _committed_loss_text(job: JobDetails) -> str:
     terms = terms_of(job.kind)
     text = f"{terms.loss} {formatting.loss(_loss_of(job))}"
     if job.smoothed is not None:
         return f"{text} ({job.smoothed.trend})" if job.smoothed.trend else text
-    return f"{text} in the last round" if terms is TRAINING and job.loss is not None else text
+    is_last_round = terms is TRAINING and job.loss is not None and job.live is None
+    return f"{text} in the last round" if is_last_round else text
 
 
 def mode_text(estimates: ModeStatus, members: int) -> str:
@@ -104,6 +118,20 @@ def work_text(estimates: ModeStatus, members: Sequence[MemberStatus]) -> str:
     if standby:
         text += f"; {', '.join(standby)} {'is' if len(standby) == 1 else 'are'} on standby"
     return text
+
+
+def device_texts(members: Sequence[MemberStatus]) -> list[str]:
+    """Describe each distinct device of a PyTorch job, with the members that use it."""
+    names: dict[str, list[str]] = {}
+    for member in members:
+        if member.device:
+            names.setdefault(member.device, []).append(member.name)
+    return [f"{device} on {formatting.listing(group)}" for device, group in names.items()]
+
+
+def are_devices_known(members: Sequence[MemberStatus]) -> bool:
+    """Return whether every directly reachable member that can train has reported its device."""
+    return all(m.device for m in members if _can_train(m) and m.state in PARTICIPATING_STATES)
 
 
 def _can_train(member: MemberStatus) -> bool:

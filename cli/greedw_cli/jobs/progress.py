@@ -17,6 +17,9 @@ from greedw_cli.console import print_stderr
 from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList
 from greedw_cli.jobs.job_text import (
+    are_devices_known,
+    device_texts,
+    live_loss_text,
     loss_text,
     metric_texts,
     score_text,
@@ -87,6 +90,21 @@ class SkipWarnings:
         return [*warnings, totals] if totals else warnings
 
 
+class DeviceLines:
+    """Selects the lines that name the members' devices, so that each member is named once."""
+
+    def __init__(self) -> None:
+        self._printed: set[tuple[str, str]] = set()
+
+    def due(self, members: Sequence[MemberStatus], *, has_ended: bool) -> list[str]:
+        """Return a line with the new devices, once all are known or the job has ended."""
+        new = [m for m in members if m.device and (m.name, m.device) not in self._printed]
+        if not new or not (has_ended or are_devices_known(members)):
+            return []
+        self._printed |= {(member.name, member.device) for member in new}
+        return [f"Devices: {'; '.join(device_texts(new))}."]
+
+
 class Reporter:
     """Displays a job's latest state; ``detail`` supplies extra content below the bar."""
 
@@ -116,7 +134,7 @@ class Reporter:
 
     def show(self, job: JobDetails, meter: ThroughputMeter, now_s: float) -> None:
         """Display the job's current state."""
-        remaining_s = meter.seconds_left(job.rounds - job.round)
+        remaining_s = meter.seconds_left(job.rounds - job.newest_round)
         if job.saving or terms_of(job.kind).ends_on_convergence:
             remaining_s = None
         if self._live is not None:
@@ -140,8 +158,8 @@ def round_text(job: JobDetails, remaining_s: float | None) -> str:
     """Return a job's progress as one line of plain text."""
     if job.state == "preparing":
         return "loading data and compiling kernels on every member"
-    parts = [f"round {job.round:,} of {job.rounds:,}"]
-    if job.loss is not None:
+    parts = [f"round {job.newest_round:,} of {job.rounds:,}"]
+    if job.loss is not None or live_loss_text(job):
         parts.append(loss_text(job))
     if job.accuracy is not None:
         parts.append(scores_text(job))
@@ -160,8 +178,10 @@ def round_bar(job: JobDetails, remaining_s: float | None, width: int) -> Rendera
     """Return the progress line; the bar takes the columns that the text leaves free."""
     if job.state == "preparing":
         return Text("  loading data and compiling kernels on every member ...", no_wrap=True)
-    prefix = f"  round {job.round:,}/{job.rounds:,}"
+    prefix = f"  round {job.newest_round:,}/{job.rounds:,}"
     parts = [f"{terms_of(job.kind).loss} {short_loss(job)}"]
+    if newest := live_loss_text(job):
+        parts = [newest] if job.loss is None else [*parts, newest]
     if job.held_out:
         parts.append(score_text(job))
     if remaining_s is not None and job.state not in ENDED:
@@ -178,7 +198,9 @@ def round_bar(job: JobDetails, remaining_s: float | None, width: int) -> Rendera
     cells: list[RenderableType] = [prefix]
     if free_columns >= _BAR_COLUMNS_MIN:
         bar_width = min(free_columns, _BAR_COLUMNS_MAX)
-        cells.append(ProgressBar(total=max(1, job.rounds), completed=job.round, width=bar_width))
+        cells.append(
+            ProgressBar(total=max(1, job.rounds), completed=job.newest_round, width=bar_width)
+        )
     for _ in (*cells, *parts):
         line.add_column(no_wrap=True)
     line.add_row(*cells, *parts)
@@ -196,6 +218,7 @@ def follow(
     missing_until_s = time.monotonic() + _MISSING_S_MAX
     interrupted_until_s = time.monotonic() + _INTERRUPTED_S_MAX
     has_live_peers, shown_mode = False, None
+    devices = DeviceLines()
     output, warnings = ProgramOutput(client, job_id), SkipWarnings()
     while True:
         try:
@@ -232,6 +255,8 @@ def follow(
                 job.state != "interrupted" or now_s > interrupted_until_s
             )
             if job.kind == PROGRAM:
+                if job.state != "preparing" and job.id == response["jobs"][-1]["id"]:
+                    reporter.print_lines(devices.due(members, has_ended=has_ended))
                 reporter.print_lines(output.drain() if has_ended else output.read_new())
             for warning in warnings.due(job, now_s, has_ended=has_ended):
                 print_stderr(f"warning: {warning}")
@@ -257,7 +282,7 @@ def _job_of(response: dict[str, Any], job_id: str) -> JobDetails | None:
 def record_progress(meter: ThroughputMeter, job: JobDetails, now_s: float) -> None:
     """Record a running job's progress in ``meter``; pauses are excluded."""
     if job.state == "running" or (job.state in ENDED and job.round > 0):
-        meter.record(job.round, now_s)
+        meter.record(job.newest_round, now_s)
     else:
         meter.pause()
 

@@ -14,7 +14,14 @@ from greedw_cli.console import make_console, print_json, print_line
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect, convert, fetch_status
 from greedw_cli.dashboard_address import display_url
 from greedw_cli.jobs.job_history import seconds_left
-from greedw_cli.jobs.job_text import loss_text, scores_text, terms_of, warnings_of, work_text
+from greedw_cli.jobs.job_text import (
+    device_texts,
+    loss_text,
+    scores_text,
+    terms_of,
+    warnings_of,
+    work_text,
+)
 from greedw_cli.observation import event_text
 from greedw_cli.observation.node_table import node_table
 from greedw_cli.observation.status_advice import NAMED_MAX, advice, remedies
@@ -194,6 +201,8 @@ def status_lines(
     if job is not None:
         lines.append(("job", _job_text(job)))
         lines += [("warning", "\n".join(_wrapped(text))) for text in warnings_of(job)]
+        if job.state != "preparing" and (devices := device_texts(node.members)):
+            lines.append(("devices", "\n".join(_wrapped("\n".join(devices)))))
         if job.state == "running":
             if job.ways is not None:
                 lines.append(("work", work_text(job.ways, node.members)))
@@ -242,10 +251,10 @@ def _headline(node: NodeDetails, verdict: str, remaining_s: float | None) -> str
         text += f" including {node.members[0].name}"
     job = newest_job(node)
     if job is not None and job.state in {"running", "waiting"}:
-        text += f", round {job.round:,} of {job.rounds:,}"
+        text += f", round {job.newest_round:,} of {job.rounds:,}"
         has_fixed_length = not terms_of(job.kind).ends_on_convergence
         if has_fixed_length:
-            text += f" ({formatting.percent(job.round / job.rounds, 0)})"
+            text += f" ({formatting.percent(job.newest_round / job.rounds, 0)})"
         if (
             has_fixed_length
             and remaining_s is not None

@@ -32,7 +32,7 @@ from greedw_p2p.errors import DaemonError, Exit
 REFRESH_S: Final = 1.0
 QUIT: Final = "q"
 _HELP: Final = "Press an underlined letter to sort by that column, again to reverse; q quits."
-_STATUS_LABELS: Final = frozenset({"job", "missing", "work", "balance"})
+_STATUS_LABELS: Final = frozenset({"job", "missing", "devices", "work", "balance"})
 _KEY_BYTES: Final = 16
 """Read size that holds a whole escape sequence, so that arrow keys are ignored as a unit."""
 

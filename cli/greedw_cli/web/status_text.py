@@ -4,7 +4,7 @@ import re
 from typing import Final, NamedTuple
 
 from greedw_cli import formatting
-from greedw_cli.jobs.job_text import loss_text, scores_text, skipped_text, terms_of
+from greedw_cli.jobs.job_text import live_loss_text, loss_text, scores_text, skipped_text, terms_of
 from greedw_cli.observation.status import HEALTHY, status_lines, verdict_of
 from greedw_cli.status_details import JobDetails, NodeDetails, newest_job, unavailable_members
 from greedw_p2p.explain.responses import BottleneckStatus
@@ -23,7 +23,7 @@ _TONES: Final = {
 _ROUTINE_LABELS: Final = frozenset(
     {
         "members", "outbound", "excluded", "job", "work", "balance", "tree", "checkpoint",
-        "last event", "next", "warning",
+        "devices", "last event", "next", "warning",
     }
 )  # fmt: skip
 """Labels of ``greedw status`` lines that report no problem or appear elsewhere on the page."""
@@ -208,14 +208,15 @@ def display_name(job: JobDetails) -> str:
 
 
 def progress_details(job: JobDetails) -> list[str]:
-    """Return the progress details: epoch, round and reduction."""
+    """Return the progress details: epoch, round, uncommitted loss and reduction."""
     details: list[str] = []
     has_fixed_length = not terms_of(job.kind).ends_on_convergence
     if has_fixed_length and job.epochs > 1:
-        epoch = min(job.epochs, 1 + job.round // -(-job.samples // job.batch))
+        epoch = min(job.epochs, 1 + job.newest_round // -(-job.samples // job.batch))
         details.append(f"epoch {epoch:,} of {job.epochs:,}")
-    details.append(f"round {job.round:,} of {'' if has_fixed_length else 'at most '}{job.rounds:,}")
-    return [*details, *filter(None, [_REDUCTION_TEXT[job.reduction]])]
+    limit = "" if has_fixed_length else "at most "
+    details.append(f"round {job.newest_round:,} of {limit}{job.rounds:,}")
+    return [*details, *filter(None, [live_loss_text(job), _REDUCTION_TEXT[job.reduction]])]
 
 
 def format_duration(seconds: float) -> str:

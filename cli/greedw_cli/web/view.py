@@ -135,7 +135,7 @@ class DashboardView:
         context = {
             "job": job,
             "detail": status_text.progress_details(job),
-            "done": job.round / job.rounds if has_fixed_length else None,
+            "done": job.newest_round / job.rounds if has_fixed_length else None,
             "left_s": remaining_s,
             "ends_s": None if remaining_s is None else time.time() + remaining_s,
         }
