@@ -41,6 +41,14 @@ def _workload_of(spec: JobSpec) -> Workload:
     )
 
 
+def state_bytes_of(spec: JobSpec) -> int:
+    """Return the size of a job's state, or 0 if this version does not know the job's kind."""
+    try:
+        return layout_of(spec).state_bytes
+    except JobError:
+        return 0
+
+
 def remaining_work(job: JobState | None) -> RemainingWork | None:
     """Return the remaining work of a running job that permits single-node mode, else None."""
     if job is None or job.phase is not JobPhase.RUNNING:

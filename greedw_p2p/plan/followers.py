@@ -13,16 +13,23 @@ from greedw_p2p.config import Config
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.costs.network import Network, network_of
+from greedw_p2p.plan.costs.snapshots import is_large, snapshot_interval_us
 from greedw_p2p.view import View
 
 SEGMENT_US_MIN: Final = 2_000_000
 """Minimum duration of a solo segment. A segment is trained again if its trainer fails."""
 
 SEGMENT_US_MAX: Final = 600_000_000
+"""Maximum duration to which slow links extend a segment. Only the disk writes of a state above 3 GB
+extend it further."""
+
+FIRST_SEGMENT_US: Final = 30_000_000
+"""Maximum duration of a trainer's first segment of a large state, so that a quorum soon has a
+trained state and the view has the trainer's sustained speed."""
 
 TRAINING_US_PER_MIB: Final = 50_000
 """Minimum segment duration per MiB of state, however fast the links are. The worker pauses for
-about 2 % of this time, to copy and hash the state twice."""
+about 2 % of this time, to write the snapshot."""
 
 SERVING_US_PER_MIB: Final = 200_000
 """Additional segment duration per MiB for each member that fetches the state. Serving it costs the
@@ -59,11 +66,18 @@ def segment_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
     """Return the duration of this node's solo segments.
 
     A segment is long enough for the first followers to keep up, and to amortize this node's
-    overhead.
+    overhead. A large state is a file on every member, so its disk writes must be amortized too.
     """
     us_per_mib = TRAINING_US_PER_MIB + SERVING_US_PER_MIB * (len(view.members) - 1)
     amortized_us = min(us_per_mib * state_bytes // MIB, AMORTIZED_US_MAX)
-    return max(replication_us(view, config, me, state_bytes), amortized_us)
+    usual_us = max(
+        replication_us(view, config, me, state_bytes),
+        amortized_us,
+        snapshot_interval_us(state_bytes),
+    )
+    has_trained = any(speed.node == me and speed.best_cpu_unit_ns for speed in view.speeds)
+    is_shortened = is_large(state_bytes) and not has_trained
+    return min(usual_us, FIRST_SEGMENT_US) if is_shortened else usual_us
 
 
 def state_transfer_costs(network: Network, oldest: NodeId) -> dict[NodeId, int]:

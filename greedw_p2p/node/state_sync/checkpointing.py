@@ -14,6 +14,9 @@ Rules:
    the job. If the state causes the non-finite gradients, it must not replace a good checkpoint.
 6. A failing disk does not delay the job. The node logs the first failure, and the first successful
    write after it. The final state of an ended job may still be written once the disk works again.
+7. For a large state, periodic checkpoints and those after epochs are spaced by their cost
+   (``plan.costs.snapshots``); a job's first checkpoint is not delayed. Each solo segment of such a
+   state becomes a checkpoint, because its snapshot is already a file.
 """
 
 from greedw_p2p.ids import NO_STATE, EntryIndex, StateDigest
@@ -22,14 +25,16 @@ from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity, WriteCheckpoint
 from greedw_p2p.node.events import CheckpointEnded
 from greedw_p2p.node.status import CheckpointStatus
+from greedw_p2p.plan.costs.snapshots import is_large, snapshot_interval_us
 
 CHECKPOINT_INTERVAL_US = 30_000_000
-"""Checkpoint interval. A cluster-wide power failure loses at most this much training, plus the
-duration of one write."""
+"""Checkpoint interval, unless the state's size requires a longer one. A cluster-wide power failure
+loses at most one interval of training, plus the duration of one write."""
 
 
 class CheckpointScheduler:
@@ -40,6 +45,9 @@ class CheckpointScheduler:
         self._is_pending = False
         self._last_requested_index: EntryIndex | None = None
         self._requested_us = context.now_us
+        self._spaced_until_us = 0
+        """The time before which no periodic or epoch checkpoint is written (rule 7)."""
+
         self._writes_in_progress: dict[EntryIndex, Checkpoint] = {}
         self._unwritten: Checkpoint | None = None
         """The newest final state of a job that could not be written yet."""
@@ -52,8 +60,10 @@ class CheckpointScheduler:
         context = self._context
         job = None if context.ledger is None else context.ledger.running_job
         if job is None:
-            self._requested_us = context.now_us
-        elif context.now_us - self._requested_us >= CHECKPOINT_INTERVAL_US:
+            self._requested_us, self._spaced_until_us = context.now_us, 0
+        elif context.now_us >= max(
+            self._requested_us + CHECKPOINT_INTERVAL_US, self._spaced_until_us
+        ):
             self._is_pending = True
         self.advance()
 
@@ -61,9 +71,11 @@ class CheckpointScheduler:
         """Write a checkpoint after an epoch or an evaluation, but not before the first round."""
         job = entry.job
         if job is None or job.next_round == job.spec.first_round:
-            self._is_pending = False
-        elif _has_evaluation(entry) or _ends_epoch_unevaluated(entry, job):
+            self._is_pending, self._spaced_until_us = False, 0
+        elif entry.kind is EntryKind.SEGMENT and is_large(state_bytes_of(job.spec)):
             self._is_pending = True
+        elif _has_evaluation(entry) or _ends_epoch_unevaluated(entry, job):
+            self._is_pending |= self._context.now_us >= self._spaced_until_us
         self.advance()
 
     def leaving(self) -> None:
@@ -87,6 +99,7 @@ class CheckpointScheduler:
             return
         self._is_pending = False
         self._requested_us = context.now_us
+        self._spaced_until_us = context.now_us + snapshot_interval_us(state_bytes_of(job.spec))
         if not is_benchmark(job.spec.kind):
             self._write(ledger, state)
 

@@ -22,22 +22,24 @@ from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import InstallState, KeepState, Severity, UnloadJob
 from greedw_p2p.node.events import StateInstalled, StateNotInstalled
 from greedw_p2p.node.jobs.job_logging import log_missing_final_state
 from greedw_p2p.node.peers.reachability import nearest_first
 from greedw_p2p.node.state_sync.checkpointing import CheckpointScheduler, saves_final_state
+from greedw_p2p.plan.costs.snapshots import slow_disk_us
 from greedw_p2p.wire.messages import Entries, GetSnapshot, Snapshot
 
 SNAPSHOT_TIMEOUT_TICKS = 20
-"""Timeout for a peer to announce its snapshot. It may be writing the state to a slow disk."""
+"""Timeout for a peer to announce its snapshot, beyond the time to write it to a slow disk."""
 
 RETRY_TICKS = 4
 """Pause after all reachable holders have failed."""
 
 RETRY_PERIOD_US = 120_000_000
-"""Period during which failed peers are retried."""
+"""Period during which failed peers are retried, beyond the time to write the state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +155,8 @@ class FinalStateTransfer:
             return
         context.reported_state = self._checkpointing.final_state(job)
         if not context.reported_state and self._needs_final_state(job):
-            self._search = _Search(job, context.now_us + RETRY_PERIOD_US)
+            period_us = RETRY_PERIOD_US + slow_disk_us(state_bytes_of(job.spec))
+            self._search = _Search(job, context.now_us + period_us)
             self._request_state(self._search)
 
     def on_snapshot(self, sender: MemberId, message: Snapshot) -> None:
@@ -225,7 +228,8 @@ class FinalStateTransfer:
         untried = [member for member in holders if member not in search.failed_holders]
         if untried:
             search.holder, search.state, search.is_transferring = untried[0], state, False
-            search.reply_deadline_us = now_us + SNAPSHOT_TIMEOUT_TICKS * TICK_US
+            write_us = slow_disk_us(state_bytes_of(search.job.spec))
+            search.reply_deadline_us = now_us + write_us + SNAPSHOT_TIMEOUT_TICKS * TICK_US
             context.out.send(untried[0], GetSnapshot())
         elif now_us >= search.until_us:
             self._report_missing(search, search.reason)

@@ -1,0 +1,27 @@
+"""The cost of a snapshot of a job's state, and the spacing of snapshots that follows from it."""
+
+from typing import Final
+
+from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
+
+WRITE_BYTES_PER_US: Final = 5
+"""Mean rate of disk writes that snapshots may cause: 5 MB/s. A worker writes a snapshot at about
+500 MB/s, and at half of that rate it still pauses for only 2 % of the time."""
+
+SLOW_DISK_BYTES_PER_US: Final = 20
+"""Rate at which a slow disk writes or reads a snapshot: 20 MB/s. Timeouts allow for it."""
+
+
+def is_large(state_bytes: int) -> bool:
+    """Return whether snapshots of this size are files on every member that holds one."""
+    return state_bytes > SNAPSHOT_IN_MEMORY_BYTES_MAX
+
+
+def snapshot_interval_us(state_bytes: int) -> int:
+    """Return the minimum interval between optional snapshots; 0 unless the state is large."""
+    return state_bytes // WRITE_BYTES_PER_US if is_large(state_bytes) else 0
+
+
+def slow_disk_us(state_bytes: int) -> int:
+    """Return the time that a slow disk needs to write or read one snapshot."""
+    return state_bytes // SLOW_DISK_BYTES_PER_US
