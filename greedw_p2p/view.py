@@ -14,7 +14,7 @@ import msgspec
 
 from greedw_p2p.ids import Counter, EntryIndex, EntryIndexField, NodeId, NodeIdField
 from greedw_p2p.jobs.spec import MicroBatchSize, PlanStyle, Shares
-from greedw_p2p.limits import ENTRY_LINKS_MAX, MESSAGE_ITEMS_MAX
+from greedw_p2p.limits import ENTRY_LINKS_MAX, MEMBERS_MAX, MESSAGE_ITEMS_MAX
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.record import Record, digest
 from greedw_p2p.reduction.parts import FaultText
@@ -172,6 +172,24 @@ class Stripe(Record, frozen=True):
     down: Tree
 
 
+class Signature(Record, frozen=True):
+    """The signature of the optimizer's rounding on one node (``Replica.arithmetic``)."""
+
+    node: NodeIdField
+    value: Counter
+
+
+class Arithmetic(Record, frozen=True):
+    """The members' signatures, sorted by node, and the size of the job's float32 parameters."""
+
+    parameter_bytes: Counter = 0
+    signatures: Annotated[tuple[Signature, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+
+    def by_node(self) -> dict[NodeId, int]:
+        """Return each node's signature."""
+        return {signature.node: signature.value for signature in self.signatures}
+
+
 class Workload(Record, frozen=True):
     """The properties of the running job's rounds that plans depend on.
 
@@ -183,6 +201,8 @@ class Workload(Record, frozen=True):
         shares: the policy for allocating shares.
         solo_units: the samples per round if the job permits single-node mode, else 0.
         standby_units: the samples per round if the job permits standby members, else 0.
+        arithmetic: the members' signatures if they differ, so that rounds need a parameter
+            broadcast. It is the only field that changes during a job.
     """
 
     nbytes: Counter = 0
@@ -192,18 +212,27 @@ class Workload(Record, frozen=True):
     shares: Shares = Shares.ADAPTIVE
     solo_units: Counter = 0
     standby_units: Counter = 0
+    arithmetic: Arithmetic | None = None
 
     @property
     def units(self) -> int:
         """The samples per round if greedw chooses the execution mode, else 0."""
         return self.solo_units or self.standby_units
 
+    def is_same_job(self, other: "Workload") -> bool:
+        """Return whether two workloads differ at most in the members' signatures."""
+        return msgspec.structs.replace(self, arithmetic=other.arithmetic) == other
+
 
 class ViewDelta(Record, frozen=True):
-    """An entry's additions to the view: newer link measurements, and round reports."""
+    """An entry's additions to the view: newer link measurements, round reports and signatures.
+
+    ``arithmetic`` replaces the view's signatures; None keeps them.
+    """
 
     links: Annotated[tuple[LinkCell, ...], msgspec.Meta(max_length=ENTRY_LINKS_MAX)] = ()
     reports: Annotated[tuple[RoundReport, ...], msgspec.Meta(max_length=MESSAGE_ITEMS_MAX)] = ()
+    arithmetic: Arithmetic | None = None
 
 
 class ActiveMembers(Record, frozen=True):

@@ -279,7 +279,7 @@ def _candidates(snapshot: ClusterSnapshot, current: PlanStatus) -> list[NodeId]:
 
 def _overlapped_ms(plan: PlanStatus) -> float:
     """Return the shortest round time, with computation and all-reduce fully overlapped."""
-    return max(plan.compute_ms, plan.predicted_ms)
+    return max(plan.compute_ms, plan.predicted_ms) + plan.broadcast_ms
 
 
 def _is_clear_gain(before_ms: float, after_ms: float) -> bool:

@@ -65,6 +65,7 @@ class PlanStatus(msgspec.Struct, frozen=True):
 
     ``predicted_ms`` is the all-reduce time. ``compute_ms`` is the compute time before it, based on
     the members' throughput; it is 0 if no job is running or throughput is not measured yet.
+    ``broadcast_ms`` is the parameter broadcast after it; it is 0 unless the devices are unlike.
     """
 
     form: TreeShape
@@ -74,11 +75,12 @@ class PlanStatus(msgspec.Struct, frozen=True):
     bound_by: BoundBy
     limit: LimitStatus | None
     compute_ms: float = 0.0
+    broadcast_ms: float = 0.0
 
     @property
     def round_ms(self) -> float:
         """The longest round time, with no overlap of computation and all-reduce."""
-        return self.compute_ms + self.predicted_ms
+        return self.compute_ms + self.predicted_ms + self.broadcast_ms
 
 
 class HopStatus(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ from greedw_p2p.links.scale import mbit_of_ns
 from greedw_p2p.links.table import LinkKey
 from greedw_p2p.plan.active_set import active_view
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
+from greedw_p2p.plan.costs.broadcast import broadcast_ns
 from greedw_p2p.plan.costs.network import Network, network_of
 from greedw_p2p.plan.shares.allocation import compute_ns
 from greedw_p2p.plan.stripe_selection import IDLE_BYTES, predict, with_root
@@ -135,6 +136,7 @@ def plan_status(snapshot: ClusterSnapshot, view: View) -> PlanStatus:
     names = [snapshot.names[node] for node in view.members]
     total = sum(stripe.weight for stripe in stripes)
     predicted_ns = predict(stripes, network, view.workload)
+    leader = stripes[0].up.root_of(view.members)
     return PlanStatus(
         form=shape_of(stripes),
         stripes=tuple(_stripe_status(stripe, total, names) for stripe in stripes),
@@ -143,6 +145,7 @@ def plan_status(snapshot: ClusterSnapshot, view: View) -> PlanStatus:
         bound_by=bound_by(network),
         limit=limit_status(snapshot, stripes, view, predicted_ns),
         compute_ms=compute_ns(view, snapshot.units) / 1e6,
+        broadcast_ms=broadcast_ns(network, leader, view.workload.arithmetic) / 1e6,
     )
 
 

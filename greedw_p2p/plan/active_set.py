@@ -12,6 +12,7 @@ from typing import Final, TypeVar, cast
 from greedw_p2p.config import Config
 from greedw_p2p.ids import EntryIndex, NodeId
 from greedw_p2p.links.cell import LinkCell
+from greedw_p2p.plan.costs.broadcast import broadcast_ns
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.shares.allocation import (
     count_micro_batches,
@@ -23,7 +24,7 @@ from greedw_p2p.plan.shares.allocation import (
 from greedw_p2p.plan.stripe_selection import predict, select_for_network
 from greedw_p2p.plan.trees.stripes import even_stripes
 from greedw_p2p.plan.trees.tree import build_tree
-from greedw_p2p.view import ActiveMembers, Speed, Stripe, View, Workload
+from greedw_p2p.view import ActiveMembers, Arithmetic, Speed, Stripe, View, Workload
 
 GAP_PERCENT: Final = 25
 """Members with link costs or latencies within this percentage are put on standby together."""
@@ -70,18 +71,24 @@ def links_of(view: View) -> Links:
 
 @dataclass(frozen=True, slots=True)
 class ActiveSet:
-    """Members that can train data-parallel, with their stripes and all-reduce time."""
+    """Members that can train data-parallel, with their stripes and transfer times."""
 
     network: Network
     stripes: tuple[Stripe, ...]
     all_reduce_ns: int
+    broadcast_ns: int
+    """The time of the parameter broadcast after each round; 0 if the members round alike."""
 
     @classmethod
     def with_stripes(
         cls, stripes: tuple[Stripe, ...], network: Network, workload: Workload
     ) -> "ActiveSet":
         """Return the active set of a network that reduces along the given stripes."""
-        return cls(network, stripes, predict(stripes, network, workload) if len(network) > 1 else 0)
+        all_reduce_ns = predict(stripes, network, workload) if len(network) > 1 else 0
+        leader = stripes[0].up.root_of(network.nodes)
+        return cls(
+            network, stripes, all_reduce_ns, broadcast_ns(network, leader, workload.arithmetic)
+        )
 
     @classmethod
     def from_record(cls, record: ActiveMembers, links: Links, workload: Workload) -> "ActiveSet":
@@ -103,6 +110,7 @@ class ActiveSet:
         return (
             makespan_ns(timings, split(timings, micro_batches, workload.max_share_percent))
             + self.all_reduce_ns
+            + self.broadcast_ns
         )
 
     def round_ns(
@@ -128,7 +136,8 @@ class ActiveSet:
 
         def derive() -> tuple[ActiveSet, ...]:
             subsets: list[ActiveSet] = []
-            candidates = list(dict.fromkeys(_candidate_ranks(self.network)))
+            like_devices = _like_devices(self.nodes, workload.arithmetic)
+            candidates = list(dict.fromkeys((*like_devices, *_candidate_ranks(self.network))))
             for ranks in candidates[: SEARCH_WORK_MAX // len(self.nodes) ** 2]:
                 nodes = tuple(self.nodes[rank] for rank in ranks)
                 network = Network.of(nodes, links.cells, links.updated_at)
@@ -173,6 +182,16 @@ def active_view(view: View) -> View:
         view.solo_trainer,
         view.prediction_error_ns,
     )
+
+
+def _like_devices(nodes: Sequence[NodeId], arithmetic: Arithmetic | None) -> list[tuple[int, ...]]:
+    """Return the ranks of each group with one signature, if it has at least half of the nodes."""
+    signatures = {} if arithmetic is None else arithmetic.by_node()
+    groups = (
+        tuple(rank for rank, node in enumerate(nodes) if signatures.get(node) == value)
+        for value in sorted(set(signatures.values()))
+    )
+    return [ranks for ranks in groups if 2 * len(ranks) >= len(nodes)]
 
 
 def _candidate_ranks(network: Network) -> Iterator[tuple[int, ...]]:

@@ -3,12 +3,15 @@
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+import msgspec
+
 from greedw_p2p.config import Config
 from greedw_p2p.ids import EntryIndex, NodeId
 from greedw_p2p.jobs.spec import Shares
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.plan.active_set import ActiveSet, Links
+from greedw_p2p.plan.costs.broadcast import arithmetic_of
 from greedw_p2p.plan.costs.network import Network, cache_network, network_of
 from greedw_p2p.plan.mode import ModeState, RemainingWork, next_mode
 from greedw_p2p.plan.shares.allocation import (
@@ -70,7 +73,8 @@ def next_view(
     same_links = links == view.links and same_members
     network = network_of(view) if same_links else Network.of(members, links, link_updated_at)
     # Speeds measured for one job do not apply to another.
-    same_job = workload == view.workload
+    same_job = workload.is_same_job(view.workload)
+    workload = _with_arithmetic(workload, view.workload if same_job else None, delta, members)
     speeds = fold_speeds(view.speeds if same_job else (), delta.reports, members)
     stripes = view.stripes
     if not same_links or not same_job:
@@ -128,6 +132,17 @@ def preferred_root(view: View) -> NodeId:
     if view.solo_trainer is not None:
         return view.solo_trainer
     return view.root if view.active_set is None else view.active_set.root
+
+
+def _with_arithmetic(
+    workload: Workload, before: Workload | None, delta: ViewDelta, members: tuple[NodeId, ...]
+) -> Workload:
+    """Return the workload with the delta's signatures, or else with the job's earlier ones."""
+    newest = delta.arithmetic or (None if before is None else before.arithmetic)
+    if newest is None or not workload.nbytes:
+        return workload
+    arithmetic = arithmetic_of(newest.by_node(), members, newest.parameter_bytes)
+    return msgspec.structs.replace(workload, arithmetic=arithmetic)
 
 
 def _fold_links(

@@ -4,9 +4,10 @@ In single-node mode one member trains solo segments of many rounds, and the othe
 resulting state. Every node derives the same choice from the log, so all costs are integers and all
 ties break by node id.
 
-**Cost.** The cost of a mode is its time per round. The cost of any mode but the current one also
-includes the state transfers that a switch causes, spread over the job's remaining rounds: one from
-the current solo trainer and one from the new one.
+**Cost.** The cost of a mode is its time per round, including the parameter broadcast between unlike
+devices. The cost of any mode but the current one also includes the state transfers that a switch
+causes, spread over the job's remaining rounds: one from the current solo trainer and one from the
+new one.
 
 **Hysteresis.** The cheapest mode replaces the current one when both conditions hold:
 
@@ -210,6 +211,8 @@ def next_mode(
         sustained_percent, progress_percent = view.sustained_percent, view.switch_progress_percent
         if {speed.node for speed in speeds} - {speed.node for speed in view.speeds}:
             prediction_error_ns = None  # the predictions included a member that did not take part
+        if workload.arithmetic != view.workload.arithmetic:
+            prediction_error_ns = None  # the predictions had a different parameter broadcast
         if solo is not None:
             sustained_percent = sustained_percent or _sustained_percent(
                 view.speeds, speeds, workload.solo_units
@@ -292,8 +295,8 @@ def _next_active_set(
     """Return the active set for data-parallel rounds. It is always a quorum."""
     candidates = [all_members]
     current_ns = active.round_ns(speeds, workload, prediction_error_ns)
-    # Fewer members compute no faster, so they can save the all-reduce at most.
-    if speeds and _is_faster(current_ns - active.all_reduce_ns, current_ns):
+    # Fewer members compute no faster, so they can save the transfers at most.
+    if speeds and _is_faster(current_ns - active.all_reduce_ns - active.broadcast_ns, current_ns):
         candidates += (
             s for s in all_members.subsets(links, workload) if is_quorum(config, s.nodes)
         )

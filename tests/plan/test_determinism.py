@@ -19,29 +19,29 @@ SCRIPT = Path(__file__).with_name("plan_digests.py")
 # nodes of this version and the previous one compute different plans: raise PROTOCOL_VERSION.
 GOLDEN: dict[str, str] = {
     "equal nodes, exact search": (
-        "058a2a2826230e9a3ca58f39828b7f77 09843eccc65f1c81fc822664f6222587 "
-        "ca447e2ef38c790ac224ffc089ece7ae 95a3ba5b146c3c97129ec45e6de79322 "
-        "d724bba08ec3f662fef5e1c2e8da99b5"
+        "fc6be810450a2e9ea563c50c71675844 4b7597fb5fbba0a7cc8adefad7384172 "
+        "41246666eb8fe4460168027ae79d7350 539d93c45bd535951e33f0d17fb5de2c "
+        "fac1604e9f92979f38f1397031d7895f"
     ),
     "unequal nodes, exact search": (
-        "f55c3b7181967dd61000b552ea8cecbb 8bd1096935a07fbc4d6a7d08a989bb24 "
-        "ddf4f93f777b40e24c38900ed7fab770 0fc1b63ed060c634d62e07b58149de90 "
-        "aec27d161d7d1ea72743c449fb0bbe7d"
+        "507ef10d8bbe8af30b8becd858c20fc6 ecb5f0fc60711214df4d1b0dca30022e "
+        "f87e555f3b23ae81ca5c56d7cfae1e38 18c98eeca2fb8f8ce90a6a26e2e19115 "
+        "aeda4600cb20275bdaab8be18597ebeb"
     ),
     "slow pairs, exact search": (
-        "e497ac922dde7379620c8e9f607ffe53 fa46fe4717de57dc847d69d8193c1c0a "
-        "957827eb0eff8a6249f8aa89325603de b8511914e9b2f579eccf901a76835198 "
-        "081b1d1b5ddff37f468e31a36b0b813b"
+        "049cb2a740c4355d44b36438d2eb0bbb 1e3a5872078ca6711bb40e0062fe585f "
+        "00904becf3302f0962fb2bd18599ccbf 90de4881c867db241ad0b79cb3e0e914 "
+        "d00fa07f0717bc1a588c34db95afb953"
     ),
     "unequal nodes, growth": (
-        "5694f51a22160a199f00d0a51e512f67 eeedfd6cd37f437de4724303e2d8a699 "
-        "11919496ca5d1518b5a7ae9d6a0e5215 52cfb1b104b09f47684e112e31788dc4 "
-        "e656adb48c29ab5977e80a7095018713"
+        "87cf18f8973abde8171789d792539791 c5369d0b1e12409223b6208837ab330d "
+        "cfaa88f02599b0ff018790483112675d 9a147868e7dc00d78636f585f4d8c70e "
+        "2f89b92934b2f53cd9edffb5ea601710"
     ),
     "slow pairs, growth": (
-        "7e7ee7d3979cb08b29c8d71ee5535a10 99fd0e05fabedcbfd538b772ca056c0d "
-        "3f2c5f9397fef8ef944764600aba0fe7 3a28868946597cc9cfceb9026c98f8a9 "
-        "ebfc0bfeb519ddc67a5b1550b03288e0"
+        "7c0245848666f01c932f9d30d612e823 39c483b3930e2d00ce35943f1afe9b78 "
+        "247573ff2d5d38554ffa2ae77363a768 8b00e1c63b3d5e1bbae9af6c6fb4138b "
+        "d9d5e16b3aea802f4636598779d2d8e1"
     ),
 }
 

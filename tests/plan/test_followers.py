@@ -1,5 +1,6 @@
 """First followers in single-node mode: the fastest quorum, regardless of slower links."""
 
+import msgspec
 import pytest
 
 from greedw_p2p.config import Config
@@ -60,14 +61,31 @@ def test_segment_lasts_twice_as_long_as_the_state_transfer_to_the_first_follower
     assert segment_us(solo_view, solo_config, NODES[0], STATE_BYTES) == 2_000_000
 
 
-def test_large_state_lengthens_segments_even_without_followers() -> None:
-    assert segment_us(*view_and_config(FAST), NODES[0], 400 << 20) == 20_000_000
+def after_first_segment(*mbits: float) -> tuple[View, Config]:
+    view, config = view_and_config(*mbits)
+    speeds = tuple(msgspec.structs.replace(s, best_cpu_unit_ns=s.unit_ns) for s in view.speeds)
+    return msgspec.structs.replace(view, speeds=speeds), config
+
+
+def test_state_size_lengthens_segments_even_without_followers() -> None:
+    assert segment_us(*view_and_config(FAST), NODES[0], 60 << 20) == 3_000_000
+
+
+@pytest.mark.parametrize("megabytes", [100, 1_500, 12_000])
+def test_segments_of_a_large_state_write_five_megabytes_per_second(megabytes: int) -> None:
+    duration_us = segment_us(*after_first_segment(FAST), NODES[0], megabytes * 10**6)
+    assert duration_us == megabytes * 1_000_000 // 5
+
+
+def test_first_segment_of_a_large_state_is_short() -> None:
+    assert segment_us(*view_and_config(FAST, FAST, FAST), NODES[0], 12 * 10**9) == 30_000_000
+    assert segment_us(*view_and_config(FAST), NODES[0], 100 * 10**6) == 20_000_000
 
 
 def test_many_followers_lengthen_segments_even_on_fast_links() -> None:
-    many = view_and_config(*[10 * FAST] * 7)
+    many = after_first_segment(*[10 * FAST] * 7)
     assert segment_us(*many, NODES[0], 10 << 20) == 12_500_000
-    assert segment_us(*many, NODES[0], 400 << 20) == 60_000_000
+    assert segment_us(*many, NODES[0], 200 << 20) == 60_000_000
 
 
 def test_one_follower_on_a_slow_link_does_not_lengthen_segments() -> None:

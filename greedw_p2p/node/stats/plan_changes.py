@@ -58,7 +58,7 @@ def plan_change_reason(before: View, after: View, name_of: NameOf) -> str:
     """Return the reason for a plan change, such as the link in use whose cost changed most."""
     if before.members != after.members:
         return MEMBERS_CHANGED
-    if before.workload != after.workload:
+    if not before.workload.is_same_job(after.workload):
         return _describe_traffic(after.workload)
     lost_link = _describe_lost_link(before, after, name_of)
     if lost_link:

@@ -1,0 +1,47 @@
+"""The cost of the parameter broadcast between unlike devices.
+
+After a data-parallel round, each participant whose optimizer rounds differently from the leader's
+fetches the float32 parameters from the leader. It cannot compute before they arrive, so the
+transfer overlaps with nothing.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+
+from greedw_p2p.ids import NodeId
+from greedw_p2p.limits import MIB
+from greedw_p2p.plan.costs.network import Network
+from greedw_p2p.view import Arithmetic, Signature
+
+
+def arithmetic_of(
+    signatures: Mapping[NodeId, int], members: Collection[NodeId], parameter_bytes: int
+) -> Arithmetic | None:
+    """Return the record of the members' signatures, or None if all known signatures are equal."""
+    known = tuple(Signature(n, signatures[n]) for n in sorted(signatures) if n in members)
+    are_unlike = len({signature.value for signature in known}) > 1
+    return Arithmetic(parameter_bytes, known) if are_unlike else None
+
+
+def broadcast_ns(network: Network, leader: NodeId, arithmetic: Arithmetic | None) -> int:
+    """Return the time until the nodes with another signature have the leader's parameters.
+
+    The receivers share the leader's uplink, and those of one site share the cut to it. A node with
+    an unknown signature is assumed to round like the others.
+    """
+    signatures = {} if arithmetic is None else arithmetic.by_node()
+    if arithmetic is None or leader not in signatures:
+        return 0
+    own, root = signatures[leader], network.nodes.index(leader)
+    receivers = [r for r, node in enumerate(network.nodes) if signatures.get(node, own) != own]
+    if not receivers:
+        return 0
+    site_of = network.cuts.site_of
+    per_site = Counter(site_of[rank] for rank in receivers)
+    ns_per_mib = max(
+        len(receivers) * network.upload[root],
+        *(max(network.download[rank], network.slow_rows[root][rank]) for rank in receivers),
+        *(count * network.cuts.costs[site_of[root]][site] for site, count in per_site.items()),
+    )
+    round_trip_us = max(network.hop_rows[root][rank] for rank in receivers)
+    return ns_per_mib * arithmetic.parameter_bytes // MIB + 1_000 * round_trip_us
