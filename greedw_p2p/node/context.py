@@ -97,6 +97,12 @@ class Context:
     min_round_interval_us: int = 0
     """Minimum interval between rounds that this node requests while it catches up; otherwise 0."""
 
+    requests_hold: bool = False
+    """Whether this node asks the leader to start no attempt until it has caught up."""
+
+    held_for: NodeId | None = None
+    """A node that this node, as the leader, is waiting for with no attempt running."""
+
     lost_job: JobId | None = None
     """The newest job whose state this node does not compute, because its worker has failed or the
     job excludes this node."""
