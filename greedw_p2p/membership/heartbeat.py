@@ -4,8 +4,8 @@ In a small cluster, every peer receives a heartbeat each tick. In a larger one, 
 one every few ticks, so that a node's heartbeat rate does not grow with the cluster. There are two
 exceptions:
 
-1. All peers receive the heartbeat if the sender's condition changed, or while it is joining or
-   catching up.
+1. All peers receive the heartbeat if the sender's condition changed, or while it is joining, or
+   requests or announces a hold.
 2. The leader receives one every tick, because it plans the next round from the heartbeats.
 """
 
@@ -40,8 +40,7 @@ class Heartbeat(Record, frozen=True):
     - ``requests_admission``, ``leaving``: whether the sender requests admission or removal.
     - ``progress``: increases while the sender's worker computes or its transfers advance, which
       distinguishes a slow node from a stalled one.
-    - ``min_round_interval_us``: the minimum interval between rounds while the sender catches up;
-      otherwise 0.
+    - ``min_round_interval_us``: unused; always 0.
     - ``sent_us``: the sender's clock.
     - ``echo_us``: the newest ``sent_us`` that the sender got from the receiver.
     - ``echo_delay_us``: the time since the sender got that heartbeat.
@@ -49,6 +48,8 @@ class Heartbeat(Record, frozen=True):
     - ``allowed_percent``: the percentage of the sender's speed that its host allows it to use.
     - ``free_mib``: the memory available to a job on the sender, 0 if unknown.
     - ``arithmetic``: the signature of the optimizer's rounding on the sender, for the running job.
+    - ``requests_hold``: whether the leader should start no attempt until the sender has caught up.
+    - ``held_for``: a node that the sender, as the leader, is waiting for with no attempt running.
 
     ``round_us`` and ``allowed_percent`` are needed in single-node mode, where no round report shows
     the sender's speed.
@@ -72,6 +73,8 @@ class Heartbeat(Record, frozen=True):
     allowed_percent: Percent = 100
     free_mib: Counter = 0
     arithmetic: Counter = 0
+    requests_hold: bool = False
+    held_for: NodeIdField | None = None
 
 
 def spacing_ticks(peers: int) -> int:
@@ -92,14 +95,10 @@ class HeartbeatSchedule:
         """Return the connected peers that receive this tick's heartbeat, in the given order."""
         self._ticks += 1
         spacing = spacing_ticks(len(peers))
-        condition = (heartbeat.capable, heartbeat.reaches_quorum, heartbeat.leaving)
+        has_hold = heartbeat.requests_hold or heartbeat.held_for is not None
+        condition = (heartbeat.capable, heartbeat.reaches_quorum, heartbeat.leaving, has_hold)
         has_changed, self._condition = condition != self._condition, condition
-        if (
-            spacing == 1
-            or has_changed
-            or heartbeat.requests_admission
-            or heartbeat.min_round_interval_us
-        ):
+        if spacing == 1 or has_changed or heartbeat.requests_admission or has_hold:
             return peers
         return tuple(
             peer

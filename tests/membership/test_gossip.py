@@ -288,7 +288,7 @@ def test_change_of_compute_capability_is_sent_to_all_peers_immediately() -> None
 def test_node_that_is_catching_up_sends_every_heartbeat_to_all_peers() -> None:
     me, *others = members(MEMBERS_MAX)
     schedule = settled(me, tuple(others))
-    for fields in ({"requests_admission": True}, {"min_round_interval_us": 5}):
+    for fields in ({"requests_admission": True}, {"requests_hold": True}, {"held_for": me.node}):
         behind = msgspec.structs.replace(USUAL, **fields)
         assert schedule.recipients(behind, tuple(others), None) == tuple(others)
         assert schedule.recipients(behind, tuple(others), None) == tuple(others)

@@ -13,11 +13,12 @@ Rules:
    all possible participants. It continues with those that promised, in a star topology.
 5. In single-node mode the solo trainer is the leader and the only participant. The other members
    fetch its state like any result that was computed without them. A segment ends early if a user is
-   waiting: for the job to stop, for a member to leave, or for a new CPU throttle. Requests go to
-   the leader, so a node that takes over from a failed leader commits an entry that names itself
-   before it starts a segment.
+   waiting: for the job to stop, for a member to join or leave, or for a new CPU throttle. Requests
+   go to the leader, so a node that takes over from a failed leader commits an entry that names
+   itself before it starts a segment.
 6. Silent peers are not sent every entry: a resumed machine would find thousands of stale messages
    in its sockets. They learn the commit index from heartbeats.
+7. No attempt starts during a hold for a node that is catching up (``Holds``).
 """
 
 import msgspec
@@ -83,6 +84,7 @@ class Leading:
         self._voting = voting
         self._takeover = takeover
         self._admissions = admissions
+        self._holds = admissions.holds
         self._participant_selection = ParticipantSelection(context)
         self._first_voters = FirstVoters(context, self._participant_selection)
         self._segment_allowed_percent: int | None = None
@@ -110,6 +112,12 @@ class Leading:
 
     def advance(self) -> None:
         """Take the next step of the current ballot, or start one. Called after every event."""
+        self._advance_ballot()
+        awaited = self._holds.awaited()
+        is_holding = awaited and self.is_leader and self._takeover.is_idle
+        self._context.held_for = awaited[0] if is_holding else None
+
+    def _advance_ballot(self) -> None:
         entry = self._voting.open
         if entry is None or not self._context.is_member or self._context.has_minority_state:
             return
@@ -129,11 +137,9 @@ class Leading:
             if self._context.now_us >= leader_state.retry_us:
                 self._replace(entry, after_failure=True)
         elif proposer.can_lead() and entry.acceptor.promised is None:
-            if self._has_work():
+            if self._has_work(is_held=bool(self._holds.awaited())):
                 proposer.start_leading()
                 self._run_plan(entry)
-            else:
-                self._admissions.schedule_wake()
         elif self._takeover.should_start_ballot(entry):
             self._start_higher(entry, after_failure=proposer.ballot is not None)
 
@@ -141,16 +147,17 @@ class Leading:
         """Advance the takeover timers, and retransmit to members that have not replied."""
         self._reachability.tick()
         entry = self._voting.open
-        has_no_work = self._takeover.is_idle and (entry is None or not self._has_work())
-        self._takeover.tick(
-            has_no_work=has_no_work, round_interval_us=self._admissions.min_round_interval_us()
+        is_held = self._holds.announced() is not None
+        has_no_work = self._takeover.is_idle and (
+            entry is None or not self._has_work(is_held=is_held)
         )
+        self._takeover.tick(has_no_work=has_no_work, round_interval_us=0)
         # A node that is still fetching a chosen result cannot judge whether a round is possible:
         # members that report being incapable may have finished the job.
         is_behind = entry is None or (entry.waiting_commit is not None and bool(entry.fetching))
-        self._context.no_round_reason = (
-            "" if is_behind else self._participant_selection.no_round_reason()
-        )
+        fault = "" if is_behind else self._participant_selection.no_round_reason()
+        self._holds.tick(is_waiting=self._context.held_for is not None and not fault)
+        self._context.no_round_reason = fault or self._holds.reason()
         if entry is None or self._context.now_us < entry.leader_state.resend_us:
             return
         self._resend_later(entry.leader_state)
@@ -185,6 +192,7 @@ class Leading:
         """Record a peer's heartbeat."""
         self._takeover.on_heartbeat(sender, heartbeat)
         self._participant_selection.on_heartbeat(sender, heartbeat)
+        self._holds.on_heartbeat(sender, heartbeat)
 
     def resend_to(self, member: MemberId) -> None:
         """Schedule a retransmission for the next tick, because a member has reconnected."""
@@ -262,13 +270,13 @@ class Leading:
 
     # -- running a ballot -----------------------------------------------------------------------
 
-    def _has_work(self) -> bool:
+    def _has_work(self, *, is_held: bool) -> bool:
         """Return whether this node, as the leader, has an entry to propose now."""
         proposals = self._proposals
         if proposals.pending_change() is not None or proposals.should_publish_links():
             return True
         entry = self._voting.open
-        return entry is not None and self._admissions.may_start_round() and self._can_run(entry)
+        return entry is not None and not is_held and self._can_run(entry)
 
     def _can_run(self, entry: OpenEntry) -> bool:
         running = self._ledger().running_job is not None
@@ -286,7 +294,7 @@ class Leading:
             if job is None
             else self._participant_selection.select(entry)
         )
-        if job is None or selected.fault or not self._admissions.may_start_round():
+        if job is None or selected.fault or self._holds.awaited():
             self._propose(entry, self._proposals.config_entry(entry, Change()))
             return
         if self._trains_solo(job) and self._is_leader_unreachable():
@@ -322,8 +330,9 @@ class Leading:
         if job is None or self._segment_allowed_percent is None:
             return
         change = self._proposals.pending_change() or Change()
-        is_requested = change.job is not None or change.removed or context.leaving
+        is_requested = change != Change() or context.leaving or self._holds.awaited()
         if is_requested or context.allowed_percent != self._segment_allowed_percent:
+            self._holds.segment_ended()
             self._segment_allowed_percent = None
             context.out.emit(EndSegment(job.spec.id))
 
@@ -356,7 +365,6 @@ class Leading:
         entry.leader_state.attempts += 1
         entry.leader_state.incapable.difference_update(start.participants)
         self._resend_later(entry.leader_state)
-        self._admissions.round_started()
         self._context.out.send_all(start.participants, start)
 
     def _propose_result(self, entry: OpenEntry, event: AttemptFinished) -> None:

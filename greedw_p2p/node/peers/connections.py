@@ -291,7 +291,7 @@ class PeerConnections:
             requests_admission=not context.is_member and not context.leaving,
             leaving=context.leaving,
             progress=context.progress,
-            min_round_interval_us=context.min_round_interval_us,
+            min_round_interval_us=0,
             sent_us=context.now_us,
             echo_us=0,
             echo_delay_us=0,
@@ -299,6 +299,8 @@ class PeerConnections:
             allowed_percent=context.allowed_percent,
             free_mib=context.free_mib,
             arithmetic=context.arithmetic,
+            requests_hold=context.requests_hold,
+            held_for=context.held_for,
         )
 
     def _gossip(self) -> None:

@@ -1,51 +1,52 @@
 """Catch-up: state transfer to a node that cannot get a running job's state from entries.
 
-This applies to a joining node, a member that has missed more entries than the log retains, a member
-of a new lineage without its state, and a member that starts from a checkpoint. Rules:
+This applies to a joining node, a member that has missed more entries than the log retains or has
+lost the state with its worker, a member of a new lineage without its state, and a member that
+starts from a checkpoint. Rules:
 
 1. A node that lacks the state keeps committing entries, so that it knows the members and can vote
    on entries that need no state. Meanwhile it loads the job.
 2. It then requests a snapshot from the nearest peer that has the state, or uses its own checkpoint
    if that holds exactly this state. It adopts the snapshot's entry, but never an older entry than
    its own. After the request, it commits no round until the transfer has succeeded or failed.
-3. It then follows the log entry by entry, fetching results by digest. It measures the time per
-   result, and asks the leader to space rounds slightly wider than that (``Admissions``), so that it
-   gains on the cluster.
-4. It fetches whichever is smaller: the missed results or a newer state. The first state is often
-   too old on arrival, because rounds were not slowed during its transfer. If the results are no
-   longer retained, the node needs a new state.
+3. From the request on, it asks the leader for a hold (``Holds``), so that one transfer suffices. It
+   then follows the log entry by entry, which normally means the result of the round that was in
+   progress. If the results are no longer retained, the node needs a new state.
+4. In single-node mode, the segment in progress would make the snapshot stale. A joining node
+   therefore asks for the hold first, and for the snapshot when that segment has ended. A member
+   needs no hold in this mode, because it has no attempt to join.
 5. A following node reports each entry to the leader immediately, so that it is admitted or takes
    part again as soon as it holds the newest state.
-6. A node that followed too slowly and fell behind again backs off exponentially. The backoff ends
+6. A node that falls behind again, because it got no hold, backs off exponentially. The backoff ends
    as soon as the log stalls: the cluster may be waiting for this node, and is not outrunning it.
-7. A standby member follows no rounds. It periodically fetches the state, however long that takes,
-   and writes it as a checkpoint. It fetches immediately if the log stalls.
+7. A standby member follows no rounds and requests no hold. It periodically fetches the state, and
+   writes it as a checkpoint. It fetches immediately if the log stalls.
 8. Only committed state is served, by any node that has it. This includes a node with a failed
    worker, which may be the last holder. Such a node is asked after those that compute.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
 
 from greedw_p2p.ids import NO_STATE, EntryIndex, JobId, MemberId, StateDigest
-from greedw_p2p.jobs.registry import layout_of
 from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.limits import TICK_US
-from greedw_p2p.links.cell import CODE_UNKNOWN
-from greedw_p2p.links.scale import latency_us
 from greedw_p2p.log.checkpoint import Checkpoint, snapshot_error
 from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.log.workload import state_bytes_of
+from greedw_p2p.node.consensus.holds import hold_limit_us
 from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import InstallState, KeepState, LoadJob, Severity
 from greedw_p2p.node.events import JobLoaded, StateInstalled, StateNotInstalled
 from greedw_p2p.node.peers.reachability import nearest_first
 from greedw_p2p.node.state_sync.final_state import FinalStateTransfer
+from greedw_p2p.plan.costs.snapshots import is_large, snapshot_interval_us
 from greedw_p2p.wire.messages import CatchUp, Entries, GetSnapshot, Snapshot
 
 SNAPSHOT_TIMEOUT_TICKS = 8
-"""Timeout for a peer to announce its snapshot. The peer computes at most one step first."""
+"""Timeout for a peer to announce its snapshot. It does not run while the peer reports that it is
+computing the state, which takes one optimizer step."""
 
 LOAD_RETRY_US = 15_000_000
 """Interval between load requests. A repeated request does not restart a worker that is loading."""
@@ -54,7 +55,7 @@ RETRY_TICKS = 4
 """Pause after all reachable holders have failed. A new holder is asked immediately."""
 
 BACKOFF_S_MAX = 64
-"""Maximum backoff of a node that fell behind again although rounds were slowed for it."""
+"""Maximum backoff of a node that keeps falling behind."""
 
 STANDBY_COPY_INTERVAL_US = 30_000_000
 """Minimum interval between the state transfers of a standby member."""
@@ -63,8 +64,11 @@ STANDBY_PAUSE_FACTOR = 8
 """A standby member pauses for at least this multiple of the last transfer's duration."""
 
 STALL_TICKS = 2
-"""The log counts as stalled if nothing was committed for this many ticks, and for longer than this
-node needs to follow a round."""
+"""The log counts as stalled if nothing was committed for this many ticks."""
+
+STALL_ENTRY_FACTOR = 4
+"""With a large state, a stall must also last this multiple of the job's longest interval between
+commits, unless no round is possible. Otherwise every long round would cause a transfer."""
 
 
 @dataclass(slots=True)
@@ -76,9 +80,18 @@ class _LoadRequest:
     retry_us: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _SnapshotRequest:
     holder: MemberId
+    deadline_us: int
+    deadline_us_max: int
+
+
+@dataclass(frozen=True, slots=True)
+class _SegmentWait:
+    """A joining node's wait for the end of the solo segment that starts at ``next_round``."""
+
+    next_round: int
     deadline_us: int
 
 
@@ -87,8 +100,6 @@ class _Transfer:
     holder: MemberId
     spec: JobSpec
     state: StateDigest
-    is_paced: bool
-    """Whether rounds were slowed for this node during the transfer."""
 
 
 class StateCatchUp:
@@ -110,6 +121,7 @@ class StateCatchUp:
         """Callback that sends a heartbeat immediately."""
 
         self._load: _LoadRequest | None = None
+        self._segment_wait: _SegmentWait | None = None
         self._request: _SnapshotRequest | None = None
         self._transfer: _Transfer | None = None
         self._failed_holders: set[MemberId] = set()
@@ -124,12 +136,11 @@ class StateCatchUp:
         that is recalled from standby does not wait for that transfer time."""
 
         self._last_commit: tuple[EntryIndex, int] | None = None
-        """The newest entry that was committed while the state is missing, and its commit time."""
+        """The newest entry of the running job, and its local commit time."""
 
+        self._commit_interval_us_max = 0
         self._is_following = False
-        self._was_paced = False
         self._last_reported: tuple[EntryIndex, bool] | None = None
-        self._follow_time = FollowTime()
         self._times_too_slow = 0
         self._requesters: list[MemberId] = []
 
@@ -168,7 +179,7 @@ class StateCatchUp:
         self._final_state.tick()
         context = self._context
         request, transfer = self._request, self._transfer
-        if request is not None and context.now_us >= request.deadline_us:
+        if request is not None and self._has_timed_out(request):
             self._fail(request.holder, "it did not respond")
         # If no other peer has the state, keep the transfer: its bytes may be the last copy.
         others = [] if transfer is None or context.ledger is None else self._holders(context.ledger)
@@ -189,14 +200,20 @@ class StateCatchUp:
             self._serve(ledger)
         if ledger is None or job is None or job.spec.id == context.lost_job:
             self._load = None  # if the job is retried, it is loaded immediately
+            self._last_commit, self._commit_interval_us_max = None, 0
             self._end()
+            self._request_hold(is_needed=False)
             return
+        self._record_commit(ledger)
         if not context.awaits_state:
             self._request = self._transfer = None  # the state has arrived, or its job has ended
         if context.lacks_state:
             self._fetch_state(ledger, job)
         elif self._is_following:
             self._follow(ledger, job)
+        if not context.lacks_state:
+            self._segment_wait = None
+        self._request_hold(is_needed=self._needs_hold(ledger, job))
 
     def loaded(self, event: JobLoaded) -> None:
         """Record that the worker is ready."""
@@ -232,17 +249,20 @@ class StateCatchUp:
             self._voting.drop_state()
 
     def installed(self, event: StateInstalled) -> None:
-        """Start following the log from the installed state, unless that state is too old."""
+        """Start following the log from the installed state."""
         self._final_state.installed(event)
         context, transfer, ledger = self._context, self._transfer, self._context.ledger
         if transfer is None or ledger is None or transfer.state != event.state:
             return
         self._transfer = None
         self._failed_holders.clear()
-        self._estimate_follow_time(transfer.spec, event.elapsed_us)
         if context.is_on_standby:
             self._final_state.keep_copy(event.state)
-            pause_us = max(STANDBY_COPY_INTERVAL_US, STANDBY_PAUSE_FACTOR * event.elapsed_us)
+            pause_us = max(
+                STANDBY_COPY_INTERVAL_US,
+                STANDBY_PAUSE_FACTOR * event.elapsed_us,
+                snapshot_interval_us(state_bytes_of(transfer.spec)),
+            )
             self._next_copy_us = context.now_us + pause_us
         context.out.log(
             Severity.INFO,
@@ -252,16 +272,8 @@ class StateCatchUp:
             source=context.name_of(transfer.holder.node),
             seconds=event.elapsed_us / 1e6,
         )
-        if not transfer.is_paced and self._is_too_old(ledger, transfer.spec):
-            if transfer.holder == context.id:
-                self._failed_holders.add(context.id)  # the local checkpoint will stay too old
-            self._voting.drop_state()
-            self._notify_leader()
-            return
         self._is_following = True
-        self._was_paced = transfer.is_paced
         self._last_reported = None
-        self._follow_time.reset()
         context.is_behind = True
         self._voting.on_state(event.state)
         source = context.leader if transfer.holder == context.id else transfer.holder
@@ -282,10 +294,12 @@ class StateCatchUp:
             self._fell_behind(ledger)
         if self._load is None or self._load.job != job.spec.id:
             self._load = _LoadRequest(job.spec.id)
-        if not self._load.is_ready:
+        if not self._load.is_ready or context.worker_down == job.spec.id:
+            self._segment_wait = None
             self._request_load(self._load, job.spec)
             return
-        if self._should_wait(ledger):
+        if self._should_wait(job.spec):
+            self._segment_wait = None
             return
         local_checkpoint = self._checkpoint_of(ledger, job)
         if local_checkpoint is not None and context.id not in self._failed_holders:
@@ -300,9 +314,16 @@ class StateCatchUp:
             self._set_status(f"no reachable peer has the state of job {job.spec.id} yet")
         untried = self._untried(holders)
         if not untried:
+            if holders or not context.leader_has_quorum:
+                self._segment_wait = None
             return
-        holder = untried[0]
-        self._request = _SnapshotRequest(holder, context.now_us + SNAPSHOT_TIMEOUT_TICKS * TICK_US)
+        if self._waits_for_segment(ledger, job):
+            self._set_status(f"waiting for the current state of job {job.spec.id}")
+            return
+        holder, now_us = untried[0], context.now_us
+        self._request = _SnapshotRequest(
+            holder, now_us + SNAPSHOT_TIMEOUT_TICKS * TICK_US, now_us + hold_limit_us(job.spec)
+        )
         self._set_status(
             f"asking {context.name_of(holder.node)} for the state of job {job.spec.id}"
         )
@@ -319,20 +340,55 @@ class StateCatchUp:
         self._set_status(f"loading job {spec.id}")
         context.out.emit(LoadJob(spec, NO_STATE, context.me.node))
 
-    def _should_wait(self, ledger: Ledger) -> bool:
+    def _waits_for_segment(self, ledger: Ledger, job: JobState) -> bool:
+        """Return whether this node is joining, and a solo segment is about to end for it."""
+        context, leader = self._context, self._context.leader
+        peer = None if leader is None else context.peers.get(leader)
+        heartbeat = None if peer is None else peer.heartbeat
+        if ledger.view.solo_trainer is None or context.is_member or heartbeat is None:
+            return False
+        if not heartbeat.capable or not context.leader_has_quorum or context.no_round_reason:
+            return False
+        if self._segment_wait is None:
+            deadline_us = context.now_us + hold_limit_us(job.spec)
+            self._segment_wait = _SegmentWait(job.next_round, deadline_us)
+        wait = self._segment_wait
+        has_ended = heartbeat.held_for is not None or job.next_round != wait.next_round
+        # The leader's heartbeat also shows that it can serve the state after the newest entry.
+        is_current = heartbeat.committed == ledger.index
+        return not (has_ended and is_current) and context.now_us < wait.deadline_us
+
+    def _has_timed_out(self, request: _SnapshotRequest) -> bool:
+        """Return whether a holder has not answered, although it has had the state to announce."""
+        context = self._context
+        peer = context.peers.get(request.holder)
+        heartbeat = None if peer is None else peer.heartbeat
+        is_computing = heartbeat is not None and heartbeat.capable and not heartbeat.state
+        if is_computing and context.peers.is_reachable(request.holder):
+            request.deadline_us = context.now_us + SNAPSHOT_TIMEOUT_TICKS * TICK_US
+        return context.now_us >= min(request.deadline_us, request.deadline_us_max)
+
+    def _record_commit(self, ledger: Ledger) -> None:
+        now_us, last = self._context.now_us, self._last_commit
+        if last is not None and last[0] == ledger.index:
+            return
+        if last is not None:
+            self._commit_interval_us_max = max(self._commit_interval_us_max, now_us - last[1])
+        self._last_commit = ledger.index, now_us
+
+    def _should_wait(self, spec: JobSpec) -> bool:
         """Return whether to postpone the transfer, during a backoff or between standby copies.
 
         A stalled log ends the wait.
         """
-        now_us = self._context.now_us
-        if self._last_commit is None or self._last_commit[0] != ledger.index:
-            self._last_commit = ledger.index, now_us
-        if now_us >= (
-            self._next_copy_us if self._context.is_on_standby else self._backoff_until_us
-        ):
+        context = self._context
+        until_us = self._next_copy_us if context.is_on_standby else self._backoff_until_us
+        if context.now_us >= until_us or self._last_commit is None:
             return False
-        stall_us = max(STALL_TICKS * TICK_US, self._context.min_round_interval_us)
-        if now_us - self._last_commit[1] < stall_us:
+        stall_us = STALL_TICKS * TICK_US
+        if is_large(state_bytes_of(spec)) and not context.no_round_reason:
+            stall_us = max(stall_us, STALL_ENTRY_FACTOR * self._commit_interval_us_max)
+        if context.now_us - self._last_commit[1] < stall_us:
             return True
         self._backoff_until_us = self._next_copy_us = 0
         return False
@@ -359,11 +415,13 @@ class StateCatchUp:
         context = self._context
         capable: list[MemberId] = []
         holding: list[MemberId] = []
+        # Heartbeats trail fast rounds, but a follower that trails a segment is still fetching it.
+        lag = 1 if self._segment_wait is None else 0
         for peer in context.peers.all():
             heartbeat, member = peer.heartbeat, peer.member.id
             if heartbeat is None or not context.peers.is_reachable(member):
                 continue
-            if heartbeat.capable and peer.committed + 1 >= ledger.index:
+            if heartbeat.capable and peer.committed + lag >= ledger.index:
                 capable.append(member)
             elif heartbeat.state and peer.committed >= ledger.index:
                 holding.append(member)
@@ -387,9 +445,7 @@ class StateCatchUp:
 
     def _install(self, job: JobState, state: StateDigest, holder: MemberId) -> None:
         context = self._context
-        self._transfer = _Transfer(
-            holder, job.spec, state, is_paced=context.min_round_interval_us > 0
-        )
+        self._transfer = _Transfer(holder, job.spec, state)
         self._voting.await_state()
         name = (
             "this node's own checkpoint" if holder == context.id else context.name_of(holder.node)
@@ -426,10 +482,6 @@ class StateCatchUp:
             self._end()  # single-node mode has no attempts that this node could join
             return
         self._set_status(f"following job {job.spec.id}: entry {ledger.index} of {newest}")
-        has_result = ledger.entry.kind.trains
-        self._follow_time.step(ledger.index, newest, context.now_us, has_result=has_result)
-        if self._follow_time.mean_us and not context.is_on_standby:
-            context.min_round_interval_us = self._follow_time.round_interval_us
         step = (ledger.index, context.is_behind)
         if context.state is not None and step != self._last_reported:
             self._last_reported = step
@@ -443,49 +495,33 @@ class StateCatchUp:
                 newest = heartbeat.committed
         return EntryIndex(newest)
 
-    def _is_too_old(self, ledger: Ledger, spec: JobSpec) -> bool:
-        """Return whether the results after this node's newest entry are larger than a state."""
-        layout = layout_of(spec)
-        missing = self._newest_known_index(ledger) - ledger.index
-        return missing * layout.gradient.nbytes > layout.state_bytes
-
-    def _estimate_follow_time(self, spec: JobSpec, elapsed_us: int) -> None:
-        """Estimate the time to follow a round from a state transfer, until it is measured."""
-        context, layout = self._context, layout_of(spec)
-        if context.is_on_standby:
-            return  # rounds do not wait for a standby member
-        leader = context.leader
-        cell = (
-            None if leader is None else context.links.get(writer=context.me.node, peer=leader.node)
-        )
-        unknown = cell is None or cell.latency == CODE_UNKNOWN
-        round_trip_us = 0 if cell is None or unknown else 2 * latency_us(cell.latency)
-        result_us = elapsed_us * layout.gradient.nbytes // max(layout.state_bytes, 1)
-        self._follow_time.expected_us = result_us + round_trip_us
-        context.min_round_interval_us = self._follow_time.round_interval_us
-
     def _fell_behind(self, ledger: Ledger) -> None:
-        """Handle results that expired before they were fetched: back off, and slow the rounds."""
+        """Handle results that expired before they were fetched, by backing off."""
         context = self._context
         self._is_following = False
         context.is_behind = False
         if context.is_on_standby:
-            context.min_round_interval_us = 0
             return
-        if self._was_paced:
-            self._times_too_slow += 1
-            backoff_us = min(1 << self._times_too_slow, BACKOFF_S_MAX) * 1_000_000
-            self._backoff_until_us = context.now_us + backoff_us
-            self._last_commit = None
-            self._follow_time.increase_interval()
-            context.min_round_interval_us = context.min_round_interval_us * 3 // 2
-        context.out.log(
-            Severity.INFO,
-            "fell behind",
-            entry=ledger.index,
-            pace_ms=context.min_round_interval_us // 1000,
-        )
+        backoff_s = min(1 << self._times_too_slow, BACKOFF_S_MAX) if self._times_too_slow else 0
+        self._backoff_until_us = context.now_us + backoff_s * 1_000_000
+        self._times_too_slow += 1
+        self._last_commit = ledger.index, context.now_us
+        context.out.log(Severity.INFO, "fell behind", entry=ledger.index, pace_ms=0)
         self._notify_leader()
+
+    def _needs_hold(self, ledger: Ledger, job: JobState) -> bool:
+        """Return whether this node is catching up, with a worker, and a hold would help it."""
+        context = self._context
+        if not (self._segment_wait or self._request or self._transfer or self._is_following):
+            return False
+        is_follower = ledger.view.solo_trainer is not None and context.is_member
+        return not (is_follower or context.is_on_standby or context.worker_down == job.spec.id)
+
+    def _request_hold(self, *, is_needed: bool) -> None:
+        """Request a hold or withdraw the request, and notify the leader immediately."""
+        if is_needed != self._context.requests_hold:
+            self._context.requests_hold = is_needed
+            self._notify_leader()
 
     def _notify_leader(self) -> None:
         leader = self._context.leader
@@ -508,85 +544,9 @@ class StateCatchUp:
             and context.ledger.running_job is not None
         ):
             context.out.log(Severity.INFO, "caught up", entry=context.ledger.index)
-        self._request = self._transfer = None
+        self._segment_wait = self._request = self._transfer = None
         self._is_following = False
         self._failed_holders.clear()
-        self._follow_time = FollowTime()
         self._times_too_slow = self._backoff_until_us = self._next_copy_us = 0
         context.is_behind = False
-        context.min_round_interval_us = 0
         self._set_status("")
-
-
-ROUND_INTERVAL_PERCENT: Final = 107
-"""Requested round interval, as a percentage of the time to follow a round. The node gains one round
-in 15. Rounds take about this long once the node takes part in them."""
-
-ROUND_INTERVAL_PERCENT_MAX: Final = 400
-
-STEADY_LAG_ENTRIES: Final = 2
-"""Steady lag, in entries, of a distant node that follows as fast as rounds are produced: the next
-round completes while it fetches a result."""
-
-STEADY_LAG_ROUNDS_MAX: Final = 8
-"""Number of consecutive rounds with a lag of at most ``STEADY_LAG_ENTRIES`` after which the node
-requests a longer interval."""
-
-
-class FollowTime:
-    """Mean time that a lagging node needs to fetch and apply one round's result.
-
-    A round counts only if it was already available when the previous one was applied. Otherwise its
-    time would include waiting for the cluster. The estimate is the mean of all such rounds, because
-    a node that keeps up on average does not fall behind.
-    """
-
-    def __init__(self) -> None:
-        self._percent = ROUND_INTERVAL_PERCENT
-        self.expected_us = 0
-        """Estimate to use until a round has been measured, which may never happen on a distant
-        node."""
-
-        self.reset()
-
-    def reset(self) -> None:
-        """Reset the measurement, because a new state was installed."""
-        self._rounds = self._steady_lag_rounds = 0
-        self._sum_us = 0
-        self._index: EntryIndex | None = None
-        self._step_started_us = 0
-        self._has_next = False
-
-    def increase_interval(self) -> None:
-        """Raise the requested round interval, because the node did not catch up at this one."""
-        if self._percent < ROUND_INTERVAL_PERCENT_MAX:
-            self._percent = self._percent * 3 // 2
-
-    @property
-    def mean_us(self) -> int:
-        """Time to follow one round in microseconds, or 0 if unknown."""
-        return -(-self._sum_us // self._rounds) if self._rounds else self.expected_us
-
-    @property
-    def round_interval_us(self) -> int:
-        """Round interval to request from the leader, or 0 if unknown."""
-        return self.mean_us * self._percent // 100
-
-    def step(self, index: EntryIndex, newest: EntryIndex, now_us: int, *, has_result: bool) -> None:
-        """Record the newest followed entry and the newest known entry."""
-        if index == self._index:
-            return
-        if self._has_next and has_result:
-            self._rounds += 1
-            self._sum_us += now_us - self._step_started_us
-        self._steady_lag_rounds = (
-            self._steady_lag_rounds + 1 if newest - index <= STEADY_LAG_ENTRIES else 0
-        )
-        if self._steady_lag_rounds == STEADY_LAG_ROUNDS_MAX:
-            self._steady_lag_rounds = 0
-            if (
-                self._rounds or self._percent == ROUND_INTERVAL_PERCENT
-            ):  # otherwise it may never catch up
-                self.increase_interval()
-        self._index, self._step_started_us = index, now_us
-        self._has_next = newest > index
