@@ -198,5 +198,3 @@ def _split_into_buckets(trained: Sequence[TrainedArray], target: int) -> list[li
         buckets[-1].append(array)
         size += padded(math.prod(array.shape) + 1)
     return buckets
-
-

@@ -111,7 +111,9 @@ class Program:
         """Return a function if its second parameter has the name in ``SECOND_PARAMETERS``."""
         function = self.function(name)
         with suppress(TypeError, ValueError):  # not a function, or one without a signature
-            if function and [*inspect.signature(function).parameters][1:2] == [SECOND_PARAMETERS[name]]:
+            if function and [*inspect.signature(function).parameters][1:2] == [
+                SECOND_PARAMETERS[name]
+            ]:
                 return function
         return None
 

@@ -18,6 +18,9 @@ torch.set_num_threads(1)
 SHARES = [(1, 1), (0, 1)]
 """Two machines compute one micro-batch each; with whole batches, the first computes nothing."""
 
+SOLO = 0
+"""In place of a number of nodes: single-node mode."""
+
 NEED_WHOLE_BATCHES = {
     "class weights",
     "ignored labels",
@@ -40,14 +43,15 @@ def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "al
     plain = plain_loop(path, spec, loss)
     runs = [
         (Reduction.FLOAT32, 2),
+        (Reduction.FLOAT32, SOLO),
         (Reduction.FLOAT32, 1),
         (Reduction.INT8, 1),
         (Reduction.INT8, 2),
     ]
-    for reduction, nodes in runs if modes == "all" else runs[:1]:
-        rounds = Rounds(msgspec.structs.replace(spec, reduction=reduction), nodes)
+    for reduction, nodes in runs if modes == "all" else runs[:2]:
+        rounds = Rounds(msgspec.structs.replace(spec, reduction=reduction), nodes or 1)
         for _ in range(spec.rounds):
-            rounds.step(SHARES if nodes > 1 else None)
+            rounds.train() if nodes == SOLO else rounds.step(SHARES if nodes > 1 else None)
         found, tolerance = rounds.arrays(), 2e-2 if reduction is Reduction.INT8 else 2e-5
         where = f"{reduction} on {nodes}:\n{notes}"
         for name, array in plain.arrays.items():
@@ -55,7 +59,7 @@ def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "al
                 found[name], array, tolerance, tolerance, err_msg=f"{name}, {where}"
             )
         np.testing.assert_allclose(rounds.losses, plain.losses, tolerance, err_msg=where)
-        held_out = rounds.job.evaluate(rounds.state, 0, spec.held_out).mean_loss
+        held_out = rounds.evaluate().mean_loss
         assert held_out == pytest.approx(plain.held_out_loss, tolerance), where
     return spec
 

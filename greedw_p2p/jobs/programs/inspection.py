@@ -189,7 +189,9 @@ def inspect_program(path: str, options: ProgramOptions | None) -> DataSetInfo:
             *fingerprints,
             has_optimizer=program.optimizer is not None,
             optimizer_state_bytes=(
-                0 if program.optimizer is None else backend.optimizer_state_bytes(steps, recipe.seed)
+                0
+                if program.optimizer is None
+                else backend.optimizer_state_bytes(steps, recipe.seed)
             ),
             is_size_free=options.micro_batch is None and _is_size_free(splitting, backend),
             metric_names=_metric_names(program, backend, recipe),

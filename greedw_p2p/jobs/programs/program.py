@@ -35,7 +35,10 @@ from greedw_p2p.reduction.parts import MetricSums
 
 def layout_of(spec: JobSpec) -> JobLayout:
     """Return a single-bucket layout. The real buckets are known only once the model is built."""
-    elements, state_bytes = spec.payload_bytes // ELEMENT_BYTES, _row_count(spec) * spec.payload_bytes
+    elements, state_bytes = (
+        spec.payload_bytes // ELEMENT_BYTES,
+        _row_count(spec) * spec.payload_bytes,
+    )
     if spec.program is not None and spec.program.findings is not None and spec.local is None:
         state_bytes += spec.program.findings.optimizer_state_bytes
     return JobLayout(BucketLayout((elements,)), state_bytes)
@@ -157,5 +160,3 @@ class NumpyProgramJob:
 
 def _row_count(spec: JobSpec) -> int:
     return 1 + len(spec.optimizer.slots)
-
-

@@ -37,7 +37,6 @@ class ProgramUpdate:
         The count is stored right after the array's first moment. Jobs of version 0.2.0 have none.
         """
 
-
     def warm(self) -> None:
         """Compile the kernels, or load them from the cache."""
         rows = self.rows

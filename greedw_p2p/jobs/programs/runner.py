@@ -11,7 +11,7 @@ Otherwise each machine computes its whole share in one pass, or in parts that fi
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.jobs.programs.inspection import TRIAL_SAMPLES, ModelRecipe
@@ -126,7 +126,9 @@ class ProgramRunner:
             except ProgramError as error:
                 context = format_samples(self._sample_indices(micro_batch))
                 raise ProgramError(f"{context}: {error}", hint=error.hint) from error
-            self._has_fit_in_memory |= self._spec.is_size_free or count == self._spec.micro_batch_size
+            self._has_fit_in_memory |= (
+                self._spec.is_size_free or count == self._spec.micro_batch_size
+            )
         return results
 
     def halve_micro_batches(self) -> bool:
@@ -267,5 +269,3 @@ def _summarize_error(error: ProgramError) -> str:
     fitting = (one for one in (last, last.partition("\n")[0]) if len(one) < FAULT_CHARS_MAX // 2)
     frame = next((mark + one for one in fitting if mark), "")
     return line[: FAULT_CHARS_MAX - len(frame)] + frame
-
-

@@ -11,7 +11,9 @@ from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.torch_backend import TorchBackend
 
 
-def torch_replica(spec: JobSpec, inner: JobSpec, program: Program, backend: ModelBackend) -> Replica:
+def torch_replica(
+    spec: JobSpec, inner: JobSpec, program: Program, backend: ModelBackend
+) -> Replica:
     """Return a job's replica. In the spec ``inner``, each round is one optimizer step."""
     assert isinstance(backend, TorchBackend), "the model is not a dict of numpy arrays"
     trainer = Trainer(inner, program, backend, spec.optimizer_steps)

@@ -52,7 +52,9 @@ class FixedPointSink:
         self.next_bucket = 0
         self._spec, self._state = spec, state
         self._scale: Final = 2.0 ** fraction_bits(spec)
-        self._total: Final = torch.zeros(state.flat.elements, dtype=torch.int64, device=state.device)
+        self._total: Final = torch.zeros(
+            state.flat.elements, dtype=torch.int64, device=state.device
+        )
         self._fits: list[Tensor | bool] = []
         self._output: tuple[Tensor, Callable[[int], None]] | None = None
         fixed_point.warm()

@@ -45,7 +45,11 @@ class FloatSums:
         self, gradient: Gradient, ready: Callable[[int], None]
     ) -> tuple[Floats, Callable[[int], None]]:
         """Return the vector to write sums to, and the callback for its final buckets."""
-        return (gradient, ready) if self._quantizer is None else self._quantizer.output(gradient, ready)
+        return (
+            (gradient, ready)
+            if self._quantizer is None
+            else self._quantizer.output(gradient, ready)
+        )
 
     def mean_of(self, result: Gradient) -> Floats:
         """Return the float32 mean that a result holds."""
@@ -191,7 +195,10 @@ class ExactTorchReplica(TorchReplica):
             partials.append(self.trainer.accumulate(round_number, positions, self._sink))
             guarded.reraise()
         metrics = exact_sums.sum_metrics(self._spec, partials, self._spec.batch)
-        if math.isfinite(metrics.loss_sum) and (bucket := self._sink.overflowed_bucket()) is not None:
+        if (
+            math.isfinite(metrics.loss_sum)
+            and (bucket := self._sink.overflowed_bucket()) is not None
+        ):
             raise exact_sums.range_error(round_number, bucket)
         return metrics
 

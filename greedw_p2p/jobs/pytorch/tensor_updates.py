@@ -112,7 +112,9 @@ def clip_factor(gradients: Iterable[Tensor | None], norm_max: float) -> float:
 
 def _square_sum(vector: Floats) -> float:
     whole = len(vector) - len(vector) % ALIGNED_FLOATS
-    return square_sum(vector[:whole]) + math.fsum(value * value for value in vector[whole:].tolist())
+    return square_sum(vector[:whole]) + math.fsum(
+        value * value for value in vector[whole:].tolist()
+    )
 
 
 @cache

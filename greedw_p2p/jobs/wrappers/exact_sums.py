@@ -202,7 +202,10 @@ def write_mean(spec: JobSpec, round_number: int, result: Gradient, mean: Gradien
     Raises:
         JobError: the sum is outside the range that correct workers can produce.
     """
-    divisor, thread_pool = np.float64(mean_divisor(spec, round_number)), PROCESS_DEFAULTS.thread_pool
+    divisor, thread_pool = (
+        np.float64(mean_divisor(spec, round_number)),
+        PROCESS_DEFAULTS.thread_pool,
+    )
     total, limit = result.view(np.int64), np.int64(2**SUM_BITS)
     ranges = split_elements(thread_pool, len(total), _BYTES_PER_ELEMENT)
     fits = [True] * len(ranges)

@@ -190,7 +190,9 @@ class SpeculativeQuantizedJob(QuantizedJob):
     ) -> None:
         """Dequantize and apply one bucket of a result."""
         self._quantizer.dequantize(result, bucket)
-        self._speculative_job.apply_bucket(state, round_number, self._quantizer.mean, new_state, bucket)
+        self._speculative_job.apply_bucket(
+            state, round_number, self._quantizer.mean, new_state, bucket
+        )
 
     def compute(
         self,

@@ -95,5 +95,3 @@ def resize_error(slot: TensorSlot) -> UnsupportedError:
         f"loss() changes the shape of {slot.name}",
         hint="give it a fixed size; or register it with persistent=False, if it is only a cache",
     )
-
-

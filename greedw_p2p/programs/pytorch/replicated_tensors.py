@@ -1,4 +1,4 @@
-"""The tensors that a program writes itself, such as running statistics, as one vector on the device.
+"""The tensors that a program writes itself, such as running statistics, as a vector on the device.
 
 Every micro-batch starts from the agreed values, and only its changes are summed. ``buffers.py``
 describes the encoding.

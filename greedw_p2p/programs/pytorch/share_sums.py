@@ -21,7 +21,6 @@ class BucketSink(Protocol):
         """Take the filled tensor, and advance to the next bucket."""
         ...
 
-
     def abort(self) -> None:
         """Write zeros for the remaining buckets, without using the device."""
         ...

@@ -78,7 +78,9 @@ class TorchBackend:
         self.initialises: Final = trial.writes.initialises
         self.has_global_state: Final = trial.has_global_state
         self.allows_any_size: Final = (
-            not trial.writes.written and not trial.writes.unreplicated and trial.writes.is_repeatable
+            not trial.writes.written
+            and not trial.writes.unreplicated
+            and trial.writes.is_repeatable
         )
         self.buffers: Final[Shapes] = tuple(
             (slot.name + CHANGE_SUFFIX * (slot in trial.trained), tuple(slot.storage.shape))
@@ -119,7 +121,7 @@ class TorchBackend:
 
     @contextmanager
     def device_errors(self) -> Generator[None]:
-        """Convert the device's errors, which it may report after the program's call has returned."""
+        """Convert the device's errors, which may surface after the program's call has returned."""
         try:
             yield
         except RuntimeError as error:
@@ -132,7 +134,9 @@ class TorchBackend:
 
     def program_optimizer(self, steps: int, seed: int) -> ProgramOptimizer:
         """Return the program's ``optimizer()`` for a job of ``steps`` steps."""
-        return ProgramOptimizer(self._program, self._trial.model, self.state, steps=steps, seed=seed)
+        return ProgramOptimizer(
+            self._program, self._trial.model, self.state, steps=steps, seed=seed
+        )
 
     def optimizer_trial(self, optimizer: ProgramOptimizer) -> OptimizerTrial:
         """Return the result of the optimizer's trial, which runs once per model."""
@@ -156,7 +160,7 @@ class TorchBackend:
     def gradient(
         self, batch: Batch, samples: int, seed: int, round_samples: int, sink: BucketSink | None
     ) -> MicroBatchLoss:
-        """Add a micro-batch to ``sums``. With a sink it is the last one, and final buckets go there."""
+        """Add a micro-batch to ``sums``. The last one has a sink for the final buckets."""
         batch, sums = to_device(batch, self._trial.device), self.sums
         loss, second = self._forward(batch, seed)
         result = MicroBatchLoss(loss.detach(), second, samples)
@@ -270,7 +274,9 @@ class TorchBackend:
             loss, second = self._loss(batch, seed)
             total = self.total_of([MicroBatchLoss(loss.detach(), second, samples)])
             named = self._loss.metrics(batch, samples)
-            return BatchScore(total.loss_sum, self._loss.correct(batch, samples), total.weight, named)
+            return BatchScore(
+                total.loss_sum, self._loss.correct(batch, samples), total.weight, named
+            )
 
     # -- inspection and export ---------------------------------------------------------------------
 
@@ -318,7 +324,10 @@ class TorchBackend:
     ) -> Observation:
         if call.part is None:
             recording.samples, recording.draws, recording.is_usable = samples, [], True
-        draws, replicated = FixedDraws(self._trial.model, recording, call.part), self._trial.replicated
+        draws, replicated = (
+            FixedDraws(self._trial.model, recording, call.part),
+            self._trial.replicated,
+        )
         self.sums.clear()
         self._set_observed_state(perturbed_values, call)
         before = [floats_of(slot.current) for slot in replicated]
