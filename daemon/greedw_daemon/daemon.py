@@ -62,6 +62,8 @@ from greedw_p2p.node.status import HealthWarning
 
 if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime
+    from greedw_daemon.worker.messages import DeviceLost
+    from greedw_p2p.ids import JobId
 
 SCHEMA: Final = 1
 READY_S: Final = 60.0
@@ -99,6 +101,7 @@ class Daemon:
         self._notifier = notifier
         self._feed = EventFeed(directory.path)
         self._throttle = CpuThrottle(settings)
+        self._device_losses: dict[JobId, list[DeviceLost]] = {}
         self._program_permission = ProgramPermission(settings, read_settings)
         self._metrics = Metrics(self._feed)
         self._acceptor = ConnectionAcceptor(directory, self._feed, lambda: self._runtime)
@@ -304,6 +307,7 @@ class Daemon:
             throttle=self._throttle,
             worker_threads=self._settings.threads,
             worker_resources=self._settings.worker_resources,
+            device_losses=self._device_losses,
             allows_programs=self._program_permission.allows_members,
             data_limits=lambda: self._settings.data_limits,
         )

@@ -6,6 +6,7 @@ The components post events to the state machine and perform the effects that it 
 import asyncio
 import random
 from collections.abc import Callable, Collection
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -29,8 +30,10 @@ from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.programs import ProgramDistributor
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
+from greedw_daemon.jobs.snapshots import find_checkpoint
 from greedw_daemon.jobs.submissions import JobSubmitter
 from greedw_daemon.network.authenticator import TlsAuthenticator
+from greedw_daemon.network.content import Content
 from greedw_daemon.network.exchange import PeerExchange
 from greedw_daemon.network.exclusions import Evictor
 from greedw_daemon.network.identity_alarm import IdentityAlarm
@@ -44,6 +47,7 @@ from greedw_daemon.system.log_setup import get_logger, is_debug_enabled
 from greedw_daemon.system.throttle import CpuThrottle
 from greedw_daemon.upgrading.command import ClusterUpgrade
 from greedw_daemon.upgrading.upgrader import Upgrader
+from greedw_daemon.worker.messages import DeviceLost
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.config import Address, Member
 from greedw_p2p.explain.snapshot import ClusterSnapshot
@@ -54,6 +58,7 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node import effects as fx
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
+from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import (
     ContentMessage,
     ControlMessage,
@@ -95,15 +100,17 @@ class NodeRuntime:
         throttle: CpuThrottle,
         worker_threads: int,
         worker_resources: WorkerResources,
+        device_losses: dict[JobId, list[DeviceLost]],
         allows_programs: Callable[[], bool],
         data_limits: Callable[[], DataLimits],
     ) -> None:
         """Start a new incarnation, whose number is on disk when this returns.
 
         ``process`` is a random id that all incarnations in this process share. ``checkpoint`` is
-        the latest checkpoint to resume from. ``history`` holds the jobs of all incarnations.
-        ``allows_programs`` returns whether programs submitted by other members may run on this
-        node, and ``data_limits`` returns the configured limits for their data.
+        the latest checkpoint to resume from. ``history`` holds the jobs of all incarnations, and
+        ``device_losses`` the rounds in which their workers lost the device. ``allows_programs``
+        returns whether programs submitted by other members may run on this node, and
+        ``data_limits`` returns the configured limits for their data.
         """
         self._directory = directory
         self._feed = feed
@@ -113,8 +120,8 @@ class NodeRuntime:
         self.checkpoints_kept = checkpoints_kept
         """Number of checkpoints kept on disk per job; may be changed at any time."""
         self.throttle = throttle
-        self.worker_threads = worker_threads
-        self.worker_resources = worker_resources
+        self.worker_threads, self.worker_resources = worker_threads, worker_resources
+        self.device_losses = device_losses
         self._metrics_log = MetricsLog(directory.path)
         self._totals = RoundTotals()
         self.record = record
@@ -348,10 +355,12 @@ class NodeRuntime:
         await self._driver.close()
         self._sampler.close()
         await self.provisional_results.close()
+        await self._jobs.finish_snapshots()
         await self._checkpoint_writer.close()
         await self._metrics_log.flush()
         await self.exchange.link_checker.close()
         await self.exchange.upgrader.close()
+        await self.exchange.server.close()
         await self._jobs.close()
         await self.data_sets.close()
         await self.data_plane.close()
@@ -439,21 +448,15 @@ class NodeRuntime:
             log.debug("entry committed", entry=effect.index, kind=effect.kind.value)
 
     def _write_checkpoint(self, effect: fx.WriteCheckpoint) -> None:
-        """Copy the state, which training keeps modifying, and queue the copy for writing."""
+        """Request a snapshot of the committed state, and queue it for writing."""
         checkpoint = effect.checkpoint
         self._history.update(self._node.records())
         self.provisional_results.on_checkpoint_written(checkpoint)
-        if not checkpoint.state:
-            self._checkpoint_writer.write(checkpoint, memoryview(b""), self.checkpoints_kept)
-            return
-        copying = self._jobs.copy_state(checkpoint.state)
-        if copying is None:
-            reason = "the job's state is no longer in this node's memory"
-            self.post(events.CheckpointEnded(checkpoint.index, reason))
-            return
-        job = checkpoint.entry.job
-        labels = "" if job is None else self._jobs.labels_of(job.spec.id)
-        self._checkpoint_writer.write_copy(checkpoint, copying, self.checkpoints_kept, labels)
+        if checkpoint.state:
+            saving = self._jobs.snapshot_of(checkpoint.state)
+            self._checkpoint_writer.write_when_saved(checkpoint, saving, self.checkpoints_kept)
+        else:
+            self._checkpoint_writer.write(checkpoint, None, self.checkpoints_kept)
 
     def end(self, stopped: fx.Stopped) -> None:
         """Notify the daemon that this incarnation has ended."""
@@ -516,6 +519,11 @@ class NodeRuntime:
 
     # -- job interface -----------------------------------------------------------------------------
 
+    @property
+    def state_dir(self) -> Path:
+        """The state directory, in which large snapshots are stored."""
+        return self._directory.path
+
     def send_stealing_message(self, to: MemberId, message: StealingMessage) -> None:
         """Send a work-stealing message."""
         self._send_content(to, message, b"")
@@ -526,16 +534,14 @@ class NodeRuntime:
             if member.node not in without:
                 self._send_content(member.id, message)
 
-    async def load_state(self, digest: StateDigest) -> memoryview | None:
-        """Read the state with this digest from a local checkpoint, in a thread."""
-        loop = asyncio.get_running_loop()
-        state = await loop.run_in_executor(None, self._checkpoints.state_of, digest)
-        return None if state is None else memoryview(state)
+    async def load_state(self, digest: StateDigest) -> Snapshot | None:
+        """Open and verify the state with this digest in a local checkpoint, in a thread."""
+        return await asyncio.to_thread(find_checkpoint, self._checkpoints, digest)
 
     def _send_content(self, to: MemberId, message: ContentMessage, body: bytes = b"") -> None:
         self.mesh.send(to, self._node.lineage, message, body)
 
-    def _find_content(self, digest: bytes) -> memoryview | None:
+    def _find_content(self, digest: bytes) -> Content | None:
         return self.programs.content(digest) or self._jobs.content(digest)
 
     def _is_busy(self) -> bool:

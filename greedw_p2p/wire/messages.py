@@ -715,11 +715,15 @@ class GetBytes(Record, frozen=True):
 
 
 class Bytes(Record, frozen=True):
-    """A piece of content in the frame's body; ``total`` is 0 if the sender does not have it."""
+    """A piece of content in the frame's body; ``total`` is 0 if the sender does not have it.
+
+    With ``is_pending``, the sender is still writing the content, and the receiver asks again.
+    """
 
     digest: Annotated[bytes, msgspec.Meta(max_length=16)]
     offset: Counter
     total: Counter
+    is_pending: bool = False
 
 
 class DataFetchStatus(Record, frozen=True):

@@ -7,12 +7,14 @@ process at that point.
 import contextlib
 import os
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from greedw_p2p.limits import MIB
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.limits import MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
+from greedw_p2p.snapshot import Snapshot
 
 WRITE_BYTES: Final = 1 * MIB
 
@@ -38,7 +40,7 @@ def no_hook(step: DiskStep, path: Path) -> None:
 
 def publish_directory(
     target: Path,
-    files: Mapping[str, Sequence[memoryview]],
+    files: Mapping[str, Sequence[memoryview] | Snapshot],
     *,
     temporary: Path,
     on_step: OnStep = no_hook,
@@ -48,7 +50,8 @@ def publish_directory(
 
     Args:
         target: the final path; must not exist.
-        files: the content of each file as a sequence of buffers, by file name.
+        files: the content of each file by name: a sequence of buffers, or a snapshot. A large
+            snapshot on the same file system is hard-linked, and any other is copied.
         temporary: the staging directory, next to the target on the same file system.
         on_step: called before each disk operation.
         write_bytes: maximum size of one write.
@@ -56,16 +59,20 @@ def publish_directory(
     Raises:
         OSError: an operation failed, and the staging directory was removed. If only the final sync
             failed, the target exists but may not survive a power loss.
+        CheckpointError: a snapshot cannot be read, and the staging directory was removed.
     """
     try:
         on_step(DiskStep.CREATE, temporary)
         temporary.mkdir(mode=0o700)
-        for name, pieces in files.items():
-            _write(temporary / name, pieces, on_step, write_bytes)
+        for name, content in files.items():
+            if not isinstance(content, Snapshot):
+                _write(temporary / name, content, on_step, write_bytes)
+            elif not _link(temporary / name, content, on_step):
+                _write(temporary / name, content.pieces(), on_step, write_bytes)
         sync_directory(temporary, on_step, DiskStep.SYNC)
         on_step(DiskStep.RENAME, target)
         temporary.rename(target)
-    except OSError:
+    except (OSError, CheckpointError):
         shutil.rmtree(temporary, ignore_errors=True)
         raise
     sync_directory(target.parent, on_step, DiskStep.SYNC_PARENT)
@@ -105,7 +112,26 @@ def make_parents(path: Path) -> None:
     sync_directory(path.parent)
 
 
-def _write(path: Path, pieces: Sequence[memoryview], on_step: OnStep, write_bytes: int) -> None:
+def _link(path: Path, snapshot: Snapshot, on_step: OnStep) -> bool:
+    """Give a large snapshot's file a name and sync it; return False if it must be copied.
+
+    A small file is always copied, so that damage to one checkpoint leaves the others intact.
+    """
+    if snapshot.nbytes <= SNAPSHOT_IN_MEMORY_BYTES_MAX:
+        return False
+    on_step(DiskStep.OPEN, path)
+    try:
+        # With a directory descriptor, Python calls linkat, which can follow the link in /proc.
+        source = f"/proc/self/fd/{snapshot.descriptor}"
+        os.link(source, path, src_dir_fd=snapshot.descriptor, follow_symlinks=True)
+    except OSError:  # it is in memory or was deleted, or the file system has no hard links
+        return False
+    on_step(DiskStep.SYNC, path)
+    os.fsync(snapshot.descriptor)
+    return True
+
+
+def _write(path: Path, pieces: Iterable[memoryview], on_step: OnStep, write_bytes: int) -> None:
     on_step(DiskStep.OPEN, path)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:

@@ -5,6 +5,9 @@ Each checkpoint is a directory::
     checkpoints/<job>/<entry>-<state digest>-<entry id>/state.safetensors
                                                         manifest.json
 
+The state file is the job's snapshot (``greedw_p2p.snapshot``), copied or hard-linked. Writing and
+verifying stream it; only ``load`` holds a state in memory.
+
 A checkpoint is staged in a sibling directory ``.new-...``. Its files are synced, the directory is
 renamed to its final name, and the parent is synced. Only then are older checkpoints removed. After
 a failure or crash at any point, training can therefore resume from the newest checkpoint that
@@ -34,12 +37,7 @@ from typing import Final
 
 import msgspec
 
-from greedw_daemon.checkpoints.arrays import (
-    fits_header,
-    from_safetensors,
-    read_metadata,
-    to_safetensors,
-)
+from greedw_daemon.checkpoints.arrays import flat_state_digest, read_flat_state
 from greedw_daemon.checkpoints.files import (
     WRITE_BYTES,
     OnStep,
@@ -61,17 +59,18 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import CheckpointError, JobError
 from greedw_p2p.ids import JobId, LineageId, StateDigest
 from greedw_p2p.jobs.job import StateArray
+from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.model_labels import (
     MajorityBaseline,
     ModelLabels,
     baseline_from_json,
     decode_labels,
 )
-from greedw_p2p.jobs.registry import state_arrays
+from greedw_p2p.jobs.registry import layout_of, state_arrays
 from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.limits import CHECKPOINTS_KEPT, MIB
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.reduction.content import state_digest
+from greedw_p2p.snapshot import Snapshot, encode_header
 
 DIRECTORY: Final = "checkpoints"
 MANIFEST: Final = "manifest.json"
@@ -118,6 +117,13 @@ class StoredCheckpoint:
         return not os.path.lexists(self.path)
 
 
+def flat_state_bytes(spec: JobSpec) -> int:
+    """Return the size of the flat state that ``state_arrays`` describes; raises JobError."""
+    if spec.kind == PROGRAM:  # its layout may include the state of its own optimizer
+        return sum(array.nbytes for array in state_arrays(spec))
+    return layout_of(spec).state_bytes
+
+
 class CheckpointStore:
     """The checkpoints of one node. Writers are serialized by a lock; readers take none."""
 
@@ -126,12 +132,14 @@ class CheckpointStore:
         state_dir: Path,
         *,
         arrays_of: Callable[[JobSpec], tuple[StateArray, ...]] = state_arrays,
+        bytes_of: Callable[[JobSpec], int] = flat_state_bytes,
         on_step: OnStep = no_hook,
         write_bytes: int = WRITE_BYTES,
     ) -> None:
         """Open the store in ``state_dir``. The keyword arguments are hooks for tests."""
         self.root = state_dir / DIRECTORY
         self._arrays_of = arrays_of
+        self._bytes_of = bytes_of
         self._on_step = on_step
         self._write_bytes = write_bytes
         self._write_lock = threading.Lock()
@@ -152,31 +160,23 @@ class CheckpointStore:
         return tuple(leftovers)
 
     def write(
-        self,
-        checkpoint: Checkpoint,
-        state: bytes | memoryview,
-        keep: int = CHECKPOINTS_KEPT,
-        model_labels: str = "",
+        self, checkpoint: Checkpoint, snapshot: Snapshot | None, keep: int = CHECKPOINTS_KEPT
     ) -> Path:
         """Write a checkpoint durably, then remove all but the job's newest ``keep``.
 
-        An intact existing copy is not rewritten. ``model_labels`` is the job's serialized labels
-        and vocabulary (``greedw_p2p.jobs.model_labels``); if empty, it is copied from the job's
-        previous checkpoint.
+        An intact existing copy is not rewritten. ``snapshot`` is None if there is no state.
 
         Raises:
             CheckpointError: the write failed; earlier checkpoints are unaffected.
         """
         directory = self.root / _job_of(checkpoint)
         with self._write_lock:
-            target = self._add(directory, checkpoint, memoryview(state), model_labels)
+            target = self._add(directory, checkpoint, snapshot)
             with self._wrap_removal_errors():
                 self._prune(directory, max(keep, 1), target, checkpoint)
         return target
 
-    def write_provisional(
-        self, checkpoint: Checkpoint, state: memoryview, model_labels: str = ""
-    ) -> None:
+    def write_provisional(self, checkpoint: Checkpoint, snapshot: Snapshot) -> None:
         """Write a provisional result without pruning, unless the job's final state is stored.
 
         Raises:
@@ -186,7 +186,7 @@ class CheckpointStore:
         directory = self.root / _job_of(checkpoint)
         with self._write_lock:
             if not any(_is_final(stored.checkpoint) for stored in _readable(directory)):
-                self._add(directory, checkpoint, state, model_labels)
+                self._add(directory, checkpoint, snapshot)
 
     def drop_provisional(self, job: JobId) -> None:
         """Remove the provisional result of a job.
@@ -228,62 +228,71 @@ class CheckpointStore:
                 break
         return None
 
-    def find(self, state: StateDigest) -> StoredCheckpoint | None:
-        """Return a verified checkpoint whose state has this digest, or None."""
-        candidates = (
-            stored for stored in self.list_checkpoints() if stored.checkpoint.state == state
-        )
-        return next((stored for stored in candidates if self._verifies(stored)), None)
-
-    def state_of(self, state: StateDigest) -> bytearray | None:
-        """Return the bytes of the state with this digest, or None if no checkpoint has it."""
+    def open_state(self, state: StateDigest) -> Snapshot | None:
+        """Return the verified file of the state with this digest; None if no checkpoint has it."""
         for stored in self.list_checkpoints():
             if stored.checkpoint.state == state:
                 try:
-                    return self.load(stored)
+                    return self.open(stored)
                 except CheckpointError as error:
                     if not stored.is_removed:
                         _log_skipped(stored.path, error)
         return None
 
-    def load(self, stored: StoredCheckpoint) -> bytearray:
-        """Return a checkpoint's state, byte for byte as it was written.
+    def open(self, stored: StoredCheckpoint) -> Snapshot:
+        """Verify a checkpoint's state file and return it. An older version's has no checksum.
 
         Raises:
             CheckpointError: the checkpoint is damaged.
         """
         path, hashes = stored.path / STATE, stored.manifest.state
         try:
-            data = path.read_bytes()
+            with path.open("rb", buffering=0) as opened:
+                sha256 = hashlib.file_digest(opened, "sha256").hexdigest()
+                if (opened.tell(), sha256) != (hashes.bytes, hashes.sha256):
+                    raise CheckpointError(
+                        f"{path} is damaged: its SHA-256 does not match the manifest"
+                    )
+                file = Snapshot(os.dup(opened.fileno()))
         except OSError as error:
             raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
-        if (len(data), hashlib.sha256(data).hexdigest()) != (hashes.bytes, hashes.sha256):
-            raise CheckpointError(f"{path} is damaged: its SHA-256 does not match the manifest")
-        job = stored.checkpoint.entry.job
-        try:
-            arrays = () if job is None else self._arrays_of(job.spec)
-        except JobError as error:
-            raise CheckpointError(f"{path} cannot be used on this node: {error}") from error
-        state = from_safetensors(data, arrays if hashes.state_bytes else (), hashes.state_bytes)
-        if state_digest(state) != stored.checkpoint.state:
+        arrays = self._arrays_in(stored)
+        # The digest of a model on a device is a fingerprint, which only its replica can compute.
+        state = (
+            file.state if file.has_checksum else flat_state_digest(file, arrays, hashes.state_bytes)
+        )
+        if state != stored.checkpoint.state:
             raise CheckpointError(
                 f"{path} is damaged: its state digest does not match the manifest"
             )
-        return state
+        return file
+
+    def load(self, stored: StoredCheckpoint) -> bytearray:
+        """Return a checkpoint's flat state, as ``state_arrays`` describes it.
+
+        It lacks the state of a program's own optimizer. An optimizer's vectors that the file omits,
+        as before the first step, are zeros.
+
+        Raises:
+            CheckpointError: the checkpoint is damaged.
+        """
+        job, state_bytes = stored.checkpoint.entry.job, stored.manifest.state.state_bytes
+        optional = () if job is None else job.spec.optimizer.slots
+        return read_flat_state(self.open(stored), self._arrays_in(stored), state_bytes, optional)
 
     def read_labels(self, stored: StoredCheckpoint) -> ModelLabels | None:
         """Return the labels and vocabulary of a checkpoint that has been loaded.
 
         Return None if an older version wrote the checkpoint or the job's data set has none.
         """
-        text = read_metadata(stored.path / STATE).get(_LABELS_KEY)
+        text = _read_metadata(stored).get(_LABELS_KEY)
         return None if text is None else decode_labels(text)
 
     def baselines(self) -> dict[JobId, MajorityBaseline]:
         """Return the known majority-class baselines of the jobs with checkpoints on this node."""
         found: dict[JobId, MajorityBaseline] = {}
         for job in self.jobs():
-            text = self._previous_labels(self.root / job)
+            text = self._newest_labels(self.root / job)
             with contextlib.suppress(msgspec.DecodeError):
                 if text and (baseline := baseline_from_json(text)) is not None:
                     found[job] = baseline
@@ -316,32 +325,33 @@ class CheckpointStore:
             CheckpointError: the directory contains no checkpoint, or a damaged one.
         """
         stored = _read(path.expanduser())
-        self.load(stored)
+        self.open(stored)
         return stored
 
     # -- internals ------------------------------------------------------------------------------
 
-    def _previous_labels(self, directory: Path) -> str:
-        """Return the serialized labels and vocabulary of a job's newest checkpoint, or "".
+    def _arrays_in(self, stored: StoredCheckpoint) -> tuple[StateArray, ...]:
+        job = stored.checkpoint.entry.job
+        try:
+            arrays = () if job is None else self._arrays_of(job.spec)
+        except JobError as error:
+            path = stored.path / STATE
+            raise CheckpointError(f"{path} cannot be used on this node: {error}") from error
+        return arrays if stored.manifest.state.state_bytes else ()
 
-        A machine that fetches a job's final state may not have the job's data set anymore.
-        """
+    def _newest_labels(self, directory: Path) -> str:
+        """Return the serialized labels and vocabulary of a job's newest checkpoint, or ""."""
         for stored in _readable(directory)[:1]:
-            with contextlib.suppress(
-                CheckpointError
-            ):  # if damaged, write the next checkpoint without labels
-                return read_metadata(stored.path / STATE).get(_LABELS_KEY, "")
+            with contextlib.suppress(CheckpointError):
+                return _read_metadata(stored).get(_LABELS_KEY, "")
         return ""
 
-    def _add(
-        self, directory: Path, checkpoint: Checkpoint, state: memoryview, model_labels: str
-    ) -> Path:
+    def _add(self, directory: Path, checkpoint: Checkpoint, snapshot: Snapshot | None) -> Path:
         target = directory / _name_of(checkpoint)
         try:
             if not self._is_intact(target):
                 make_parents(directory)
-                model_labels = model_labels or self._previous_labels(directory)
-                self._write(directory, target, checkpoint, state, model_labels)
+                self._write(directory, target, checkpoint, snapshot)
         except OSError as error:
             raise _write_error(target, error) from error
         except JobError as error:
@@ -357,31 +367,33 @@ class CheckpointStore:
             raise CheckpointError(reason, hint=_hint(self.root, error)) from error
 
     def _write(
-        self,
-        directory: Path,
-        target: Path,
-        checkpoint: Checkpoint,
-        state: memoryview,
-        model_labels: str,
+        self, directory: Path, target: Path, checkpoint: Checkpoint, snapshot: Snapshot | None
     ) -> None:
-        if state_digest(state) != checkpoint.state:
+        if checkpoint.state != (b"" if snapshot is None else snapshot.state):
             raise CheckpointError("the state to be written does not match the checkpoint's digest")
         job = checkpoint.entry.job
-        arrays = () if job is None or not state else self._arrays_of(job.spec)
-        metadata = {"job": job.spec.id, "round": str(job.next_round)} if job is not None else {}
-        # Two million words fit in the header, unless the text contains embedded files.
-        metadata |= (
-            {_LABELS_KEY: model_labels} if model_labels and fits_header(model_labels) else {}
-        )
-        pieces = to_safetensors(state, arrays, {"format": "greedw"} | metadata)
-        sha256 = hashlib.sha256()
-        for piece in pieces:
+        if snapshot is None:
+            metadata = {} if job is None else {"job": job.spec.id, "round": str(job.next_round)}
+            header = encode_header({"__metadata__": {"format": "greedw"} | metadata})
+            content: list[memoryview] | Snapshot = [memoryview(header)]
+        else:
+            try:
+                snapshot.verify()  # a damaged state must not replace a good checkpoint
+            except CheckpointError as error:
+                message = f"the state to be written is damaged: {error}"
+                raise CheckpointError(
+                    message, hint="check this machine's disk and memory"
+                ) from error
+            content = snapshot
+        sha256, nbytes = hashlib.sha256(), 0
+        for piece in content.pieces() if isinstance(content, Snapshot) else content:
             sha256.update(piece)
+            nbytes += len(piece)
         hashes = FileHashes(
             name=STATE,
-            bytes=sum(map(len, pieces)),
+            bytes=nbytes,
             sha256=sha256.hexdigest(),
-            state_bytes=len(state),
+            state_bytes=0 if job is None or snapshot is None else self._bytes_of(job.spec),
             state_xxh3_128=checkpoint.state.hex(),
         )
         written_s = int(time.time())
@@ -390,7 +402,7 @@ class CheckpointStore:
             self._remove(target)
         publish_directory(
             target,
-            {STATE: pieces, MANIFEST: [memoryview(as_json(manifest))]},
+            {STATE: content, MANIFEST: [memoryview(as_json(manifest))]},
             temporary=directory / f"{_TEMPORARY}{target.name}",
             on_step=self._on_step,
             write_bytes=self._write_bytes,
@@ -429,7 +441,7 @@ class CheckpointStore:
 
     def _verifies(self, stored: StoredCheckpoint, on_damaged: OnDamaged | None = None) -> bool:
         try:
-            self.load(stored)
+            self.open(stored)
         except CheckpointError as error:
             if not stored.is_removed:
                 (on_damaged or _log_skipped)(stored.path, error)
@@ -491,6 +503,17 @@ def _read(path: Path) -> StoredCheckpoint:
     except CheckpointError as error:
         raise CheckpointError(f"{file}: {error}") from error
     return StoredCheckpoint(path, checkpoint, manifest)
+
+
+def _read_metadata(stored: StoredCheckpoint) -> dict[str, str]:
+    """Return the header entries of a checkpoint's state file; raises CheckpointError."""
+    path = stored.path / STATE
+    try:
+        return Snapshot(os.open(path, os.O_RDONLY | os.O_CLOEXEC)).metadata
+    except OSError as error:
+        raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
+    except CheckpointError as error:
+        raise CheckpointError(f"{path}: {error}") from error
 
 
 def _log_skipped(path: Path, error: CheckpointError) -> None:

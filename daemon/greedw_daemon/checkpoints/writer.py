@@ -1,7 +1,7 @@
 """Background checkpoint writer: one write at a time, and newer requests supersede waiting ones.
 
 A running job soon produces another checkpoint, so a failed write is not retried. The final state of
-an ended job exists nowhere else on this machine, so it stays in memory and its write is retried
+an ended job exists nowhere else on this machine, so its snapshot is held and its write is retried
 until it succeeds.
 """
 
@@ -18,6 +18,7 @@ from greedw_p2p.ids import EntryIndex
 from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.node.events import CheckpointEnded
+from greedw_p2p.snapshot import Snapshot
 
 RETRY_S: Final = 10.0
 """Delay before retrying a job's final checkpoint; disk space may have been freed by then."""
@@ -30,9 +31,8 @@ class _WriteRequest:
     """A queued write. ``replaces`` lists the superseded checkpoints, which share its outcome."""
 
     checkpoint: Checkpoint
-    state: bytes | memoryview
+    snapshot: Snapshot | None
     keep: int
-    model_labels: str
     replaces: tuple[EntryIndex, ...]
 
     @property
@@ -43,14 +43,12 @@ class _WriteRequest:
 
 
 class CheckpointWriter:
-    """Writes checkpoints from copies of states and reports the outcome of each."""
+    """Writes checkpoints from snapshots and reports the outcome of each."""
 
     def __init__(self, store: CheckpointStore, notify: Callable[[CheckpointEnded], None]) -> None:
         self._store = store
         self._notify = notify
-        self._pending_copies: deque[tuple[asyncio.Future[memoryview], Checkpoint, int, str]] = (
-            deque()
-        )
+        self._unsaved: deque[tuple[asyncio.Future[Snapshot | str], Checkpoint, int]] = deque()
         self._queue: deque[_WriteRequest] = deque()
         self._failed_request: _WriteRequest | None = None
         """The most recent final checkpoint whose write failed."""
@@ -60,42 +58,32 @@ class CheckpointWriter:
         self._idle = asyncio.Event()
         self._idle.set()
 
-    def write(
-        self, checkpoint: Checkpoint, state: bytes | memoryview, keep: int, model_labels: str = ""
-    ) -> None:
+    def write(self, checkpoint: Checkpoint, snapshot: Snapshot | None, keep: int) -> None:
         """Start writing a checkpoint, or queue it behind the write in progress.
 
         The checkpoint supersedes the last queued one, unless the queued one is a job's final
-        checkpoint.
+        checkpoint. ``snapshot`` is None if there is no state.
         """
         replaces: tuple[EntryIndex, ...] = ()
         if self._queue and not self._queue[-1].is_final:
             replaced = self._queue.pop()
             replaces = (*replaced.replaces, replaced.checkpoint.index)
-        self._queue.append(_WriteRequest(checkpoint, state, keep, model_labels, replaces))
+        self._queue.append(_WriteRequest(checkpoint, snapshot, keep, replaces))
         self._idle.clear()
         if not self._is_writing:
             self._write_next()
 
-    def write_copy(
-        self,
-        checkpoint: Checkpoint,
-        copying: "asyncio.Future[memoryview]",
-        keep: int,
-        model_labels: str = "",
+    def write_when_saved(
+        self, checkpoint: Checkpoint, saving: "asyncio.Future[Snapshot | str]", keep: int
     ) -> None:
-        """Write a checkpoint as soon as its state has been copied.
-
-        ``model_labels`` is the job's serialized labels and vocabulary
-        (``greedw_p2p.jobs.model_labels``), if this node has the job's data.
-        """
-        self._pending_copies.append((copying, checkpoint, keep, model_labels))
-        copying.add_done_callback(lambda _: self._write_copied())
+        """Write a checkpoint as soon as its snapshot exists, or report why there is none."""
+        self._unsaved.append((saving, checkpoint, keep))
+        saving.add_done_callback(lambda _: self._write_saved())
 
     async def finish(self) -> None:
         """Wait until every write has succeeded or failed; the thread cannot be canceled."""
-        if self._pending_copies:
-            await asyncio.wait([copy for copy, *_ in self._pending_copies])
+        if self._unsaved:
+            await asyncio.wait([saving for saving, *_ in self._unsaved])
         await self._idle.wait()
         self._retry()
         await self._idle.wait()
@@ -106,12 +94,15 @@ class CheckpointWriter:
         if self._retry_timer is not None:
             self._retry_timer.cancel()
 
-    def _write_copied(self) -> None:
-        """Queue finished copies in request order: the checkpoint written last counts as newest."""
-        while self._pending_copies and self._pending_copies[0][0].done():
-            copy, checkpoint, keep, model_labels = self._pending_copies.popleft()
-            if not copy.cancelled():
-                self.write(checkpoint, copy.result(), keep, model_labels)
+    def _write_saved(self) -> None:
+        """Queue snapshots in request order: the checkpoint written last counts as newest."""
+        while self._unsaved and self._unsaved[0][0].done():
+            saving, checkpoint, keep = self._unsaved.popleft()
+            outcome = saving.result()
+            if isinstance(outcome, str):
+                self._notify(CheckpointEnded(checkpoint.index, outcome))
+            else:
+                self.write(checkpoint, outcome, keep)
 
     def _write_next(self) -> None:
         request = self._queue.popleft() if self._queue else None
@@ -120,12 +111,7 @@ class CheckpointWriter:
             self._idle.set()
             return
         writing = asyncio.get_running_loop().run_in_executor(
-            None,
-            self._store.write,
-            request.checkpoint,
-            request.state,
-            request.keep,
-            request.model_labels,
+            None, self._store.write, request.checkpoint, request.snapshot, request.keep
         )
         writing.add_done_callback(lambda done: self._on_written(request, done.exception()))
 
@@ -154,4 +140,4 @@ class CheckpointWriter:
             self._failed_request = request
             self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self._retry)
             return
-        self.write(request.checkpoint, request.state, request.keep, request.model_labels)
+        self.write(request.checkpoint, request.snapshot, request.keep)

@@ -2,12 +2,12 @@
 
 Commands from the node and reports from the worker and the data plane are passed to the state
 machine (``greedw_p2p.executor``), which refers to memory regions only by number. This module
-performs its effects, and owns the shared memory, the worker process and the transfers.
+performs its effects, and owns the shared memory, the worker, the snapshots and the transfers.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from math import ceil
@@ -23,32 +23,28 @@ from greedw_daemon.jobs.attempts import (
     segment_finished_event,
 )
 from greedw_daemon.jobs.context import JobContext
+from greedw_daemon.jobs.job_snapshots import JobSnapshots
 from greedw_daemon.jobs.job_tracer import JobTracer
-from greedw_daemon.jobs.state_copies import (
-    StateCache,
-    can_initialize_locally,
-    check_digest,
-    obtain_state,
-    sliced_content_digest,
-    sliced_copy_into,
-)
+from greedw_daemon.jobs.snapshots import SnapshotCache, SnapshotFuture, fetch_snapshot, obtain_state
 from greedw_daemon.jobs.stealing_driver import StealingDriver
+from greedw_daemon.network.content import Content
 from greedw_daemon.programs.output_buffer import OutputBuffer
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
-from greedw_daemon.worker.messages import Preload, SoloJobFinished
+from greedw_daemon.worker.messages import DeviceLost, Preload, SoloJobFinished
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
 from greedw_p2p.executor.reports import Report, StageReached
 from greedw_p2p.executor.requests import BeginSpeculation
-from greedw_p2p.ids import NO_STATE, JobId, MemberId, NodeId, StateDigest
+from greedw_p2p.ids import NO_STATE, ContentDigest, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.node.effects import BeginAttempt, InstallState, LoadJob
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.node.effects import ApplyResult, BeginAttempt, InstallState, LoadJob
 from greedw_p2p.node.events import (
     AttemptFinished,
     JobLoaded,
@@ -56,10 +52,13 @@ from greedw_p2p.node.events import (
     ResultNotFetched,
     StateApplied,
     StateInstalled,
+    StateLost,
     StateNotInstalled,
     WorkerFailed,
     WorkerLost,
 )
+from greedw_p2p.reduction.content import block_digest, blocks_of, combine_digests
+from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import StealingMessage
 
 WORKER_LOST_REASON = "the worker of this node was lost"
@@ -71,7 +70,7 @@ class ActiveJob:
     """A job that is loading or running on this node. Receives its worker's reports."""
 
     def __init__(
-        self, job: JobId, context: JobContext, state_cache: StateCache, output: OutputBuffer
+        self, job: JobId, context: JobContext, cache: SnapshotCache, output: OutputBuffer
     ) -> None:
         self.id = job
         self.spec: JobSpec | None = None
@@ -82,12 +81,17 @@ class ActiveJob:
         """Whether the job's program is still missing, for example for lack of program permission,
         which the machine's owner can grant while the job runs."""
 
+        self.solo_progress: tuple[int, float] | None = None
+        """The rounds that this node has trained in single-node mode, committed or not, and the loss
+        of the last one. None while this node is not the solo trainer."""
+
+        self._device = ""
         self._load_request: LoadJob | None = None
         self._machine_warning = ""
         """Warning about this machine for the job's user, displayed after the machine's name."""
 
         self._context = context
-        self._state_cache = state_cache
+        self._cache = cache
         self._output = output
         self._recorder = context.data_plane.recorder
         self._tracer = JobTracer(self._recorder)
@@ -97,13 +101,10 @@ class ActiveJob:
         self._worker: Worker | None = None
         self._stealing: StealingDriver | None = None
         self._attempt: BeginAttempt | None = None
-        self._pending_state: tuple[memoryview, asyncio.Future[None]] | None = None
-        """A state waiting to be copied into shared memory, and the future that signals completion.
-        """
-
+        self._snapshots = JobSnapshots()
         self._preload_task: asyncio.Task[None] | None = None
         self._install_task: asyncio.Task[None] | None = None
-        self._write_task: asyncio.Task[None] | None = None
+        self._repair_task: asyncio.Task[None] | None = None
         self._fetch_task: asyncio.Task[None] | None = None
         self._tasks = TaskSet()
 
@@ -181,21 +182,16 @@ class ActiveJob:
         self.dispatch(ev.Loaded(state))
         return state
 
-    async def restore(self, spec: JobSpec, digest: StateDigest, state: memoryview) -> None:
-        """Load and compile a resumed job, and install the verified state of its checkpoint.
+    async def restore(self, spec: JobSpec, snapshot: Snapshot) -> None:
+        """Load and compile a resumed job, and install the verified snapshot of its checkpoint.
 
         The worker must already be running.
 
         Raises:
-            WorkerError, DataSetError: the job cannot be loaded, or the state has the wrong size.
+            WorkerError, DataSetError: the job cannot be loaded.
         """
         await self._open(spec, self._context.me.node, initialise=False)
-        size = self._require_memory().layout.state_bytes
-        if len(state) != size:
-            raise WorkerError(
-                f"the checkpoint's state has {len(state)} bytes, but the job needs {size}"
-            )
-        await self._commit_state(digest, state)
+        self._commit_state(snapshot)
 
     async def load(self, request: LoadJob) -> str:
         """Load a job submitted elsewhere, obtain its initial state, and notify the node.
@@ -214,14 +210,15 @@ class ActiveJob:
                 await self._preload_task
             await self.start(spec.kind)
             local_state = await self._open(
-                spec, request.holder, initialise=can_initialize_locally(request)
+                spec, request.holder, initialise=_can_initialize_locally(request)
             )
             request = (
                 self._load_request
             )  # the job may have started while its data was being fetched
             if request.state not in {NO_STATE, local_state}:
-                state, _ = await self._obtain_state(request.state, request.holder)
-                await self._commit_state(request.state, state)
+                source = request.state, request.holder
+                snapshot, _ = await obtain_state(self._context, self._cache, *source)
+                self._commit_state(snapshot)
         except (DataSetError, WorkerError, PeerError) as error:
             refusal = refusal_reason(error)
             if self.lacks_program and isinstance(error, DataSetError):
@@ -240,12 +237,19 @@ class ActiveJob:
         self._load_request = request
         self.dispatch(request)
 
+    async def finish_snapshots(self) -> None:
+        """Wait, with a timeout, until the worker has written the requested snapshots."""
+        await self._snapshots.finish_requests()
+
     async def stop(self) -> None:
-        """Stop the worker and release the shared memory."""
+        """Stop the worker once it has written the requested snapshots, and release the memory."""
         self._context.data_sets.withdraw(self.id)
         if self._stealing is not None:
             self._stealing.end()
+        await self.finish_snapshots()
         await self._tasks.close()
+        self._snapshots.clear()
+        self._stealing = None
         worker, self._worker = self._worker, None
         memory, self._memory = self._memory, None
         try:
@@ -266,6 +270,8 @@ class ActiveJob:
         self._context.data_plane.abort_running()
         self._close_share()
         self._stealing, self._attempt = None, attempt
+        if attempt.kind is EntryKind.ROUND:
+            self.solo_progress = None
         fixed_units = ceil(self._memory.fixed_cost.units)
         self.dispatch(ev.AttemptStarted(attempt, fixed_units, self._context.throttle.percent))
 
@@ -278,16 +284,27 @@ class ActiveJob:
         """Handle a report from the worker."""
         if isinstance(report, StageReached):
             self.stage = report.stage.value
+            if report.rounds_done:
+                self.solo_progress = report.rounds_done, report.loss
+        self._snapshots.on_report(report)
         if self._recorder.is_recording:
             self._tracer.on_report(report)
         self.dispatch(report)
 
-    def on_final_state(self, report: SoloJobFinished, state: memoryview) -> None:
+    def on_snapshot(self, report: Report, snapshot: Snapshot) -> None:
+        """Store the snapshot that accompanies the next report."""
+        self._snapshots.take(report, snapshot)
+
+    def on_final_state(self, report: SoloJobFinished, snapshot: Snapshot) -> None:
         """Forward the final state of a solo run as the job's provisional result."""
         if self._memory is not None:
-            self._context.provisional_results.on_solo_job_finished(
-                report, state, self._memory.model_labels
-            )
+            self._context.provisional_results.on_solo_job_finished(report, snapshot)
+
+    def apply(self, request: ApplyResult) -> None:
+        """Keep an accepted entry's result until the entry is committed."""
+        if request.publishes:
+            self._snapshots.expect_publication(request.entry_id)
+        self.dispatch(request)
 
     def on_output(self, text: str) -> None:
         """Store a line that the worker printed."""
@@ -295,7 +312,21 @@ class ActiveJob:
 
     def on_exit(self, reason: str, *, has_raised: bool) -> None:
         """Handle the exit of the worker."""
-        self.dispatch(ev.WorkerExited(reason, has_raised))
+        worker, saved, loss = self._worker, NO_STATE, None
+        if worker is not None:
+            loss = worker.device_loss
+            if worker.saved is not None:
+                self._snapshots.hold(worker.saved)
+                saved, worker.saved = worker.saved.state, None
+        is_round_lost = loss is not None and loss.round_number is not None
+        if loss is not None and is_round_lost:
+            # Only the newest job can still be rolled back.
+            losses = [*self._device_losses, loss]
+            self._context.device_losses.clear()
+            self._context.device_losses[self.id] = losses
+        self.solo_progress = None
+        self._snapshots.cancel_publications()
+        self.dispatch(ev.WorkerExited(reason, has_raised, is_round_lost, saved))
 
     def dispatch(self, event: ev.Event) -> None:
         """Pass an event to the state machine, after the effects of all earlier events."""
@@ -311,6 +342,8 @@ class ActiveJob:
                     self._perform(effect)
             finally:
                 events.popleft()
+        if self._snapshots:
+            self._snapshots.retain(self._executor.snapshots_in_use)
 
     def _perform(self, effect: ev.Effect) -> None:
         plane, worker = self._context.data_plane, self._worker
@@ -339,28 +372,26 @@ class ActiveJob:
                 self._close_share()
             case ev.FetchInto():
                 self._fetch_task = self._replace_task(self._fetch_task, self._fetch_result(effect))
-            case ev.WriteCopy():
-                self._write_task = self._replace_task(self._write_task, self._write_copy(effect))
-            case ev.Installed():
-                if self._pending_state is not None and not self._pending_state[1].done():
-                    self._pending_state[1].set_result(None)
+            case ev.FetchParameters():
+                work = self._fetch_parameters(effect)
+                self._repair_task = self._replace_task(self._repair_task, work)
+            case ev.SnapshotSettled(state, error):
+                self._snapshots.settle(state, error)
             case ev.StartWorker():
                 self._tasks.start(self._restart_worker(), "restart the worker")
             case ev.EndWorker(reason):
                 if worker is not None:
                     worker.end(reason)
-            case WorkerFailed(reason=reason):
+            case WorkerFailed() | StateLost():
+                self._snapshots.cancel_publications()
                 self._context.post(effect)
-                if self._pending_state is not None and not self._pending_state[1].done():
-                    self._pending_state[1].set_exception(WorkerError(reason))
             case StateApplied():
                 self._tracer.on_applied()
                 self._context.post(effect)
             case JobLoaded():
+                note, round_us = self._machine_warning, self._require_memory().round_us
                 self._context.post(
-                    replace(
-                        effect, note=self._machine_warning, round_us=self._require_memory().round_us
-                    )
+                    replace(effect, note=note, round_us=round_us, device=self._device)
                 )
             case ResultFetched() | ResultNotFetched() | WorkerLost():
                 self._context.post(effect)
@@ -372,7 +403,7 @@ class ActiveJob:
                     return
                 if self._recorder.is_recording:
                     self._tracer.on_request(effect)
-                worker.send(effect)
+                worker.send(effect, self._snapshots.attachment_of(effect))
 
     def _join_all_reduce(self, effect: ev.JoinAttempt) -> None:
         """Join the all-reduce, using this job's shared memory as its buffers."""
@@ -400,102 +431,94 @@ class ActiveJob:
         self.dispatch(event)
 
     async def _fetch_result(self, effect: ev.FetchInto) -> None:
-        request = effect.request
-        target = self._result_buffer(effect.region, is_state=request.is_state)
+        request, context = effect.request, self._context
         self._tracer.on_fetch_started(request)
         try:
-            await self._context.fetch(
-                request.holder, request.digest, target, was_available=request.is_state
-            )
-            check_digest(await sliced_content_digest(target), request.digest)
+            if effect.region is None:
+                state = StateDigest(request.digest)
+                snapshot = await fetch_snapshot(
+                    context,
+                    request.holder,
+                    state,
+                    context.state_dir,
+                    state=state,
+                    was_available=True,
+                )
+                self._snapshots.hold(snapshot)
+                self.solo_progress, nbytes = None, snapshot.nbytes
+            else:
+                target = bytes_of(self._require_memory().results[effect.region])
+                await context.fetch(request.holder, request.digest, target)
+                await _check_result(target, request.digest)
+                nbytes = len(target)
         except PeerError as error:
             where = request.index, request.digest, request.holder
             self.dispatch(ResultNotFetched(*where, str(error)))
         else:
-            self._tracer.on_fetch_finished(request, len(target))
+            self._tracer.on_fetch_finished(request, nbytes)
             self.dispatch(ResultFetched(request.index, request.digest))
+
+    async def _fetch_parameters(self, effect: ev.FetchParameters) -> None:
+        try:
+            snapshot = await fetch_snapshot(self._context, effect.holder, effect.entry_id, None)
+        except PeerError as error:  # the comparison of digests detects a difference
+            log.info("parameters not fetched", job=self.id, reason=str(error))
+        else:
+            self._snapshots.set_fetched_parameters(effect.entry_id, snapshot)
+        self.dispatch(ev.ParametersFetched(effect.entry_id))
 
     # -- states and content ---------------------------------------------------------------------
 
     def install(self, request: InstallState) -> None:
-        """Install a state as the committed copy and notify the node. Cancels an earlier install."""
+        """Make a state the committed one and notify the node. Cancels an earlier install."""
         self._install_task = self._replace_task(self._install_task, self._install(request))
 
-    def cache_state(self) -> None:
-        """Cache a copy of the committed state for peers."""
-        if self.is_mapped:
-            self._state_cache.add_committed(self.state, self._pin_state)
+    def snapshot_state(self) -> SnapshotFuture:
+        """Return the snapshot of the committed state, which the worker may have to write first."""
+        future = self._snapshots.future_of(self.state)
+        if future is None:
+            future = self._snapshots.request(self.state)
+            self.dispatch(ev.SnapshotWanted())
+        return future
 
-    def copy_state(self) -> "asyncio.Future[memoryview] | None":
-        """Return a future for a copy of the current committed state; None without memory."""
-        return self._state_cache.copy(self._pin_state) if self.is_mapped else None
+    def content(self, digest: bytes) -> Content | None:
+        """Return the job's state, result or published parameters with this name, or None.
 
-    def content(self, digest: bytes) -> memoryview | None:
-        """Return the job's state or result with this digest, or None.
-
-        The bytes may be overwritten later, so a caller that serves pieces must call this for each
-        piece.
+        A result may be overwritten later, so a caller that serves pieces must call this for each
+        piece. The committed state is cached, so that it stays available while it is being fetched.
         """
         if not self.is_mapped or not digest:
             return None
         if digest == self.state:
-            return self._state_cache.add_committed(self.state, self._pin_state)
+            self._cache.add(self.state, self.snapshot_state())
+            return self._cache.find(digest)
         region = self._executor.region_of(digest)
         if region is None:
-            return None
-        return self._result_buffer(region, is_state=self._executor.holds_state(region)).toreadonly()
-
-    def _result_buffer(self, region: int, *, is_state: bool) -> memoryview:
-        """Return the writable buffer of a result region."""
-        memory = self._require_memory()
-        return memory.state_result(region) if is_state else bytes_of(memory.results[region])
-
-    def _pin_state(self) -> tuple[memoryview, Callable[[], None]]:
-        """Pin the committed copy and return it with a callback that unpins it."""
-        copy = self._executor.copy
-        self.dispatch(ev.ReadStarted(copy))
-        return self._require_memory().state(copy).toreadonly(), lambda: self.dispatch(
-            ev.ReadEnded(copy)
-        )
+            return self._snapshots.find(digest)
+        return bytes_of(self._require_memory().results[region]).toreadonly()
 
     async def _install(self, request: InstallState) -> None:
+        source = request.state, request.holder
         try:
-            state, elapsed_us = await self._obtain_state(request.state, request.holder)
-            await self._commit_state(request.state, state)
+            snapshot, elapsed_us = await obtain_state(self._context, self._cache, *source)
+            self._commit_state(snapshot)
         except (PeerError, WorkerError) as error:
-            where = (request.state, request.holder)
-            self._context.post(StateNotInstalled(self.id, *where, str(error)))
+            self._context.post(StateNotInstalled(self.id, *source, str(error)))
         else:
             self._context.post(StateInstalled(self.id, request.state, elapsed_us))
 
-    async def _obtain_state(self, digest: StateDigest, holder: NodeId) -> tuple[memoryview, int]:
-        size = self._require_memory().layout.state_bytes
-        return await obtain_state(self._context, self._state_cache, digest, holder, size)
-
-    async def _commit_state(self, digest: StateDigest, state: memoryview) -> None:
-        """Commit these bytes as the state. The current state stays intact until they are copied.
-
-        Waits for a worker, and continues with its replacement if the worker is lost.
+    def _commit_state(self, snapshot: Snapshot) -> None:
+        """Make a verified snapshot the committed state.
 
         Raises:
             WorkerError: the worker has failed permanently.
         """
         if self._executor.worker is WorkerState.FAILED:
             raise WorkerError(f"the worker of job {self.id} has failed")
-        pending = self._pending_state = state, asyncio.get_running_loop().create_future()
-        try:
-            self.dispatch(ev.StateReceived(digest))
-            await pending[1]
-        finally:
-            if self._pending_state is pending:
-                self._pending_state = None
-
-    async def _write_copy(self, effect: ev.WriteCopy) -> None:
-        if self._pending_state is not None:
-            await sliced_copy_into(
-                self._require_memory().state(effect.copy), self._pending_state[0]
-            )
-            self.dispatch(ev.CopyWritten(effect.state))
+        self.solo_progress = None
+        self._snapshots.cancel_publications()
+        self._snapshots.hold(snapshot)
+        self.dispatch(ev.StateReceived(snapshot.state))
 
     # -- the worker -----------------------------------------------------------------------------
 
@@ -507,19 +530,27 @@ class ActiveJob:
     async def _prepare(self, spec: JobSpec, *, initialise: bool) -> StateDigest | None:
         assert self._worker is not None, "the worker was started"
         self.spec = spec
-        state = await self._worker.prepare(await self._localize_spec(spec), initialise=initialise)
+        state = await self._worker.prepare(
+            await self._localize_spec(spec),
+            initialise=initialise,
+            directory=self._context.state_dir,
+            device_losses=self._device_losses,
+        )
         self._machine_warning = self._worker.warning
         if self._machine_warning:
             log.warning("this machine differs", job=self.id, text=self._machine_warning)
         self._context.data_sets.offer(spec)
-        self._notify_opened(spec, self._executor.copy)
+        self._notify_opened(spec, self._worker)
         return state
 
-    def _notify_opened(self, spec: JobSpec, copy: int) -> None:
-        memory = self._require_memory()
-        self.dispatch(
-            ev.Opened(spec, len(memory.results), copy, memory.can_speculate, memory.round_us)
-        )
+    @property
+    def _device_losses(self) -> list[DeviceLost]:
+        return self._context.device_losses.get(self.id, [])
+
+    def _notify_opened(self, spec: JobSpec, worker: Worker) -> None:
+        memory, self._device = self._require_memory(), worker.device
+        properties = memory.can_speculate, memory.round_us, worker.arithmetic
+        self.dispatch(ev.Opened(spec, len(memory.results), *properties))
 
     async def _localize_spec(self, spec: JobSpec) -> JobSpec:
         """Return the spec for a local worker. Each call checks the program permission."""
@@ -538,15 +569,15 @@ class ActiveJob:
         self._worker = None
         try:
             self._worker = await self._start_worker(self._require_memory(), self.spec.kind)
-            copy = self._executor.copy
-            await self._worker.resume(await self._localize_spec(self.spec), copy)
+            spec = await self._localize_spec(self.spec)
+            await self._worker.resume(spec, self._context.state_dir, self._device_losses)
         except DataSetError as error:
             self.dispatch(ev.WorkerExited(refusal_reason(error), is_permanent=True))
         except WorkerError as error:
             has_raised = self._worker is not None and self._worker.has_raised
             self.dispatch(ev.WorkerExited(refusal_reason(error), has_raised))
         else:
-            self._notify_opened(self.spec, copy)
+            self._notify_opened(self.spec, self._worker)
 
     # -- internals ------------------------------------------------------------------------------
 
@@ -561,6 +592,27 @@ class ActiveJob:
         if previous is not None:
             previous.cancel()
         return self._tasks.start(work, f"transfer for {self.id}")
+
+
+def _can_initialize_locally(request: LoadJob) -> bool:
+    """Return whether this node can probably compute a job's initial state bit for bit.
+
+    If the digests then match, no state transfer is needed. A job with pretrained embeddings does
+    not qualify, because their file exists only on the submitting machine.
+    """
+    spec = request.spec
+    reads_vectors = spec.text is not None and bool(spec.text.embeddings)
+    return not spec.first_round and not reads_vectors and request.state != NO_STATE
+
+
+async def _check_result(result: memoryview, expected: ContentDigest) -> None:
+    """Raise PeerError unless a result has this digest. Yields to the event loop between blocks."""
+    digests: list[bytes] = []
+    for block in blocks_of(result):
+        digests.append(block_digest(block))
+        await asyncio.sleep(0)
+    if (actual := combine_digests(digests)) != expected:
+        raise PeerError(f"the received bytes have digest {actual.hex()}, expected {expected.hex()}")
 
 
 def refusal_reason(error: DataSetError | WorkerError | PeerError) -> str:

@@ -1,16 +1,20 @@
 """The interface through which a job uses the services of its node."""
 
 from collections.abc import Collection
+from pathlib import Path
 from typing import Protocol
 
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.datasets.resolver import DataSetResolver
 from greedw_daemon.jobs.programs import ProgramDistributor
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
+from greedw_daemon.network.content import ContentPart
 from greedw_daemon.system.throttle import CpuThrottle
+from greedw_daemon.worker.messages import DeviceLost
 from greedw_daemon.worker.resources import WorkerResources
-from greedw_p2p.ids import MemberId, NodeId, StateDigest
+from greedw_p2p.ids import JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.node.events import Event
+from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected, StealingMessage
 
 
@@ -26,9 +30,17 @@ class JobContext(Protocol):
     worker_resources: WorkerResources
     """The resources of this machine that workers of programs may use."""
 
+    device_losses: dict[JobId, list[DeviceLost]]
+    """The rounds in which this process's workers lost their device, in any incarnation."""
+
     programs: ProgramDistributor
     data_sets: DataSetResolver
     provisional_results: ProvisionalResults
+
+    @property
+    def state_dir(self) -> Path:
+        """The directory in which large snapshots are stored."""
+        ...
 
     def post(self, event: Event) -> None:
         """Send an event to the node."""
@@ -43,15 +55,21 @@ class JobContext(Protocol):
         ...
 
     async def fetch(
-        self, holder: NodeId, digest: bytes, target: memoryview, *, was_available: bool = False
+        self,
+        holder: NodeId,
+        digest: bytes,
+        target: memoryview,
+        *,
+        was_available: bool = False,
+        part: ContentPart | None = None,
     ) -> None:
-        """Fill ``target`` with content from another node; raises PeerError.
+        """Fill ``target`` with another node's content, or a ``part`` of it; raises PeerError.
 
         ``was_available`` means that the holder is known to have had the content, so a refusal is
         not retried.
         """
         ...
 
-    async def load_state(self, digest: StateDigest) -> memoryview | None:
+    async def load_state(self, digest: StateDigest) -> Snapshot | None:
         """Return a state from a local checkpoint, or None if no checkpoint contains it."""
         ...

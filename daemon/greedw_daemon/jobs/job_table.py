@@ -13,18 +13,18 @@ from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
 from greedw_daemon.jobs.prestart import PrestartedJob
 from greedw_daemon.jobs.resumption import new_job_id
-from greedw_daemon.jobs.state_copies import StateCache, obtain_state
+from greedw_daemon.jobs.snapshots import SnapshotCache, SnapshotFuture, completed, obtain_state
+from greedw_daemon.network.content import Content
 from greedw_daemon.programs.output_buffer import OutputBuffer
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.job_memory import JobMemory
-from greedw_daemon.worker.shared_memory import Regions, available_bytes
+from greedw_daemon.worker.shared_memory import available_bytes
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, JobError, PeerError, WorkerError
 from greedw_p2p.executor.events import TimePassed
 from greedw_p2p.ids import EntryId, JobId, MemberId, StateDigest
 from greedw_p2p.jobs.kinds import ALLREDUCE, PROGRAM
 from greedw_p2p.jobs.model_labels import MajorityBaseline
-from greedw_p2p.jobs.registry import layout_of
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import MIB
 from greedw_p2p.models.text_settings import TextUse
@@ -47,6 +47,7 @@ from greedw_p2p.node.events import (
     WorkerFailed,
 )
 from greedw_p2p.node.status import JobStatus
+from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected, StealingMessage
 
 ACTIVE_JOBS_MAX: Final = 4
@@ -87,16 +88,12 @@ class JobTable:
         self.data_description: tuple[str, ...] = ()
         """Lines that describe the data of the newest job submitted on this node."""
 
-        self._previous_labels: tuple[JobId, str] | None = None
-        """Id of the most recently unloaded job, and its labels and vocabulary. They are needed for
-        its final state, which may still be in transit to this node."""
-
         self.baselines: Final[dict[JobId, MajorityBaseline]] = {}
         """Majority-class baselines of ended jobs, where known."""
 
         self._past_progress = 0
         self._running_job_id: JobId | None = None
-        self._state_cache = StateCache(context.load_state)
+        self._cache = SnapshotCache(context.load_state)
         self._output = OutputBuffer()
         self._prestarted = PrestartedJob()
         self._tasks = TaskSet()
@@ -107,7 +104,6 @@ class JobTable:
         self,
         request: JobRequest | PageRankRequest,
         choose_mode: Callable[[JobRequest, JobSpec, int], Awaitable[JobRequest]] | None = None,
-        fit_to_memory: Callable[[JobSpec], JobSpec] = lambda spec: spec,
     ) -> tuple[JobSpec, StateDigest]:
         """Prepare a job submitted on this node: its worker, data, code and initial state.
 
@@ -116,7 +112,6 @@ class JobTable:
             choose_mode: selects the number of local steps per round, or none. It receives the
                 request, a spec with one local step per round, and the duration of a step in
                 nanoseconds.
-            fit_to_memory: adapts the spec to the members' memory.
 
         Raises:
             DaemonError: preparation failed; the job has been discarded.
@@ -136,7 +131,6 @@ class JobTable:
             ):
                 chosen = await choose_mode(request, spec, await active_job.time_step(spec))
                 spec = chosen.spec(job, data_info)
-            spec = fit_to_memory(spec)
             return spec, await active_job.initialise(spec)
 
     async def prepare_all_reduce(
@@ -152,7 +146,7 @@ class JobTable:
             await active_job.start(spec.kind)
             return spec, await active_job.initialise(spec)
 
-    async def resume(self, spec: JobSpec, digest: StateDigest, state: bytearray) -> JobSpec:
+    async def resume(self, spec: JobSpec, snapshot: Snapshot) -> JobSpec:
         """Prepare a job that resumes from a checkpoint: its worker, data and code.
 
         Returns:
@@ -176,7 +170,7 @@ class JobTable:
                 touched = 0 if probed_text is None else probed_text.touched
                 text = msgspec.structs.replace(text, touched=touched)
                 spec = msgspec.structs.replace(spec, text=text)
-            await active_job.restore(spec, digest, memoryview(state))
+            await active_job.restore(spec, snapshot)
             return spec
 
     async def stop_preparing(self, job: JobId) -> bool:
@@ -197,9 +191,7 @@ class JobTable:
     def free_mib(self) -> int:
         """Return the memory available to a new job, including what current jobs will free."""
         memories = (active_job.memory for active_job in self._jobs.values())
-        held_bytes = sum(
-            Regions.of(m.layout).total for m in memories if m is not None and m.is_mapped
-        )
+        held_bytes = sum(memory.resident_bytes for memory in memories if memory is not None)
         return (available_bytes() + held_bytes) // MIB
 
     def prestart(self, message: JobExpected) -> None:
@@ -254,8 +246,6 @@ class JobTable:
             await asyncio.wait((loading,))
         active_job = self._jobs.get(job)
         if active_job is not None:
-            if active_job.memory is not None and active_job.memory.model_labels:
-                self._previous_labels = job, active_job.memory.model_labels
             if (baseline := self.baseline_of(job)) is not None:
                 self.baselines[job] = baseline
             await active_job.stop()
@@ -269,19 +259,23 @@ class JobTable:
         if deferred is not None:
             self.load(deferred)
 
+    async def finish_snapshots(self) -> None:
+        """Wait, with a timeout, until the workers have written the requested snapshots."""
+        await asyncio.gather(*(active_job.finish_snapshots() for active_job in self._jobs.values()))
+
     async def close(self) -> None:
         """Stop all workers."""
         await self._tasks.close()
         await self._prestarted.close()
         await asyncio.gather(*(active_job.stop() for active_job in self._jobs.values()))
         self._jobs.clear()
-        await self._state_cache.close()
+        await self._cache.close()
 
     def tick(self, elapsed_us: int) -> None:
-        """Advance the timers that replace hung workers and expire unused state copies."""
+        """Advance the timers that replace hung workers and expire unused snapshots."""
         for active_job in self._jobs.values():
             active_job.dispatch(TimePassed(elapsed_us))
-        self._state_cache.expire()
+        self._cache.expire()
         self._prestarted.tick(elapsed_us)
         self._context.data_sets.tick(elapsed_us)
 
@@ -318,13 +312,13 @@ class JobTable:
         self._context.post(ResultNotFetched(*fields, "no job is loaded here"))
 
     def apply(self, request: ApplyResult) -> None:
-        """Apply an entry's result to compute the next state."""
+        """Keep an accepted entry's result until the entry is committed."""
         active_job = self._select_running_job(request.spec.id)
         if active_job is not None:
-            active_job.dispatch(request)
+            active_job.apply(request)
 
     def flip(self, entry_id: EntryId) -> None:
-        """Make the state that results from an entry the committed state."""
+        """Apply the result of an entry that has been committed."""
         for active_job in self._jobs.values():
             active_job.dispatch(FlipState(entry_id))
 
@@ -336,7 +330,7 @@ class JobTable:
     # -- states and content ------------------------------------------------------------------------
 
     def install(self, request: InstallState) -> None:
-        """Install a state as its job's committed copy, or cache an ended job's final state."""
+        """Install a state as its job's committed one, or cache an ended job's final state."""
         if request.is_last:
             if self._final_state_fetch is not None:
                 self._final_state_fetch[1].cancel()
@@ -354,43 +348,39 @@ class JobTable:
         active_job.install(request)
 
     def cache_state(self, digest: StateDigest) -> None:
-        """Cache a copy of a committed state for as long as peers keep fetching it."""
+        """Cache a committed state's snapshot for as long as peers keep fetching it."""
         if not digest:
             return
         active_job = self._holder_of(digest)
         if active_job is None:
-            self._state_cache.add_from_checkpoint(digest)
+            self._cache.add_from_checkpoint(digest)
         else:
-            active_job.cache_state()
+            self._cache.add(digest, active_job.snapshot_state())
 
-    def copy_state(self, digest: StateDigest) -> "asyncio.Future[memoryview] | None":
-        """Return a future for a copy of a committed state, or None if it is not in memory."""
+    def snapshot_of(self, digest: StateDigest) -> SnapshotFuture:
+        """Return the snapshot of a committed or cached state, which may not be written yet."""
+        cached = self._cache.future_of(digest)
+        if cached is not None:
+            return cached
         active_job = self._holder_of(digest)
-        if active_job is not None:
-            return active_job.copy_state()
-        cached = self._state_cache.find(digest)
-        if cached is None:
-            return None
-        future: asyncio.Future[memoryview] = asyncio.get_running_loop().create_future()
-        future.set_result(cached)  # the job has ended, so the state cannot change
-        return future
+        if active_job is None:
+            return completed("the job's state is no longer in this node's memory")
+        return active_job.snapshot_state()
 
-    def content(self, digest: bytes) -> memoryview | None:
-        """Return a view of the content with a digest, or None. The bytes may change later."""
-        cached = self._state_cache.find(digest)
+    def content(self, digest: bytes) -> Content | None:
+        """Return the content with a digest, or None. A result's bytes may change later."""
+        cached = self._cache.find(digest)
         if cached is not None:
             return cached
         candidates = (active_job.content(digest) for active_job in self._jobs.values())
         return next((content for content in candidates if content is not None), None)
 
-    def labels_of(self, job: JobId) -> str:
-        """Return a job's encoded labels and vocabulary; empty if they are not in memory."""
-        memory, previous = self._memory_of(job), self._previous_labels
-        if memory is not None and memory.model_labels:
-            return memory.model_labels
-        return previous[1] if previous is not None and previous[0] == job else ""
-
     # -- status -----------------------------------------------------------------------------------
+
+    def solo_progress_of(self, job: JobId) -> tuple[int, float] | None:
+        """Return a job's ``ActiveJob.solo_progress``, or None if it has no worker."""
+        active_job = self._jobs.get(job)
+        return None if active_job is None else active_job.solo_progress
 
     def baseline_of(self, job: JobId) -> MajorityBaseline | None:
         """Return a job's majority-class baseline, or None if it is unknown."""
@@ -467,7 +457,7 @@ class JobTable:
         return None if active_job is None else active_job.memory
 
     def _create_job(self, job: JobId) -> ActiveJob:
-        return ActiveJob(job, self._context, self._state_cache, self._output)
+        return ActiveJob(job, self._context, self._cache, self._output)
 
     async def _load(self, active_job: ActiveJob, request: LoadJob) -> None:
         refusal = await active_job.load(request)
@@ -486,15 +476,13 @@ class JobTable:
         """Fetch the final state of a job that has no local worker, and report the outcome."""
         fields = request.spec.id, request.state, request.holder
         try:
-            size = layout_of(request.spec).state_bytes
-            fetched = await obtain_state(
-                self._context, self._state_cache, request.state, request.holder, size
-            )
-        except (JobError, PeerError) as error:
+            source = request.state, request.holder
+            snapshot, elapsed_us = await obtain_state(self._context, self._cache, *source)
+        except PeerError as error:
             self._context.post(StateNotInstalled(*fields, str(error)))
         else:
-            self._state_cache.add(request.state, fetched[0])
-            self._context.post(StateInstalled(request.spec.id, request.state, fetched[1]))
+            self._cache.add(request.state, completed(snapshot))
+            self._context.post(StateInstalled(request.spec.id, request.state, elapsed_us))
 
     def _cancel_recheck(self, job: JobId) -> None:
         task = self._recheck_tasks.pop(job, None)

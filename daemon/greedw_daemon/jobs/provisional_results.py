@@ -37,7 +37,7 @@ from greedw_p2p.log.history import JobRecord
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.node.reporting.report import job_status
-from greedw_p2p.reduction.content import state_digest
+from greedw_p2p.snapshot import Snapshot
 
 BUSY_STATES: Final = frozenset({"preparing", "running", "waiting"})
 FINISHED: Final = JobPhase.FINISHED.value
@@ -91,7 +91,7 @@ class ProvisionalResults:
 
         self._tasks = TaskSet()
 
-    def on_solo_job_finished(self, report: SoloJobFinished, state: memoryview, labels: str) -> None:
+    def on_solo_job_finished(self, report: SoloJobFinished, snapshot: Snapshot) -> None:
         """Save a job's final state from its worker, unless this node alone is a quorum."""
         ledger, me, job = self._node.ledger, self._node.me, report.job.spec.id
         if (
@@ -100,7 +100,7 @@ class ProvisionalResults:
             and job not in self._accepted_jobs
         ):
             self._accepted_jobs.add(job)
-            self._tasks.start(self._save(report, state, labels), "save a provisional result")
+            self._tasks.start(self._save(report, snapshot), "save a provisional result")
 
     def is_on_disk(self, job: JobId) -> bool:
         """Return whether a provisional checkpoint was written for a job."""
@@ -188,7 +188,7 @@ class ProvisionalResults:
         warnings = [warning for warning in job["warnings"] if warning not in outdated]
         return entry | {"warnings": [*warnings, *status.warnings], "ways": job["ways"]}
 
-    async def _save(self, report: SoloJobFinished, state: memoryview, labels: str) -> None:
+    async def _save(self, report: SoloJobFinished, snapshot: Snapshot) -> None:
         spec, ledger = report.job.spec, self._node.ledger
         if ledger is None or self._state_of(spec.id) not in BUSY_STATES:
             return
@@ -197,10 +197,10 @@ class ProvisionalResults:
             job = replace(report.job, skipped_rounds=running.skipped_rounds, skips=running.skips)
             report = replace(report, job=job)
         entry = replace(ledger.entry, lineage=NO_LINEAGE, job=report.job)
-        view, digest = ledger.view, await asyncio.to_thread(state_digest, state)
+        view, digest = ledger.view, snapshot.state
         try:
             checkpoint = Checkpoint(entry, view, digest, None)
-            await asyncio.to_thread(self._store.write_provisional, checkpoint, state, labels)
+            await asyncio.to_thread(self._store.write_provisional, checkpoint, snapshot)
             if self._state_of(spec.id) in BUSY_STATES:
                 committed_rounds = self._history.completed_rounds(spec.id, self._node.records())
                 await self._metrics_log.write_provisional(report, committed_rounds)

@@ -31,9 +31,9 @@ from greedw_daemon.jobs.resumption import (
     resume_warnings,
     resumed_spec,
 )
+from greedw_daemon.jobs.snapshots import open_checkpoint
 from greedw_daemon.pending_requests import SEE_STATUS, Requests
 from greedw_daemon.system.clock import monotonic_us
-from greedw_daemon.worker.footprint import fit_spec_to_memory
 from greedw_p2p.config import Config
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import JobId, NodeId, StateDigest
@@ -91,9 +91,6 @@ class JobSubmitter:
         self.data_description: tuple[str, ...] = ()
         """Lines that describe the data of the newest job."""
 
-        self.warnings: tuple[str, ...] = ()
-        """Warnings about the members' memory for the user of the newest job."""
-
     async def train(self, request: JobRequest | PageRankRequest) -> JobId:
         """Start a job; return once it is in the log or has finished training on this node.
 
@@ -107,7 +104,7 @@ class JobSubmitter:
             members = self._count_participants(excluded)
             request = msgspec.structs.replace(request, without=excluded, members=max(members, 1))
             request.check_members(members)
-        spec, state = await self._jobs.prepare(request, self._choose_mode, self._fit_to_memory)
+        spec, state = await self._jobs.prepare(request, self._choose_mode)
         self.data_description = self._jobs.data_description
         self._history.set_data_description(spec.id, self.data_description)
         if isinstance(request, JobRequest) and request.local_steps is None:
@@ -166,14 +163,14 @@ class JobSubmitter:
         if request.local_steps is not None:
             members = max(self._count_participants(spec.excluded_nodes), 1)
             spec = with_resized_rounds(spec, request.local_steps, members)
-        spec = self._fit_to_memory(spec)
         try:
-            state = await asyncio.to_thread(self._checkpoints.load, stored)
+            snapshot = await asyncio.to_thread(open_checkpoint, self._checkpoints, stored)
         except CheckpointError as error:
             raise DaemonError(str(error)) from error
-        spec = await self._jobs.resume(spec, digest, state)
+        spec = await self._jobs.resume(spec, snapshot)
+        del snapshot  # the job holds it for as long as it needs it
         await self._submit(spec, digest)
-        return resume_reply(spec, stored, (*warnings, *self.warnings))
+        return resume_reply(spec, stored, warnings)
 
     def output_after(self, job: str, after: int) -> dict[str, Any]:
         """Return the output of a job's program on this machine after line number ``after``."""
@@ -212,18 +209,6 @@ class JobSubmitter:
         members = self._status()["members"]
         eligible = (m for m in members if m["state"] == "alive" and m["id"] not in excluded)
         return {m["id"]: m["name"] for m in eligible}
-
-    def _fit_to_memory(self, spec: JobSpec) -> JobSpec:
-        """Adapt a job to its members' memory, and store any warning for the user."""
-        spec, warning = self._with_memory_limits(spec)
-        self.warnings = (warning,) if warning else ()
-        return spec
-
-    def _with_memory_limits(self, spec: JobSpec) -> tuple[JobSpec, str]:
-        free, names = self._node.free_mib(), self._participant_names(spec.excluded_nodes)
-        return fit_spec_to_memory(
-            spec, {name: free[node] for node, name in names.items() if node in free}
-        )
 
     async def _choose_mode(self, request: JobRequest, spec: JobSpec, step_ns: int) -> JobRequest:
         """Choose the number of local steps per round, or none if another mode is faster."""
@@ -286,7 +271,7 @@ class JobSubmitter:
             all_reduce_ns=all_reduce_ns(snapshot.view, nbytes, plain.plan) if len(names) > 1 else 0,
             step_ns=step_ns,
             batch=batch,
-            allow_solo=allows_solo(self._with_memory_limits(plain)[0]),
+            allow_solo=allows_solo(plain),
         )
 
     def _resolve_excluded(

@@ -5,7 +5,8 @@ heartbeats, so a heartbeat can be delayed by all bytes in flight. The client the
 delay-based congestion control (LEDBAT, RFC 6817): it grows its window while the latency of pieces
 stays near the observed minimum and shrinks it when the latency rises. The window is megabytes on a
 fast link and tens of KiB at 1 Mbit/s. A slow link never causes a timeout; only a lack of replies
-does.
+does. A holder that is still writing the content replies that it is pending, and is asked again for
+as long as it does so.
 
 The caller must verify the digest before it trusts the content.
 
@@ -14,14 +15,17 @@ window.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from greedw_daemon.system.clock import monotonic_us
-from greedw_p2p.errors import PeerError
+from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.errors import CheckpointError, PeerError
 from greedw_p2p.ids import MemberId, short
 from greedw_p2p.limits import CONTROL_BODY_BYTES_MAX, KIB, MIB
+from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import Bytes, ContentMessage, GetBytes
 
 PIECE_BYTES_MAX: Final = CONTROL_BODY_BYTES_MAX
@@ -49,30 +53,108 @@ REFUSALS_MAX: Final = 5
 """Maximum number of requests, with exponential backoff, to a holder that does not have the content
 yet. There is no retry if the holder had the content and discarded it."""
 
+PENDING_RETRY_S_MIN: Final = 0.005
+PENDING_RETRY_S_MAX: Final = 0.2
+"""Bounds of the pause after a pending reply. It starts short, as a round may wait for the content.
+"""
+
+FILE_REQUESTS_MAX: Final = 2 * WINDOW_BYTES_MAX // PIECE_BYTES_MAX
+"""Maximum number of a peer's queued requests for snapshots. Further ones are dropped."""
+
+PIECES_PER_READ: Final = 32
+"""Maximum number of pieces that one call in a thread reads."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pending:
+    """Content that this node is still writing or verifying."""
+
+
+Content = memoryview | Snapshot | Pending
 Send = Callable[[MemberId, ContentMessage, bytes], None]
-Find = Callable[[bytes], memoryview | None]
+Find = Callable[[bytes], Content | None]
+_FileRequest = tuple[Snapshot, GetBytes]
 
 
 class ContentServer:
     """Serves this node's content to peers.
 
-    ``find`` is called for every piece, because content can be discarded at any time.
+    ``find`` is called for every piece, because content can be discarded at any time. Snapshots are
+    read in a thread, as they may be on a slow disk.
     """
 
     def __init__(self, send: Send, find: Find) -> None:
         self._send = send
         self._find = find
+        self._file_requests: dict[MemberId, deque[_FileRequest]] = {}
+        self._tasks = TaskSet()
 
     def handle_request(self, peer: MemberId, request: GetBytes) -> None:
         """Send the requested piece, or an empty reply if the content is not available."""
         content = self._find(request.digest)
-        if content is None or request.offset >= len(content):
+        if isinstance(content, Pending):
+            self._send(peer, Bytes(request.digest, request.offset, 0, is_pending=True), b"")
+        elif content is None or request.offset >= content.nbytes:
             self._send(peer, Bytes(request.digest, request.offset, 0), b"")
-            return
-        size = min(request.size, PIECE_BYTES_MAX)
-        # Copy, because the buffer may be overwritten before the piece is sent.
-        piece = bytes(content[request.offset : request.offset + size])
-        self._send(peer, Bytes(request.digest, request.offset, len(content)), piece)
+        elif isinstance(content, Snapshot):
+            queue = self._file_requests.get(peer)
+            if queue is None:
+                queue = self._file_requests[peer] = deque()
+                self._tasks.start(self._serve_files(peer, queue), "serve a snapshot")
+            if len(queue) < FILE_REQUESTS_MAX:
+                queue.append((content, request))
+        else:
+            # Copy, because the buffer may be overwritten before the piece is sent.
+            piece = bytes(content[request.offset : request.offset + _piece_bytes(request)])
+            self._send(peer, Bytes(request.digest, request.offset, len(content)), piece)
+
+    async def close(self) -> None:
+        """Stop serving snapshots."""
+        await self._tasks.close()
+
+    async def _serve_files(self, peer: MemberId, queue: deque[_FileRequest]) -> None:
+        """Answer a peer's requests in order until its queue is empty."""
+        try:
+            while queue:
+                snapshot, requests = _take_adjacent(queue)
+                pieces = await asyncio.to_thread(_read_adjacent, snapshot, requests)
+                for request, piece in zip(requests, pieces, strict=True):
+                    total = snapshot.nbytes if piece else 0
+                    self._send(peer, Bytes(request.digest, request.offset, total), piece)
+        finally:
+            del self._file_requests[peer]
+
+
+def _piece_bytes(request: GetBytes) -> int:
+    return min(request.size, PIECE_BYTES_MAX)
+
+
+def _take_adjacent(queue: deque[_FileRequest]) -> tuple[Snapshot, list[GetBytes]]:
+    """Remove the first request, and the following ones that continue its range."""
+    snapshot, first = queue.popleft()
+    requests = [first]
+    while queue and len(requests) < PIECES_PER_READ:
+        other, request = queue[0]
+        if other is not snapshot or request.offset != requests[-1].offset + requests[-1].size:
+            break
+        requests.append(queue.popleft()[1])
+    return snapshot, requests
+
+
+def _read_adjacent(snapshot: Snapshot, requests: Sequence[GetBytes]) -> list[bytes]:
+    """Return the requested pieces, which are empty if the file cannot be read.
+
+    They are read with one system call, because after each call the thread may have to wait for a
+    busy event loop to release the GIL.
+    """
+    start, last = requests[0].offset, requests[-1]
+    try:
+        data = memoryview(
+            snapshot.read(start, min(last.offset + last.size, snapshot.nbytes) - start)
+        )
+    except CheckpointError:
+        return [b""] * len(requests)
+    return [bytes(data[request.offset - start :][: _piece_bytes(request)]) for request in requests]
 
 
 class FetchWindow:
@@ -109,9 +191,13 @@ class FetchWindow:
         return int(min(max(self.size / 8, PIECE_BYTES_MIN), PIECE_BYTES_MAX))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ContentPart:
-    """The part of the content to fetch: it begins at ``start``, out of ``total`` bytes."""
+    """The part of the content to fetch: it begins at ``start``, out of ``total`` bytes.
+
+    If ``total`` is 0, the fetch sets it from the first reply, and fills only as much of its target
+    as the content has.
+    """
 
     start: int
     total: int
@@ -145,7 +231,8 @@ class _Fetch:
         self._send = send
         self._window = part.window
         self._start: Final = part.start
-        self._total: Final = part.total
+        self._part: Final = part
+        self._pending_retry_s = PENDING_RETRY_S_MIN
         self._in_flight: dict[int, _PendingRequest] = {}
         self._bytes_in_flight = 0
         self._next_offset = part.start
@@ -162,10 +249,20 @@ class _Fetch:
         pending = self._in_flight.get(piece.offset)
         if self.completion.done() or pending is None:
             return
-        if piece.total == 0:
+        if piece.total > self._start and not self._part.total:
+            self._part.total = piece.total
+            self._target = self._target[: piece.total - self._start]
+            # The first piece is the only one in flight.
+            self._bytes_in_flight = pending.size = min(pending.size, len(self._target))
+            self._next_offset = self._start + pending.size
+        if piece.is_pending:
+            self.replies += 1
+            self._retry_after(self._pending_retry_s)
+            self._pending_retry_s = min(1.5 * self._pending_retry_s, PENDING_RETRY_S_MAX)
+        elif piece.total == 0:
             self._handle_refusal()
-        elif piece.total != self._total:
-            self.fail(f"the peer has {piece.total} bytes, {self._total} were expected")
+        elif piece.total != self._part.total:
+            self.fail(f"the peer has {piece.total} bytes, {self._part.total} were expected")
         elif len(body) == pending.size:  # otherwise it is a reply to an earlier fetch
             self._store_piece(piece.offset, body)
 
@@ -208,9 +305,12 @@ class _Fetch:
         elif self._refusals >= self._refusals_max:
             self.fail(f"the peer does not have it, asked {_format_times(self._refusals)}")
         else:
-            pause_s = RETRY_S * 2 ** (self._refusals - 1)
-            loop = asyncio.get_running_loop()
-            self._retry = loop.call_later(pause_s, self.resend_requests)
+            self._retry_after(RETRY_S * 2 ** (self._refusals - 1))
+
+    def _retry_after(self, pause_s: float) -> None:
+        if self._retry is not None:
+            self._retry.cancel()
+        self._retry = asyncio.get_running_loop().call_later(pause_s, self.resend_requests)
 
     @property
     def _unrequested_bytes(self) -> int:

@@ -55,7 +55,7 @@ class PeerExchange:
         self.client = ContentClient(send)
         self.link_checker = LinkChecker(send, dial=dial)
         self.tracer = PeerTracer(recorder, send, self.fetch)
-        self._server = ContentServer(
+        self.server = ContentServer(
             send, lambda digest: self.tracer.content(digest) or find(digest)
         )
         self._evictor = evictor
@@ -67,7 +67,7 @@ class PeerExchange:
         """Dispatch a request or a reply to its handler."""
         match message:
             case GetBytes():
-                self._server.handle_request(sender, message)
+                self.server.handle_request(sender, message)
             case Bytes():
                 self.client.handle_piece(sender, message, body)
             case DialBackRequest() | DialBackResult():

@@ -60,7 +60,6 @@ class NodeCalls:
         response |= (
             {"about": list(submissions.data_description)} if submissions.data_description else {}
         )
-        response |= {"warnings": list(submissions.warnings)} if submissions.warnings else {}
         if submissions.local_sgd_speedup:
             response["local_times"] = submissions.local_sgd_speedup
         mode_choice = submissions.mode_choice
@@ -78,8 +77,7 @@ class NodeCalls:
     async def _pagerank(self, arguments: dict[str, Any]) -> dict[str, Any]:
         request, submissions = PageRankRequest.parse(arguments), self._require_runtime().submissions
         job = await submissions.train(request)
-        response: dict[str, Any] = {"job": job, "about": list(submissions.data_description)}
-        return response | ({"warnings": list(submissions.warnings)} if submissions.warnings else {})
+        return {"job": job, "about": list(submissions.data_description)}
 
     async def _resume(self, arguments: dict[str, Any]) -> dict[str, Any]:
         request = ResumeRequest.parse(arguments)

@@ -10,9 +10,9 @@ _SNAPSHOTS_IN_USE = 2
 
 
 def footprint_bytes(spec: JobSpec) -> int:
-    """Return the memory that a job needs on a CPU in its smallest mode, without data or activations.
+    """Return the memory that a job needs on a CPU, without its data and activations.
 
-    That is the live state with its gradients, the pages of the shared memory that the mode uses, and
+    That is the live state with its gradients, the shared memory that its cheapest mode uses, and
     the snapshots that are small enough to be kept in memory. It is a lower bound: a numpy program
     has further copies, and a job in single-node mode may change to data-parallel mode.
     """

@@ -24,7 +24,8 @@ from greedw_daemon.worker.messages import Report, Stage, StageReached
 from greedw_daemon.worker.snapshot_files import store_snapshot
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import StateDigest
-from greedw_p2p.snapshot import HEADER_BYTES_MAX, Snapshot
+from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
+from greedw_p2p.snapshot import HEADER_BYTES_MAX, OnPiece, Snapshot
 
 _LABELS_BYTES_MAX: Final = HEADER_BYTES_MAX * 9 // 10
 """Largest encoded labels and vocabulary in a header. Two million words fit, unless the text
@@ -90,7 +91,7 @@ class LiveState:
         """Return a snapshot of the committed parameters, or None if there is no memory for it."""
         content = self._replica.snapshot(parameters_only=True)
         with suppress(CheckpointError):  # the members then compare digests, and fetch the state
-            return store_snapshot(None, content, self.digest, self._keep_alive)
+            return store_snapshot(None, content, self.digest, self._start_transfer(content.nbytes))
         return None
 
     def save(self, rounds_done: int) -> Snapshot:
@@ -103,20 +104,29 @@ class LiveState:
 
     def save_replica(self, rounds_done: int) -> Snapshot:
         """Write a snapshot of the replica's state, committed or not; raises CheckpointError."""
-        self._last_keepalive_ns = time.perf_counter_ns()
         if self._replica_digest is None:
             self._replica_digest = self._replica.digest()
         metadata = self._metadata | {"round": str(rounds_done)}
         content = self._replica.snapshot().with_metadata(metadata)
-        return store_snapshot(self._directory, content, self._replica_digest, self._keep_alive)
+        on_piece = self._start_transfer(content.nbytes)
+        return store_snapshot(self._directory, content, self._replica_digest, on_piece)
 
     def _load(self, snapshot: Snapshot, *, parameters_only: bool) -> None:
-        self._replica_digest, self._last_keepalive_ns = None, time.perf_counter_ns()
-        self._replica.load(snapshot, self._keep_alive, parameters_only=parameters_only)
+        self._replica_digest = None
+        self._replica.load(
+            snapshot, self._start_transfer(snapshot.nbytes), parameters_only=parameters_only
+        )
         self._replica_digest = snapshot.state
+
+    def _start_transfer(self, nbytes: int) -> OnPiece:
+        """Return the keepalive callback. A large file is announced, as a disk may stall at once."""
+        self._last_keepalive_ns = time.perf_counter_ns()
+        if nbytes > SNAPSHOT_IN_MEMORY_BYTES_MAX:
+            self._report(StageReached(Stage.LOADING))
+        return self._keep_alive
 
     def _keep_alive(self) -> None:
         now_ns = time.perf_counter_ns()
         if now_ns - self._last_keepalive_ns >= 500 * KEEPALIVE_US:
             self._last_keepalive_ns = now_ns
-            self._report(StageReached(Stage.READY))
+            self._report(StageReached(Stage.LOADING))

@@ -198,7 +198,7 @@ class JobRunner:
 
     - A job is opened once. All requests except preloading, probing and step timing need an open
       job.
-    - The replica holds the job's only live state. ``LiveState`` tracks whether that is the committed
+    - The replica holds the job's only live state. ``LiveState`` tracks whether it is the committed
       one, and every request that reads or advances the committed state restores it first.
     - The state survives this process only as a snapshot that the daemon holds.
     """

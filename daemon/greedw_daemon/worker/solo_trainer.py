@@ -178,7 +178,7 @@ class SoloTrainer:
             now_ns // 1000, (now_ns - started_ns) // 1000, self._allowed_percent
         )
         if opened.guard.loss is not None:
-            # The trained rounds are lost with the device, so only an empty segment can be delivered.
+            # Trained rounds are lost with the device, so only an empty segment can be delivered.
             if self.pending_request is not None and self._round == self._first_round:
                 self._deliver()
         elif self._round > number and self._is_paused:
