@@ -12,6 +12,7 @@ Rules:
 
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.membership.heartbeat import Heartbeat
 from greedw_p2p.node.context import Context
 
 
@@ -27,14 +28,20 @@ def publishes_parameters(context: Context, value: Entry) -> bool:
     if value.kind is not EntryKind.ROUND or reference_member(value) != context.id:
         return False
     standby = () if context.ledger is None else context.ledger.view.standby
+    participants = [part.member for part in value.contributions]
     return any(
         heartbeat.arithmetic != context.arithmetic
-        and (heartbeat.capable or heartbeat.state or heartbeat.min_round_interval_us)
+        # In a job's first round, the participants' heartbeats may be older than the job.
+        and (peer.member.id in participants or _follows_rounds(heartbeat))
         for peer in context.peers.all()
         if peer.connected
         and peer.member.node not in standby
         and (heartbeat := peer.heartbeat) is not None
     )
+
+
+def _follows_rounds(heartbeat: Heartbeat) -> bool:
+    return heartbeat.capable or bool(heartbeat.state or heartbeat.min_round_interval_us)
 
 
 def repair_source(context: Context, value: Entry) -> NodeId | None:
