@@ -1,13 +1,15 @@
-"""Operations on a program's batches: arrays nested in tuples, lists and dicts."""
+"""Operations on a program's batches: arrays nested in tuples, lists, dicts and dataclasses."""
 
 import copy
+import dataclasses
 from collections import UserDict
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any, cast
 
 import numpy as np
 
-from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
+from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
 
 
 def stack_samples(samples: Sequence[Any]) -> Any:  # noqa: ANN401
@@ -21,26 +23,64 @@ def stack_samples(samples: Sequence[Any]) -> Any:  # noqa: ANN401
 
 
 def copy_batch(batch: Any) -> Any:  # noqa: ANN401
-    """Copy a batch's lists, dicts and tensors. Tensors that require grad are shared."""
-    if hasattr(batch, "clone"):
-        return batch.clone() if not getattr(batch, "requires_grad", False) else batch
-    if isinstance(batch, dict | UserDict):
-        found = copy.copy(cast("Any", batch))
-        for key, value in tuple(found.items()):
-            found[key] = copy_batch(value)
-        return found
-    if type(batch) in {list, tuple}:
-        return type(batch)(map(copy_batch, batch))
-    return batch._make(map(copy_batch, batch)) if hasattr(batch, "_make") else batch
+    """Copy a batch's containers and tensors. Tensors that require grad are shared."""
+
+    def clone(value: Any) -> Any:  # noqa: ANN401
+        return value if getattr(value, "requires_grad", False) else value.clone()
+
+    return _convert_parts(batch, "clone", clone)
 
 
 def to_device(batch: Any, device: Any) -> Any:  # noqa: ANN401
-    """Return a batch with its tensors on a PyTorch device."""
-    if hasattr(batch, "to"):  # tensors and tokenizer outputs
-        return batch.to(device)
-    if is_mapping(batch):
-        return {key: to_device(value, device) for key, value in batch.items()}
-    if is_list_or_tuple(batch):
-        parts = [to_device(value, device) for value in batch]
-        return type(batch)(*parts) if hasattr(batch, "_fields") else type(batch)(parts)
-    return batch
+    """Return a batch with its tensors on a PyTorch device; for the CPU, the batch itself."""
+
+    def move(value: Any) -> Any:  # noqa: ANN401
+        moved = value.to(device)
+        return value if moved is None else moved  # None: moved in place
+
+    return batch if str(device) == "cpu" else _convert_parts(batch, "to", move)
+
+
+def _convert_parts(batch: object, method: str, convert: Callable[[Any], Any]) -> Any:  # noqa: ANN401
+    """Rebuild a batch in containers of the same types, converting the parts that have a method."""
+    rebuilt: dict[int, object] = {}  # objects may form cycles, such as a tree with parent links
+
+    def visit(value: Any) -> Any:  # noqa: ANN401
+        kind: Any = type(value)  # pyright: ignore[reportUnknownVariableType]
+        # Ask the class, because the name may be a field, and __getattr__ may raise KeyError.
+        if callable(getattr(kind, method, None)):
+            return convert(value)
+        if is_mapping(value):
+            return _mapping_like(value, {key: visit(part) for key, part in value.items()})
+        if is_list_or_tuple(value):
+            return getattr(kind, "_make", kind)([visit(part) for part in value])
+        is_dataclass: bool = dataclasses.is_dataclass(kind)
+        if not is_dataclass and not isinstance(value, SimpleNamespace):
+            return value
+        if id(value) not in rebuilt:
+            result = rebuilt[id(value)] = kind.__new__(kind)
+            fields = [field.name for field in dataclasses.fields(kind)] if is_dataclass else []
+            for name in dict.fromkeys((*fields, *attributes_of(value))):
+                if hasattr(value, name):  # a field with init=False may be unset
+                    object.__setattr__(result, name, visit(getattr(value, name)))  # also if frozen
+        return rebuilt[id(value)]
+
+    try:
+        return visit(batch)
+    finally:
+        rebuilt.clear()  # ``visit`` refers to itself, and would keep the tensors until a collection
+
+
+def _mapping_like(original: Mapping[Any, Any], items: dict[Any, Any]) -> Any:  # noqa: ANN401
+    """Return the items in a mapping of the original's type, or in a dict if that is impossible."""
+    if isinstance(original, dict | UserDict):
+        result = copy.copy(cast("Any", original))
+        for key, value in items.items():
+            result[key] = value
+        if attributes_of(original) is original:  # the idiom self.__dict__ = self
+            result.__dict__ = result
+        return result
+    try:
+        return cast("Any", type(original))(items)
+    except TypeError:
+        return items

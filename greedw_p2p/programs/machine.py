@@ -23,7 +23,7 @@ class ProgramHost:
     """Settings and callbacks that a process configures before it opens a program."""
 
     device: str = "auto"
-    """A PyTorch device name. ``auto`` selects the first GPU, or the CPU if there is none."""
+    """A PyTorch device name. ``auto`` selects the first GPU that works, or else the CPU."""
 
     device_description: str = ""
     """The device that the open model is on, for the user; empty for a numpy model."""
