@@ -78,11 +78,18 @@ def test_interpreter_path_is_relative_to_config_file_and_not_resolved(
     assert configured.device == "cuda:1"
 
 
-@pytest.mark.parametrize("device", ["gpu", "cuda:", "cuda:x", "CPU ", "meta"])
+@pytest.mark.parametrize(
+    "device", ["gpu", "cuda:", "cuda:x", "CPU ", "meta", "cuda:128", "cuda:256", "cuda:01", "mps:1"]
+)
 def test_invalid_device_is_rejected_with_valid_examples(device: str) -> None:
     with pytest.raises(ConfigError, match=r"--device .* is not a valid device") as caught:
         parse_settings(["--device", device], DEFAULT_ENVIRONMENT)
     assert "cuda:0" in caught.value.hint
+
+
+@pytest.mark.parametrize("device", ["cuda", "cuda:0", "cuda:127", "xpu", "xpu:1", "mps"])
+def test_gpus_of_all_vendors_are_accepted(device: str) -> None:
+    assert parse_settings(["--device", device], DEFAULT_ENVIRONMENT).device == device
 
 
 def test_cgroup_v2_limits_restrict_processors_and_free_memory(tmp_path: Path) -> None:
@@ -109,3 +116,29 @@ def test_cgroup_v1_quota_restricts_processors(tmp_path: Path) -> None:
     assert processors(tmp_path / "groups", own) == len(os.sched_getaffinity(0))
     (service / "cpu.cfs_quota_us").write_text("190000\n")
     assert processors(tmp_path / "groups", own) == 1
+
+
+def test_memory_high_is_a_limit_and_all_file_pages_but_shared_memory_are_free(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "own").write_text("0::/\n")
+    stat = "anon 1000\nfile 4000\nshmem 500\ninactive_file 300\nactive_file 3200\n"
+    for name, text in (("max", "8000"), ("high", "max"), ("current", "5000"), ("stat", stat)):
+        (tmp_path / f"memory.{name}").write_text(text)
+    assert free_bytes(tmp_path, tmp_path / "own") == 6500
+    (tmp_path / "memory.high").write_text("6000\n")
+    assert free_bytes(tmp_path, tmp_path / "own") == 4500
+
+
+def test_cgroup_v1_limit_restricts_free_memory(tmp_path: Path) -> None:
+    own, service = tmp_path / "own", tmp_path / "memory" / "greedwd"
+    own.write_text("3:memory:/greedwd\n1:cpu,cpuacct:/elsewhere\n0::/\n")
+    service.mkdir(parents=True)
+    (service / "memory.usage_in_bytes").write_text("4500\n")
+    (service / "memory.stat").write_text(
+        "active_file 7\ntotal_active_file 200\ntotal_inactive_file 100\n"
+    )
+    (service / "memory.limit_in_bytes").write_text("9223372036854771712\n")
+    assert free_bytes(tmp_path, own) is None
+    (service / "memory.limit_in_bytes").write_text("5000\n")
+    assert free_bytes(tmp_path, own) == 800

@@ -40,6 +40,9 @@ LOADERS_MAX: Final = 64
 DAYS_MAX: Final = 36_500
 DAY_S: Final = 86_400
 
+_DEVICE_INDEX_MAX: Final = 127
+"""PyTorch stores a device's index in a signed byte."""
+
 _BOOLEANS: Final = {
     "1": True, "true": True, "yes": True, "on": True,
     "0": False, "false": False, "no": False, "off": False,
@@ -152,11 +155,16 @@ def _size(raw: RawSetting) -> int:
         raise ConfigError(f"{raw.subject}: {error}") from None
 
 
-def _device(raw: RawSetting) -> str:
-    if not re.fullmatch(rf"{AUTO}|cpu|cuda(:\d{{1,3}})?", raw.text):
+def parse_device(raw: RawSetting) -> str:
+    """Return a valid device name; raises ConfigError."""
+    match = re.fullmatch(rf"{AUTO}|cpu|mps|(?:cuda|xpu)(?::(0|[1-9][0-9]{{0,2}}))?", raw.text)
+    if match is None or int(match[1] or 0) > _DEVICE_INDEX_MAX:
         raise ConfigError(
             f"{raw.subject} {raw.text!r} is not a valid device",
-            hint="use auto, cpu, or a GPU index, as in cuda:0",
+            hint=(
+                "use auto, cpu, cuda (NVIDIA and AMD), xpu (Intel) or mps; cuda and xpu take an "
+                f"index from 0 to {_DEVICE_INDEX_MAX}, as in cuda:0"
+            ),
         )
     return raw.text
 
@@ -313,8 +321,8 @@ class Settings:
     device: Annotated[
         str,
         Setting(
-            _device,
-            "device for programs, such as cpu or cuda:0; auto: the first GPU that PyTorch finds",
+            parse_device,
+            "device for programs, such as cpu or cuda:0; auto: the first GPU that works",
             "DEVICE",
             AUTO,
         ),

@@ -1,6 +1,6 @@
 """CPU and memory limits of this process, as set by a container or a service.
 
-The limits come from cgroup v2. For the CPU quota, cgroup v1 is supported too.
+The limits come from cgroup v2 or v1.
 """
 
 import os
@@ -12,6 +12,18 @@ from typing import Final
 _CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 _OWN_CGROUPS: Final = Path("/proc/self/cgroup")
 _TOPOLOGY: Final = Path("/sys/devices/system/cpu")
+
+_MEMORY_FILES: Final = (
+    ("memory.max", "memory.current", ""),
+    ("memory.high", "memory.current", ""),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+)
+"""For each memory limit: its file, the file of the usage, and the prefix of the entries in
+``memory.stat`` that include descendants. Above ``memory.high``, the kernel throttles a process
+almost to a halt. The last row is for cgroup v1."""
+
+_UNLIMITED_BYTES: Final = 2**62
+"""cgroup v1 shows the absence of a limit as a number just below 2**63."""
 
 DEFAULT_THREADS_MAX: Final = 16
 """Maximum default thread count. More threads barely shorten a round, because its phases take only a
@@ -25,7 +37,7 @@ SPARE_CORE_THRESHOLD: Final = 4
 def processors(cgroup_root: Path = _CGROUP_ROOT, own_cgroups_file: Path = _OWN_CGROUPS) -> int:
     """Return how many processors this process may keep busy."""
     allowed = len(os.sched_getaffinity(0))
-    for cgroup in _cgroups(cgroup_root, own_cgroups_file):
+    for cgroup in _cgroups("cpu", cgroup_root, own_cgroups_file):
         allowed = min(allowed, _quota(cgroup) or allowed)
     return allowed
 
@@ -72,28 +84,31 @@ def free_bytes(
 ) -> int | None:
     """Return the memory that is left within this process's cgroup limits; None if unlimited."""
     left: list[int] = []
-    for cgroup in _cgroups(cgroup_root, own_cgroups_file):
-        with suppress(OSError, ValueError):
-            limit = int((cgroup / "memory.max").read_text(encoding="ascii"))
-            used = int((cgroup / "memory.current").read_text(encoding="ascii"))
-            left.append(max(limit - used + _cached_bytes(cgroup), 0))
+    for cgroup in _cgroups("memory", cgroup_root, own_cgroups_file):
+        for limit_file, usage_file, prefix in _MEMORY_FILES:
+            with suppress(OSError, ValueError):  # "max" means unlimited
+                limit = int((cgroup / limit_file).read_text(encoding="ascii"))
+                used = int((cgroup / usage_file).read_text(encoding="ascii"))
+                if limit < _UNLIMITED_BYTES:
+                    left.append(max(limit - used + _cached_bytes(cgroup, prefix), 0))
     return min(left, default=None)
 
 
-def _cached_bytes(cgroup: Path) -> int:
-    """Return the part of a cgroup's memory usage that is reclaimable page cache."""
+def _cached_bytes(cgroup: Path, prefix: str) -> int:
+    """Return a cgroup's reclaimable page cache, which excludes shared memory."""
+    names = f"{prefix}active_file ", f"{prefix}inactive_file "
     lines = (cgroup / "memory.stat").read_text(encoding="ascii").splitlines()
-    return next((int(line.split()[1]) for line in lines if line.startswith("inactive_file ")), 0)
+    return sum(int(line.split()[1]) for line in lines if line.startswith(names))
 
 
-def _cgroups(cgroup_root: Path, own_cgroups_file: Path) -> Iterator[Path]:
-    """Yield this process's cgroups and their ancestors."""
+def _cgroups(controller: str, cgroup_root: Path, own_cgroups_file: Path) -> Iterator[Path]:
+    """Yield this process's cgroups and their ancestors, in v2 and in a controller's v1 tree."""
     with suppress(OSError):
         for line in own_cgroups_file.read_text(encoding="utf-8").splitlines():
             number, controllers, name = line.split(":", 2)
-            if number != "0" and "cpu" not in controllers.split(","):
+            if number != "0" and controller not in controllers.split(","):
                 continue
-            root = cgroup_root / "cpu" if number != "0" else cgroup_root
+            root = cgroup_root / controller if number != "0" else cgroup_root
             path = root / name.lstrip("/")
             yield path
             yield from (ancestor for ancestor in path.parents if ancestor.is_relative_to(root))
