@@ -1,11 +1,13 @@
 """``service install`` and ``service uninstall``: systemd units for greedwd and the dashboard."""
 
+import grp
 import os
 import re
 import shlex
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
@@ -39,6 +41,13 @@ _FIREWALLS: Final = (
 
 _HIDDEN_DIRECTORIES: Final = tuple(map(Path, ("/home", "/root", "/run/user", "/tmp", "/var/tmp")))  # noqa: S108
 """Directories that the system unit hides from greedwd through ProtectHome and PrivateTmp."""
+
+SYSTEM_STATE_DIR: Final = Path("/var/lib/greedw")
+
+_GPU_GROUPS: Final = ("render", "video")
+"""The groups that own the device files of AMD's and Intel's GPUs, and on some systems NVIDIA's."""
+
+_NVIDIA_MODPROBE: Final = Path("/usr/bin/nvidia-modprobe")
 
 ForUser = Annotated[
     bool,
@@ -143,13 +152,13 @@ def plan_for_system(program: Path, settings: Path = SYSTEM_FILE) -> ServiceFiles
     The sandbox allows access to GPUs if the service's settings file selects one.
     """
     unit = _unit(UNIT, program)
-    if _device_in(settings).startswith("cuda"):
-        unit = unit.replace("\nPrivateDevices=yes\n", "\nPrivateDevices=no\n")
+    if _device_in(settings).startswith(("cuda", "xpu")):
+        unit = _with_nvidia_module(_with_gpu_access(unit))
     contents = {SYSTEM_UNITS / UNIT: unit}
     steps = [f"set listen in {SYSTEM_FILE}, so that other machines can reach this one"]
     if SYSTEM_FILE.exists():
         steps.append(
-            f'set state-dir = "/var/lib/greedw" in {SYSTEM_FILE}: the service stores its state '
+            f'set state-dir = "{SYSTEM_STATE_DIR}" in {SYSTEM_FILE}: the service stores its state '
             "there"
         )
     else:
@@ -160,6 +169,37 @@ def plan_for_system(program: Path, settings: Path = SYSTEM_FILE) -> ServiceFiles
             steps.append(open_command)
     steps += ["systemctl enable --now greedwd", "greedw init, or greedw join TOKEN"]
     return ServiceFiles(contents, tuple(steps))
+
+
+def _with_gpu_access(unit: str) -> str:
+    """Return the system unit with a sandbox that lets the service open GPUs."""
+    unit = re.sub(r"(?m)^(PrivateDevices|ProtectClock)=yes$", r"\1=no", unit)
+    groups: list[str] = []
+    for name in _GPU_GROUPS:
+        with suppress(KeyError):  # systemd does not start a unit with an unknown group
+            groups.append(grp.getgrnam(name).gr_name)
+    line = f"SupplementaryGroups={' '.join(groups)}\n" if groups else ""
+    return unit.replace("\nDynamicUser=yes\n", f"\nDynamicUser=yes\n{line}")
+
+
+def _with_nvidia_module(unit: str) -> str:
+    """Return a unit that loads the kernel module nvidia-uvm first, if NVIDIA's driver is installed.
+
+    CUDA would load the module through a setuid program, which NoNewPrivileges forbids.
+    """
+    if not _NVIDIA_MODPROBE.exists():
+        return unit
+    return unit.replace("\nExecStart=", f"\nExecStartPre=-+{_NVIDIA_MODPROBE} -u -c0\nExecStart=")
+
+
+def hides_gpus(unit: Path) -> bool:
+    """Return whether an installed unit, with its overrides, hides the GPUs from the service."""
+    values: list[str] = []
+    for path in (unit, *sorted(unit.with_name(f"{unit.name}.d").glob("*.conf"))):
+        with suppress(OSError):
+            text = path.read_text(encoding="utf-8", errors="replace")
+            values += re.findall(r"(?m)^PrivateDevices *= *(\w*)", text)
+    return bool(values) and values[-1].lower() in {"yes", "true", "on", "1"}
 
 
 def _device_in(settings: Path) -> str:
@@ -178,7 +218,8 @@ def plan_for_user(program: Path) -> ServiceFiles:
         "loginctl enable-linger, so that the service keeps running when you log out",
         "greedw init, or greedw join TOKEN",
     )
-    return ServiceFiles({unit_path(user=True): _unit("greedwd-user.service", program)}, steps)
+    unit = _with_nvidia_module(_unit("greedwd-user.service", program))
+    return ServiceFiles({unit_path(user=True): unit}, steps)
 
 
 def plan_with_dashboard(

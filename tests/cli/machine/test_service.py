@@ -1,3 +1,4 @@
+import grp
 import re
 import shutil
 import subprocess
@@ -149,12 +150,59 @@ def exposure_of(unit: Path) -> float:
     return float(level[1])
 
 
-def test_system_service_sees_gpus_only_if_the_settings_name_one(tmp_path: Path) -> None:
-    settings = tmp_path / "greedw.toml"
-    for text, hidden in (("", "yes"), ("device = 'cpu'", "yes"), ("device = 'cuda:1'", "no")):
-        settings.write_text(text)
-        unit = next(iter(service.plan_for_system(ENV, settings).files.values()))
-        assert re.findall(r"(?m)^PrivateDevices=(.*)$", unit) == [hidden]
+def system_unit(tmp_path: Path, settings: str) -> Path:
+    """Write the system unit for these settings, and return its path."""
+    (tmp_path / "greedw.toml").write_text(settings)
+    unit = tmp_path / service.UNIT
+    unit.write_text(
+        next(iter(service.plan_for_system(ENV, tmp_path / "greedw.toml").files.values()))
+    )
+    return unit
+
+
+@pytest.mark.parametrize(
+    ("settings", "hidden"),
+    [("", "yes"), ("device = 'cpu'", "yes"), ("device = 'cuda:1'", "no"), ("device = 'xpu'", "no")],
+)
+def test_system_service_sees_gpus_only_if_the_settings_name_one(
+    tmp_path: Path, settings: str, hidden: str
+) -> None:
+    unit = system_unit(tmp_path, settings)
+    text = unit.read_text()
+    assert re.findall(r"(?m)^(?:PrivateDevices|ProtectClock)=(.*)$", text) == [hidden] * 2
+    assert service.hides_gpus(unit) == (hidden == "yes")
+    existing = {"render", "video"} & {group.gr_name for group in grp.getgrall()}
+    groups = " ".join(re.findall(r"(?m)^SupplementaryGroups=(.*)$", text)).split()
+    assert groups == (sorted(existing) if hidden == "no" else [])
+
+
+def test_override_of_the_unit_can_expose_gpus(tmp_path: Path) -> None:
+    unit = system_unit(tmp_path, "")
+    (tmp_path / "greedwd.service.d").mkdir()
+    (tmp_path / "greedwd.service.d" / "override.conf").write_text("[Service]\nPrivateDevices=no\n")
+    assert not service.hides_gpus(unit)
+    assert not service.hides_gpus(tmp_path / "missing.service")
+
+
+@analyze
+def test_units_that_can_use_a_gpu_load_the_nvidia_module_outside_the_sandbox(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "_NVIDIA_MODPROBE", ENV)
+    assert "ExecStartPre" not in system_unit(tmp_path, "").read_text()
+    unit = system_unit(tmp_path, "device = 'cuda'")
+    for text in (unit.read_text(), *service.plan_for_user(ENV).files.values()):
+        assert f"\nExecStartPre=-+{ENV} -u -c0\n" in text
+        unit.write_text(text)
+        found = systemd_analyze("verify", "--man=no", str(unit))
+        assert (found.returncode, found.stderr) == (0, "")
+
+
+def test_programs_of_the_system_service_have_a_writable_home_and_cache(tmp_path: Path) -> None:
+    text = system_unit(tmp_path, "").read_text()
+    assert "\nCacheDirectory=greedw\n" in text
+    variables = " ".join(re.findall(r"(?m)^Environment=(.*)$", text)).split()
+    assert {"HOME=%C/greedw", "XDG_CACHE_HOME=%C/greedw/.cache"} <= set(variables)
 
 
 def systemd_analyze(*arguments: str) -> "subprocess.CompletedProcess[str]":
