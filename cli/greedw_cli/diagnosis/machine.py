@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from greedw_cli import formatting
+from greedw_cli.diagnosis.device import device_findings
 from greedw_cli.diagnosis.findings import Finding, fail, failure, ok, warn
 from greedw_cli.diagnosis.requirements import requirement_findings
 from greedw_cli.experiments.simulation_pool import SimulationPool
@@ -41,10 +42,11 @@ class KernelTrialResult(NamedTuple):
 
 
 def machine_findings(state_dir: Path) -> Iterator[Finding]:
-    """Check versions, kernels, the daemon's system requirements, data and disk space."""
+    """Check versions, kernels, the device, system requirements, data and disk space."""
     allow_cache_in(state_dir)
     yield ok("versions", ", ".join(f"{name} {number}" for name, number in versions().items()))
     yield from kernel_findings()
+    yield from device_findings(state_dir)
     yield from requirement_findings(state_dir)
     yield data_finding()
     yield disk_finding(state_dir)

@@ -44,6 +44,8 @@ class TrialResult(msgspec.Struct, frozen=True):
     notes: tuple[str, ...] = ()
     error: str = ""
     hint: str = ""
+    device: str = ""
+    """The device of a PyTorch model, with the reason if ``auto`` selected the CPU."""
 
 
 def _run_trial(
@@ -106,6 +108,8 @@ def check_program(
                 "memory_bytes",
             )
         }
+        if result.device:
+            fields["device"] = result.device
         header: dict[str, Any] = {"schema": SCHEMA, "kind": "program"}
         print_json(header | fields | {"batch_ms": result.batch_ms, "files": files, "notes": notes})
         return
@@ -121,6 +125,8 @@ def check_program(
         f"{formatting.size(result.memory_bytes)} "
         "of memory on each machine"
     )
+    if result.device:
+        print_line(f"device: {result.device}")
     print_line(f"sent to the members: {program.summary} ({formatting.size(len(program.packed))})")
     for note in notes:
         print_line(f"note: {note}")
