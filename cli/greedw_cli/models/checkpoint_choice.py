@@ -1,11 +1,12 @@
 """Select and load the checkpoint that ``export`` and ``predict`` use."""
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from greedw_cli.console import print_stderr
-from greedw_daemon.checkpoints.store import READ_ATTEMPTS, CheckpointStore, StoredCheckpoint
+from greedw_daemon.checkpoints.store import READ_ATTEMPTS, STATE, CheckpointStore, StoredCheckpoint
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.provisional_results import BUSY_STATES
 from greedw_daemon.jobs.resumption import ResumeRequest, choose_checkpoint
@@ -13,6 +14,7 @@ from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.jobs.kinds import training_kinds
 from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.jobs.spec import JobState
+from greedw_p2p.snapshot import Snapshot
 
 _CALL_TIMEOUT_S: Final = 2.0
 
@@ -22,13 +24,15 @@ class LoadedCheckpoint:
     """A checkpoint in memory; a running job may remove its directory at any time.
 
     ``model_labels`` holds a built-in model's labels and vocabulary; it is None for other jobs and
-    for older checkpoints.
+    for older checkpoints. ``snapshot`` is the open state file if it has the state of a program's
+    ``optimizer()``, which is not part of ``state``.
     """
 
     stored: StoredCheckpoint
     job: JobState
     state: bytearray
     model_labels: ModelLabels | None
+    snapshot: Snapshot | None = None
 
 
 def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
@@ -44,7 +48,7 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
         print_stderr(f"warning: skipped a damaged checkpoint: {reason}")
     state = loaded.job
     # A job can be finished on its solo trainer before this machine has any checkpoint of it.
-    for running in [] if job else _running_jobs(directory):
+    for running in () if job else running_jobs(directory):
         if running != state.spec.id:
             print_stderr(
                 f"warning: using the older job {state.spec.id}: {running} is still running and "
@@ -63,7 +67,8 @@ def _load_newest(
         assert job is not None, "a selected checkpoint has a job"
         try:
             model_labels = store.read_labels(stored) if job.spec.kind in training_kinds() else None
-            return LoadedCheckpoint(stored, job, store.load(stored), model_labels)
+            snapshot = _open_snapshot(stored.path / STATE) if job.spec.has_optimizer else None
+            return LoadedCheckpoint(stored, job, store.load(stored), model_labels, snapshot)
         except CheckpointError:
             if not stored.is_removed:
                 raise
@@ -73,10 +78,17 @@ def _load_newest(
     )
 
 
-def _running_jobs(directory: Path) -> list[str]:
-    """Return the ids of the active jobs; empty without a daemon, which is optional here."""
+def _open_snapshot(path: Path) -> Snapshot:
+    try:
+        return Snapshot(os.open(path, os.O_RDONLY))
+    except OSError as error:
+        raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
+
+
+def running_jobs(directory: Path) -> dict[str, str]:
+    """Return the active jobs' kinds by id; empty without a daemon, which is optional here."""
     try:
         jobs = ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).call("jobs")["jobs"]
     except DaemonError:
-        return []
-    return [job["id"] for job in jobs if job["state"] in BUSY_STATES]
+        return {}
+    return {job["id"]: job["kind"] for job in jobs if job["state"] in BUSY_STATES}

@@ -10,6 +10,7 @@ from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, load_checkpoint
 from greedw_cli.models.export_program import export_program
+from greedw_cli.models.trained_program import DeviceOption
 from greedw_daemon.checkpoints.export import Format
 from greedw_daemon.checkpoints.export import export as write_export
 from greedw_p2p.data.graphs.edge_format import detect_file_format
@@ -62,6 +63,7 @@ def export(
     whole: Annotated[
         bool, typer.Option("--optimizer-state", help="Also write the optimizer state.")
     ] = False,
+    device: DeviceOption = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -75,7 +77,11 @@ def export(
     state = loaded.job
     node_names = names_of(state.spec, names)
     if state.spec.kind == PROGRAM:
-        arrays = export_program(directory, loaded, output, with_optimizer_state=whole)
+        arrays = export_program(
+            directory, loaded, output, with_optimizer_state=whole, device=device
+        )
+    elif device is not None:
+        raise typer.BadParameter(f"{state.spec.id} does not train a program", param_hint="--device")
     else:
         notes: Notes = []
         arrays = write_export(

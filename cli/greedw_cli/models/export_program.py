@@ -1,6 +1,8 @@
 """Export the model of a user's program, in a subprocess that may load PyTorch."""
 
+import os
 from pathlib import Path
+from typing import Any, Final
 
 import msgspec
 
@@ -18,6 +20,11 @@ from greedw_daemon.checkpoints.arrays import save_safetensors
 from greedw_daemon.checkpoints.export import Format, atomic_write, encode_arrays
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.programs.errors import format_names
+from greedw_p2p.snapshot import Snapshot, no_progress
+
+_OPTIMIZER: Final = "optimizer"
+"""In a snapshot, the prefix of the arrays of a program's ``optimizer()``, and the header entry with
+their structure and the state's other values."""
 
 
 class _ExportRequest(ProgramRequest, frozen=True, kw_only=True):
@@ -25,12 +32,13 @@ class _ExportRequest(ProgramRequest, frozen=True, kw_only=True):
 
     ``descriptor`` is the open output file, because the user that the program runs as may lack
     access to the output's directory. ``form`` is the file format, and ``whole`` adds the optimizer
-    state.
+    state. ``snapshot`` is the open state file, if the state of ``optimizer()`` is to be exported.
     """
 
     descriptor: int
     form: Format
     whole: bool
+    snapshot: int | None = None
 
 
 class _ExportResponse(ProgramResponse, frozen=True, kw_only=True):
@@ -40,7 +48,12 @@ class _ExportResponse(ProgramResponse, frozen=True, kw_only=True):
 
 
 def export_program(
-    state_dir: Path, loaded: LoadedCheckpoint, output: Path, *, with_optimizer_state: bool
+    state_dir: Path,
+    loaded: LoadedCheckpoint,
+    output: Path,
+    *,
+    with_optimizer_state: bool,
+    device: str | None = None,
 ) -> tuple[str, ...]:
     """Write a trained model in a form that its framework loads; return the arrays' names.
 
@@ -51,13 +64,19 @@ def export_program(
     form = Format(output.suffix)
     if form.is_table:
         raise CheckpointError(f"only ranks can be exported as a table ({output})")
-    with request_fields(state_dir, loaded) as common, atomic_write(output) as file:
+    snapshot = loaded.snapshot.descriptor if with_optimizer_state and loaded.snapshot else None
+    with request_fields(state_dir, loaded, device) as common, atomic_write(output) as file:
         descriptor = file.fileno()
         request = _ExportRequest(
-            **common, descriptor=descriptor, form=form, whole=with_optimizer_state
+            **common,
+            descriptor=descriptor,
+            form=form,
+            whole=with_optimizer_state,
+            snapshot=snapshot,
         )
+        pass_fds = (descriptor,) if snapshot is None else (descriptor, snapshot)
         return run_request(
-            "greedw_cli.models.export_program", request, _ExportResponse, (descriptor,)
+            "greedw_cli.models.export_program", request, _ExportResponse, pass_fds
         ).arrays
 
 
@@ -78,7 +97,12 @@ def _write_model(request: _ExportRequest) -> tuple[str, ...]:
         trained.state_dict(),
         trained.external_parameters(),
     )
-    if request.whole:
+    optimizer_metadata: dict[str, str] = {}
+    if request.snapshot is not None:
+        snapshot = Snapshot(os.dup(request.snapshot))
+        arrays |= external_parameters | _optimizer_arrays(snapshot, request.form)
+        optimizer_metadata = {_OPTIMIZER: snapshot.metadata.get(_OPTIMIZER, "null")}
+    elif request.whole:
         arrays |= external_parameters | dict(
             trained.file.optimizer_state(trained.rows, spec.optimizer.slots)
         )
@@ -108,7 +132,7 @@ def _write_model(request: _ExportRequest) -> tuple[str, ...]:
         save = None
     # Other tools check the "format" metadata before they load a file.
     form = "pt" if trained.file.is_torch else "np"
-    metadata = {"format": form, "job": spec.id, "round": str(trained.rounds)}
+    metadata = {"format": form, "job": spec.id, "round": str(trained.rounds)} | optimizer_metadata
     # Record the array order, because safetensors sorts arrays by name. A .npz file keeps the order
     # and gets no extra entry, because other tools load all its entries.
     layers = tuple((name,) for name in arrays)
@@ -123,6 +147,25 @@ def _write_model(request: _ExportRequest) -> tuple[str, ...]:
     with open(request.descriptor, "wb") as file:
         file.write(content)
     return tuple(arrays)
+
+
+def _optimizer_arrays(snapshot: Snapshot, form: Format) -> dict[str, Any]:
+    """Return the tensors of a program's ``optimizer()``, and warn about missing state."""
+    from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: PLC0415
+    from greedw_p2p.programs.pytorch.tensor_io import read_tensor  # noqa: PLC0415
+
+    names = [name for name in snapshot.arrays if name.startswith(f"{_OPTIMIZER}.")]
+    if not names:
+        PROGRAM_HOST.warn(
+            "this checkpoint has no arrays of optimizer(): the optimizer keeps none, or with local "
+            "steps they are only on the machines that trained"
+        )
+    if form is not Format.SAFETENSORS:
+        PROGRAM_HOST.warn(
+            f"a {form} file gets only the arrays of optimizer(); a {Format.SAFETENSORS} file also "
+            f"has its learning rates and counters, as JSON in the header entry {_OPTIMIZER!r}"
+        )
+    return {name: read_tensor(snapshot, name, no_progress, "cpu") for name in names}
 
 
 if __name__ == "__main__":

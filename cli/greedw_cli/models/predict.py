@@ -17,6 +17,7 @@ from greedw_cli.models.predict_built_in import (
     predict_and_print,
 )
 from greedw_cli.models.predict_program import ARRAY_SUFFIX, Predictions, predict_with_program
+from greedw_cli.models.trained_program import DeviceOption
 from greedw_daemon.system.terminal_text import escape_json_controls
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
 from greedw_p2p.jobs.kinds import PROGRAM
@@ -108,6 +109,7 @@ def predict(
             help="Write your program's predictions to this file, as one numpy array (.npy).",
         ),
     ] = None,
+    device: DeviceOption = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -118,7 +120,7 @@ def predict(
     predict(model, batch), or else of its model. Works without a running daemon.
     """
     inputs = PredictionInputs(tuple(files or ()), tuple(text or ()), labels, data or "")
-    program_options = (program, "--program"), (output, "--output")
+    program_options = (program, "--program"), (output, "--output"), (device, "--device")
     if model is not None:
         _reject_options(
             (job, "--job"),
@@ -135,7 +137,7 @@ def predict(
         _reject_options(*built_in_options, reason="does not apply to your own program")
         _check_output(output)
         predictions = predict_with_program(
-            directory, loaded, files or (), program=program, output=output
+            directory, loaded, files or (), program=program, output=output, device=device
         )
         _print_predictions(state, predictions, output, as_json=as_json)
         return

@@ -53,6 +53,7 @@ def predict_with_program(
     *,
     program: Path | None = None,
     output: Path | None = None,
+    device: str | None = None,
 ) -> Predictions:
     """Run a trained program on the samples in ``files``, or else on the held-out samples.
 
@@ -62,12 +63,13 @@ def predict_with_program(
         files: the input paths as given on the command line.
         program: a modified program file to run instead of the stored one.
         output: a file to write all predictions to, as one array.
+        device: the device that the user asked for.
 
     Raises:
         DataSetError: the program is not permitted to run on this machine, or fails.
         CheckpointError: the output cannot be written.
     """
-    with request_fields(state_dir, loaded) as common:
+    with request_fields(state_dir, loaded, device) as common:
         request = _PredictRequest(
             **common,
             program="" if program is None else absolute_text(str(program)),

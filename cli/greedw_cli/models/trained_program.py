@@ -3,21 +3,25 @@
 import contextlib
 import mmap
 import os
+import re
 from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import msgspec
+import typer
 
 from greedw_cli.isolation import daemon_environment, run_isolated
-from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
+from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, running_jobs
 from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
-from greedw_daemon.configuration.settings import collect_raw_settings
+from greedw_daemon.configuration.settings import collect_raw_settings, parse_device
+from greedw_daemon.configuration.sources import RawSetting
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.data.paths import path_of
 from greedw_p2p.errors import CheckpointError, ConfigError, DaemonError, DataSetError, GreedwError
+from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.spec import JobState
 
 if TYPE_CHECKING:
@@ -25,12 +29,29 @@ if TYPE_CHECKING:
 
 _CALL_TIMEOUT_S: Final = 2.0
 
+_HIDDEN_GPUS: Final = {"CUDA_VISIBLE_DEVICES": ""}
+"""Also keeps a program that selects its own device off the GPU."""
+
+DeviceOption = Annotated[
+    str | None,
+    typer.Option(
+        "--device",
+        metavar="DEVICE",
+        show_default=False,
+        help=(
+            "The device for your PyTorch program, such as cpu or cuda:0. Default: the CPU while a "
+            "job trains a program, and otherwise the daemon's device."
+        ),
+    ),
+]
+
 
 class ProgramRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request to run a program; ``program`` is a modified file, or empty for the job's.
 
     ``checkpoint`` is the descriptor of a memory file: ``state_bytes`` of state, then the job as
     MessagePack. A path would not work, because a running job removes its older checkpoints.
+    ``device`` replaces the daemon's setting unless it is empty.
     """
 
     state_dir: str
@@ -38,6 +59,7 @@ class ProgramRequest(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint: int
     state_bytes: int
     program: str = ""
+    device: str = ""
 
 
 class ProgramResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,12 +73,16 @@ ResponseT = TypeVar("ResponseT", bound=ProgramResponse)
 
 
 @contextlib.contextmanager
-def request_fields(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[str, Any]]:
+def request_fields(
+    state_dir: Path, loaded: LoadedCheckpoint, device: str | None
+) -> Generator[dict[str, Any]]:
     """Yield the fields common to all requests; the checkpoint descriptor is open meanwhile.
 
     Raises:
         CheckpointError: there is not enough memory for a copy of the state.
+        ConfigError: ``device`` is invalid.
     """
+    device = "" if device is None else parse_device(RawSetting(device, "--device", "--device"))
     setting = collect_raw_settings({"state-dir": str(state_dir)})[SETTING]
     allowed = setting is not None and setting.text == ProgramPolicy.MEMBERS
     with contextlib.suppress(
@@ -77,6 +103,7 @@ def request_fields(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[
             "allowed": allowed,
             "checkpoint": file.fileno(),
             "state_bytes": len(loaded.state),
+            "device": device,
         }
 
 
@@ -88,6 +115,9 @@ def run_request(
     If the command runs as root, a stored program runs as the owner of the state directory. A
     program that root named on the command line runs as root.
 
+    While a job trains a program, a request without a device runs on the CPU, because a second model
+    on the GPU could make the job run out of memory.
+
     Raises:
         DataSetError: the program is not permitted to run on this machine, or fails.
     """
@@ -95,6 +125,10 @@ def run_request(
     owner = None if request.program else state_dir
     pass_fds = (request.checkpoint, *pass_fds)
     environment = daemon_environment(state_dir, as_owner=owner is not None) or os.environ
+    avoids_gpu = not request.device and PROGRAM in running_jobs(state_dir).values()
+    if avoids_gpu:
+        request = msgspec.structs.replace(request, device="cpu")
+        environment = {**environment, **_HIDDEN_GPUS}
     encoded = run_isolated(
         module,
         request,
@@ -105,7 +139,12 @@ def run_request(
     )
     response = msgspec.json.decode(encoded, type=kind)
     if response.error:
-        raise DataSetError(response.error, hint=response.hint)
+        hint = response.hint
+        if avoids_gpu and re.search(r"CUDA|GPU|device", response.error):
+            hint = (
+                "a job is running, so the program ran on the CPU; to use a GPU, add --device auto"
+            )
+        raise DataSetError(response.error, hint=hint)
     return response
 
 
@@ -129,7 +168,9 @@ def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
     import numpy as np  # noqa: PLC0415
 
     from greedw_p2p.jobs.programs.trained import TrainedProgram  # noqa: PLC0415
+    from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: PLC0415
 
+    PROGRAM_HOST.device = request.device or PROGRAM_HOST.device
     content = mmap.mmap(request.checkpoint, 0, access=mmap.ACCESS_COPY)
     job = msgspec.msgpack.decode(content[request.state_bytes :], type=JobState)
     files = ProgramFiles(Path(request.state_dir), "this machine", lambda: request.allowed)
