@@ -10,10 +10,11 @@ _ROOT = Path(__file__).parents[2]
 ON_DEVICE = f"""
 import importlib, sys
 sys.path.append({str(_ROOT)!r})
-strict_device = importlib.import_module("tests.support.strict_device")
+strict_device = importlib.import_module(".strict_device", "tests.support")
 """
 """The first lines of a program that registers the device. The module is not bundled, because greedw
-would treat its counters and its generator as the program's state."""
+would treat its counters and its generator as the program's state. Its name is relative, because
+greedw would otherwise require an installed package ``tests``."""
 
 
 def run_on_device(function: Callable[..., object], *arguments: object) -> str:
