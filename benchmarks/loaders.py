@@ -16,14 +16,13 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-import numpy as np
 from threadpoolctl import threadpool_limits
 
 from greedw_daemon.worker.programs.loader_pool import LoaderPool
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.registry import open_data, open_job
+from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.programs.machine import PROGRAM_HOST
@@ -123,14 +122,14 @@ def _times(spec: JobSpec, rounds: int, count: int) -> list[float]:
         return made[-1]
 
     PROGRAM_HOST.make_reader = make
-    job = open_job(spec)
-    state = aligned_floats(job.layout.state_bytes // 4).view(np.uint8)
-    job.initial_state(state)
-    gradient = aligned_floats(job.layout.gradient.elements)
-    compute = partial(job.compute, state, count=spec.batch, gradient=gradient, ready=lambda _: None)
+    replica = open_replica(spec)
+    replica.initialize()
+    gradient = aligned_floats(replica.layout.gradient.elements)
+    compute = partial(replica.compute, count=spec.batch, gradient=gradient, ready=lambda _: None)
     waits, times = RunQueueWait(), list[float]()
     for number in range(WARM_UP + rounds):
         started_ns = waits.begin()
+        replica.begin_share(spec.batch, lambda: None, extends=False)
         compute(round_number=number, start=spec.batch_range(number)[0])
         times.append(waits.worked_ns(started_ns) / 1e6)
     for loaders in made:

@@ -32,9 +32,8 @@ from greedw_cli.measuring.bench_train import machine_info
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.job import TrajectoryJob
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.registry import open_data, open_job
+from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.quantization import sum_quantized_slots
@@ -213,30 +212,29 @@ def _spec(kind: str, **order: object) -> JobSpec:
 
 def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
     """Return the mean held-out loss after training on nodes with the given speeds."""
-    jobs = [open_job(spec) for _ in speeds]
-    job = jobs[0]
-    state, other = (aligned_floats(job.layout.state_bytes // 4).view(np.uint8) for _ in range(2))
-    job.initial_state(state)
-    total = aligned_floats(job.layout.gradient.elements)
-    parts = aligned_floats(len(jobs), 1, len(total))
+    replicas = [open_replica(spec) for _ in speeds]
+    for replica in replicas:
+        replica.warm()
+        replica.initialize()
+    total = aligned_floats(replicas[0].layout.gradient.elements)
+    parts = aligned_floats(len(replicas), 1, len(total))
     add = sum_quantized_slots if spec.reduction is Reduction.INT8 else sum_slots
     nothing: Callable[..., None] = lambda *_: None  # noqa: E731 - a no-op callback
     for number in range(spec.rounds):
         start, stop = spec.batch_range(number)
         micro_batches, done = -(-(stop - start) // spec.micro_batch_size), 0
-        for node, speed, (own,) in zip(jobs, speeds, parts, strict=True):
+        for replica, speed, (own,) in zip(replicas, speeds, parts, strict=True):
             first, last = (
                 min(start + micro_batches * part // sum(speeds) * spec.micro_batch_size, stop)
                 for part in (done, done + speed)
             )
             done += speed
-            if isinstance(node, TrajectoryJob):
-                node.begin_share(last - first, nothing)
-            node.compute(state, number, first, last - first, gradient=own, ready=nothing)
+            replica.begin_share(last - first, nothing, extends=False)
+            replica.compute(number, first, last - first, gradient=own, ready=nothing)
         add(total, parts[0, 0], parts[1:], 0, 0, len(total), np.float32(stop - start))
-        job.apply(state, number, total, other)
-        state, other = other, state
-    scored = job.evaluate(state, 0, spec.held_out)
+        for replica in replicas:
+            replica.apply(number, total)
+    scored = replicas[0].evaluate(0, spec.held_out)
     return scored.loss_sum / scored.samples
 
 

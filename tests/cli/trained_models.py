@@ -3,19 +3,17 @@
 from pathlib import Path
 
 import msgspec
-import numpy as np
-import xxhash
 
 from greedw_daemon.checkpoints.store import CheckpointStore
-from greedw_p2p.ids import JobId, StateDigest
+from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import DEFAULTS, TEXT_CNN
 from greedw_p2p.jobs.model_labels import ModelLabels, encode_labels
-from greedw_p2p.jobs.registry import open_data, open_job
+from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.jobs.spec import JobSpec, JobState
-from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.optim.settings import OptimizerSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
+from tests.programs.rounds import snapshot_of
 
 
 def write_trained_model(
@@ -43,23 +41,17 @@ def write_trained_model(
         optimizer=OptimizerSettings(defaults.optimizer),
         text=facts.text,
     )
-    job = open_job(spec)
-    state, after = (aligned_floats(job.layout.state_bytes // 4).view(np.uint8) for _ in range(2))
-    gradient = aligned_floats(job.layout.gradient.elements)
-    job.initial_state(state)
+    replica = open_replica(spec)
+    replica.initialize()
     for number in range(rounds):
-        start, stop = spec.batch_range(number)
-        job.compute(state, number, start, stop - start, gradient=gradient, ready=lambda _: None)
-        gradient /= stop - start
-        job.apply(state, number, gradient, after)
-        state, after = after, state
-    digest = StateDigest(xxhash.xxh3_128(state.data).digest())
+        replica.train(number)
+    digest = replica.digest()
     template = checkpoint_at(rounds)
     entry = msgspec.structs.replace(
         template.entry,
         job=msgspec.structs.replace(JobState.started(spec, digest), next_round=rounds),
     )
     checkpoint = msgspec.structs.replace(template, entry=entry, state=digest)
-    kept = "" if labels is None else encode_labels(labels)
-    CheckpointStore(state_dir).write(checkpoint, state.data, model_labels=kept)
+    metadata = {} if labels is None else {"legend": encode_labels(labels)}
+    CheckpointStore(state_dir).write(checkpoint, snapshot_of(replica, metadata))
     return spec

@@ -13,13 +13,14 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.kinds import PROGRAM, PROGRAM_DEFAULTS
+from greedw_p2p.jobs.programs.runner import ProgramRunner
 from greedw_p2p.jobs.programs.trained import model_file_of
 from greedw_p2p.jobs.registry import open_data, open_replica, state_arrays
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.programs.numpy_backend import numpy_model_file
 from greedw_p2p.programs.settings import ProgramOptions, ProgramSettings
 from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.snapshot import Snapshot, write_snapshot
@@ -79,10 +80,11 @@ def no_step():
     pass
 
 
-def snapshot_of(replica: Any, **options: Any) -> Snapshot:
+def snapshot_of(replica: Any, metadata: dict[str, str] | None = None, **options: Any) -> Snapshot:
     """Write a replica's state to a file, as a worker does."""
     with tempfile.TemporaryFile() as file:
-        write_snapshot(file.fileno(), replica.snapshot(**options), replica.digest())
+        content = replica.snapshot(**options).with_metadata(metadata or {})
+        write_snapshot(file.fileno(), content, replica.digest())
         return Snapshot(os.dup(file.fileno()))
 
 
@@ -115,6 +117,29 @@ class Rounds:
     def state(self) -> StateBytes:
         """A copy of the first replica's state."""
         return flat_state(self.spec, snapshot_of(self.replica))
+
+    @property
+    def backend(self) -> Any:
+        """The first replica's model backend."""
+        return self.runner._backend
+
+    @property
+    def runner(self) -> ProgramRunner:
+        """The first replica's reader of samples."""
+        if trainer := getattr(self.replica, "trainer", None):
+            return trainer.runner
+        job = getattr(self.replica.job, "_job", self.replica.job)
+        return getattr(job, "inner", job)._runner
+
+    @property
+    def flat(self) -> FlatLayout:
+        """The layout of the model's vector."""
+        return FlatLayout.from_arrays(self.backend.buffers, self.backend.trained)
+
+    @property
+    def model_file(self) -> ModelFile:
+        """The description of the model that ``export`` reads."""
+        return model_file_of(self.runner._program, self.backend)
 
     def share(self, replica: Any, start: int, count: int) -> tuple[Floats, MetricSums]:
         """Compute one share of the next round."""
@@ -174,12 +199,7 @@ class Rounds:
 
     def arrays(self) -> dict[str, Any]:
         """Return the trained model's arrays under the names that its framework uses."""
-        if trainer := getattr(self.replica, "trainer", None):
-            file = model_file_of(trainer.program, trainer.backend)
-        else:
-            job = getattr(self.replica.job, "_job", self.replica.job)
-            file = numpy_model_file(getattr(job, "inner", job).flat.locations)
-        return arrays_of(file, self.state, self.number)
+        return arrays_of(self.model_file, self.state, self.number)
 
 
 def arrays_of(file: ModelFile, state: StateBytes, rounds: int) -> dict[str, Any]:

@@ -26,7 +26,7 @@ def train(name: str, rounds: int = 4, **settings: object) -> Rounds:
 
 def test_numpy_example_learns_digits() -> None:
     trained = train("arrays", 40, batch=32, micro_batch_size=16)
-    assert trained.job.evaluate(trained.state, 0, 200).correct > 100
+    assert trained.replica.evaluate(0, 200).correct > 100
 
 
 def test_cnn_example_with_batch_norm_learns_digits() -> None:
@@ -59,6 +59,6 @@ def test_lora_example_sends_only_adapter_and_classifier_parameters(
     program.train = program.train[:8]
     sys.modules["lora"].NAME = str(tmp_path)
     trained = train("lora", 12, batch=8, epochs=12, reduction=reduction)
-    names = {place.name for place in trained.program._flat.locations}
+    names = {place.name for place in trained.flat.locations}
     assert len(names) == 8
     assert all("lora" in name or "classifier" in name for name in names)

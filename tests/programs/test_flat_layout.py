@@ -1,11 +1,14 @@
+from types import SimpleNamespace
+from typing import Any
+
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from greedw_p2p.programs.flat_layout import (
     BUCKETS_MAX,
     FlatLayout,
-    GradientWriter,
     GroupSettings,
     TrainedArray,
 )
@@ -46,17 +49,32 @@ def test_arrays_are_disjoint_and_ordered_and_buckets_cover_the_vector(buffers, t
 def test_buckets_are_reported_in_order_as_soon_as_they_are_complete(
     buffers, trained, draws
 ) -> None:
+    torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+    from greedw_p2p.jobs.pytorch.reductions import VectorSink  # noqa: PLC0415
+    from greedw_p2p.programs.pytorch.share_sums import ShareSums  # noqa: PLC0415
+
     flat, ready_buckets = flat_of(buffers, trained), list[int]()
+    parameters = [torch.zeros(shape, requires_grad=True) for shape, _ in trained]
+    state: Any = SimpleNamespace(
+        flat=flat,
+        device=torch.device("cpu"),
+        slots=[SimpleNamespace(tensor=parameter) for parameter in parameters],
+        locations=flat.locations[len(buffers) :],
+        buffers=SimpleNamespace(change=lambda: torch.zeros(flat.buffer_elements)),
+    )
     vector = np.full(flat.elements, np.nan, np.float32)
-    out = GradientWriter(flat, vector, ready_buckets.append)
-    out.is_last = True
-    out.record_forward(3, 0.0)
-    out.add_changes([np.zeros(shape, np.float32) for shape in buffers], 3)
+    sums, sink = ShareSums(state), VectorSink(state, vector, ready_buckets.append)
+    sums.add_forward(3, 0.0)
+    sums.add_changes(3, sink)
     assert ready_buckets == [0] * bool(buffers)
-    numbers = list(range(len(buffers), len(flat.locations)))
+    numbers = list(range(len(trained)))
     draws.shuffle(numbers)
-    for number in numbers:
-        assert not out.is_submitted(number)
-        out.submit(number, lambda place: place.fill(1))
-    assert ready_buckets == list(range(len(flat.buckets)))
+    while numbers:
+        number = numbers.pop()
+        parameters[number].grad = torch.ones_like(parameters[number])
+        sums.gradients.add(number, 3.0)
+        sums.mark_final(number, sink)
+        complete = min((state.locations[n].bucket for n in numbers), default=len(flat.buckets))
+        assert ready_buckets == list(range(complete))
     assert not np.isnan(vector).any()
+    assert all((view == 3).all() for view in flat.views(vector)[len(buffers) :])

@@ -13,7 +13,6 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.parts import MetricSums
 
 from .conftest import MakeProgram, unload_program
@@ -45,11 +44,7 @@ def spec_of(path: object, **options: object) -> JobSpec:
 
 def run_local_steps(rounds: Rounds, start: int, count: int) -> tuple[MetricSums, np.ndarray]:
     """Return the metrics of a share and its parameter delta."""
-    delta = aligned_floats(rounds.job.layout.gradient.elements)
-    rounds.job.begin_share(count, lambda: None)
-    metric_sums = rounds.job.compute(
-        rounds.state, 0, start, count, gradient=delta, ready=lambda _bucket: None
-    )
+    delta, metric_sums = rounds.share(rounds.replica, start, count)
     return metric_sums, delta / count
 
 
@@ -58,7 +53,6 @@ def test_program_learns_with_several_micro_batches_per_local_step(
 ) -> None:
     rounds = Rounds(spec_of(make_program(TINY), batch=20, micro_batch=8, learning_rate=0.05))
     for _ in range(rounds.spec.rounds):
-        rounds.job.begin_share(60, lambda: None)
         rounds.step()
     assert rounds.losses[-1] < 0.5 * rounds.losses[0]
 
@@ -95,8 +89,7 @@ def test_parameters_and_running_statistics_move_by_the_mean_delta(
     states = [rounds.arrays()]
     _, delta = run_local_steps(rounds, 0, 24)
     for number in (0, 1, 2):
-        rounds.job.apply(rounds.state, number, delta if number < 2 else 0 * delta, rounds.other)
-        rounds.state, rounds.other = rounds.other, rounds.state
+        rounds.replica.apply(number, delta if number < 2 else 0 * delta)
         states.append(rounds.arrays())
     for name in ("1.running_var", "0.weight"):
         first, second, third = (

@@ -6,11 +6,10 @@ import msgspec
 import numpy as np
 import pytest
 
-from greedw_p2p.jobs.registry import open_job
-from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.jobs.registry import open_replica
 
 from .conftest import MakeProgram, unload_program
-from .rounds import spec_of
+from .rounds import Rounds, spec_of
 from .tiny import TINY
 
 COUNTED = """
@@ -33,15 +32,12 @@ def models_created(path: Path) -> int:
 
 def test_first_job_reuses_the_examined_model(path: Path) -> None:
     spec = spec_of(path)
-    first, second = open_job(spec), open_job(spec)
+    first, second = Rounds(spec), Rounds(spec)
     assert models_created(path) == 2
-    states = [aligned_floats(job.layout.state_bytes // 4) for job in (first, second)]
-    for job, state in zip((first, second), states, strict=True):
-        job.initial_state(state)
-    assert np.array_equal(*states)
+    assert np.array_equal(first.state, second.state)
 
 
 def test_model_is_created_again_for_a_different_seed(path: Path) -> None:
-    open_job(msgspec.structs.replace(spec_of(path), seed=77))
+    open_replica(msgspec.structs.replace(spec_of(path), seed=77))
     assert models_created(path) == 2
     unload_program()

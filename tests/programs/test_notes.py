@@ -202,8 +202,8 @@ def test_modes_of_pretrained_model_are_noted_and_restored_after_evaluation(
     path = make_program(f"{HEAD}{PRETRAINED}\ndef model(): return {model}")
     assert message in notes_of(path)
     rounds = Rounds(spec_of(path))
-    rounds.job.evaluate(rounds.state, 0, 4)
-    parts = rounds.job._backend._trial.model.modules()
+    rounds.replica.evaluate(0, 4)
+    parts = rounds.backend._trial.model.modules()
     assert [p.training for p in parts if isinstance(p, torch.nn.Dropout)] == [is_training]
 
 
@@ -272,14 +272,14 @@ def data():
     return train, held_out
 """
     rounds = Rounds(spec_of(make_program(CNN + corrupted)))
-    metric_sums = rounds.job.evaluate(rounds.state, 0, 8)
+    metric_sums = rounds.replica.evaluate(0, 8)
     assert (metric_sums.samples, metric_sums.skipped) == (8, 1)
     assert metric_sums.fault == "held-out sample 5 has a loss that is not finite"
-    parts = [rounds.job.evaluate(rounds.state, *part) for part in ((0, 5), (6, 2))]
+    parts = [rounds.replica.evaluate(*part) for part in ((0, 5), (6, 2))]
     assert math.isclose(metric_sums.mean_loss, parts[0].plus(parts[1]).mean_loss, rel_tol=1e-6)
 
 
 def test_loss_that_uses_autograd_can_be_evaluated(make_program: MakeProgram) -> None:
     slope = "torch.autograd.grad(model[0](x.requires_grad_()).sum(), x, create_graph=True)[0]"
     rounds = Rounds(spec_of(make_program(f"{NET}    return {slope}.square().mean()")))
-    assert rounds.job.evaluate(rounds.state, 0, 8).mean_loss > 0
+    assert rounds.replica.evaluate(0, 8).mean_loss > 0

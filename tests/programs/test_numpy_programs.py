@@ -53,7 +53,7 @@ def test_numpy_model_learns_and_exact_sums_are_independent_of_the_split(
         found = whole.arrays()
         np.testing.assert_allclose(found["slopes"], [1, 2, 3], atol=0.02)
         np.testing.assert_allclose(found["offset"], 4, atol=0.02)
-        assert whole.job.evaluate(whole.state, 0, 8).loss_sum < 0.01
+        assert whole.replica.evaluate(0, 8).loss_sum < 0.01
 
 
 @pytest.mark.parametrize(

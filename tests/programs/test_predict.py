@@ -10,14 +10,12 @@ from typing import Any
 import msgspec
 import numpy as np
 import pytest
-import xxhash
 
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.programs.files import ProgramFiles
-from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.programs import program_prediction, trained
-from greedw_p2p.jobs.programs.trained import TrainedProgram, model_file_of
+from greedw_p2p.jobs.programs.trained import TrainedProgram
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.programs.bundle import collect, digest_of, pack
@@ -28,7 +26,7 @@ from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 
 from .conftest import MakeProgram, RunCommand, unload_program
-from .rounds import Rounds, spec_of
+from .rounds import Rounds, snapshot_of, spec_of
 from .sources import CNN, HEAD
 from .tiny import TINY
 
@@ -67,12 +65,12 @@ def train(make_program: MakeProgram, state_dir: Path) -> Train:
         rounds.step()
         rounds.step()
         spec = msgspec.structs.replace(rounds.spec, data_dir="")
-        state = StateDigest(xxhash.xxh3_128(rounds.state.data).digest())
+        state = rounds.replica.digest()
         job = msgspec.structs.replace(JobState.started(spec, state), next_round=2)
         checkpoint = checkpoint_at(2)
         entry = msgspec.structs.replace(checkpoint.entry, job=job)
         checkpoint = msgspec.structs.replace(checkpoint, entry=entry, state=state)
-        CheckpointStore(state_dir).write(checkpoint, rounds.state.data)
+        CheckpointStore(state_dir).write(checkpoint, snapshot_of(rounds.replica))
         return rounds
 
     return train_program
@@ -205,7 +203,7 @@ def model():
     return nn.Sequential(*frozen, nn.Linear(6, 2, bias=False))
 """
     rounds = Rounds(spec_of(make_program(HEAD + source), seed=9))
-    expected = rounds.job._backend._trial.model.state_dict()
+    expected = rounds.backend._trial.model.state_dict()
     found = TrainedProgram(rounds.spec, rounds.state, 0).state_dict()
     assert list(found) == ["1.weight", "2.weight", "3.weight"]
     assert all(tensor.equal(expected[name]) for name, tensor in found.items())
@@ -248,7 +246,7 @@ def read(path): return [(torch.ones(6),)]
     rounds = Rounds(spec_of(make_program(HEAD + source)))
     rounds.step()
     expected = predictions_of(rounds, "/anything")
-    file = model_file_of(rounds.job._program, rounds.job._backend)
+    file = rounds.model_file
     monkeypatch.setattr(trained, "_read", lambda _: file)  # as in a state directory
     make_program(HEAD + source + "def data(): raise FileNotFoundError")
     assert torch.tensor(predictions_of(rounds, "/anything")).allclose(torch.tensor(expected))

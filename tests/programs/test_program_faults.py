@@ -12,12 +12,12 @@ from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.programs.inspection import DIGEST_LAYOUT
-from greedw_p2p.jobs.registry import open_data, open_job
+from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.machine import PROGRAM_HOST
 
 from .conftest import MakeProgram
-from .rounds import Rounds, spec_of
+from .rounds import Rounds, no_step, spec_of
 from .sources import HEAD
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -195,7 +195,7 @@ def data():
 """
     )
     rounds = Rounds(spec_of(make_program(source)))
-    at = rounds.job._orders.of(0).tolist().index(30) // 16
+    at = rounds.runner._orders.of(0).tolist().index(30) // 16
     for number in range(3):
         rounds.number = number
         total = rounds.sum()
@@ -204,7 +204,7 @@ def data():
         message = "sample 30 of the training data failed: OSError: image 30 is cut short\n  File"
         assert (message in rounds.metric_sums.fault) == (number == at)
     with pytest.raises(ProgramError, match="held-out samples 28, 29, 30, 31 cannot be scored"):
-        rounds.job.evaluate(rounds.state, 28, 4)
+        rounds.replica.evaluate(28, 4)
 
 
 def test_program_that_fails_in_three_consecutive_rounds_raises(
@@ -321,7 +321,7 @@ def test_mismatch_with_the_node_that_started_the_job_is_rejected_by_name(
         digests[change] += 1
         change = {"data_digest": ContentDigest(DIGEST_LAYOUT.pack(*digests))}
     with pytest.raises(DataSetError, match=message) as error:
-        open_job(msgspec.structs.replace(spec, **change))
+        open_replica(msgspec.structs.replace(spec, **change))
     assert error.value.hint
 
 
@@ -342,10 +342,9 @@ def test_program_named_like_a_loaded_module_is_rejected(make_program: MakeProgra
 
 def test_empty_share_has_zero_gradient(make_program: MakeProgram) -> None:
     rounds = Rounds(spec_of(make_program(LINEAR)))
-    gradient = np.ones(rounds.job.layout.gradient.elements, np.float32)
+    gradient = np.ones(rounds.replica.layout.gradient.elements, np.float32)
     ready_buckets: list[int] = []
-    partial = rounds.job.compute(
-        rounds.state, 0, 0, 0, gradient=gradient, ready=ready_buckets.append
-    )
+    rounds.replica.begin_share(0, no_step, extends=False)
+    partial = rounds.replica.compute(0, 0, 0, gradient=gradient, ready=ready_buckets.append)
     assert (partial.samples, partial.loss_sum, ready_buckets) == (0, 0.0, [0])
     assert not gradient.any()

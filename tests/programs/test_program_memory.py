@@ -11,19 +11,20 @@ import msgspec
 import pytest
 import uvloop
 
-from greedw_daemon.worker.footprint import fit_spec_to_memory
+from greedw_daemon.worker.footprint import footprint_bytes
 from greedw_daemon.worker.programs.program_memory import check_micro_batch, check_vectors
-from greedw_daemon.worker.shared_memory import SharedMemory, create_memory
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.registry import allows_solo, open_job
+from greedw_p2p.jobs.registry import open_replica
 from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.limits import MIB
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.machine import PROGRAM_HOST
 from tests.worker.conftest import start_worker  # noqa: F401 - a fixture
 
 from .conftest import MakeProgram
-from .rounds import spec_of
+from .rounds import examine_program, spec_of
 
 if TYPE_CHECKING:
     from tests.worker.conftest import StartWorker
@@ -74,28 +75,21 @@ def large_spec(make_program: MakeProgram, **changes: object) -> JobSpec:
     return msgspec.structs.replace(spec, **fields)
 
 
-def test_large_model_allows_solo_mode_only_if_all_members_have_enough_memory(
-    make_program: MakeProgram,
-) -> None:
-    roomy, warning = fit_spec_to_memory(large_spec(make_program), {"desk": 9000, "pi": 3150})
-    assert (allows_solo(roomy), warning) == (True, "")
-    tight, warning = fit_spec_to_memory(roomy, {"desk": 9000, "pi": 2000})  # as for a resumed job
-    assert not allows_solo(tight)
-    assert "needs 3,150 MiB of free memory for it, and pi has 2,000. --without" in warning
-    assert fit_spec_to_memory(roomy, {"pi": 2000}) == (tight, "")
-    check_vectors(tight, free(2000))
+def test_large_model_needs_less_memory_if_solo_mode_is_allowed(make_program: MakeProgram) -> None:
+    solo, parallel = large_spec(make_program), large_spec(make_program, solo_enabled=False)
+    needed = footprint_bytes(solo) / MIB
+    assert 300 < needed < footprint_bytes(parallel) / MIB
+    check_vectors(solo, free(needed))
     with pytest.raises(ProgramError) as caught:
-        check_vectors(roomy, free(2000))
-    assert "--together" in caught.value.hint
+        check_vectors(parallel, free(needed))
+    assert needed_mib(str(caught.value)) == footprint_bytes(parallel) // MIB
 
 
-@pytest.mark.parametrize("changes", [{"solo_enabled": False}, {"payload_bytes": MIB}])
-@pytest.mark.parametrize("mib", [1, 99_000])
-def test_spec_is_unchanged_if_solo_mode_is_off_or_the_model_is_small(
-    make_program: MakeProgram, changes: dict[str, object], mib: int
-) -> None:
-    spec = large_spec(make_program, **changes)
-    assert fit_spec_to_memory(spec, {"desk": mib, "pi": mib}) == (spec, "")
+def check(spec: JobSpec, mib: float) -> None:
+    """Check a job's micro-batches against that much free memory."""
+    replica = open_replica(spec)
+    replica.initialize()
+    check_micro_batch(replica, spec, aligned_floats(replica.layout.gradient.elements), free(mib))
 
 
 def refused(path: Path) -> tuple[str, str]:
@@ -104,21 +98,35 @@ def refused(path: Path) -> tuple[str, str]:
     The kernel may reclaim cold pages from a long-running process, which hides new allocations.
     """
     spec = spec_of(path, micro_batch_size=32, batch=64)
-    job = open_job(spec)
-    memory = SharedMemory.allocate(create_memory(), job.layout)
-    check_micro_batch(job, memory, spec, free(32 * SAMPLE_MIB * 1.5))
+    check(spec, 32 * SAMPLE_MIB * 1.5)
     with pytest.raises(ProgramError) as caught:
-        check_micro_batch(job, memory, spec, free(32 * SAMPLE_MIB / 2))
+        check(spec, 32 * SAMPLE_MIB / 2)
     return str(caught.value), caught.value.hint
+
+
+def fitted(path: Path) -> tuple[int]:
+    """Return the micro-batch size that is chosen for 32 samples' memory, in a fresh process."""
+    spec, _ = examine_program(path, batch=64)
+    assert spec.is_size_free
+    check(spec, 32 * SAMPLE_MIB)
+    return (PROGRAM_HOST.micro_batch_max,)
+
+
+def in_fresh_process(function: Callable[[Path], object], path: Path) -> list[str]:
+    call = f"print(*{function.__name__}(Path(sys.argv[1])), sep='\\n')"
+    command = [sys.executable, "-c", f"import sys; from {__name__} import *; {call}", str(path)]
+    return subprocess.check_output(command, text=True, cwd=Path(__file__).parents[2]).splitlines()
+
+
+def test_micro_batch_of_free_size_shrinks_to_fit_the_memory(make_program: MakeProgram) -> None:
+    (size,) = in_fresh_process(fitted, make_program(MEMORY_INTENSIVE))
+    assert 8 <= int(size) < 32
 
 
 def test_oversized_micro_batch_is_rejected_by_extrapolating_from_a_few_samples(
     make_program: MakeProgram,
 ) -> None:
-    ask = f"from {refused.__module__} import *; print(*refused(Path(sys.argv[1])), sep='\\n')"
-    command = [sys.executable, "-c", f"import sys; {ask}", str(make_program(MEMORY_INTENSIVE))]
-    root = Path(__file__).parents[2]
-    message, hint = subprocess.check_output(command, text=True, cwd=root).splitlines()
+    message, hint = in_fresh_process(refused, make_program(MEMORY_INTENSIVE))
     assert needed_mib(message) == pytest.approx(32 * SAMPLE_MIB, rel=0.2)
     assert "--micro-batch" in hint
 

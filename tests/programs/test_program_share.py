@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_p2p.jobs.programs.program import ShareTracker
+from greedw_p2p.jobs.programs.share_tracker import ShareTracker
 from greedw_p2p.jobs.spec import JobSpec
 
 from .conftest import MakeProgram
@@ -20,7 +20,7 @@ def spec(make_program: MakeProgram) -> JobSpec:
 
 
 def starts(share: ShareTracker) -> list[tuple[int, int, int]]:
-    return [tuple(part) for part in share.upcoming()]
+    return [tuple(part) for part in share.upcoming(16)]
 
 
 def test_prediction_is_the_same_range_of_the_next_round_clipped_to_its_size(spec: JobSpec) -> None:

@@ -5,21 +5,15 @@ import signal
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-import numpy as np
 import psutil
 import pytest
 import uvloop
 
-from greedw_daemon.worker.messages import (
-    Apply,
-    Compute,
-    Flip,
-)
+from greedw_daemon.worker.messages import Applied, Apply, Compute
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import Ballot, EntryId, EntryIndex, NodeId
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.parts import UnitRun
 from tests.support.forked_process import fork_server
 from tests.worker.conftest import share, start_worker  # noqa: F401 - a fixture
@@ -52,23 +46,21 @@ def test_worker_process_computes_the_same_state_and_gradient_as_the_job_itself(
 ) -> None:
     spec = spec_of(make_program(CNN))
     rounds = Rounds(spec)
-    result = rounds.sum() / np.float32(16)
-    rounds.job.apply(rounds.state, 0, result, rounds.other)
-    rounds.state, rounds.number = rounds.other, 1
+    initial, result = rounds.replica.digest(), rounds.mean()
+    rounds.step()
     expected = rounds.sum([(0, 2)])
 
     async def main() -> None:
         async with start_worker() as (worker, recorder):
             first = await worker.prepare(spec, initialise=True)
-            assert first == state_digest(Rounds(spec).state.data)
+            assert first == initial
             worker.memory.results[2][:] = result
             worker.send(Apply(ENTRY, 0, 2))
-            worker.send(Flip(ENTRY))
             ballot = Ballot(0, NodeId("0" * 32))
             runs = (UnitRun(16, 8),)
             worker.send(Compute(EntryIndex(2), ballot, 1, runs, extends=False, own_vector=1))
             await recorder.until(lambda: recorder.computed)
-            assert worker.memory.state(1) == rounds.state.data
+            assert recorder.all(Applied) == [Applied(ENTRY, rounds.replica.digest())]
             assert worker.memory.sums[1].tobytes() == expected.tobytes()
 
     uvloop.run(main())

@@ -9,21 +9,19 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
-import xxhash
 
 from greedw_cli.models.checkpoint_choice import load_checkpoint
 from greedw_cli.models.export_program import export_program
 from greedw_cli.models.predict_program import predict_with_program
 from greedw_daemon.checkpoints.store import MANIFEST, STATE, CheckpointStore
 from greedw_daemon.programs.files import ProgramFiles
-from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.programs.bundle import collect, digest_of, pack
 from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 
 from .conftest import MakeProgram, RunCommand
-from .rounds import Rounds, spec_of
+from .rounds import Rounds, snapshot_of, spec_of
 from .tiny import TINY
 
 PREDICT = "def predict(model, batch):\n    return scores(model, batch[0])\n"
@@ -43,12 +41,12 @@ def next_checkpoint(rounds: Rounds, state_dir: Path) -> Path:
     """Train one round and write its checkpoint."""
     rounds.step()
     spec = msgspec.structs.replace(rounds.spec, data_dir="")
-    state = StateDigest(xxhash.xxh3_128(rounds.state.data).digest())
+    state = rounds.replica.digest()
     job = msgspec.structs.replace(JobState.started(spec, state), next_round=rounds.number)
     checkpoint = checkpoint_at(rounds.number)
     entry = msgspec.structs.replace(checkpoint.entry, job=job)
     checkpoint = msgspec.structs.replace(checkpoint, entry=entry, state=state)
-    return CheckpointStore(state_dir).write(checkpoint, rounds.state.data)
+    return CheckpointStore(state_dir).write(checkpoint, snapshot_of(rounds.replica))
 
 
 def replace_when_read(file: Path, successor: Path, *, is_delivered: bool) -> threading.Thread:

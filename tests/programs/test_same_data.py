@@ -10,7 +10,7 @@ import pytest
 
 from greedw_p2p.data.permutation import epoch_permutation
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.registry import open_job
+from greedw_p2p.jobs.registry import open_replica
 from greedw_p2p.programs import fingerprint
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.program import load
@@ -97,17 +97,17 @@ def test_different_floats_are_rejected_and_slightly_different_floats_cause_a_war
     monkeypatch.setattr(PROGRAM_HOST, "warn", warnings.append)
     np.save(path.with_name("rows.npy"), rows)
     spec = spec_of(path)
-    open_job(spec)
+    open_replica(spec)
     np.save(path.with_name("rows.npy"), rows * 1.002)
     unload_program()
-    open_job(spec)
+    open_replica(spec)
     assert "has slightly different samples" in warnings.pop()
     np.save(path.with_name("rows.npy"), rows * [1, 1, 1, -1, 1, 1])
     unload_program()
     with pytest.raises(
         DataSetError, match="has different samples, or a different order, on this machine"
     ):
-        open_job(spec)
+        open_replica(spec)
 
 
 @pytest.mark.parametrize(
@@ -162,9 +162,9 @@ def data(): return Noisy(plain()[0]), []
 def test_data_set_generator_is_seeded_by_sample_position_not_by_process(
     make_program: MakeProgram, generator: str
 ) -> None:
-    job = Rounds(spec_of(make_program(TINY + NOISY.replace("GENERATOR", generator)))).job
+    runner = Rounds(spec_of(make_program(TINY + NOISY.replace("GENERATOR", generator)))).runner
     parts = MicroBatch(0, 0, 4), MicroBatch(0, 4, 8), MicroBatch(1, 0, 4), MicroBatch(0, 0, 4)
-    *drawn, again = (job._read(part)[0][:, 0].tolist() for part in parts)
+    *drawn, again = (runner._read(part)[0][:, 0].tolist() for part in parts)
     assert again == drawn[0]
     assert len({number for part in drawn for number in part}) == 12
 
@@ -187,7 +187,7 @@ def test_billions_of_samples_train_without_a_permutation(make_program: MakeProgr
     rounds = Rounds(spec_of(make_program(TINY + WINDOWS.replace("COUNT", "9 * 10**9"))))
     rounds.step()
     assert math.isfinite(rounds.losses[0])
-    assert max(rounds.job._sample_indices(MicroBatch(0, 0, 64))) > 8 * 10**9
+    assert max(rounds.runner._sample_indices(MicroBatch(0, 0, 64))) > 8 * 10**9
 
 
 def test_a_large_job_of_version_0_2_keeps_its_order(
@@ -195,6 +195,6 @@ def test_a_large_job_of_version_0_2_keeps_its_order(
 ) -> None:
     monkeypatch.setattr("greedw_p2p.data.permutation.SORTED_SAMPLES_MAX", 100)
     spec, first = spec_of(make_program(TINY)), MicroBatch(0, 0, 16)
-    old = open_job(msgspec.structs.replace(spec, program=None))
+    old = Rounds(msgspec.structs.replace(spec, program=None)).runner
     assert old._sample_indices(first) == epoch_permutation(1, 0, 300)[:16].tolist()
-    assert open_job(spec)._sample_indices(first) != old._sample_indices(first)
+    assert Rounds(spec).runner._sample_indices(first) != old._sample_indices(first)

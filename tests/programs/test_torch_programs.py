@@ -14,7 +14,7 @@ from greedw_p2p.programs.settings import Precision, ProgramSettings
 from greedw_p2p.reduction.content import state_digest
 
 from .conftest import MakeProgram, unload_program
-from .rounds import Rounds, spec_of
+from .rounds import Rounds, no_step, spec_of
 from .sources import CNN, HEAD
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -31,7 +31,7 @@ def plain_step(path: Any, spec: Any, number: int, module: Any, optimizer: Any) -
     for first in range(start, stop, spec.micro_batch_size):
         end = min(first + spec.micro_batch_size, stop)
         part = (end - first) / (stop - start)
-        batch = rounds.job._read(MicroBatch(0, first, end))
+        batch = rounds.runner._read(MicroBatch(0, first, end))
         torch.manual_seed(seed_of(spec.seed, number, first))
         for name, buffer in module.named_buffers():
             buffer.copy_(before[name])
@@ -108,8 +108,8 @@ def test_held_out_loss_and_accuracy_match_pytorch_for_any_split(
     path = make_program(CNN)
     rounds = Rounds(spec_of(path))
     rounds.step()
-    whole = rounds.job.evaluate(rounds.state, 0, 8)
-    parts = [rounds.job.evaluate(rounds.state, first, 4) for first in (4, 0)]
+    whole = rounds.replica.evaluate(0, 8)
+    parts = [rounds.replica.evaluate(first, 4) for first in (4, 0)]
     assert whole.correct == sum(part.correct for part in parts)
     assert whole.loss_sum == pytest.approx(sum(part.loss_sum for part in parts))
     module, program = load(str(path)).model(1), load(str(path))
@@ -151,9 +151,9 @@ def test_tied_frozen_and_unused_parameters_need_no_flag(make_program: MakeProgra
     decaying = OptimizerSettings(OptimizerKind.ADAMW, weight_decay=0.1)
     rounds = Rounds(spec_of(make_program(TIED), optimizer=decaying))
     before = rounds.arrays()
-    names = {place.name for place in rounds.job._flat.locations if place.settings is not None}
+    names = {place.name for place in rounds.flat.locations if place.settings is not None}
     assert names == {"first.weight", "first.bias", "last.bias", "never.weight", "never.bias"}
-    assert "never" in " ".join(rounds.job._backend.notes)
+    assert "never" in " ".join(rounds.backend.notes)
     rounds.step()
     after = rounds.arrays()
     assert np.array_equal(after["never.weight"], before["never.weight"]), (
@@ -161,21 +161,20 @@ def test_tied_frozen_and_unused_parameters_need_no_flag(make_program: MakeProgra
     )
     assert np.array_equal(after["first.weight"], after["last.weight"])
     assert not np.array_equal(after["first.weight"], before["first.weight"])
-    assert "still.weight" not in {place.name for place in rounds.job._flat.locations}
+    assert "still.weight" not in {place.name for place in rounds.flat.locations}
     assert np.array_equal(after["still.weight"], before["still.weight"])
 
 
 def test_state_padding_is_zero(make_program: MakeProgram) -> None:
     rounds = Rounds(spec_of(make_program(CNN), optimizer=OptimizerSettings(OptimizerKind.ADAM)))
-    rounds.other[:] = 255
     rounds.step()
     rest = rounds.state.view(np.float32).reshape(3, -1).copy()
-    for place in rounds.job._flat.locations:
+    for place in rounds.flat.locations:
         is_trained = place.settings is not None
         rest[: 3 if is_trained else 1, place.start : place.stop] = 0
         rest[1, place.stop] -= is_trained  # the array's step count
     assert not rest.any()
-    assert len(rounds.job._flat.locations) == 3 + 6
+    assert len(rounds.flat.locations) == 3 + 6
 
 
 TOKENS = (
@@ -203,7 +202,7 @@ def test_weighted_loss_is_averaged_over_the_whole_round(
     )
     rounds, module = Rounds(spec), initial_module(path, spec)
     rounds.step([(0, 1), (1, 3)])
-    batch = rounds.program._read(MicroBatch(0, 0, 16))
+    batch = rounds.runner._read(MicroBatch(0, 0, 16))
     total, weight = load(str(path)).loss(module, batch)
     (total / weight).backward()
     if clip:
@@ -246,7 +245,7 @@ def test_parameter_groups_set_learning_rate_and_weight_decay_as_in_pytorch(
 
 def gradient_of(rounds: Rounds) -> Any:
     """Return the next round's summed gradient without buffers and metadata."""
-    flat = rounds.job._flat
+    flat = rounds.flat
     views = zip(flat.locations, flat.views(rounds.sum()), strict=True)
     return np.concatenate([view.ravel() for place, view in views if place.settings is not None])
 
@@ -418,7 +417,8 @@ def loss(model, batch):
             raise CanceledError
         finished.append(bucket)
 
+    rounds.replica.begin_share(16, no_step, extends=False)
     with pytest.raises(CanceledError):
-        rounds.job.compute(rounds.state, 0, 0, 16, gradient=np.zeros_like(expected), ready=ready)
+        rounds.replica.compute(0, 0, 16, gradient=np.zeros_like(expected), ready=ready)
     assert np.array_equal(rounds.sum(), expected)
     assert not rounds.metric_sums.fault
