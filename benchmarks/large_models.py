@@ -137,7 +137,9 @@ def admit(cluster: LocalCluster, name: str, by: str) -> tuple[float, int]:
     started_s, joiner = time.monotonic(), cluster.daemons[name]
     token = cluster.daemons[by].call("invite", ttl_s=600, uses=1)["token"]
     joiner.call("join", timeout_s=TIMEOUT_S, token=token)
-    cluster.wait_for(lambda: joiner.status()["state"] == "member", TIMEOUT_S, f"{name} to be admitted")
+    cluster.wait_for(
+        lambda: joiner.status()["state"] == "member", TIMEOUT_S, f"{name} to be admitted"
+    )
     return time.monotonic() - started_s, joiner.log().count("state installed")
 
 

@@ -1,0 +1,278 @@
+"""A program's ``optimizer()`` and ``metrics()``, compared with a plain PyTorch loop."""
+
+import msgspec
+import numpy as np
+import pytest
+
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.jobs.registry import layout_of, open_replica
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.reduction.parts import HeldOutLoss
+from greedw_p2p.snapshot import no_progress
+
+from .conftest import MakeProgram
+from .optimizers import OPTIMIZERS, assert_same_bits, plain_loop, source_of
+from .rounds import Rounds, examine_program, snapshot_of
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+torch.set_num_threads(1)
+
+WHOLE_BATCHES = {"batch": 24, "micro_batch": 24}
+SGD = "return optim.SGD(parameters, 0.1)"
+
+
+def replace_replica(rounds: Rounds) -> None:
+    """Continue on a new replica from a snapshot, as a restarted worker does."""
+    snapshot, replica = snapshot_of(rounds.replica), open_replica(rounds.spec)
+    replica.warm()
+    replica.load(snapshot, no_progress)
+    assert replica.digest() == snapshot.state
+    rounds.replica, rounds.replicas = replica, [replica]
+
+
+def train_with_takeovers(rounds: Rounds, step: str = "train") -> None:
+    spec, evaluation = rounds.spec, None
+    for number in range(spec.rounds):
+        if number in {0, 5, 7}:  # before the first step, right after an evaluation, and mid-epoch
+            replace_replica(rounds)
+        rounds.replica.observe(evaluation)
+        getattr(rounds, step)()
+        if spec.is_evaluated_after(number + 1):
+            evaluation = HeldOutLoss(number + 1, rounds.evaluate().mean_loss)
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize("clip_norm", [0.0, 0.3])
+def test_single_node_mode_has_the_plain_loops_bits_through_takeovers(
+    make_program: MakeProgram, name: str, clip_norm: float
+) -> None:
+    path = make_program(source_of(OPTIMIZERS[name]))
+    spec, _ = examine_program(path, clip_norm=clip_norm, **WHOLE_BATCHES)
+    rounds = Rounds(spec)
+    train_with_takeovers(rounds)
+    expected, parts = plain_loop(path, spec)
+    assert_same_bits(rounds.arrays(), expected)
+    for found, part in zip(rounds.replica.trainer.optimizer._parts._parts, parts, strict=True):
+        if isinstance(part, torch.optim.Optimizer):
+            assert found.param_groups[0]["lr"] == part.param_groups[0]["lr"]
+            torch.testing.assert_close(
+                *(p.state_dict()["state"] for p in (found, part)), rtol=0, atol=0
+            )
+        elif not isinstance(part, torch.optim.lr_scheduler.LRScheduler):
+            torch.testing.assert_close(found.state_dict(), part.state_dict(), rtol=0, atol=0)
+    assert name != "plateau" or parts[0].param_groups[0]["lr"] < 0.01
+
+
+@pytest.mark.parametrize("name", ["adadelta", "one cycle", "plateau"])
+@pytest.mark.parametrize("reduction", ["float32", "exact", "int8"])
+def test_data_parallel_replicas_stay_identical_and_follow_the_plain_loop(
+    make_program: MakeProgram, name: str, reduction: str
+) -> None:
+    path = make_program(source_of(OPTIMIZERS[name], has_batch_norm=False))
+    spec, _ = examine_program(path, batch=24, reduction=reduction)
+    rounds = Rounds(spec, 2)
+    for number in range(1, spec.rounds + 1):
+        rounds.step([(1, 1), (0, 1)])
+        assert len({replica.digest() for replica in rounds.replicas}) == 1
+        if spec.is_evaluated_after(number):
+            for replica in rounds.replicas:
+                replica.observe(HeldOutLoss(number, rounds.evaluate().mean_loss))
+    tolerance = 3e-2 if reduction == "int8" else 2e-5
+    for array_name, array in plain_loop(path, spec)[0].items():
+        np.testing.assert_allclose(rounds.arrays()[array_name], array, tolerance, tolerance)
+
+
+def test_exact_sums_give_the_same_digest_in_both_modes(make_program: MakeProgram) -> None:
+    path = make_program(source_of(OPTIMIZERS["one cycle"]))
+    spec, _ = examine_program(path, batch=40, reduction="exact", clip_norm=0.3)
+    solo, shared = Rounds(spec), Rounds(spec, 2)
+    for _ in range(spec.rounds):
+        solo.train()
+        shared.step([(2, 1), (0, 2)])
+    assert solo.replica.digest() == shared.replica.digest()
+    assert solo.losses == shared.losses
+
+
+def test_local_sgd_on_one_machine_follows_the_plain_loop(make_program: MakeProgram) -> None:
+    path = make_program(source_of(OPTIMIZERS["one cycle"], has_batch_norm=False))
+    spec, _ = examine_program(path, batch=12, local_steps=5)
+    rounds = Rounds(spec)
+    for _ in range(spec.rounds):
+        rounds.step()
+    found = rounds.arrays()
+    for name, array in plain_loop(path, examine_program(path, batch=12)[0])[0].items():
+        np.testing.assert_allclose(found[name], array, 1e-4, 1e-5)
+
+
+def test_local_sgd_schedulers_follow_the_job_on_unequal_and_joining_machines(
+    make_program: MakeProgram,
+) -> None:
+    body = "sgd = optim.SGD(parameters, 0.1)\n    return sgd, schedules.ExponentialLR(sgd, 0.9)"
+    spec, _ = examine_program(make_program(source_of(body)), batch=10, local_steps=3, members=2)
+    rounds = Rounds(spec, 3)
+    joiner = rounds.replicas.pop()
+    for _ in range(2):
+        rounds.step([(0, 4), (4, 2)])
+    joiner.load(snapshot_of(rounds.replica), no_progress)
+    rounds.replicas.append(joiner)
+    rounds.step([(0, 3), (3, 2), (5, 1)])
+    assert len({replica.digest() for replica in rounds.replicas}) == 1
+    optimizers = [replica.trainer.optimizer._parts._parts[0] for replica in rounds.replicas]
+    rates = [optimizer.param_groups[0]["lr"] for optimizer in optimizers]
+    assert rates == pytest.approx([0.1 * 0.9**step for step in (12 + 4, 12 + 3, 12)])
+
+
+def test_repair_takes_the_parameters_and_keeps_the_optimizer_state(
+    make_program: MakeProgram,
+) -> None:
+    spec, _ = examine_program(make_program(source_of(OPTIMIZERS["adadelta"])), batch=24)
+    rounds = Rounds(spec, 2)
+    rounds.step()
+    reference, unlike = rounds.replicas
+    assert reference.arithmetic == unlike.arithmetic != 0
+    unlike.trainer.state.values(0).view(torch.int32)[0] += 1
+    assert unlike.digest() != reference.digest()
+    parameters = snapshot_of(reference, parameters_only=True)
+    assert list(parameters.arrays) == ["parameters"]
+    unlike.load(parameters, no_progress, parameters_only=True)
+    rounds.step()
+    assert unlike.digest() == reference.digest()
+    with pytest.raises(CheckpointError, match="lacks the state of optimizer"):
+        unlike.load(parameters, no_progress)
+
+
+def test_steps_at_a_rate_of_zero_change_the_digest(make_program: MakeProgram) -> None:
+    path = make_program(source_of("return optim.Adam(parameters, 0.0)", has_batch_norm=False))
+    rounds = Rounds(examine_program(path)[0])
+    before = rounds.replica.digest()
+    rounds.train()
+    assert rounds.replica.digest() != before
+
+
+def test_planner_knows_the_size_of_the_optimizer_state(make_program: MakeProgram) -> None:
+    spec, _ = examine_program(make_program(source_of(OPTIMIZERS["adadelta"])))
+    rounds = Rounds(spec)
+    rounds.train()
+    assert layout_of(spec).state_bytes == rounds.replica.snapshot().nbytes
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float64"])
+def test_other_dtypes_continue_from_a_snapshot_with_the_same_bits(
+    make_program: MakeProgram, dtype: str
+) -> None:
+    source = source_of("return optim.AdamW(parameters, 0.01)", has_batch_norm=False)
+    source = source.replace("(*layers)", f"(*layers).to(torch.{dtype})")
+    spec, _ = examine_program(
+        make_program(source.replace("(batch[0])", f"(batch[0].to(torch.{dtype}))")), batch=24
+    )
+    interrupted, straight = Rounds(spec), Rounds(spec)
+    train_with_takeovers(interrupted)
+    for _ in range(spec.rounds):
+        straight.train()
+    assert interrupted.replica.digest() == straight.replica.digest()
+    assert straight.losses[-1] < straight.losses[0] / 2
+
+
+def test_sparse_adam_trains_in_both_modes(make_program: MakeProgram) -> None:
+    source = source_of("return optim.SparseAdam(parameters, 0.1)") + (
+        "def model(): return nn.Embedding(3, 3, sparse=True)\n"
+        "def loss(model, batch): return nn.functional.cross_entropy(model(batch[1]), batch[1])\n"
+    )
+    path = make_program(source)
+    spec, _ = examine_program(path, batch=24)
+    for step in ("train", "step"):
+        rounds = Rounds(spec)
+        train_with_takeovers(rounds, step)
+        np.testing.assert_allclose(
+            rounds.arrays()["weight"], plain_loop(path, spec)[0]["weight"], 1e-4
+        )
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        ("return None", "returned NoneType"),
+        ("return []", "returned NoneType"),
+        ("return 1 / 0", "ZeroDivisionError"),
+        ("return schedules.StepLR(optim.SGD(parameters), 1)", "a scheduler without its optimizer"),
+        (
+            "return optim.SGD(nn.Linear(2, 2).parameters())",
+            r"shape \(2, 2\) that is not in the model",
+        ),
+        ("return optim.LBFGS(parameters)", "closure"),
+        (
+            "sgd = optim.SGD(parameters)\n    return sgd, schedules.ReduceLROnPlateau(sgd, 'max')",
+            "gets the held-out loss",
+        ),
+        (
+            "average = Average(model)\n    average.shadow['file'] = object()\n    return average",
+            r"optimizer\.0\.shadow\.file is a object",
+        ),
+        (
+            "average = Average(model)\n    average.shadow['1.weight'] = model[1].running_mean\n"
+            "    return average",
+            r"writes to 1\.running_mean",
+        ),
+    ],
+)
+def test_unusable_optimizer_is_refused_before_training(
+    make_program: MakeProgram, body: str, message: str
+) -> None:
+    with pytest.raises(ProgramError, match=message):
+        examine_program(make_program(source_of(body)))
+
+
+def test_failed_step_leaves_no_snapshot_of_a_half_updated_state(make_program: MakeProgram) -> None:
+    body = """
+    sgd = optim.SGD(parameters, 0.1)
+    return sgd, schedules.LambdaLR(sgd, lambda step: 1 / (2 - step))"""
+    rounds = Rounds(examine_program(make_program(source_of(body)))[0])
+    rounds.train()
+    with pytest.raises(ProgramError, match=r"a step of optimizer\(\) .* ZeroDivisionError"):
+        rounds.train()
+    with pytest.raises(CheckpointError):
+        rounds.replica.snapshot()
+
+
+def test_helpers_with_the_same_names_are_not_called(make_program: MakeProgram) -> None:
+    source = source_of(SGD).replace("optimizer(model, steps)", "optimizer(model, rate)")
+    spec, notes = examine_program(make_program(source + "def metrics(truth, guess): 1 / 0"))
+    assert (spec.has_optimizer, spec.metric_names) == (False, ())
+    assert "optimizer() is not called: greedw calls it only if it is defined as" in notes
+    assert "metrics(model, batch)" in notes
+
+
+METRICS = """
+def metrics(model, batch):
+    x, y = batch
+    return {"size": x.abs().mean(), "first_class": ((x[:, 0] * (y == 0)).sum(), (y == 0).sum())}
+"""
+
+
+def test_metrics_are_means_over_all_held_out_samples(make_program: MakeProgram) -> None:
+    spec, _ = examine_program(make_program(source_of(SGD) + METRICS))
+    rounds = Rounds(spec)
+    x, y = torch.utils.data.default_collate(rounds.replica.trainer.program.held_out)
+    expected = {"size": float(x.abs().mean()), "first_class": float(x[y == 0, 0].mean())}
+    assert spec.named_metrics(rounds.evaluate()) == pytest.approx(expected)
+    exact = Rounds(msgspec.structs.replace(spec, reduction=type(spec.reduction).EXACT))
+    parts = exact.replica.evaluate(16, 24).plus(exact.replica.evaluate(0, 16))
+    assert parts.named == exact.evaluate().named
+
+
+@pytest.mark.parametrize(
+    ("result", "message"),
+    [
+        ("1.0", "returned float"),
+        ("{'Top 5': 1}", "the name 'Top 5'"),
+        ("{'error': batch[0]}", r"metrics\(\) in train_it.py failed"),
+        ("{f'm{n}': 1 for n in range(9)}", "the limit is 8"),
+    ],
+)
+def test_invalid_metrics_are_refused_before_training(
+    make_program: MakeProgram, result: str, message: str
+) -> None:
+    with pytest.raises(ProgramError, match=message):
+        examine_program(
+            make_program(source_of(SGD) + f"def metrics(model, batch): return {result}")
+        )
