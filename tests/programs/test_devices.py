@@ -16,9 +16,9 @@ from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: E402
 from greedw_p2p.programs.program import Program  # noqa: E402
 from greedw_p2p.programs.pytorch import devices  # noqa: E402
 from greedw_p2p.programs.seeding import seed_global_generators  # noqa: E402
-from tests.support.device_runs import run_on_device  # noqa: E402
+from tests.support.device_runs import ON_DEVICE, run_on_device  # noqa: E402
 
-from .conftest import MakeProgram  # noqa: E402
+from .conftest import MakeProgram, RunCommand  # noqa: E402
 from .sources import CNN  # noqa: E402
 
 without_gpu = pytest.mark.skipif(torch.accelerator.is_available(), reason="this machine has a GPU")
@@ -170,3 +170,10 @@ def test_accelerator_is_selected_seeded_probed_and_its_errors_are_explained(
     make_program: MakeProgram,
 ) -> None:
     run_on_device(use_the_device, make_program(CNN))
+
+
+def test_check_names_the_device(make_program: MakeProgram, run_greedw: RunCommand) -> None:
+    done = run_greedw("check", make_program(ON_DEVICE + CNN), "--batch", 8)
+    assert done.returncode == 0, done.stderr
+    assert "\ndevice: strict:0 (test device, 17.2 GB)\n" in done.stdout
+    assert "every member needs torch" in done.stdout
