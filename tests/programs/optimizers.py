@@ -100,7 +100,7 @@ def plain_loop(path: Path, spec: JobSpec, device: str = "cpu") -> tuple[dict[str
                 part.update_parameters(model)
             elif part not in plateaus:
                 part.step()
-        if plateaus and spec.is_evaluated_after(number + 1):
+        if plateaus and spec.is_evaluated_after(number + 1) and number + 1 < spec.rounds:
             with torch.no_grad():
                 plateaus[0].step(float(loss_of(model.eval() and program.held_out)))
             model.train()

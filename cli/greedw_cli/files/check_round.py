@@ -86,6 +86,7 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
         round_bytes=replica.layout.gradient.nbytes,
         memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KIB,
         batch_ms=round(1000 * batch_s, 3),
+        device=PROGRAM_HOST.device_description,
         notes=tuple(line.removeprefix("note: ") for line in data_info.description),
     )
 

@@ -173,10 +173,12 @@ class TrainedProgram:
             if shapes != {name: array.shape for name, array in arrays.items()}:
                 raise DataSetError(f"model() in {program.name} has different arrays than the job's")
             return arrays
+        from greedw_p2p.programs.pytorch.devices import place_model  # noqa: PLC0415
         from greedw_p2p.programs.pytorch.saving import restore  # noqa: PLC0415
         from greedw_p2p.programs.pytorch.tensors import torch  # noqa: PLC0415
 
-        recipe, model = ModelRecipe.from_spec(self.spec), model.to(device)
+        recipe, device = ModelRecipe.from_spec(self.spec), torch.device(device)
+        model = place_model(program, model, device)
         if recipe.first_batch_size and len(program.train) >= recipe.first_batch_size:
             with (
                 suppress(DataSetError),
@@ -185,7 +187,7 @@ class TrainedProgram:
                 collate = program.collate or torch.utils.data.default_collate
                 program.loss(model, to_device(collate(trial_samples(program, recipe)), device))
         restore(program, model, self.file, self.rows[0], self.rounds)
-        return model.to(device).eval()
+        return place_model(program, model, device).eval()
 
     def state_dict(self) -> dict[str, Any]:
         """Return tensors for ``load_state_dict``, or the arrays of a numpy model."""

@@ -104,12 +104,10 @@ class ProgramOptimizer:
         Raises:
             UnsupportedError: a part failed, so the state is no longer valid.
         """
-        self._set_gradients(gradients)
+        self._set_gradients(gradients, clip_norm)
         self._program.seed(seed_of(self._seed, _SEED_STREAM, job_step or self.steps))
         try:
             with self._program.wrap_errors("a step of optimizer()"):
-                if clip_norm:
-                    torch.nn.utils.clip_grad_norm_(self._parameters[::-1], clip_norm)
                 self._pass_evaluation()
                 self._advance_schedulers(job_step or 0)
                 self._step_parts(with_schedulers=job_step is None)
@@ -199,12 +197,11 @@ class ProgramOptimizer:
 
     def _trial_step(self, gradients: list[Tensor | None]) -> None:
         state, program = self._state, self._program
-        self._set_gradients(gradients)
+        # The job may clip, and the rounding of the norm depends on the machine too.
+        self._set_gradients(gradients, clip_norm=1.0)
         program.seed(0)
         hint = "step() is called without arguments, once per round"
         with program.wrap_errors("a step of optimizer()", hint):
-            # The job may clip, and the rounding of the norm depends on the machine too.
-            torch.nn.utils.clip_grad_norm_(self._parameters[::-1], 1.0)
             self._step_parts(with_schedulers=False)
         for parameter in self._parameters:
             parameter.grad = None
@@ -227,23 +224,22 @@ class ProgramOptimizer:
     def _optimizers(self) -> list[Any]:
         return [part for part in self._parts if isinstance(part, torch.optim.Optimizer)]
 
-    def _set_gradients(self, gradients: list[Tensor | None]) -> None:
+    def _set_gradients(self, gradients: list[Tensor | None], clip_norm: float) -> None:
         self._state.publish()
         self._state.buffers.reset()
-        sparse = {
-            id(parameter)
-            for optimizer in self._optimizers
-            if isinstance(optimizer, torch.optim.SparseAdam)
-            for parameter in _parameters_of(optimizer)
-        }
         for parameter in reversed(self._parameters):
             gradient = gradients.pop()
             if gradient is not None:
                 gradient = gradient.reshape(parameter.shape)
                 if (gradient.dtype, gradient.stride()) != (parameter.dtype, parameter.stride()):
                     gradient = torch.empty_like(parameter).copy_(gradient)
-                gradient = gradient.to_sparse(1) if id(parameter) in sparse else gradient
             parameter.grad = gradient
+        if clip_norm:  # in the model's order, which determines the rounding of the norm
+            torch.nn.utils.clip_grad_norm_(self._parameters[::-1], clip_norm)
+        for optimizer in self._optimizers:
+            if isinstance(optimizer, torch.optim.SparseAdam):
+                for parameter in (p for p in _parameters_of(optimizer) if p.grad is not None):
+                    parameter.grad = parameter.grad.to_sparse(1)
 
     def _pass_evaluation(self) -> None:
         evaluation = self._pending_evaluation
