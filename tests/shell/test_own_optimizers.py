@@ -1,0 +1,134 @@
+"""Programs with their own optimizer on real daemons: crashes, unlike devices, and a lost device."""
+
+from collections.abc import Callable, Generator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from safetensors.numpy import load_file
+
+from greedw_daemon.harness.cluster import LocalCluster
+from tests.conftest import forking
+from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
+from tests.programs.optimizers import OPTIMIZERS, assert_same_bits, plain_loop, source_of
+from tests.programs.rounds import examine_program
+from tests.support.device_runs import ON_DEVICE
+from tests.support.training import Training
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+torch.set_num_threads(1)
+pytestmark = pytest.mark.slow
+
+WAIT_S = 120.0
+ENVIRONMENT = {"GREEDW_PROGRAMS": "members", "GREEDW_THREADS": "1", "GREEDW_LOADERS": "0"}
+SLOW_WHILE_FLAG_EXISTS = """
+import os, time
+fast_loss = loss
+def loss(model, batch):
+    time.sleep(0.1 * (model.training and os.path.exists({flag!r})))
+    return fast_loss(model, batch)
+"""
+
+Run = Callable[..., Any]
+Form = Callable[..., LocalCluster]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _fork_with_pytorch(_fork: None) -> Generator[None]:
+    """Fork workers from a process that has imported what optimizers need, which saves seconds."""
+    with forking("torch._dynamo"):
+        yield
+
+
+@pytest.mark.parametrize("name", ["one cycle", "muon", "fused with warm-up and average"])
+def test_job_has_the_plain_loops_bits_after_a_kill_and_a_resume(
+    form: Form, greedw: Run, tmp_path: Path, name: str
+) -> None:
+    path, flag, output = tmp_path / "own.py", tmp_path / "slow", tmp_path / "model.safetensors"
+    source = source_of(OPTIMIZERS[name], has_batch_norm=False)
+    path.write_text(source + SLOW_WHILE_FLAG_EXISTS.format(flag=str(flag)))
+    flag.touch()
+    cluster = form("a", "b", "c", **dict.fromkeys("abc", ENVIRONMENT))
+    daemons = list(cluster.daemons.values())
+    options = "--batch", 8, "--micro-batch", 8, "--steps", 400, "--detach"
+    started = greedw("train", path, *options, "--state-dir", daemons[0].state_dir, limit_s=WAIT_S)
+    assert started.code == 0, started
+    job = Training(cluster, started.out.strip())
+    job.wait_for_rounds(daemons, 3, WAIT_S)
+
+    trainer = cluster.wait_for(
+        lambda: cluster.daemons.get(job.at(daemons[0])["alone"]), WAIT_S, "single-node mode"
+    )
+    trainer.kill()
+    survivors = [daemon for daemon in daemons if daemon is not trainer]
+    job.wait_for_rounds(survivors, 3, WAIT_S)
+    state = "--state-dir", survivors[0].state_dir
+    assert greedw("stop", *state).code == 0
+    assert job.wait_for_end(survivors, WAIT_S)[survivors[0].name]["round"] < 400
+
+    flag.unlink()
+    resumed = greedw("resume", "--json", *state, limit_s=WAIT_S)
+    assert resumed.json()["job"]["round"] == 400, resumed
+    exported = greedw("export", "-o", output, "--optimizer-state", *state)
+    assert exported.code == 0, exported
+    found = load_file(output)
+    moments = {key: found.pop(key) for key in list(found) if key.startswith("optimizer.")}
+    assert moments
+    spec, _ = examine_program(path, batch=8, micro_batch=8, steps=400)
+    assert_same_bits(found, plain_loop(path, spec)[0])
+
+
+ROUNDS_UNLIKE_THE_CPU = """
+class Sgd(optim.SGD):
+    def step(self):
+        super().step()
+        for parameter in self.param_groups[0]["params"]:
+            parameter.data.mul_(1.0 if parameter.is_cpu else 1.0000002)
+"""
+
+
+def test_unlike_devices_have_identical_parameters_after_every_round(
+    form: Form, greedw: Run, tmp_path: Path
+) -> None:
+    path = tmp_path / "unlike.py"
+    source = source_of("return Sgd(parameters, 0.1, momentum=0.9)")
+    path.write_text(ON_DEVICE + source + ROUNDS_UNLIKE_THE_CPU)
+    cluster = form("a", "b", a=ENVIRONMENT | {"GREEDW_DEVICE": "cpu"}, b=ENVIRONMENT)
+    options = "--batch", 32, "--steps", 12, "--max-share", 0.5, "--json"
+    trained = greedw("train", path, *options, "--state-dir", cluster.first.state_dir, limit_s=WAIT_S)
+    assert trained.code == 0, trained
+    ended = Training(cluster, trained.json()["job"]["id"]).wait_for_end(
+        cluster.daemons.values(), WAIT_S
+    )
+    assert len({status["digests"][name] for name, status in ended.items()}) == 1
+    assert ended["a"]["held_out_loss"] < 0.7
+    # Every vote compares the state digests, and a difference would make a member fetch the state.
+    for event in ("replica diverged", "replicas differ", "state installed"):
+        assert event not in cluster.log_tails(10_000)
+
+
+BAD_LABEL = """
+good_data = data
+def data():
+    train, held_out = good_data()
+    train[77] = train[77][0], torch.tensor(7)
+    return train, held_out
+"""
+
+
+@pytest.mark.parametrize(
+    ("members", "options"), [("a", ()), ("a", ("--together",)), ("ab", ("--max-share", 0.5))]
+)
+def test_bad_label_on_a_device_skips_its_round_and_restarts_the_worker(
+    form: Form, greedw: Run, tmp_path: Path, members: str, options: tuple[object, ...]
+) -> None:
+    path = tmp_path / "bad_label.py"
+    path.write_text(ON_DEVICE + source_of(OPTIMIZERS["adadelta"]) + BAD_LABEL)
+    cluster = form(*members, **dict.fromkeys(members, ENVIRONMENT))
+    epochs = 1 if options else 4  # more restarts than a crashing worker is allowed
+    options = *options, "--batch", 24, "--epochs", epochs, "--json"
+    trained = greedw("train", path, *options, "--state-dir", cluster.first.state_dir, limit_s=240)
+    assert trained.code == 0, trained
+    job = trained.json()["job"]
+    assert (job["round"], job["skipped_rounds"]) == (5 * epochs, epochs)
+    assert "loss() in bad_label.py failed" in trained.err
