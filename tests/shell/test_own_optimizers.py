@@ -57,7 +57,7 @@ def test_job_has_the_plain_loops_bits_after_a_kill_and_a_resume(
     job.wait_for_rounds(daemons, 3, WAIT_S)
 
     trainer = cluster.wait_for(
-        lambda: cluster.daemons.get(job.at(daemons[0])["alone"]), WAIT_S, "single-node mode"
+        lambda: cluster.daemons.get((job.at(daemons[0])["ways"] or {}).get("alone")), WAIT_S, "single-node mode"
     )
     trainer.kill()
     survivors = [daemon for daemon in daemons if daemon is not trainer]
