@@ -79,7 +79,7 @@ def read_flat_state(
         CheckpointError: the file cannot be read, or its arrays do not match the job's.
     """
     present = [array for array in arrays if array.name in file.arrays or array.name not in optional]
-    _check_arrays(file, present, state_bytes)
+    check_arrays(file, present, state_bytes)
     state = bytearray(state_bytes)
     with memoryview(state) as view:
         for array in present:
@@ -95,7 +95,7 @@ def flat_state_digest(
     Raises:
         CheckpointError: the file cannot be read, or its arrays do not match the job's.
     """
-    _check_arrays(file, arrays, state_bytes)
+    check_arrays(file, arrays, state_bytes)
     content = {array.name: array for array in file.content().arrays}
     digest, stop = xxhash.xxh3_128(), 0
     for array in arrays:
@@ -107,7 +107,8 @@ def flat_state_digest(
     return StateDigest(digest.digest()) if state_bytes else NO_STATE
 
 
-def _check_arrays(file: Snapshot, arrays: Sequence[StateArray], state_bytes: int) -> None:
+def check_arrays(file: Snapshot, arrays: Sequence[StateArray], state_bytes: int) -> None:
+    """Raise CheckpointError unless a file has these arrays, and otherwise only an optimizer's."""
     expected = {array.name for array in arrays}
     names = {n for n in file.arrays if n in expected or not n.startswith(_OPTIMIZER_PREFIX)}
     if names != expected:

@@ -37,7 +37,7 @@ from typing import Final
 
 import msgspec
 
-from greedw_daemon.checkpoints.arrays import flat_state_digest, read_flat_state
+from greedw_daemon.checkpoints.arrays import check_arrays, flat_state_digest, read_flat_state
 from greedw_daemon.checkpoints.files import (
     WRITE_BYTES,
     OnStep,
@@ -257,10 +257,11 @@ class CheckpointStore:
         except OSError as error:
             raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
         arrays = self._arrays_in(stored)
-        # The digest of a model on a device is a fingerprint, which only its replica can compute.
-        state = (
-            file.state if file.has_checksum else flat_state_digest(file, arrays, hashes.state_bytes)
-        )
+        job, state = stored.checkpoint.entry.job, file.state
+        if not file.has_checksum:
+            state = flat_state_digest(file, arrays, hashes.state_bytes)
+        elif job is None or job.spec.kind != PROGRAM:  # a program's replica checks its own arrays
+            check_arrays(file, arrays, hashes.state_bytes)
         if state != stored.checkpoint.state:
             raise CheckpointError(
                 f"{path} is damaged: its state digest does not match the manifest"

@@ -289,5 +289,14 @@ def _opened_report(
         isinstance(replica, SpeculativeReplica),
     )
     costs = cost.fixed_units, cost.apply_units
-    machine = warning, round_us, replica.arithmetic, PROGRAM_HOST.device_description
-    return JobOpened(*sizes, digest, *costs, can_speculate, gradient.order, *machine)
+    return JobOpened(
+        *sizes,
+        digest,
+        *costs,
+        can_speculate,
+        gradient.order,
+        warning,
+        round_us,
+        replica.arithmetic,
+        PROGRAM_HOST.device_description,
+    )
