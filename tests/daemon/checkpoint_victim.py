@@ -8,13 +8,16 @@ line: the step at which it died, or "done".
 import os
 import signal
 import sys
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import xxhash
 
 from greedw_daemon.checkpoints.files import DiskStep
 from greedw_daemon.checkpoints.store import CheckpointStore
+from greedw_daemon.worker.snapshot_files import store_snapshot
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import (
     ContentDigest,
@@ -31,6 +34,7 @@ from greedw_p2p.log.audit import AuditTrail
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.ledger import genesis
 from greedw_p2p.plan.fold import genesis_view
+from greedw_p2p.snapshot import Snapshot, SnapshotArray, SnapshotContent, pieces_of
 
 JOB = JobId("job-1")
 LINEAGE = LineageId("a" * 32)
@@ -39,6 +43,8 @@ STATE_BYTES = 2112
 """Size of two arrays of 960 bytes each, plus the 64-byte gaps around them."""
 
 WRITE_BYTES = 600
+LAYOUT_HOOKS: dict[str, Any] = {"arrays_of": lambda _: ARRAYS, "bytes_of": lambda _: STATE_BYTES}
+"""The arguments of a ``CheckpointStore`` for these states."""
 
 
 def state_bytes(index: int) -> bytes:
@@ -48,6 +54,17 @@ def state_bytes(index: int) -> bytes:
         for offset in range(array.offset, array.offset + array.nbytes, 4):
             state[offset : offset + 4] = (index * 7919 + offset).to_bytes(4, "little")
     return bytes(state)
+
+
+def snapshot_at(index: int, labels: str = "") -> Snapshot:
+    """Return the snapshot of ``state_bytes(index)``."""
+    state = memoryview(state_bytes(index))
+    arrays = [
+        SnapshotArray(a.name, a.dtype, a.shape, partial(pieces_of, state[a.offset :][: a.nbytes]))
+        for a in ARRAYS
+    ]
+    content = SnapshotContent(arrays, {"legend": labels} if labels else {})
+    return store_snapshot(None, content, checkpoint_at(index).state)
 
 
 def checkpoint_at(
@@ -93,10 +110,8 @@ def _write_until_killed(state_dir: Path, at: int, report_fd: int) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         steps += 1
 
-    store = CheckpointStore(
-        state_dir, arrays_of=lambda _: ARRAYS, on_step=on_step, write_bytes=WRITE_BYTES
-    )
-    store.write(checkpoint_at(2), state_bytes(2), keep=1)
+    store = CheckpointStore(state_dir, **LAYOUT_HOOKS, on_step=on_step, write_bytes=WRITE_BYTES)
+    store.write(checkpoint_at(2), snapshot_at(2), keep=1)
     os.write(report_fd, b"done\n")
 
 

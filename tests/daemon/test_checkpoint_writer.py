@@ -15,8 +15,9 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.model_labels import ModelLabels, encode_labels
 from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.node.events import CheckpointEnded
+from greedw_p2p.snapshot import Snapshot
 
-from .checkpoint_victim import ARRAYS, JOB, checkpoint_at, state_bytes
+from .checkpoint_victim import JOB, LAYOUT_HOOKS, checkpoint_at, snapshot_at
 
 LIMIT_S = 10.0
 
@@ -38,7 +39,7 @@ class BlockingHook:
 
 
 def store_of(state_dir: Path, on_step: Callable[[DiskStep, Path], None]) -> CheckpointStore:
-    return CheckpointStore(state_dir, arrays_of=lambda _: ARRAYS, on_step=on_step)
+    return CheckpointStore(state_dir, **LAYOUT_HOOKS, on_step=on_step)
 
 
 def test_newest_request_replaces_queued_ones_and_all_are_reported_as_ended(tmp_path: Path) -> None:
@@ -48,10 +49,10 @@ def test_newest_request_replaces_queued_ones_and_all_are_reported_as_ended(tmp_p
 
     async def run() -> None:
         writer = CheckpointWriter(store, reports.append)
-        writer.write(checkpoint_at(1), state_bytes(1), 3)
+        writer.write(checkpoint_at(1), snapshot_at(1), 3)
         await asyncio.to_thread(hook.reached.wait, LIMIT_S)
         for index in (2, 3, 4):
-            writer.write(checkpoint_at(index), state_bytes(index), 3)
+            writer.write(checkpoint_at(index), snapshot_at(index), 3)
         assert reports == []
         hook.open()
         async with asyncio.timeout(LIMIT_S):
@@ -78,7 +79,7 @@ def test_disk_failure_is_reported_and_the_next_checkpoint_is_still_attempted(
         nonlocal is_full
         writer = CheckpointWriter(store, reports.append)
         for index in (1, 2):
-            writer.write(checkpoint_at(index), state_bytes(index), 3)
+            writer.write(checkpoint_at(index), snapshot_at(index), 3)
             async with asyncio.timeout(LIMIT_S):
                 await writer.finish()
             is_full = False
@@ -112,7 +113,7 @@ def test_final_checkpoint_is_retried_when_disk_space_is_available_again(
     async def run() -> None:
         nonlocal is_full
         writer = CheckpointWriter(store, reports.append)
-        writer.write(last, state_bytes(1), 3)
+        writer.write(last, snapshot_at(1), 3)
         async with asyncio.timeout(LIMIT_S):
             await writer.finish()
             assert list(store.list_checkpoints(JOB)) == []
@@ -131,7 +132,7 @@ def test_writing_does_not_block_the_event_loop(tmp_path: Path) -> None:
 
     async def run() -> int:
         writer = CheckpointWriter(store_of(tmp_path, hook), lambda _: None)
-        writer.write(checkpoint_at(1), state_bytes(1), 3)
+        writer.write(checkpoint_at(1), snapshot_at(1), 3)
         await asyncio.to_thread(hook.reached.wait, LIMIT_S)
         turns = 0
         for _ in range(100):
@@ -145,25 +146,16 @@ def test_writing_does_not_block_the_event_loop(tmp_path: Path) -> None:
     assert asyncio.run(run()) == 100
 
 
-def test_checkpoint_keeps_its_labels_when_the_data_is_no_longer_available(
+def test_checkpoint_has_the_labels_of_its_snapshot(
     tmp_path: Path,
 ) -> None:
-    store = CheckpointStore(tmp_path, arrays_of=lambda _: ARRAYS)
+    store = CheckpointStore(tmp_path, **LAYOUT_HOOKS)
     labels = ModelLabels(("bill", "chat"), ("pay", "the", "\u00e9t\u00e9"), (7, 3))
-
-    async def run() -> None:
-        writer = CheckpointWriter(store, lambda _: None)
-        for index, known in ((1, encode_labels(labels)), (2, "")):
-            copied = asyncio.get_running_loop().create_future()
-            copied.set_result(memoryview(state_bytes(index)))
-            writer.write_copy(checkpoint_at(index), copied, 1, known)
-            await writer.finish()
-
-    asyncio.run(run())
+    store.write(checkpoint_at(2), snapshot_at(2, encode_labels(labels)))
     (stored,) = store.list_checkpoints(JOB)
     assert stored.checkpoint.index == 2
     assert store.read_labels(stored) == labels
-    store.write(checkpoint_at(1, job=JobId("other")), state_bytes(1))
+    store.write(checkpoint_at(1, job=JobId("other")), snapshot_at(1))
     assert store.read_labels(next(store.list_checkpoints(JobId("other")))) is None
     baselines = store.baselines()
     assert list(baselines) == [JOB]
@@ -182,9 +174,9 @@ def test_queued_final_checkpoint_of_a_job_is_not_replaced(tmp_path: Path) -> Non
 
     async def run() -> None:
         writer = CheckpointWriter(store, lambda _: None)
-        writer.write(checkpoint_at(1), state_bytes(1), 3)
-        writer.write(last, state_bytes(2), 3)
-        writer.write(checkpoint_at(3), state_bytes(3), 3)
+        writer.write(checkpoint_at(1), snapshot_at(1), 3)
+        writer.write(last, snapshot_at(2), 3)
+        writer.write(checkpoint_at(3), snapshot_at(3), 3)
         hook.open()
         async with asyncio.timeout(LIMIT_S):
             await writer.finish()
@@ -193,18 +185,32 @@ def test_queued_final_checkpoint_of_a_job_is_not_replaced(tmp_path: Path) -> Non
     assert [stored.checkpoint.index for stored in store.list_checkpoints(JOB)] == [3, 2, 1]
 
 
-def test_copies_that_finish_out_of_order_are_written_in_order(tmp_path: Path) -> None:
+def test_snapshots_that_finish_out_of_order_are_written_in_order(tmp_path: Path) -> None:
     store = store_of(tmp_path, lambda _step, _path: None)
 
     async def run() -> None:
         writer = CheckpointWriter(store, lambda _: None)
-        copies = {index: asyncio.Future[memoryview]() for index in (1, 2)}
+        savings = {index: asyncio.Future[Snapshot | str]() for index in (1, 2)}
         for index in (1, 2):
-            writer.write_copy(checkpoint_at(index), copies[index], 3)
+            writer.write_when_saved(checkpoint_at(index), savings[index], 3)
         for index in (2, 1):
-            copies[index].set_result(memoryview(state_bytes(index)))
+            savings[index].set_result(snapshot_at(index))
         async with asyncio.timeout(LIMIT_S):
             await writer.finish()
 
     asyncio.run(run())
     assert next(store.list_checkpoints(JOB)).checkpoint.index == 2
+
+
+def test_snapshot_that_the_worker_could_not_save_is_reported(tmp_path: Path) -> None:
+    reports: list[CheckpointEnded] = []
+
+    async def run() -> None:
+        writer = CheckpointWriter(store_of(tmp_path, lambda _step, _path: None), reports.append)
+        saving = asyncio.Future[Snapshot | str]()
+        writer.write_when_saved(checkpoint_at(1), saving, 3)
+        saving.set_result("the worker exited")
+        await writer.finish()
+
+    asyncio.run(run())
+    assert reports == [CheckpointEnded(checkpoint_at(1).index, "the worker exited")]

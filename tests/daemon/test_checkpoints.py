@@ -17,14 +17,16 @@ import safetensors.numpy
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from greedw_daemon.checkpoints import files
 from greedw_daemon.checkpoints.arrays import (
-    from_safetensors,
+    flat_state_digest,
     named_arrays,
+    read_flat_state,
     save_safetensors,
-    to_safetensors,
 )
 from greedw_daemon.checkpoints.files import DiskStep, no_hook
 from greedw_daemon.checkpoints.store import MANIFEST, NO_JOB, NO_LINEAGE, STATE, CheckpointStore
+from greedw_daemon.worker import snapshot_files
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import JobId, LineageId, StateDigest
 from greedw_p2p.jobs.job import StateArray
@@ -33,9 +35,20 @@ from greedw_p2p.jobs.spec import JobPhase, JobSpec, Reduction
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.record import pack, unpack
+from greedw_p2p.snapshot import Snapshot, SnapshotArray, SnapshotContent
+from tests.daemon.snapshots import file_bytes, snapshot_of
 
 from . import checkpoint_victim as victim
-from .checkpoint_victim import ARRAYS, JOB, LINEAGE, WRITE_BYTES, checkpoint_at, state_bytes
+from .checkpoint_victim import (
+    ARRAYS,
+    JOB,
+    LAYOUT_HOOKS,
+    LINEAGE,
+    WRITE_BYTES,
+    checkpoint_at,
+    snapshot_at,
+    state_bytes,
+)
 
 OnStep = Callable[[DiskStep, Path], None]
 Arrays = tuple[StateArray, ...]
@@ -45,14 +58,12 @@ OLD_FIELDS = 15
 
 
 def open_store(state_dir: Path, on_step: OnStep = no_hook) -> CheckpointStore:
-    return CheckpointStore(
-        state_dir, arrays_of=lambda _: ARRAYS, on_step=on_step, write_bytes=WRITE_BYTES
-    )
+    return CheckpointStore(state_dir, **LAYOUT_HOOKS, on_step=on_step, write_bytes=WRITE_BYTES)
 
 
 def write(store: CheckpointStore, index: int, *, keep: int = 3, **changes: Any) -> Path:
     checkpoint = checkpoint_at(index, **changes)
-    return store.write(checkpoint, state_bytes(index) if checkpoint.state else b"", keep)
+    return store.write(checkpoint, snapshot_at(index) if checkpoint.state else None, keep)
 
 
 def newest_index(store: CheckpointStore, **which: Any) -> int | None:
@@ -73,9 +84,8 @@ def test_checkpoint_round_trips_its_state_and_record(tmp_path: Path) -> None:
     assert stored is not None
     assert (stored.path, stored.checkpoint) == (path, checkpoint_at(7))
     assert store.load(stored) == state_bytes(7)
-    assert bytes(store.state_of(checkpoint_at(7).state) or b"") == state_bytes(7)
-    assert store.find(checkpoint_at(7).state) == stored
-    assert store.state_of(StateDigest(b"other")) is None
+    assert file_bytes(store.open_state(checkpoint_at(7).state)) == file_bytes(snapshot_at(7))
+    assert store.open_state(StateDigest(b"other")) is None
 
 
 def test_state_file_is_readable_by_the_safetensors_library(tmp_path: Path) -> None:
@@ -109,7 +119,7 @@ def with_spec(checkpoint: Checkpoint, **changes: object) -> Checkpoint:
 
 def test_manifest_records_a_non_default_optimizer(tmp_path: Path) -> None:
     adam = OptimizerSettings(OptimizerKind.ADAM, weight_decay=0.25)
-    path = open_store(tmp_path).write(with_spec(checkpoint_at(1), optimizer=adam), state_bytes(1))
+    path = open_store(tmp_path).write(with_spec(checkpoint_at(1), optimizer=adam), snapshot_at(1))
     options = json.loads((path / MANIFEST).read_text())["job"]["options"]
     assert options["optimizer"]["kind"] == "adam"
     assert options["optimizer"]["weight_decay"] == 0.25
@@ -118,7 +128,7 @@ def test_manifest_records_a_non_default_optimizer(tmp_path: Path) -> None:
 
 def test_manifest_records_exact_reduction(tmp_path: Path) -> None:
     exact = with_spec(checkpoint_at(1), reduction=Reduction.EXACT, micro_batch_size=16)
-    path = open_store(tmp_path).write(exact, state_bytes(1))
+    path = open_store(tmp_path).write(exact, snapshot_at(1))
     options = json.loads((path / MANIFEST).read_text())["job"]["options"]
     assert options == {"reduction": {"kind": "exact", "micro_batch": 16}}
 
@@ -161,29 +171,73 @@ def test_arrays_of_a_real_job_cover_its_state_except_for_zero_padding() -> None:
     state = np.zeros(layout.state_bytes, np.uint8)
     for array in arrays:
         state[array.offset : array.offset + array.nbytes] = 1 + array.offset % 7
-    header, *pieces = to_safetensors(state.data, arrays, {"of": "\u00e9t\u00e9"})
-    assert all(np.shares_memory(piece, state) for piece in pieces), "the arrays must not be copied"
-    data = b"".join([header, *pieces])
-    for save in (safetensors.numpy.save, save_safetensors):
-        assert data == save(named_arrays(state.data, arrays), {"of": "\u00e9t\u00e9"})
-    for damaged in (b"", data[:20], data[:-1], b"\xff" * 8 + data[8:], data.replace(b"F", b"I")):
-        with pytest.raises(CheckpointError):
-            from_safetensors(damaged, arrays, layout.state_bytes)
-    assert from_safetensors(data, arrays, layout.state_bytes) == state.tobytes()
+    snapshot = snapshot_of(spec, state.data)
+    older = save_safetensors(named_arrays(state.data, arrays), {"of": "\u00e9t\u00e9"})
+    assert older == safetensors.numpy.save(
+        named_arrays(state.data, arrays), {"of": "\u00e9t\u00e9"}
+    )
+
+    def opened(data: bytes) -> Snapshot:
+        file = snapshot_files.SnapshotFile(None, len(data))
+        file.append(memoryview(data), 0)
+        return file.finish()
+
+    for data in (file_bytes(snapshot), older):
+        for damaged in (
+            b"",
+            data[:20],
+            data[:-1],
+            b"\xff" * 8 + data[8:],
+            data.replace(b"F", b"I"),
+        ):
+            with pytest.raises(CheckpointError):
+                read_flat_state(opened(damaged), arrays, layout.state_bytes)
+        assert read_flat_state(opened(data), arrays, layout.state_bytes) == state.tobytes()
+        assert flat_state_digest(opened(data), arrays, layout.state_bytes) == snapshot.state
 
 
-@pytest.mark.parametrize("place", [0, 63, 1024, victim.STATE_BYTES - 1])
-def test_state_with_nonzero_bytes_outside_its_arrays_is_rejected(place: int) -> None:
-    state = bytearray(victim.STATE_BYTES)
-    state[place] = 1
-    with pytest.raises(CheckpointError, match="arrays"):
-        to_safetensors(memoryview(state), ARRAYS, {})
+def test_programs_state_is_loaded_without_its_own_optimizer_and_with_absent_vectors_as_zeros(
+    tmp_path: Path,
+) -> None:
+    checkpoint = with_spec(checkpoint_at(1), kind="program", payload_bytes=64)
+    arrays = [
+        SnapshotArray(name, "F32", (16,), lambda: [memoryview(b"\1" * 64)])
+        for name in ("parameters", "optimizer.0.state.exp_avg")
+    ]
+    store = CheckpointStore(tmp_path)
+    snapshot = snapshot_files.store_snapshot(None, SnapshotContent(arrays), checkpoint.state)
+    assert store.load(store.read(store.write(checkpoint, snapshot))) == b"\1" * 64 + bytes(64)
+
+
+def test_large_snapshot_is_hard_linked_if_it_is_on_disk_and_otherwise_copied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (files, snapshot_files):
+        monkeypatch.setattr(module, "SNAPSHOT_IN_MEMORY_BYTES_MAX", 1000)
+    store, in_memory = open_store(tmp_path), snapshot_at(1)
+    on_disk = snapshot_files.store_snapshot(tmp_path, in_memory.content(), in_memory.state)
+    for job, snapshot, is_linked in (("a", on_disk, True), ("b", in_memory, False)):
+        path = store.write(checkpoint_at(1, job=JobId(job)), snapshot)
+        assert os.path.samestat((path / STATE).stat(), os.fstat(snapshot.descriptor)) == is_linked
+        assert (path / STATE).stat().st_mode & 0o777 == 0o600
+        assert store.load(store.read(path)) == state_bytes(1)
+    shutil.rmtree(store.root)  # a deleted file cannot be linked again
+    assert store.load(store.read(store.write(checkpoint_at(1), on_disk))) == state_bytes(1)
+
+
+def test_damaged_snapshot_does_not_replace_a_checkpoint(tmp_path: Path) -> None:
+    store, snapshot = open_store(tmp_path), snapshot_at(2)
+    write(store, 1)
+    os.pwrite(snapshot.descriptor, b"?", snapshot.nbytes - 1)
+    with pytest.raises(CheckpointError, match="the state to be written is damaged"):
+        store.write(checkpoint_at(2), snapshot, keep=1)
+    assert newest_index(store) == 1
 
 
 def test_state_that_does_not_match_the_digest_is_not_written(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     with pytest.raises(CheckpointError, match="does not match the checkpoint's digest"):
-        store.write(checkpoint_at(1), state_bytes(2))
+        store.write(checkpoint_at(1), snapshot_at(2))
     assert newest_index(store) is None
 
 
@@ -410,7 +464,7 @@ def test_damaged_checkpoint_is_reported_and_the_previous_one_is_loaded(
     damage(path / name)
     assert newest_index(store, job=JOB) == 1
     assert newest_index(store, lineage=LINEAGE) == 1
-    assert store.state_of(checkpoint_at(2).state) is None
+    assert store.open_state(checkpoint_at(2).state) is None
     assert str(path) in "".join(capsys.readouterr())
     with pytest.raises(CheckpointError):
         store.read(path)
@@ -493,7 +547,7 @@ def ended_at(index: int, phase: JobPhase, lineage: LineageId = LINEAGE) -> Check
 
 def write_provisional(store: CheckpointStore, index: int) -> None:
     checkpoint = ended_at(index, JobPhase.FINISHED, NO_LINEAGE)
-    store.write_provisional(checkpoint, memoryview(state_bytes(index)))
+    store.write_provisional(checkpoint, snapshot_at(index))
 
 
 def test_provisional_result_is_the_newest_of_its_job_but_belongs_to_no_lineage(
@@ -504,7 +558,7 @@ def test_provisional_result_is_the_newest_of_its_job_but_belongs_to_no_lineage(
     write_provisional(store, 99)
     assert (newest_index(store), newest_index(store, lineage=LINEAGE)) == (99, 7)
     write(store, 8, keep=1)
-    store.write(ended_at(9, JobPhase.STOPPED), state_bytes(9), 1)
+    store.write(ended_at(9, JobPhase.STOPPED), snapshot_at(9), 1)
     assert [stored.checkpoint.index for stored in store.list_checkpoints()] == [99, 9]
     store.drop_provisional(JOB)
     assert [stored.checkpoint.index for stored in store.list_checkpoints()] == [9]
@@ -517,7 +571,7 @@ def test_final_checkpoint_replaces_the_provisional_result(
     store = open_store(tmp_path)
     if comes_first:
         write_provisional(store, 99)
-    store.write(ended_at(9, JobPhase.FINISHED), state_bytes(9))
+    store.write(ended_at(9, JobPhase.FINISHED), snapshot_at(9))
     if not comes_first:
         write_provisional(store, 99)
     assert [stored.checkpoint.index for stored in store.list_checkpoints()] == [9]

@@ -13,12 +13,17 @@ from greedw_daemon.network.content import (
     WINDOW_BYTES_MAX,
     WINDOW_BYTES_MIN,
     ContentClient,
+    ContentPart,
     ContentServer,
     FetchWindow,
+    Pending,
 )
+from greedw_daemon.worker.snapshot_files import store_snapshot
 from greedw_p2p.errors import PeerError
-from greedw_p2p.ids import Incarnation, MemberId, NodeId
+from greedw_p2p.ids import Incarnation, MemberId, NodeId, StateDigest
+from greedw_p2p.snapshot import SnapshotArray, SnapshotContent
 from greedw_p2p.wire.messages import Bytes, ContentMessage, GetBytes
+from tests.daemon.snapshots import file_bytes
 
 HOLDER = MemberId(NodeId("a" * 32), Incarnation(1))
 FETCHER = MemberId(NodeId("b" * 32), Incarnation(1))
@@ -30,7 +35,7 @@ class Wire:
     """An in-memory link between a content server and a client that can drop messages."""
 
     def __init__(self, *, lose: Callable[[ContentMessage], bool] = lambda _: False) -> None:
-        self.stored: dict[bytes, memoryview] = {DIGEST: memoryview(CONTENT)}
+        self.stored: dict[bytes, content.Content] = {DIGEST: memoryview(CONTENT)}
         self.requests: list[GetBytes] = []
         self.lose = lose
         self.server = ContentServer(self._to_client, self.stored.get)
@@ -129,6 +134,37 @@ def test_fetch_retries_a_few_times_when_the_holder_lacks_the_content() -> None:
         await asyncio.sleep(0)
         wire.stored[DIGEST] = memoryview(CONTENT)
         assert await fetching == CONTENT
+
+    run(scenario())
+
+
+def test_pending_content_outlasts_the_limits_on_refusals_and_timeouts() -> None:
+    async def scenario() -> None:
+        def finish_late(_message: ContentMessage) -> bool:
+            if len(wire.requests) > content.REFUSALS_MAX + content.TIMEOUTS_MAX:
+                wire.stored[DIGEST] = memoryview(CONTENT)
+            return False
+
+        wire = Wire(lose=finish_late)
+        wire.stored[DIGEST] = Pending()
+        assert await wire.fetch() == CONTENT
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("nbytes", [1, 20_000, len(CONTENT)])
+def test_size_of_a_snapshot_is_learned_from_the_first_reply(
+    nbytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(content, "REPLY_TIMEOUT_S", 2.0)
+    array = SnapshotArray("a", "U8", (nbytes,), lambda: [memoryview(CONTENT)[:nbytes]])
+    snapshot = store_snapshot(None, SnapshotContent([array]), StateDigest(DIGEST))
+
+    async def scenario() -> None:
+        wire, target = Wire(), bytearray(2 * len(CONTENT))
+        wire.stored[DIGEST], part = snapshot, ContentPart(0, 0, FetchWindow())
+        await wire.client.fetch(HOLDER, DIGEST, memoryview(target), part=part)
+        assert target[: part.total] == file_bytes(snapshot)
 
     run(scenario())
 

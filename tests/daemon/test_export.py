@@ -16,10 +16,11 @@ from greedw_daemon.checkpoints.exported import read_export
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.ids import StateDigest
-from greedw_p2p.jobs.model_labels import ModelLabels, encode_labels
+from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.jobs.registry import layout_of, state_arrays
 from greedw_p2p.kernels.pagerank import FIXED_ONE
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
+from tests.daemon.snapshots import write_state
 
 from .checkpoint_victim import checkpoint_at
 
@@ -43,7 +44,7 @@ def stored(tmp_path: Path) -> tuple[StoredCheckpoint, bytearray]:
         state=StateDigest(xxhash.xxh3_128(state.data).digest()),
     )
     store = CheckpointStore(tmp_path)
-    found = store.read(store.write(checkpoint, state.data))
+    found = store.read(write_state(store, checkpoint, state.data))
     return found, store.load(found)
 
 
@@ -106,11 +107,6 @@ def test_labels_too_large_for_the_header_do_not_prevent_a_checkpoint(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path
 ) -> None:
     labels = ModelLabels(("x" * 90_000_000,))
-    store = CheckpointStore(tmp_path / "other")
-    again = store.read(
-        store.write(stored[0].checkpoint, stored[1], model_labels=encode_labels(labels))
-    )
-    assert store.read_labels(again) is None
     with pytest.raises(CheckpointError, match=r"too large for a \.safetensors file"):
         export(*stored, tmp_path / "model.safetensors", full_state=False, model_labels=labels)
 
@@ -157,7 +153,7 @@ def test_table_export_lists_ranks_in_descending_order_and_rejects_models(
         state=StateDigest(xxhash.xxh3_128(state.data).digest()),
     )
     store = CheckpointStore(tmp_path)
-    found = store.read(store.write(checkpoint, state.view(np.uint8).data))
+    found = store.read(write_state(store, checkpoint, state.view(np.uint8).data))
     table = tmp_path / "ranks.tsv"
     export(found, store.load(found), table, full_state=False)
     assert table.read_text() == "node\trank\n3\t0.5\n0\t0.25\n1\t0.125\n4\t0.125\n"

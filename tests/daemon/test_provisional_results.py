@@ -11,7 +11,7 @@ from greedw_daemon.history.metrics_log import MetricsLog
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
 from greedw_p2p.jobs.spec import JobPhase
 
-from .checkpoint_victim import ARRAYS, JOB, checkpoint_at, state_bytes
+from .checkpoint_victim import JOB, LAYOUT_HOOKS, checkpoint_at, snapshot_at
 
 
 def finished_at(index, **options):
@@ -24,8 +24,8 @@ def finished_at(index, **options):
 def test_user_is_warned_once_if_the_committed_result_differs(
     tmp_path: Path, agreed, expected_events
 ) -> None:
-    store, feed = CheckpointStore(tmp_path, arrays_of=lambda _: ARRAYS), EventFeed()
-    store.write_provisional(finished_at(9, lineage=NO_LINEAGE), memoryview(state_bytes(9)))
+    store, feed = CheckpointStore(tmp_path, **LAYOUT_HOOKS), EventFeed()
+    store.write_provisional(finished_at(9, lineage=NO_LINEAGE), snapshot_at(9))
     results = ProvisionalResults(
         None, store, None, MetricsLog(tmp_path), feed
     )  # neither None argument is used

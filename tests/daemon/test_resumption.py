@@ -27,18 +27,19 @@ from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.optim.settings import OptimizerKind
+from tests.daemon.snapshots import write_state
 
-from .checkpoint_victim import ARRAYS, JOB, checkpoint_at, state_bytes
+from .checkpoint_victim import JOB, LAYOUT_HOOKS, checkpoint_at, snapshot_at
 
 OTHER = JobId("job-2")
 
 
 def open_store(state_dir: Path) -> CheckpointStore:
-    return CheckpointStore(state_dir, arrays_of=lambda _: ARRAYS)
+    return CheckpointStore(state_dir, **LAYOUT_HOOKS)
 
 
 def write(store: CheckpointStore, index: int, job: JobId = JOB) -> Path:
-    return store.write(checkpoint_at(index, job=job), state_bytes(index))
+    return store.write(checkpoint_at(index, job=job), snapshot_at(index))
 
 
 # -- bit-identical results -------------------------------------------------------------------------
@@ -85,7 +86,7 @@ def test_resumed_job_is_bit_identical_to_an_uninterrupted_job(
         half = train(job, spec, begin, 0, cut)
         whole = train(job, spec, half.copy(), cut, 32)
         store = CheckpointStore(tmp_path)
-        store.write(real_checkpoint(spec, cut, half), half.data)
+        write_state(store, real_checkpoint(spec, cut, half), half.data)
 
         stored = choose_checkpoint(CheckpointStore(tmp_path), ResumeRequest(job="job-1"))
         spec = resumed_spec(stored, ResumeRequest())
@@ -187,7 +188,7 @@ def stored_at(tmp_path: Path) -> Callable[..., StoredCheckpoint]:
         job = msgspec.structs.replace(job, **({"spec": spec} | changes))
         entry = msgspec.structs.replace(checkpoint.entry, job=job)
         checkpoints = open_store(tmp_path)
-        checkpoints.write(msgspec.structs.replace(checkpoint, entry=entry), state_bytes(done))
+        checkpoints.write(msgspec.structs.replace(checkpoint, entry=entry), snapshot_at(done))
         found = checkpoints.newest()
         assert found is not None
         return found

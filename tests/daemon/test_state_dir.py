@@ -398,7 +398,7 @@ def test_boot_uses_the_newest_checkpoint_of_the_newest_lineage_that_has_one(
     with StateDir.open(tmp_path / "node") as directory:
         directory.write_consensus_state(msgspec.structs.replace(DURABLE, ancestors=older))
         for lineage, index in written:
-            CheckpointStore(directory.path).write(checkpoint_of(lineage, index), b"")
+            CheckpointStore(directory.path).write(checkpoint_of(lineage, index), None)
         newest = newest_checkpoint(directory)
         boot = read_boot(directory, RECORD, member(9), newest)
     assert newest == (None if found is None else checkpoint_of(*found))

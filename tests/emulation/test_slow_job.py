@@ -6,12 +6,15 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from greedw_daemon.emulation.conditions import Conditions, LabNodeContext, NodeConditions
 from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
-from greedw_daemon.emulation.slow_job import SlowJob, with_slowdown
+from greedw_daemon.emulation.slow_job import SlowReplica, with_slowdown
 from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.job import Gradient, Job, JobLayout, SpeculativeJob, StateBytes
+from greedw_p2p.jobs.flat_replica import flat_replica
+from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
+from greedw_p2p.jobs.replica import SpeculativeReplica
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import MetricSums
@@ -22,7 +25,6 @@ MS = 1_000_000
 COST = JobCost(sample_ns=MS, apply_ns=8 * MS)
 LAYOUT = JobLayout(BucketLayout((16, 48)), 64)
 VECTOR = np.zeros(64, np.float32)
-STATE = np.zeros(64, np.uint8)
 
 
 class TimedJob:
@@ -98,45 +100,51 @@ class TimedSpeculativeJob(TimedJob):
 def test_slow_job_gives_the_same_results_and_every_step_is_slowed_down(
     spec: JobSpec, lab_node: LabNodeContext, clock: Clock
 ) -> None:
-    job = with_slowdown(TimedJob(clock), spec, lab_node, COST)
+    job = with_slowdown(flat_replica(spec, TimedJob(clock), ()), spec, lab_node, COST)
     ready_times: list[tuple[int, float]] = []
 
     def ready(bucket: int) -> None:
         ready_times.append((bucket, clock.now_ms))
 
-    assert job.compute(STATE, 0, 0, 20, gradient=VECTOR, ready=ready) == MetricSums(20, 10.0, 1)
+    assert job.compute(0, 0, 20, gradient=VECTOR, ready=ready) == MetricSums(20, 10.0, 1)
     assert ready_times == [(0, pytest.approx(100, abs=1)), (1, pytest.approx(200, abs=1))]
-    job.apply(STATE, 0, VECTOR, STATE)
+    job.apply(0, VECTOR)
     assert clock.now_ms == pytest.approx(280, abs=1)
-    assert job.evaluate(STATE, 0, 100) == MetricSums(100, 50.0, 2)
+    assert job.evaluate(0, 100) == MetricSums(100, 50.0, 2)
     assert clock.now_ms == pytest.approx(1280, abs=2)
+
+
+def test_solo_round_is_slowed_down(spec: JobSpec, lab_node: LabNodeContext, clock: Clock) -> None:
+    job = with_slowdown(flat_replica(spec, TimedJob(clock), ()), spec, lab_node, COST)
+    assert job.train(0) == MetricSums(20, 10.0, 1)
+    assert clock.now_ms == pytest.approx(280, abs=1)
 
 
 def test_changed_slowdown_takes_effect_during_a_computation(
     spec: JobSpec, lab_node: LabNodeContext, clock: Clock
 ) -> None:
-    job = with_slowdown(TimedJob(clock), spec, lab_node, COST)
+    job = with_slowdown(flat_replica(spec, TimedJob(clock), ()), spec, lab_node, COST)
 
     def ready(bucket: int) -> None:
         lab_node.conditions.set("a", NodeConditions(slowdown=1))
 
-    job.compute(STATE, 0, 0, 20, gradient=VECTOR, ready=ready)
+    job.compute(0, 0, 20, gradient=VECTOR, ready=ready)
     assert clock.now_ms == pytest.approx(100 + 10, abs=1)
 
 
 def test_buckets_applied_during_a_computation_do_not_count_as_sample_time(
     spec: JobSpec, lab_node: LabNodeContext, clock: Clock
 ) -> None:
-    job = with_slowdown(TimedSpeculativeJob(clock), spec, lab_node, COST)
-    assert isinstance(job, SpeculativeJob)
+    job = with_slowdown(flat_replica(spec, TimedSpeculativeJob(clock), ()), spec, lab_node, COST)
+    assert isinstance(job, SpeculativeReplica)
     apply_ms: list[float] = []
 
     def needs(bucket: int) -> None:
         started_ms = clock.now_ms
-        job.apply_bucket(STATE, 0, VECTOR, STATE, bucket)
+        job.apply_bucket(0, VECTOR, bucket)
         apply_ms.append(clock.now_ms - started_ms)
 
-    job.compute(STATE, 1, 0, 20, gradient=VECTOR, ready=lambda _: None, needs=needs)
+    job.compute_ahead(1, 0, 20, gradient=VECTOR, ready=lambda _: None, needs=needs)
     assert apply_ms == [pytest.approx(20, abs=1), pytest.approx(60, abs=1)]
     assert clock.now_ms - sum(apply_ms) == pytest.approx(200, abs=1)
 
@@ -146,7 +154,10 @@ def test_slow_job_is_speculative_only_if_the_wrapped_job_is(
 ) -> None:
     jobs: list[Job] = [TimedJob(clock), TimedSpeculativeJob(clock)]
     assert [
-        isinstance(with_slowdown(job, spec, lab_node, None), SpeculativeJob) for job in jobs
+        isinstance(
+            with_slowdown(flat_replica(spec, job, ()), spec, lab_node, None), SpeculativeReplica
+        )
+        for job in jobs
     ] == [
         False,
         True,
@@ -155,11 +166,12 @@ def test_slow_job_is_speculative_only_if_the_wrapped_job_is(
 
 @given(first=st.integers(0, 500), count=st.integers(0, 300), micro_batch=st.integers(1, 100))
 def test_held_out_samples_are_evaluated_once_in_whole_micro_batches(
-    shared_node: LabNodeContext, first: int, count: int, micro_batch: int
+    spec: JobSpec, shared_node: LabNodeContext, first: int, count: int, micro_batch: int
 ) -> None:
     inner, start = TimedJob(Clock()), first * micro_batch
-    slow = SlowJob(inner, CpuSlowdown(shared_node), micro_batch)
-    assert slow.evaluate(STATE, start, count).samples == count
+    spec = replace(spec, micro_batch_size=micro_batch)
+    slow = SlowReplica(flat_replica(spec, inner, ()), CpuSlowdown(shared_node), spec)
+    assert slow.evaluate(start, count).samples == count
     assert [sample for part in inner.scored for sample in part] == list(range(start, start + count))
     assert all(len(part) and part.start % micro_batch == 0 for part in inner.scored)
 

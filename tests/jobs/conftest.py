@@ -18,8 +18,9 @@ from greedw_daemon.datasets.resolver import DataSetResolver
 from greedw_daemon.datasets.server import DataServer
 from greedw_daemon.datasets.store import DataStore
 from greedw_daemon.jobs.job_table import JobTable
-from greedw_daemon.network.content import ContentPart, FetchWindow
+from greedw_daemon.network.content import ContentPart
 from greedw_daemon.system.throttle import CpuThrottle, Hours
+from greedw_daemon.worker.messages import DeviceLost
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import (
@@ -42,8 +43,10 @@ from greedw_p2p.node.effects import ApplyResult, BeginAttempt, LoadJob
 from greedw_p2p.node.events import AttemptFinished, Event, JobLoaded, StateApplied
 from greedw_p2p.plan.plan import NodeUnits, Plan
 from greedw_p2p.reduction.parts import UnitRun
+from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.view import Stripe, Tree
 from greedw_p2p.wire.messages import JobExpected, StealingMessage
+from tests.daemon.snapshots import file_bytes, flat_state, snapshot_of
 
 ME: Final = MemberId(NodeId("0" * 32), Incarnation(1))
 OTHER: Final = MemberId(NodeId("f" * 32), Incarnation(1))
@@ -68,6 +71,8 @@ class FakeNode:
 
     def __init__(self, folder: Path = Path("/nowhere")) -> None:
         self.me = ME
+        self.state_dir = folder
+        self.device_losses: dict[JobId, list[DeviceLost]] = {}
         self.data_limits = DataLimits(10**9, 0, 10**6)
         self.throttle = CpuThrottle(FakeThrottleSettings())
         self.worker_threads = 1
@@ -76,7 +81,7 @@ class FakeNode:
         self.contents: dict[bytes, bytes] = {}
         self.sent: list[tuple[MemberId, StealingMessage]] = []
         self.announced: list[JobExpected] = []
-        self.stored: dict[bytes, bytes] = {}
+        self.stored: dict[bytes, Snapshot] = {}
         self.fetches: list[tuple[NodeId, bytes]] = []
         self.fetch_allowed = asyncio.Event()
         self.fetch_allowed.set()
@@ -90,7 +95,7 @@ class FakeNode:
         store = DataStore(folder, "lab-2", lambda: self.data_limits)
         server = DataServer(lambda _to, _message, _body: None)
         self.data_sets = DataSetResolver(
-            store, server, self.fetch_part, self.post, is_busy=lambda: False
+            store, server, self.fetch, self.post, is_busy=lambda: False
         )
         self.jobs = JobTable(self)
         self._changed = asyncio.Event()
@@ -107,17 +112,6 @@ class FakeNode:
         self.announced.append(message)
 
     async def fetch(
-        self, holder: NodeId, digest: bytes, target: memoryview, *, was_available: bool = False
-    ) -> None:
-        self.fetches.append((holder, digest))
-        self._changed.set()
-        await self.fetch_allowed.wait()
-        content = self.contents.get(digest)
-        if content is None:
-            raise PeerError("it does not have it")
-        target[:] = content
-
-    async def fetch_part(
         self,
         holder: NodeId,
         digest: bytes,
@@ -126,14 +120,27 @@ class FakeNode:
         was_available: bool = False,
         part: ContentPart | None = None,
     ) -> None:
-        whole = part or ContentPart(0, len(target), FetchWindow())
-        content = memoryview(bytearray(whole.total))
-        await self.fetch(holder, digest, content, was_available=was_available)
-        target[:] = content[whole.start : whole.start + len(target)]
+        self.fetches.append((holder, digest))
+        self._changed.set()
+        await self.fetch_allowed.wait()
+        content = self.contents.get(digest)
+        if content is None:
+            raise PeerError("it does not have it")
+        if part is None:
+            target[:] = content
+        else:
+            part.total = part.total or len(content)
+            data = memoryview(content)[part.start : part.start + len(target)]
+            target[: len(data)] = data
 
-    async def load_state(self, digest: StateDigest) -> memoryview | None:
-        found = self.stored.get(digest)
-        return None if found is None else memoryview(found)
+    def offer(self, spec: JobSpec, state: bytes) -> StateDigest:
+        """Let the fake peers serve the snapshot of a flat state, and return its digest."""
+        snapshot = snapshot_of(spec, state)
+        self.contents[snapshot.state] = file_bytes(snapshot)
+        return snapshot.state
+
+    async def load_state(self, digest: StateDigest) -> Snapshot | None:
+        return self.stored.get(digest)
 
     async def until(self, condition: Callable[[], object]) -> None:
         async with asyncio.timeout(WAIT_S):
@@ -245,13 +252,14 @@ class JobHarness:
         self.begin_attempt(((0, BATCH),), round_number=self.index - 1)
         finished = await self.node.next(AttemptFinished)
         self.apply(entry_id, finished.digest)
-        applied = await self.node.next(StateApplied)
         self.jobs.flip(entry_id)
+        applied = await self.node.next(StateApplied)
         self.index += 1
         return finished.digest, applied.state
 
-    def state(self) -> bytes:
-        return bytes(self.memory.state(self.active_job._executor.copy))
+    async def state(self) -> bytes:
+        """Return the committed state. The job holds a snapshot of it afterward."""
+        return flat_state(self.spec, await self.active_job.snapshot_state())
 
     def result(self, digest: ContentDigest) -> Any:
         content = self.jobs.content(digest)
@@ -287,13 +295,12 @@ def spec() -> JobSpec:
 
 
 @asynccontextmanager
-async def loaded_job(spec: JobSpec, state: bytes | None) -> AsyncGenerator[JobHarness, None]:
-    node = FakeNode()
+async def loaded_job(
+    spec: JobSpec, state: bytes | None, folder: Path = Path("/nowhere")
+) -> AsyncGenerator[JobHarness, None]:
+    node = FakeNode(folder)
     try:
-        digest = NO_STATE
-        if state is not None:
-            digest = StateDigest(digest_of(state))
-            node.contents[digest] = state
+        digest = NO_STATE if state is None else node.offer(spec, state)
         node.jobs.load(LoadJob(spec, digest, HOLDER))
         loaded = await node.next(JobLoaded)
         assert loaded.state == digest

@@ -1,5 +1,6 @@
 """Shares, results and rounds of a job with a real worker and a real data plane."""
 
+import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -25,6 +26,7 @@ from greedw_p2p.node.events import (
 )
 from greedw_p2p.reduction.content import content_digest
 from greedw_p2p.reduction.parts import Contribution, MetricSums
+from tests.daemon.snapshots import flat_state
 
 from .conftest import BATCH, HOLDER, ME, digest_of, loaded_job, run
 
@@ -61,10 +63,8 @@ def test_single_node_round_gives_the_mean_gradient_and_its_state_is_served(
         async with loaded_job(spec, state) as harness:
             result, after = await harness.round(entry(1))
             assert (harness.result(result) == gradient(job, state, 0, BATCH) / BATCH).all()
-            assert digest_of(harness.state()) == after
-            served = harness.jobs.content(after)
-            assert served is not None
-            assert bytes(served) == harness.state()
+            assert digest_of(await harness.state()) == after
+            assert flat_state(spec, harness.jobs.content(after)) == await harness.state()
 
     run(test())
 
@@ -79,7 +79,8 @@ def test_reassigned_samples_are_computed_separately_and_added(
             harness.begin_attempt(((0, 30), (30, 20), (50, 4), (54, 10)), ballot=1)
             finished = await harness.node.next(AttemptFinished)
             sample_counts = [
-                part.samples for part in harness.active_job._executor._attempts._share.replies
+                part.metric_sums.samples
+                for part in harness.active_job._executor._attempts._share.replies
             ]
             assert sample_counts == [34, 30]
             expected = gradient(job, state, 0, 30)
@@ -173,9 +174,9 @@ def test_a_result_is_fetched_checked_and_applied(spec: JobSpec, state: bytes) ->
             finished = await harness.node.next(ResultFetched)
             assert (finished.digest, finished.index) == (request.digest, request.index)
             harness.apply(entry(1), request.digest)
-            applied = await harness.node.next(StateApplied)
             harness.jobs.flip(entry(1))
-            assert digest_of(harness.state()) == applied.state
+            applied = await harness.node.next(StateApplied)
+            assert digest_of(await harness.state()) == applied.state
             fetches = len(harness.node.fetches)
             harness.jobs.fetch_result(request)
             assert (await harness.node.next(ResultFetched)).digest == request.digest
@@ -250,12 +251,27 @@ def test_job_reloaded_while_its_worker_stops_is_loaded_once_that_worker_has_exit
             harness.jobs.load(LoadJob(spec, StateDigest(digest_of(state)), HOLDER))
             await harness.node.next(JobLoaded)
             assert harness.pid != before
-            assert harness.state() == state
+            assert await harness.state() == state
             harness.jobs.unload(spec.id)
             harness.jobs.load(LoadJob(spec, StateDigest(digest_of(state)), HOLDER))
             harness.jobs.unload(spec.id)
             await harness.jobs.discard(spec.id)
             assert harness.jobs.progress > 0
             assert not harness.jobs._jobs  # pyright: ignore[reportPrivateUsage]
+
+    run(test())
+
+
+def test_memory_of_an_ended_job_is_freed_although_an_array_refers_to_it(
+    spec: JobSpec, state: bytes
+) -> None:
+    async def test() -> None:
+        async with loaded_job(spec, state) as harness:
+            await harness.round(entry(1))
+            leftover, descriptor = harness.own_sum, os.dup(harness.memory.descriptor)
+            await harness.jobs.discard(spec.id)
+            resident_bytes = 512 * os.fstat(descriptor).st_blocks
+            os.close(descriptor)
+            assert resident_bytes < leftover.nbytes
 
     run(test())

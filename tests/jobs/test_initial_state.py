@@ -6,6 +6,7 @@ import pytest
 from greedw_p2p.jobs.registry import layout_of, open_job
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
+from tests.daemon.snapshots import filled_state
 
 from .conftest import HOLDER, digest_of, loaded_job, run
 
@@ -18,11 +19,11 @@ def test_initial_state_is_fetched_only_if_it_cannot_be_generated_from_the_spec(
     if is_generated:
         open_job(spec).initial_state(state)
     else:
-        state[:] = 1
+        state[:] = np.frombuffer(filled_state(spec, 1), np.uint8)
 
     async def test() -> None:
         async with loaded_job(spec, state.tobytes()) as harness:
-            assert harness.state() == state.tobytes()
+            assert await harness.state() == state.tobytes()
             assert harness.active_job.state == digest_of(state.tobytes())
             assert harness.node.fetches == (
                 [] if is_generated else [(HOLDER, harness.active_job.state)]

@@ -19,6 +19,8 @@ from greedw_p2p.node.events import (
     AttemptFinished,
     JobLoaded,
     StateApplied,
+    StateInstalled,
+    StateLost,
     StateNotInstalled,
     WorkerFailed,
     WorkerLost,
@@ -53,7 +55,7 @@ def freeze(harness: JobHarness) -> None:
     os.waitid(os.P_PID, harness.pid, os.WSTOPPED | os.WNOWAIT)
 
 
-def test_killed_worker_is_replaced_and_the_job_reaches_the_same_states(
+def test_killed_worker_is_replaced_from_a_snapshot_and_the_job_reaches_the_same_states(
     spec: JobSpec, state: bytes
 ) -> None:
     async def states(*, killed: bool) -> list[bytes]:
@@ -61,6 +63,7 @@ def test_killed_worker_is_replaced_and_the_job_reaches_the_same_states(
             found: list[bytes] = []
             for number in range(3):
                 if killed and number:
+                    await harness.state()
                     kill(harness)
                     lost = await harness.node.next(WorkerLost)
                     assert lost.reason.startswith(
@@ -77,11 +80,35 @@ def test_killed_worker_is_replaced_and_the_job_reaches_the_same_states(
     run(test())
 
 
+def test_state_without_a_snapshot_is_lost_with_the_worker_and_installed_again(
+    spec: JobSpec, state: bytes
+) -> None:
+    async def test() -> None:
+        async with loaded_job(spec, state) as harness:
+            _, after = await harness.round(FIRST)
+            freeze(harness)
+            saving = harness.jobs.snapshot_of(after)
+            kill(harness)
+            assert await saving == "the worker exited before saving the state"
+            await harness.node.next(StateLost)
+            assert (await harness.node.next(JobLoaded)).state == b""
+            assert harness.jobs.content(after) is None
+            harness.jobs.install(InstallState(spec, StateDigest(digest_of(state)), HOLDER))
+            await harness.node.next(StateInstalled)
+            harness.begin_attempt(((0, BATCH),))
+            harness.apply(FIRST, (await harness.node.next(AttemptFinished)).digest)
+            harness.jobs.flip(FIRST)
+            assert (await harness.node.next(StateApplied)).state == after
+
+    run(test())
+
+
 def test_attempt_fails_immediately_if_the_worker_dies_before_its_share_is_complete(
     spec: JobSpec, state: bytes
 ) -> None:
     async def test() -> None:
         async with loaded_job(spec, state) as harness:
+            await harness.state()
             freeze(harness)
             harness.begin_attempt(((0, BATCH),))
             kill(harness)
@@ -100,6 +127,7 @@ def test_committed_result_is_applied_by_the_replacement_worker(spec: JobSpec, st
         async with loaded_job(spec, state) as harness:
             harness.begin_attempt(((0, BATCH),))
             finished = await harness.node.next(AttemptFinished)
+            await harness.state()
             freeze(harness)
             harness.apply(FIRST, finished.digest)
             harness.jobs.flip(FIRST)
@@ -107,7 +135,7 @@ def test_committed_result_is_applied_by_the_replacement_worker(spec: JobSpec, st
             await harness.node.next(WorkerLost)
             applied = await harness.node.next(StateApplied)
             assert (await harness.node.next(JobLoaded)).state == applied.state
-            assert digest_of(harness.state()) == applied.state != digest_of(state)
+            assert digest_of(await harness.state()) == applied.state != digest_of(state)
 
     run(test())
 
@@ -120,12 +148,12 @@ def test_replacement_worker_resumes_from_a_state_committed_while_no_worker_ran(
             harness.begin_attempt(((0, BATCH),))
             finished = await harness.node.next(AttemptFinished)
             harness.apply(FIRST, finished.digest)
-            first = await harness.node.next(StateApplied)
             if killed:
+                await harness.state()
                 kill(harness)
                 await harness.node.next(WorkerLost)
             harness.jobs.flip(FIRST)
-            assert digest_of(harness.state()) == first.state
+            first = await harness.node.next(StateApplied)
             if killed:
                 assert (await harness.node.next(JobLoaded)).state == first.state
             harness.index = 2
@@ -143,7 +171,8 @@ def test_stalled_worker_is_reported_lost_and_then_loaded_when_it_catches_up(
 ) -> None:
     async def test() -> None:
         async with loaded_job(spec, state) as harness:
-            harness.begin_attempt(((0, BATCH),))
+            await harness.round(EntryId(b"0" * 16))  # the first optimizer step has a long timeout
+            harness.begin_attempt(((0, BATCH),), round_number=1)
             finished = await harness.node.next(AttemptFinished)
             pid = harness.pid
             freeze(harness)
@@ -161,7 +190,7 @@ def test_stalled_worker_is_reported_lost_and_then_loaded_when_it_catches_up(
             assert harness.jobs.progress == progress + 8
             os.kill(pid, signal.SIGCONT)
             loaded = await harness.node.next(JobLoaded)
-            assert loaded.state == digest_of(harness.state()) != digest_of(state)
+            assert loaded.state == digest_of(await harness.state()) != digest_of(state)
             assert harness.pid == pid
 
     run(test())
@@ -194,6 +223,7 @@ def test_worker_that_raised_is_not_replaced_and_state_installation_fails(
             failure = await harness.node.next(AttemptAborted)
             assert failure.peer == ME.node
             assert not any(isinstance(event, WorkerLost) for event in harness.node.events)
+            assert await harness.state() == state, "the worker saved the state before it exited"
             digest = StateDigest(digest_of(state))
             harness.jobs.install(InstallState(spec, digest, HOLDER))
             failure = await harness.node.next(StateNotInstalled)

@@ -9,7 +9,7 @@ from threadpoolctl import threadpool_limits
 from greedw_daemon.events.spans import SpanKind, unpack
 from greedw_daemon.worker import run_queue
 from greedw_p2p.executor import attempt_executor
-from greedw_p2p.ids import EntryId, StateDigest
+from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Job, StateBytes
 from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.jobs.spec import JobSpec
@@ -67,7 +67,7 @@ def speculative_spans(harness: JobHarness) -> list[SpanKind]:
 
 
 async def finish(harness: JobHarness, number: int) -> EntryId:
-    """Compute a round on this node and apply its result without committing it."""
+    """Compute a round on this node and accept its result without committing it."""
     harness.begin_attempt(((0, BATCH),), round_number=number, first=number * BATCH)
     finished = await harness.node.next(AttemptFinished)
     harness.apply(entry(number + 1), finished.digest, number)
@@ -75,8 +75,8 @@ async def finish(harness: JobHarness, number: int) -> EntryId:
 
 
 async def commit(harness: JobHarness, entry_id: EntryId) -> None:
-    await harness.node.next(StateApplied)
     harness.jobs.flip(entry_id)
+    await harness.node.next(StateApplied)
     harness.index += 1
 
 
@@ -90,7 +90,7 @@ def test_speculative_rounds_give_the_same_states_as_ordinary_rounds(
             for number in range(5):
                 await commit(harness, await finish(harness, number))
                 expected = after_round(job, expected, number)
-                assert harness.state() == expected
+                assert harness.active_job.state == digest_of(expected)
             found = speculative_spans(harness)
             assert SpanKind.COMPUTE_SPECULATIVE in found
             assert SpanKind.COMPUTE_DISCARDED not in found
@@ -106,7 +106,7 @@ def test_skipped_round_does_not_affect_the_state(spec: JobSpec, job: Job, state:
             await harness.node.next(AttemptFinished)
             harness.index += 1  # the committed entry applies no result
             await commit(harness, await finish(harness, 1))
-            assert harness.state() == after_round(job, state, 1)
+            assert await harness.state() == after_round(job, state, 1)
             assert SpanKind.COMPUTE_DISCARDED in speculative_spans(harness)
 
     run(test())
@@ -124,7 +124,7 @@ def test_retried_round_reuses_the_computed_partial_sums(
             assert second.digest == first.digest
             harness.apply(entry(1), second.digest, 0)
             await commit(harness, entry(1))
-            assert harness.state() == after_round(job, state, 0)
+            assert await harness.state() == after_round(job, state, 0)
 
     run(test())
 
@@ -140,15 +140,14 @@ def test_evaluation_and_state_transfer_work_between_speculative_rounds(
             harness.index += 1
             await commit(harness, await finish(harness, 1))
             expected = after_round(job, after_round(job, state, 0), 1)
-            assert harness.state() == expected
+            assert await harness.state() == expected
             harness.begin_attempt(((0, BATCH),), round_number=2, first=2 * BATCH)
             await harness.node.next(AttemptFinished)
             # The node has fallen behind and installs another node's state.
             other = after_round(job, expected, 7)
-            digest = StateDigest(digest_of(other))
-            harness.node.contents[digest] = other
+            digest = harness.node.offer(spec, other)
             harness.jobs.install(InstallState(spec, digest, HOLDER))
             await harness.node.next(StateInstalled)
-            assert harness.state() == other
+            assert await harness.state() == other
 
     run(test())

@@ -6,6 +6,7 @@ import signal
 import socket
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
@@ -17,19 +18,21 @@ from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.main import JobRunner
 from greedw_daemon.worker.messages import (
-    PACKET_BYTES_MAX,
     Adopt,
     BucketReady,
     Compute,
     Computed,
-    DigestState,
+    DeviceLost,
     OpenJob,
     Report,
     Request,
+    SaveSnapshot,
+    SnapshotSaved,
     SoloJobFinished,
     StageReached,
     decode_report,
-    encode,
+    receive_packet,
+    send_message,
 )
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.shared_memory import SharedMemory, create_memory
@@ -38,6 +41,8 @@ from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.registry import layout_of, open_data
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.parts import UnitRun
+from greedw_p2p.snapshot import Snapshot
+from tests.daemon.snapshots import filled_state, flat_state, snapshot_of
 
 JOB = JobId("job-1")
 WAIT_S = 60.0
@@ -51,7 +56,8 @@ class Recorder:
 
     def __init__(self) -> None:
         self.reports: list[Report] = []
-        self.final_states: list[tuple[SoloJobFinished, bytes]] = []
+        self.final_states: list[tuple[SoloJobFinished, Snapshot]] = []
+        self.snapshots: list[Snapshot] = []
         self.failures: list[str] = []
         self.losses: list[str] = []
         self._changed = asyncio.Event()
@@ -60,8 +66,11 @@ class Recorder:
         self.reports.append(report)
         self._changed.set()
 
-    def on_final_state(self, report: SoloJobFinished, state: memoryview) -> None:
-        self.final_states.append((report, bytes(state)))
+    def on_snapshot(self, report: Report, snapshot: Snapshot) -> None:
+        self.snapshots.append(snapshot)
+
+    def on_final_state(self, report: SoloJobFinished, snapshot: Snapshot) -> None:
+        self.final_states.append((report, snapshot))
         self._changed.set()
 
     def on_output(self, text: str) -> None:
@@ -103,35 +112,62 @@ def share(*runs: tuple[int, int], index: int = 7, round_number: int = 1, **chang
 class InProcessJob:
     """A job that runs in the test process and handles requests synchronously."""
 
-    def __init__(self, spec: JobSpec) -> None:
+    def __init__(
+        self,
+        spec: JobSpec,
+        directory: Path | None = None,
+        device_losses: tuple[DeviceLost, ...] = (),
+    ) -> None:
         self.spec = spec
+        self.snapshots: list[Snapshot] = []
+        """The snapshots that accompanied the reports, oldest first."""
+
         self._descriptor = create_memory()
         self._ours, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._ours.settimeout(0)
         self.runner = JobRunner(self._descriptor, self._theirs)
-        self.send(OpenJob(spec, initialise=True))
+        self.send(OpenJob(spec, True, os.fsencode(directory or ""), device_losses))
         self.memory = SharedMemory(self._descriptor, layout_of(spec))
-        self._initial_state = self.memory.states[0].copy()
-        (self._initial_digest,) = self.send(DigestState())
+        self._initial_state = self.state()
 
-    def send(self, *requests: Request) -> list[Report]:
-        """Queue the requests, handle them in order, and return the reports."""
+    @property
+    def replica(self) -> Any:
+        return self.runner._require_share_computer().opened.replica
+
+    def send(self, *requests: Request, snapshot: Snapshot | None = None) -> list[Report]:
+        """Queue the requests, each with the snapshot, handle them, and return the reports."""
         for request in requests:
-            self._ours.send(encode(request))
+            send_message(self._ours, request, snapshot)
         while (request := self.runner.inbox.poll()) is not None:
             self.runner.handle(request)
         reports: list[Report] = []
         with suppress(BlockingIOError):
             while True:
-                reports.append(decode_report(self._ours.recv(PACKET_BYTES_MAX)))
+                packet, attached = receive_packet(self._ours)
+                reports.append(decode_report(packet))
+                self.snapshots += [] if attached is None else [attached]
         return reports
 
+    def adopt(self, snapshot: Snapshot) -> list[Report]:
+        return self.send(Adopt(snapshot.state), snapshot=snapshot)
+
+    def state(self) -> StateBytes:
+        """Return the committed state, from a snapshot."""
+        (saved,) = only(self.send(SaveSnapshot(0)), SnapshotSaved)
+        assert (saved.state, saved.error) == (self.snapshots[-1].state, "")
+        return np.frombuffer(bytearray(flat_state(self.spec, self.snapshots.pop())), np.uint8)
+
+    def set_result(self, region: int, values: Any) -> None:
+        """Fill a result region. Its padding is zero, as in every gradient."""
+        result = self.memory.results[region]
+        result[:] = values
+        result *= np.frombuffer(filled_state(self.spec, 1), np.uint32)[: result.size] != 0
+        result += 0.0  # no negative zeros
+
     def reset(self) -> StateBytes:
-        """Reset the job to its initial state, in the first state copy, and return that state."""
-        self.memory.states[0][:] = self._initial_state
-        self.memory.states[1][:] = 0
-        if self.send(DigestState()) != [self._initial_digest]:
-            self.send(Adopt())
+        """Reset the job to its initial state, and return that state."""
+        self.adopt(snapshot_of(self.spec, self._initial_state.data))
+        self.snapshots.clear()
         for vector in (*self.memory.sums, *self.memory.results):
             vector[:] = np.nan if vector.dtype.kind == "f" else -1
         return self._initial_state.copy()
@@ -212,6 +248,14 @@ def recorder() -> Recorder:
 
 def compute(worker: Worker, round_number: int = 0) -> None:
     worker.send(share((0, 64), index=round_number, round_number=round_number))
+
+
+async def saved_snapshot(worker: Worker, recorder: Recorder) -> Snapshot:
+    """Return a snapshot of a worker's committed state."""
+    count = len(recorder.all(SnapshotSaved))
+    worker.send(SaveSnapshot(0))
+    await recorder.until(lambda: len(recorder.all(SnapshotSaved)) > count)
+    return recorder.snapshots[-1]
 
 
 def buckets_of(reports: list[Report]) -> list[int]:

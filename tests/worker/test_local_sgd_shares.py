@@ -1,6 +1,7 @@
 """How a worker computes the shares of a local SGD job."""
 
 from collections.abc import Iterator
+from contextlib import closing
 
 import numpy as np
 import pytest
@@ -11,14 +12,13 @@ from greedw_daemon.worker.messages import (
     Apply,
     CancelComputation,
     Computed,
-    Flip,
     Request,
     ShareBlocks,
     StageReached,
 )
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.jobs.spec import JobSpec
 
 from .conftest import JOB, InProcessJob, only, share
@@ -87,7 +87,7 @@ def test_throttled_worker_sleeps_between_steps_of_long_share(
     "later",
     [
         [CancelComputation(), share(WHOLE, round_number=0)],
-        [Apply(ENTRY, 0, 0), Flip(ENTRY), CancelComputation()],
+        [Apply(ENTRY, 0, 0), CancelComputation()],
     ],
     ids=["another-share", "a-commit"],
 )
@@ -97,8 +97,10 @@ def test_canceled_long_share_is_abandoned_after_a_step(
     opened.reset()
     opened.memory.results[0][:] = 0
     abandoned, *others = only(opened.send(share((0, 8000), round_number=0), *later), Computed)
-    assert (abandoned.samples, abandoned.compute_us) == (0, 0)
-    assert [one.samples for one in others] == [WHOLE[1]] * (len(later) == 2)
+    assert (abandoned.metric_sums.samples, abandoned.compute_us) == (0, 0)
+    assert [one.metric_sums.samples for one in others] == [WHOLE[1]] * (
+        later[0] == CancelComputation()
+    )
 
 
 def test_pending_extension_does_not_cancel_share(opened: InProcessJob, whole: Gradient) -> None:
@@ -106,3 +108,15 @@ def test_pending_extension_does_not_cancel_share(opened: InProcessJob, whole: Gr
     half = 4 * STEP
     opened.send(share((0, half), round_number=0), share((half, half), round_number=0, extends=True))
     assert_near(opened.memory.sums[0], whole)
+
+
+def test_timing_a_job_leaves_no_trace_in_its_local_optimizer() -> None:
+    request = {"kind": "mnist-2nn", "batch": STEP, "local_steps": 4, "optimizer": "adam"}
+    spec = JobRequest.parse(request).spec(JOB, open_data("mnist-2nn", ""))
+    with threadpool_limits(1), closing(InProcessJob(spec)) as calibrated:
+        calibrated.send(share(WHOLE, round_number=0))
+        fresh, expected = open_replica(spec), np.zeros_like(calibrated.memory.sums[0])
+        fresh.initialize()
+        fresh.begin_share(WHOLE[1], lambda: None, extends=False)
+        fresh.compute(0, *WHOLE, gradient=expected, ready=lambda _: None)
+        assert_near(calibrated.memory.sums[0], expected)

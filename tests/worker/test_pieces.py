@@ -2,9 +2,7 @@
 
 import socket
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from itertools import count
-from typing import cast
 
 import msgspec
 import numpy as np
@@ -19,7 +17,6 @@ from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.main import JobRunner
 from greedw_daemon.worker.messages import Compute, OpenJob, ShareBlocks
 from greedw_daemon.worker.pieces import Piece, WorkerShare, whole_pieces
-from greedw_daemon.worker.share_computer import ShareComputer
 from greedw_daemon.worker.shared_memory import SharedMemory
 from greedw_p2p.ids import Ballot, EntryIndex, NodeId
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
@@ -188,7 +185,7 @@ class InterceptingJob:
 
 
 def test_exact_sums_are_bit_identical_despite_work_stealing(
-    spec: JobSpec,
+    spec: JobSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spec = msgspec.structs.replace(spec, reduction=Reduction.EXACT, micro_batch_size=16, batch=256)
     memory = JobMemory()
@@ -198,7 +195,8 @@ def test_exact_sums_are_bit_identical_despite_work_stealing(
         runner.handle(OpenJob(spec, initialise=True))
         job = open_job(spec)
         memory.map(job.layout)
-        state = runner._states()[0]
+        replica = runner._require_share_computer().opened.replica
+        state = replica.state
 
         def whole(start: int, count: int) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
             found = aligned_floats(job.layout.gradient.elements)
@@ -212,13 +210,7 @@ def test_exact_sums_are_bit_identical_despite_work_stealing(
             lambda: share.add(UnitRun(176, 32)),
             share.release,
         ]
-        opened = replace(
-            runner._require_share_computer().opened,
-            job=cast("Job", InterceptingJob(job, list(calls))),
-        )
-        runner._share_computer = ShareComputer(
-            opened, memory.descriptor, runner._report, runner.inbox.has_cancellation
-        )
+        monkeypatch.setattr(replica, "job", InterceptingJob(job, list(calls)))
         blocks = ShareBlocks(share.ticket, 16, 16)
         ballot = Ballot(0, NodeId("0" * 32))
         runner.handle(Compute(EntryIndex(1), ballot, 0, (UnitRun(0, 128),), False, blocks))

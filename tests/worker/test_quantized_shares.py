@@ -46,5 +46,5 @@ def test_loss_is_nan_if_a_part_is_not_finite(spec: JobSpec) -> None:
         handled.memory.sums[0][0] = np.nan
         (broken,) = only(handled.send(share((100, 5), extends=True)), Computed)
         handled.close()
-    assert math.isfinite(finite.loss_sum)
-    assert math.isnan(broken.loss_sum)
+    assert math.isfinite(finite.metric_sums.loss_sum)
+    assert math.isnan(broken.metric_sums.loss_sum)

@@ -1,7 +1,6 @@
 import os
 import resource
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -35,9 +34,9 @@ def descriptor() -> Iterator[int]:
 )
 def test_regions_start_on_pages_and_do_not_overlap(layout: JobLayout) -> None:
     regions = Regions.of(layout)
-    starts = (*regions.sums, *regions.results, *regions.states, regions.control)
-    sizes = (layout.gradient.nbytes,) * 2 + (layout.result_bytes,) * len(regions.results)
-    sizes += (layout.state_bytes,) * 2 + (CONTROL_BYTES,)
+    starts = (*regions.sums, *regions.results, regions.control)
+    sizes = (layout.gradient.nbytes,) * 2 + (layout.gradient.nbytes,) * len(regions.results)
+    sizes += (CONTROL_BYTES,)
     assert all(start % REGION_ALIGNMENT == 0 for start in starts)
     ends = [start + size for start, size in zip(starts, sizes, strict=True)]
     assert all(end <= after for end, after in zip(ends, (*starts[1:], regions.total), strict=True))
@@ -50,7 +49,6 @@ def test_regions_start_on_pages_and_do_not_overlap(layout: JobLayout) -> None:
 def test_result_count_fits_memory_budget_but_has_a_minimum(mib: int, results: int) -> None:
     layout = JobLayout(BucketLayout((mib * MIB // 4,) if mib else ()), mib * MIB)
     assert result_count(layout) == results
-    assert result_count(replace(layout, reserves_state_results=True)) == max(results, 4)
 
 
 def test_model_labels_are_stored_after_all_regions(descriptor: int) -> None:
@@ -60,16 +58,28 @@ def test_model_labels_are_stored_after_all_regions(descriptor: int) -> None:
     assert len(SharedMemory(descriptor, LAYOUT).results) == len(memory.results)
 
 
-def test_result_region_has_room_for_solo_state(descriptor: int) -> None:
-    layout = JobLayout(BucketLayout((16,)), state_bytes=10_000)
-    memory = SharedMemory.allocate(descriptor, layout)
-    for number, state in enumerate(memory.state_results):
-        state[:] = number
-    assert [set(state.tolist()) for state in memory.state_results] == [{n} for n in range(8)]
-    large = JobLayout(BucketLayout((16,)), state_bytes=65 * MIB)
-    assert not large.holds_states
-    assert large.result_bytes == large.gradient.nbytes
-    assert replace(large, reserves_state_results=True).result_bytes == 65 * MIB
+def resident_mib(descriptor: int) -> int:
+    return 512 * os.fstat(descriptor).st_blocks // MIB
+
+
+def test_large_job_has_only_the_pages_that_it_uses(descriptor: int) -> None:
+    memory = SharedMemory.allocate(descriptor, JobLayout(BucketLayout((6 * MIB,)), 72 * MIB))
+    memory.prefault()
+    assert resident_mib(descriptor) == 0
+    memory.sums[0][:] = memory.results[0][:] = memory.control[:] = 1
+    assert resident_mib(descriptor) == 48
+    memory.release_sums()
+    assert resident_mib(descriptor) == 24
+    assert memory.results[0].all()
+    memory.release_vectors()
+    assert resident_mib(descriptor) == 0
+    assert memory.control.all()
+
+
+def test_small_job_keeps_its_sums_prefaulted(descriptor: int) -> None:
+    memory = SharedMemory.allocate(descriptor, JobLayout(BucketLayout((MIB // 4,)), MIB))
+    memory.release_sums()
+    assert resident_mib(descriptor) == 10
 
 
 def test_writes_to_each_region_are_visible_to_other_side(descriptor: int) -> None:
@@ -79,17 +89,12 @@ def test_writes_to_each_region_are_visible_to_other_side(descriptor: int) -> Non
     ours.sums[1][:] = 2.0
     for number, result in enumerate(ours.results):
         result[:] = 2.5 + number
-    ours.states[0][:] = 3
-    ours.states[1][:] = 4
     assert theirs.sums[0].shape == theirs.sums[1].shape == (3056,)
     assert [result.shape for result in theirs.results] == [(3056,)] * 8
-    assert theirs.states[0].shape == theirs.states[1].shape == (20_001,)
     assert np.all(theirs.sums[0] == 1.5)
     assert np.all(theirs.sums[1] == 2.0)
     for number, result in enumerate(theirs.results):
         assert np.all(result == 2.5 + number)
-    assert np.all(theirs.states[0] == 3)
-    assert np.all(theirs.states[1] == 4)
 
 
 def test_arrays_outlive_descriptor_and_mapping(descriptor: int) -> None:
@@ -123,9 +128,9 @@ def test_exceeding_host_memory_raises_job_error_with_both_sizes(
     descriptor: int, size_limit: Callable[[int], None]
 ) -> None:
     size_limit(64 * MIB)
-    layout = JobLayout(BucketLayout(()), state_bytes=2**55)
+    layout = JobLayout(BucketLayout((2**38,)), state_bytes=0)
     with pytest.raises(
-        JobError, match=r"reserve 68719476736\.0 MiB of memory .* this host has \d+\.\d MiB left"
+        JobError, match=r"reserve 5242880\.0 MiB of memory .* this host has \d+\.\d MiB left"
     ):
         SharedMemory.allocate(descriptor, layout)
 
@@ -134,7 +139,7 @@ def test_reservation_refused_by_kernel_raises_job_error(
     descriptor: int, size_limit: Callable[[int], None]
 ) -> None:
     size_limit(MIB)
-    layout = JobLayout(BucketLayout(()), state_bytes=MIB)
+    layout = JobLayout(BucketLayout((MIB // 4,)), state_bytes=MIB)
     with pytest.raises(JobError, match=r"cannot reserve 10\.0 MiB of memory .*: File too large"):
         SharedMemory.allocate(descriptor, layout)
 

@@ -1,11 +1,11 @@
 """Solo training in the worker: segment results, training ahead, and cancellation."""
 
-import dataclasses
 import math
+import os
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -14,21 +14,17 @@ from threadpoolctl import threadpool_limits
 
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.worker.messages import (
-    Applied,
-    Apply,
     CancelComputation,
-    DigestState,
     FinishSegment,
-    Flip,
     Report,
+    SaveSnapshot,
     SegmentTrained,
     SoloJobFinished,
     StageReached,
-    StateDigested,
     TrainSegment,
 )
-from greedw_daemon.worker.solo_trainer import SoloTrainer, job_ends_soon
-from greedw_p2p.ids import NO_CONTENT, EntryId, JobId
+from greedw_daemon.worker.solo_trainer import job_ends_soon
+from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.job import Job, StateBytes
 from greedw_p2p.jobs.kinds import TEXT_CNN
 from greedw_p2p.jobs.registry import open_data, open_job
@@ -36,14 +32,13 @@ from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.log.entry import unpack_floats
 from greedw_p2p.models.text_settings import TextUse
-from greedw_p2p.reduction.content import content_digest, state_digest
-from greedw_p2p.reduction.parts import MetricSums
+from greedw_p2p.reduction.content import state_digest
+from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
+from tests.daemon.snapshots import filled_state, flat_state, snapshot_of
 
-from .conftest import InProcessJob, only, share
+from .conftest import InProcessJob, only, saved_snapshot, share
 
 LONG_US = 3_600_000_000
-REGION = 2
-ENTRY = EntryId(b"1" * 16)
 
 
 @pytest.fixture(scope="module")
@@ -81,18 +76,17 @@ def test_segment_is_bit_identical_to_plain_loop_and_has_all_evaluations(
     solo: InProcessJob,
 ) -> None:
     first = solo.reset()
-    (segment,) = only(train(solo, TrainSegment(1, 0, 0, LONG_US, REGION)), SegmentTrained)
+    (segment,) = only(train(solo, TrainSegment(1, 0, 0, LONG_US)), SegmentTrained)
     expected = state_after(solo.spec, first, 0, 6)
     assert segment.rounds == 6
     assert np.float32(segment.last_loss).tobytes() == segment.losses[-4:]
     assert segment.metric_sums.samples == solo.spec.samples
     assert [found.rounds_done for found in segment.evaluations] == [4, 6]
     assert [found.metrics.samples for found in segment.evaluations] == [solo.spec.held_out] * 2
-    assert solo.memory.state_results[REGION].tobytes() == expected.tobytes()
-    assert segment.result == content_digest(expected.data)
-    reports = solo.send(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY), DigestState())
-    assert only(reports, Applied) == [Applied(ENTRY, state_digest(expected.data))]
-    assert only(reports, StateDigested) == [StateDigested(state_digest(expected.data))]
+    assert flat_state(solo.spec, solo.snapshots[-1]) == expected.tobytes()
+    assert segment.result == state_digest(expected.data)
+    solo.adopt(solo.snapshots[-1])
+    assert solo.state().tobytes() == expected.tobytes()
 
 
 def test_segment_trained_in_place_keeps_committed_state(tmp_path: Path) -> None:
@@ -102,41 +96,39 @@ def test_segment_trained_in_place_keeps_committed_state(tmp_path: Path) -> None:
     spec = job_request.spec(JobId("job-1"), open_data(TEXT_CNN, str(path), TextUse(2, 16, 5)))
     with closing(InProcessJob(spec)) as in_process:
         first = in_process.reset()
-        train(in_process, TrainSegment(1, 0, 0, LONG_US, REGION))
+        train(in_process, TrainSegment(1, 0, 0, LONG_US))
         expected = state_after(spec, first, 0, spec.rounds)
-        assert in_process.memory.state_results[REGION].tobytes() == expected.tobytes()
-        digests = only(in_process.send(DigestState()), StateDigested)
-        assert digests == [StateDigested(state_digest(first.data))]
+        assert flat_state(in_process.spec, in_process.snapshots[-1]) == expected.tobytes()
+        assert in_process.state().tobytes() == first.tobytes()
 
 
 def test_next_segment_continues_from_rounds_trained_ahead(solo: InProcessJob) -> None:
     first = solo.reset()
-    train(solo, TrainSegment(1, 0, 0, 0, REGION))  # one round, then ahead to the end
-    solo.send(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY))
-    solo.memory.sums[0][:] = np.nan  # nothing is computed again
-    reports = solo.send(TrainSegment(2, 1, 1, LONG_US, REGION + 1))
+    train(solo, TrainSegment(1, 0, 0, 0))  # one round, then ahead to the end
+    solo.adopt(solo.snapshots[0])
+    reports = solo.send(TrainSegment(2, 1, 1, LONG_US))
     assert not reports
     solo.runner.step_solo()
-    (segment,) = solo.send()
-    assert isinstance(segment, SegmentTrained)
+    (segment,) = only(solo.send(), SegmentTrained)  # after one step, so nothing was trained again
     assert segment.rounds == 5
     expected = state_after(solo.spec, first, 0, 6)
-    assert solo.memory.state_results[REGION + 1].tobytes() == expected.tobytes()
+    assert flat_state(solo.spec, solo.snapshots[-1]) == expected.tobytes()
 
 
 def test_job_end_is_reported_once_and_includes_uncommitted_segment(
     solo: InProcessJob,
 ) -> None:
     solo.reset()
-    reports = train(solo, TrainSegment(1, 0, 0, 0, REGION))  # one round, then ahead to the end
-    solo.send(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY))
-    reports += train(solo, TrainSegment(2, 1, 1, LONG_US, REGION + 1))
+    reports = train(solo, TrainSegment(1, 0, 0, 0))  # one round, then ahead to the end
+    solo.adopt(solo.snapshots[0])
+    reports += train(solo, TrainSegment(2, 1, 1, LONG_US))
     (end,), (first, last) = only(reports, SoloJobFinished), only(reports, SegmentTrained)
     assert (end.job.phase, end.job.next_round, end.job.loss) == (
         JobPhase.FINISHED,
         6,
         last.last_loss,
     )
+    assert os.path.sameopenfile(*(snapshot.descriptor for snapshot in solo.snapshots[1:]))
     assert (end.losses, end.evaluations) == (first.losses + last.losses, last.evaluations)
 
 
@@ -146,32 +138,37 @@ def test_final_state_reaches_daemon(spec: JobSpec, run_loop, start_worker):
     async def main() -> None:
         async with start_worker() as (worker, recorder):
             await worker.prepare(short, initialise=True)
-            first = np.frombuffer(worker.memory.state(0), np.uint8)
-            worker.send(TrainSegment(1, 0, 0, LONG_US, REGION))
+            first = np.frombuffer(
+                flat_state(short, await saved_snapshot(worker, recorder)), np.uint8
+            )
+            worker.send(TrainSegment(1, 0, 0, LONG_US))
             await recorder.until(lambda: recorder.final_states)
             ((end, state),) = recorder.final_states
             assert end.job.next_round == short.rounds_per_epoch, (
                 "the job reached its target accuracy"
             )
-            assert state == state_after(short, first, 0, end.job.next_round).tobytes()
+            assert (
+                flat_state(short, state)
+                == state_after(short, first, 0, end.job.next_round).tobytes()
+            )
 
     run_loop(main())
 
 
 def test_segment_finished_on_request_loses_no_round(solo: InProcessJob) -> None:
     first = solo.reset()
-    solo.send(TrainSegment(1, 0, 0, LONG_US, REGION))
+    solo.send(TrainSegment(1, 0, 0, LONG_US))
     solo.runner.step_solo()
     solo.runner.step_solo()
     solo.send(FinishSegment())
     (segment,) = only(train(solo), SegmentTrained)
-    assert segment.result == content_digest(state_after(solo.spec, first, 0, 2).data)
+    assert segment.result == state_digest(state_after(solo.spec, first, 0, 2).data)
     assert not solo.send(FinishSegment()), "a late request is ignored"
 
 
 def test_cancellation_stops_training_ahead(solo: InProcessJob) -> None:
     solo.reset()
-    solo.send(TrainSegment(1, 0, 0, 0, REGION))
+    solo.send(TrainSegment(1, 0, 0, 0))
     solo.runner.step_solo()  # trains one round
     solo.runner.step_solo()  # reports the segment
     assert solo.runner.has_solo_work
@@ -191,21 +188,23 @@ def test_segment_that_does_not_follow_previous_one_starts_from_committed_state(
     solo: InProcessJob, follows: tuple[int, int]
 ) -> None:
     first = solo.reset()
-    train(solo, TrainSegment(1, 0, 0, 0, REGION))
+    train(solo, TrainSegment(1, 0, 0, 0))
     ticket, round_number = follows
-    (segment,) = only(train(solo, TrainSegment(2, ticket, round_number, 0, REGION)), SegmentTrained)
+    solo.snapshots.clear()
+    (segment,) = only(train(solo, TrainSegment(2, ticket, round_number, 0)), SegmentTrained)
     assert segment.rounds >= 1
     stop = round_number + segment.rounds
     expected = state_after(solo.spec, first, round_number, stop)
-    assert solo.memory.state_results[REGION].tobytes() == expected.tobytes()
+    (result,) = (snapshot for snapshot in solo.snapshots if snapshot.state == segment.result)
+    assert flat_state(solo.spec, result) == expected.tobytes()
 
 
-@pytest.mark.parametrize("asked", [CancelComputation(), DigestState(), share((0, 8))])
+@pytest.mark.parametrize("asked", [CancelComputation(), SaveSnapshot(0), share((0, 8))])
 def test_other_request_cancels_segment_and_is_answered_afterward(
-    solo: InProcessJob, asked: CancelComputation | DigestState
+    solo: InProcessJob, asked: CancelComputation | SaveSnapshot
 ) -> None:
     solo.reset()
-    solo.send(TrainSegment(1, 0, 0, LONG_US, REGION))
+    solo.send(TrainSegment(1, 0, 0, LONG_US))
     solo.runner.step_solo()
     first, *rest = [r for r in solo.send(asked) if not isinstance(r, StageReached)]
     assert first == SegmentTrained(0, msgspec.structs.replace(first.metric_sums), NO_CONTENT, 0, 0)
@@ -218,9 +217,8 @@ def test_other_request_cancels_segment_and_is_answered_afterward(
 def test_non_finite_first_round_gives_empty_segment(
     solo: InProcessJob,
 ) -> None:
-    solo.reset()
-    solo.memory.states[0].view(np.float32)[:] = np.nan
-    (segment,) = only(train(solo, TrainSegment(1, 0, 0, LONG_US, REGION)), SegmentTrained)
+    solo.adopt(snapshot_of(solo.spec, filled_state(solo.spec, 0xFF)))
+    (segment,) = only(train(solo, TrainSegment(1, 0, 0, LONG_US)), SegmentTrained)
     assert segment.rounds == 0
     assert math.isnan(segment.metric_sums.loss_sum)
     assert segment.result == NO_CONTENT
@@ -240,20 +238,19 @@ class AmendedJob:
         return self._amend(None, self._job.evaluate(state, start, count))
 
 
-def test_segments_report_weights_skipped_held_out_samples_and_exception(solo: InProcessJob) -> None:
+def test_segments_report_weights_skipped_held_out_samples_and_exception(
+    solo: InProcessJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def amend(number: int | None, metric_sums: MetricSums) -> MetricSums:
         if number == 5:
             return MetricSums(metric_sums.samples, math.nan, 0, fault="sample 3: OSError: \udcff")
         return MetricSums(metric_sums.samples, 12.0, 0, weight=4.0, skipped=int(number is None))
 
-    state, reports = solo.reset(), list[Report]()
-    opened = solo.runner._require_share_computer().opened
-    opened = dataclasses.replace(opened, job=cast("Job", AmendedJob(opened.job, amend)))
-    trainer = SoloTrainer(opened, reports.append, lambda *_: None, state, 0)
-    for request in (TrainSegment(1, 0, 0, LONG_US, REGION), TrainSegment(2, 1, 5, LONG_US, REGION)):
-        trainer.request_segment(request)
-        while trainer.pending_request is not None:
-            trainer.step()
+    solo.reset()
+    monkeypatch.setattr(solo.replica, "job", AmendedJob(solo.replica.job, amend))
+    reports = train(solo, TrainSegment(1, 0, 0, LONG_US))
+    solo.adopt(solo.snapshots[-1])
+    reports += train(solo, TrainSegment(2, 1, 5, LONG_US))
     trained, failed = only(reports, SegmentTrained)
     assert (unpack_floats(trained.losses), unpack_floats(trained.weights)) == (
         (3.0,) * 5,
@@ -263,3 +260,24 @@ def test_segments_report_weights_skipped_held_out_samples_and_exception(solo: In
         (3.0, 1)
     ]
     assert (failed.rounds, failed.metric_sums.fault) == (0, "sample 3: OSError: \\udcff")
+
+
+def test_replica_observes_the_newest_held_out_loss(
+    solo: InProcessJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    observed, earlier = list[HeldOutLoss | None](), HeldOutLoss(0, 2.5)
+    solo.reset()
+    monkeypatch.setattr(solo.replica, "observe", observed.append)
+    reports = train(solo, TrainSegment(1, 0, 0, 0, evaluation=earlier))
+    solo.adopt(solo.snapshots[0])
+    reports += train(solo, TrainSegment(2, 1, 1, LONG_US, evaluation=earlier))
+    evaluations = only(reports, SegmentTrained)[1].evaluations
+    middle, last = (HeldOutLoss(one.rounds_done, one.metrics.mean_loss) for one in evaluations)
+    assert observed == [earlier, middle, last, last]
+
+
+def test_stage_reports_carry_the_trained_rounds_and_the_last_loss(solo: InProcessJob) -> None:
+    solo.reset()
+    reports = train(solo, TrainSegment(1, 0, 0, LONG_US))
+    (segment,), newest = only(reports, SegmentTrained), only(reports, StageReached)[-1]
+    assert (newest.rounds_done, newest.loss) == (6, segment.last_loss)

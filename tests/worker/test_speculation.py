@@ -11,13 +11,12 @@ from greedw_daemon.worker.messages import (
     BeginSpeculation,
     BucketArrived,
     Computed,
-    DigestState,
-    Flip,
     Report,
     Request,
+    SaveSnapshot,
     ShareBlocks,
+    SnapshotSaved,
     SpeculationReport,
-    StateDigested,
 )
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Gradient, Job, StateBytes
@@ -71,12 +70,12 @@ def speculate(opened: InProcessJob, *requests: Request, arrived: tuple[int, ...]
     """Start round 1 on a partially received result of round 0, then send the requests."""
     opened.reset()
     for seed in (RESULT, OTHER_RESULT):
-        result = opened.memory.results[seed]
-        result[:] = np.random.default_rng(seed).normal(0, 0.01, result.size)
+        size = opened.memory.results[seed].size
+        opened.set_result(seed, np.random.default_rng(seed).normal(0, 0.01, size))
     return opened.send(BeginSpeculation(1, 0, RESULT, arrived, SAMPLES, 1), *requests)
 
 
-COMMITTED: tuple[Request, ...] = (Apply(ENTRY, 0, RESULT, 1), Flip(ENTRY))
+COMMITTED: tuple[Request, ...] = (Apply(ENTRY, 0, RESULT, 1),)
 """The requests that follow if the result is committed."""
 
 
@@ -92,12 +91,12 @@ def test_speculative_round_is_bit_identical_to_normal_round(
     reports = speculate(opened, *arriving, *COMMITTED, asked, arrived=arrival_order[:arrived_count])
     state = reference.after(opened.memory.results[RESULT])
     assert only(reports, Applied) == [Applied(ENTRY, digest_of(state))]
-    assert opened.send(DigestState()) == [StateDigested(digest_of(state))]
+    assert opened.state().tobytes() == state.tobytes()
     expected = reference.gradient(state, 1, SAMPLES.start, SAMPLES.units)
     assert opened.memory.sums[1].tobytes() == expected.tobytes()
     assert buckets_of(reports) == list(range(reference.buckets))
     (computed,) = only(reports, Computed)
-    assert computed.samples == SAMPLES.units
+    assert computed.metric_sums.samples == SAMPLES.units
     assert computed.apply_us > 0
     assert [report.is_kept for report in only(reports, SpeculationReport)] == [True]
 
@@ -106,9 +105,9 @@ def test_speculative_result_is_not_reported_before_it_is_requested(
     opened: InProcessJob, reference: Reference
 ) -> None:
     # The first request is answered once the speculative round has finished or been canceled.
-    reports = speculate(opened, DigestState(), arrived=tuple(range(reference.buckets)))
-    assert [type(report) for report in reports] == [SpeculationReport, StateDigested]
-    assert reports[1] == StateDigested(digest_of(reference.before))
+    reports = speculate(opened, SaveSnapshot(0), arrived=tuple(range(reference.buckets)))
+    assert [type(report) for report in reports] == [SpeculationReport, SnapshotSaved]
+    assert reports[1] == SnapshotSaved(digest_of(reference.before))
 
 
 def test_larger_share_computes_only_missing_samples(
@@ -122,7 +121,7 @@ def test_larger_share_computes_only_missing_samples(
     expected += reference.gradient(state, 1, 120, 4)
     assert opened.memory.sums[1].tobytes() == expected.tobytes()
     assert buckets_of(reports) == list(whole)
-    assert only(reports, Computed)[0].samples == 54
+    assert only(reports, Computed)[0].metric_sums.samples == 54
     assert only(reports, SpeculationReport)[0].is_kept
 
 
@@ -136,7 +135,7 @@ def test_samples_outside_speculative_round_are_computed_in_stealable_blocks(
     expected = reference.gradient(state, 1, 64, 40)
     for start in (104, 112, 120):
         expected += reference.gradient(state, 1, start, 8)
-    assert only(reports, Computed)[0].samples == 64
+    assert only(reports, Computed)[0].metric_sums.samples == 64
     assert only(reports, SpeculationReport)[0].is_kept
     assert opened.memory.sums[1].tobytes() == expected.tobytes()
 
@@ -147,7 +146,7 @@ CASES: dict[str, tuple[tuple[Request, ...], int | None, tuple[int, int], int]] =
     # The result was not finite: the next round starts from the state before it.
     "the round is skipped": ((share((64, 40), own_vector=1),), None, (64, 40), 1),
     "another result": (
-        (Apply(OTHER_ENTRY, 0, OTHER_RESULT), Flip(OTHER_ENTRY), share((64, 40), own_vector=1)),
+        (Apply(OTHER_ENTRY, 0, OTHER_RESULT), share((64, 40), own_vector=1)),
         OTHER_RESULT,
         (64, 40),
         1,
@@ -173,7 +172,7 @@ def test_mismatched_request_discards_speculation_and_is_served_normally(
     expected = reference.gradient(state, 1, *samples)
     assert opened.memory.sums[own].tobytes() == expected.tobytes()
     assert [report.is_kept for report in only(reports, SpeculationReport)] == [False]
-    assert opened.send(DigestState()) == [StateDigested(digest_of(state))]
+    assert opened.state().tobytes() == state.tobytes()
 
 
 def test_same_result_in_two_entries_is_applied_twice(

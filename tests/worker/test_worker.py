@@ -4,6 +4,7 @@ import asyncio
 import math
 import socket
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,16 +15,15 @@ import uvloop
 import xxhash
 from threadpoolctl import threadpool_limits
 
+from greedw_daemon.worker.live_state import LiveState
 from greedw_daemon.worker.main import JobRunner
 from greedw_daemon.worker.messages import (
     Adopt,
     Applied,
     Apply,
     Computed,
-    DigestState,
     Evaluate,
-    Flip,
-    StateDigested,
+    SaveSnapshot,
 )
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest, EntryId, EntryIndex, short
@@ -32,8 +32,9 @@ from greedw_p2p.jobs.registry import layout_of, open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
+from tests.daemon.snapshots import flat_state, snapshot_of
 
-from .conftest import BALLOT, InProcessJob, buckets_of, only, share
+from .conftest import BALLOT, InProcessJob, buckets_of, only, saved_snapshot, share
 
 if TYPE_CHECKING:
     from .conftest import StartWorker
@@ -66,7 +67,7 @@ def digest_of(state: StateBytes | memoryview) -> bytes:
 
 
 def tally_of(computed: Computed) -> MetricSums:
-    return MetricSums(computed.samples, computed.loss_sum, computed.correct)
+    return computed.metric_sums
 
 
 def sum_of(job: Job, state: StateBytes, ranges: list[tuple[int, int]]) -> Gradient:
@@ -101,7 +102,6 @@ def test_apply_time_is_reported_once_with_next_share(
     reports = opened.send(
         share((0, 8), round_number=0),
         Apply(FIRST, 0, 0),
-        Flip(FIRST),
         Evaluate(EntryIndex(8), BALLOT, (UnitRun(0, 8),)),
         share((64, 8)),
         share((72, 8), extends=True),
@@ -117,7 +117,7 @@ def test_share_of_several_ranges_is_summed_in_order_and_reports_each_bucket_once
     state = opened.reset()
     reports = opened.send(share(*ranges))
     assert opened.memory.sums[0].tobytes() == sum_of(job, state, ranges).tobytes()
-    assert only(reports, Computed)[0].samples == 26
+    assert only(reports, Computed)[0].metric_sums.samples == 26
     assert buckets_of(reports) == list(range(len(job.layout.gradient.buckets)))
 
 
@@ -129,7 +129,7 @@ def test_extension_adds_to_existing_sum_and_reports_only_its_own_tally(
     opened.send(share(*held))
     reports = opened.send(share(*more, extends=True))
     assert opened.memory.sums[0].tobytes() == sum_of(job, state, held + more).tobytes()
-    assert only(reports, Computed)[0].samples == 7
+    assert only(reports, Computed)[0].metric_sums.samples == 7
     assert buckets_of(reports) == list(range(len(job.layout.gradient.buckets)))
 
 
@@ -138,8 +138,8 @@ def test_loss_is_nan_if_gradients_are_not_finite(opened: InProcessJob) -> None:
     (finite,) = only(opened.send(share((64, 20))), Computed)
     opened.memory.sums[0][5] = np.inf
     (infinite,) = only(opened.send(share((100, 5), extends=True)), Computed)
-    assert math.isfinite(finite.loss_sum)
-    assert math.isnan(infinite.loss_sum)
+    assert math.isfinite(finite.metric_sums.loss_sum)
+    assert math.isnan(infinite.metric_sums.loss_sum)
 
 
 def test_empty_share_gives_zeros_and_all_buckets(opened: InProcessJob) -> None:
@@ -168,39 +168,52 @@ def test_state_after_two_applied_entries_matches_in_process_computation(
     for number, entry_id in enumerate((FIRST, SECOND)):
         opened.send(share((0, 64), round_number=number))
         memory.results[0][:] = memory.sums[0] / 64
-        before = digest_of(state)
-        applied, still = opened.send(Apply(entry_id, 0, 0), DigestState())
+        (applied,) = opened.send(Apply(entry_id, 0, 0))
         gradient, _ = gradient_of(job, state, number, 0, 64)
         after = new_state(job)
         job.apply(state, 0, gradient / np.float32(64), after)
         assert applied == Applied(entry_id, digest_of(after))
-        assert still == StateDigested(before), "nothing changes before the flip"
-        assert opened.send(Flip(entry_id), DigestState()) == [StateDigested(digest_of(after))]
+        assert opened.state().tobytes() == after.tobytes()
         state = after
 
 
-def test_state_written_into_other_copy_is_adopted(opened: InProcessJob, job: Job) -> None:
+def test_adopted_snapshot_is_loaded_only_when_a_request_needs_it(
+    opened: InProcessJob, job: Job
+) -> None:
     state = opened.reset()
     state[:4] = 1
-    opened.memory.states[1][:] = state
-    assert opened.send(Adopt(), DigestState()) == [StateDigested(digest_of(state))]
-    opened.memory.results[3][:] = 1
+    assert opened.adopt(snapshot_of(opened.spec, state.data)) == []
+    assert opened.state().tobytes() == state.tobytes()
+    assert opened.replica.digest() != digest_of(state)
+    opened.set_result(3, 1)
     after = new_state(job)
     job.apply(state, 0, opened.memory.results[3], after)
     assert opened.send(Apply(FIRST, 0, 3)) == [Applied(FIRST, digest_of(after))]
 
 
-def test_flip_to_unapplied_or_already_flipped_entry_raises(opened: InProcessJob) -> None:
+def test_adopt_without_its_snapshot_raises(opened: InProcessJob) -> None:
+    with pytest.raises(RuntimeError, match="did not arrive"):
+        opened.send(Adopt(digest_of(opened.reset())))
+
+
+def test_published_parameters_replace_those_of_a_member_that_differs(opened: InProcessJob) -> None:
     opened.reset()
-    opened.memory.results[0][:] = 0
-    with pytest.raises(RuntimeError, match="the other copy holds nothing"):
-        opened.send(Flip(FIRST))
-    opened.send(Apply(FIRST, 0, 0))
-    with pytest.raises(RuntimeError, match=f"the other copy holds {FIRST.hex()}"):
-        opened.send(Flip(SECOND))
-    opened.send(Flip(FIRST))
-    with pytest.raises(RuntimeError, match="the other copy holds nothing"):
-        opened.send(Flip(FIRST))
+    opened.set_result(0, 1)
+    (reference,) = opened.send(Apply(FIRST, 0, 0, publishes=True))
+    (published,) = opened.snapshots
+    assert reference == Applied(FIRST, published.state)
+    opened.reset()
+    opened.set_result(0, 2)
+    assert opened.send(Apply(FIRST, 0, 0), snapshot=published) == [reference]
+    assert opened.replica.digest() == published.state
+
+
+def test_snapshot_header_names_the_job_and_the_round(opened: InProcessJob) -> None:
+    opened.reset()
+    opened.set_result(0, 1)
+    opened.send(Apply(FIRST, 0, 0), SaveSnapshot(1))
+    header = opened.snapshots[-1].metadata
+    assert (header["format"], header["job"], header["round"]) == ("greedw", opened.spec.id, "1")
 
 
 def test_exact_shares_and_extensions_equal_round_sum_in_any_order(spec: JobSpec) -> None:
@@ -209,12 +222,12 @@ def test_exact_shares_and_extensions_equal_round_sum_in_any_order(spec: JobSpec)
         job, in_process = open_job(exact), InProcessJob(exact)
         state = new_state(job)
         job.initial_state(state)
-        assert in_process.memory.states[0].tobytes() == state.tobytes()
+        assert in_process.state().tobytes() == state.tobytes()
         reports = in_process.send(share((112, 16), (64, 8)), share((72, 40), extends=True))
         expected, partial = gradient_of(job, state, 1, 64, 64)
         assert in_process.memory.sums[0].tobytes() == expected.tobytes()
         first, second = only(reports, Computed)
-        assert first.loss_sum + second.loss_sum == partial.loss_sum
+        assert first.metric_sums.loss_sum + second.metric_sums.loss_sum == partial.loss_sum
         in_process.close()
 
 
@@ -224,6 +237,13 @@ def test_unstreamed_gradient_is_reported_once_when_complete(spec: JobSpec) -> No
         reports = in_process.send(share((0, 32), (32, 32)))
         assert buckets_of(reports) == [len(layout_of(spec).gradient.buckets) - 1]
         in_process.close()
+
+
+def test_labels_that_would_make_a_snapshot_unreadable_are_left_out(opened: InProcessJob) -> None:
+    job = opened.runner._require_share_computer().opened
+    for length, is_kept in ((1000, True), (90_000_000, False)):
+        state = LiveState(replace(job, model_labels="x" * length), FIRST, None, lambda _: None)
+        assert ("legend" in state.save(0).metadata) == is_kept
 
 
 # -- opening a job ---------------------------------------------------------------------------------
@@ -244,7 +264,7 @@ def test_worker_reports_its_data_and_startup_stages(
             assert [result.size for result in worker.memory.results] == [elements] * 8
             expected = new_state(job)
             job.initial_state(expected)
-            assert worker.memory.state(0) == expected.data
+            assert flat_state(spec, await saved_snapshot(worker, recorder)) == expected.tobytes()
             assert digest == digest_of(expected)
             worker.send(share((64, 40)))
             await recorder.until(lambda: recorder.computed)

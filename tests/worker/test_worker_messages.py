@@ -11,7 +11,7 @@ from greedw_p2p.ids import Ballot, ContentDigest, EntryId, EntryIndex, JobId, No
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.reduction.layout import ElementKind
-from greedw_p2p.reduction.parts import UnitRun
+from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, MetricSums, UnitRun
 
 BALLOT = Ballot(3, NodeId("ab" * 16))
 SPEC = JobSpec(JobId("j"), "k", "", ContentDigest(b"d" * 16), 10, 2, 1, 4, 0.1, 0.9, 5)
@@ -19,13 +19,13 @@ RANGES = (UnitRun(3, 4), UnitRun(9, 1))
 REQUESTS: list[messages.Request] = [
     messages.ProbeData("mnist-2nn", "/données"),
     messages.OpenJob(SPEC, initialise=True),
-    messages.DigestState(),
+    messages.SaveSnapshot(3),
     messages.Compute(EntryIndex(1), BALLOT, 2, RANGES, extends=True),
     messages.Evaluate(EntryIndex(1), BALLOT, RANGES),
     messages.Apply(EntryId(b"e" * 16), 12, 7),
-    messages.Flip(EntryId(b"e" * 16)),
-    messages.ReopenJob(SPEC, 1),
-    messages.Adopt(),
+    messages.TrainSegment(2, 1, 12, 1000),
+    messages.ReopenJob(SPEC, b"/\xff", (messages.DeviceLost(4, "assert"),)),
+    messages.Adopt(StateDigest(b"s" * 16)),
     messages.BeginSpeculation(1, 12, 7, (0, 2), UnitRun(3, 4), 1),
     messages.BucketArrived(1, 3),
 ]
@@ -36,12 +36,13 @@ REPORTS: list[messages.Report] = [
     messages.JobOpened(
         (16, 32), ElementKind.INT64, 96, StateDigest(b"s" * 16), 25.5, 3.5, True, (1, 0)
     ),
-    messages.StateDigested(StateDigest(b"s" * 16)),
+    messages.SnapshotSaved(StateDigest(b"s" * 16)),
     messages.DataRefused("no data", "get some"),
     messages.BucketReady(EntryIndex(1), BALLOT, 2),
-    messages.Computed(EntryIndex(1), BALLOT, 4, math.inf, 1, 1234, 56),
+    messages.Computed(EntryIndex(1), BALLOT, MetricSums(4, math.inf, 1), 1234, 56),
     messages.Applied(EntryId(b"e" * 16), StateDigest(b"s" * 16)),
     messages.Failed("KeyError: 1", "trace"),
+    messages.DeviceLost(None, "assert"),
     messages.SpeculationReport(((5, 6), (12, 3)), is_kept=True),
 ]
 
@@ -57,10 +58,10 @@ def test_report_round_trips(report: messages.Report) -> None:
 
 
 def test_nan_loss_round_trips() -> None:
-    report = messages.Computed(EntryIndex(1), BALLOT, 4, math.nan, 1, 1234)
+    report = messages.Computed(EntryIndex(1), BALLOT, MetricSums(4, math.nan, 1), 1234)
     again = messages.decode_report(messages.encode(report))
     assert isinstance(again, messages.Computed)
-    assert math.isnan(again.loss_sum)
+    assert math.isnan(again.metric_sums.loss_sum)
 
 
 def test_request_does_not_decode_as_report_and_vice_versa() -> None:
@@ -87,3 +88,8 @@ def test_any_truncated_text_fits_into_failure_report(text: str, copies: int) -> 
 
 def test_truncation_keeps_end_of_text() -> None:
     assert messages.truncate_text("x" * TEXT_CHARS_MAX + "the cause").endswith("the cause")
+
+
+def test_request_with_the_most_device_losses_fits_into_a_packet() -> None:
+    losses = (messages.DeviceLost(2**40, "x" * FAULT_CHARS_MAX),) * messages.LOSSES_MAX
+    assert messages.encode(messages.ReopenJob(SPEC, b"/" * 4096, losses))

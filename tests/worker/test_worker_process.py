@@ -26,19 +26,17 @@ from greedw_daemon.worker.fault import FAULT_EXIT_CODE, FAULT_VARIABLE
 from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.messages import (
+    Adopt,
     Applied,
     Apply,
     BucketReady,
-    DigestState,
-    Flip,
-    StateDigested,
 )
 from greedw_p2p.errors import WorkerError
 from greedw_p2p.ids import EntryId, JobId
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import TEXT_CHARS_MAX
 
-from .conftest import buckets_of, compute, freeze, share
+from .conftest import buckets_of, compute, freeze, saved_snapshot, share
 
 if TYPE_CHECKING:
     from .conftest import Recorder, RunLoop, StartWorker
@@ -135,10 +133,12 @@ def test_exception_in_job_is_reported_with_type_message_and_location(
 
     async def main() -> None:
         async with start_worker() as (worker, recorder):
-            await worker.prepare(spec, initialise=True)
+            state = await worker.prepare(spec, initialise=True)
             compute(worker, 0)
             compute(worker, 1)
             await recorder.until(lambda: recorder.failures)
+        assert worker.saved is not None
+        worker.saved.verify(state)
         (reason,) = recorder.failures
         assert reason.startswith("worker of job job-1 failed: RuntimeError: ")
         assert "asked for an exception in round 1" in reason
@@ -276,7 +276,7 @@ def test_flood_on_stderr_does_not_block_worker_and_is_truncated(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_workers")
-def test_replacement_worker_resumes_in_shared_memory_of_dead_one(
+def test_replacement_worker_resumes_from_a_snapshot_in_shared_memory_of_dead_one(
     start_worker: "StartWorker", run_loop: "RunLoop", spec: JobSpec
 ) -> None:
     entry = EntryId(b"1" * 16)
@@ -285,30 +285,30 @@ def test_replacement_worker_resumes_in_shared_memory_of_dead_one(
         async with start_worker() as (worker, recorder):
             await worker.prepare(spec, initialise=True)
             memory = worker.memory
-            memory.results[2][:] = 1
-            worker.send(Apply(entry, 0, 2))
-            worker.send(Flip(entry))
             compute(worker, 0)
             await recorder.until(lambda: recorder.computed)
-            state, own = bytes(memory.state(1)), memory.sums[0].tobytes()
+            memory.results[2][:] = memory.sums[0]
+            recorder.reports.clear()
+            worker.send(Apply(entry, 0, 2))
+            compute(worker, 0)
+            await recorder.until(lambda: recorder.computed)
+            state, own = await saved_snapshot(worker, recorder), memory.sums[0].tobytes()
             os.kill(worker.pid, signal.SIGKILL)
             await recorder.until(lambda: recorder.losses)
             fixed = memory.fixed_cost.units
             second = await Worker.start(JobId("job-1"), recorder, memory)
             try:
-                await second.resume(spec, 1)
-                assert (bytes(memory.state(1)), memory.sums[0].tobytes()) == (state, own)
+                await second.resume(spec)
+                assert memory.sums[0].tobytes() == own
                 assert memory.fixed_cost.units == fixed > 0
-                second.send(DigestState())
-                await recorder.until(lambda: recorder.all(StateDigested))
-                (applied,), (digested,) = recorder.all(Applied), recorder.all(StateDigested)
-                assert digested.state == applied.state
+                assert recorder.all(Applied) == [Applied(entry, state.state)]
+                second.send(Adopt(state.state), state)
                 memory.sums[0][:] = 0
                 compute(second, 0)
                 await recorder.until(lambda: len(recorder.computed) == 2)
                 assert memory.sums[0].tobytes() == own
                 first, again = recorder.computed
-                assert (first.loss_sum, first.correct) == (again.loss_sum, again.correct)
+                assert first.metric_sums == again.metric_sums
             finally:
                 await second.stop()
 
