@@ -41,7 +41,7 @@ def publishes_parameters(context: Context, value: Entry) -> bool:
 
 
 def _follows_rounds(heartbeat: Heartbeat) -> bool:
-    return heartbeat.capable or bool(heartbeat.state or heartbeat.min_round_interval_us)
+    return heartbeat.capable or heartbeat.requests_hold or bool(heartbeat.state)
 
 
 def repair_source(context: Context, value: Entry) -> NodeId | None:

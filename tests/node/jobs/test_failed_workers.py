@@ -1,4 +1,4 @@
-"""Members with a permanently failed worker still vote and serve the state in their memory."""
+"""Members with a permanently failed worker still vote and serve the state that it saved."""
 
 from greedw_p2p.ids import MemberId
 from greedw_p2p.node import effects, events
@@ -30,7 +30,7 @@ def a_follower(cluster: SimCluster) -> int:
 
 def fail_worker(cluster: SimCluster, number: int) -> None:
     job = cluster.jobs(number)[-1].id
-    cluster.hosts[number].kill_worker(job, "worker died: signal 9, for the fourth time")
+    cluster.hosts[number].kill_worker(job, "it raised for the fourth time", saves=True)
 
 
 def restart(cluster: SimCluster, *numbers: int) -> None:
