@@ -156,6 +156,8 @@ class Holds:
             return ""
         if context.ledger is None or context.ledger.view.solo_trainer is not None:
             return ""
+        if node == context.me.node:
+            return ""  # the announcement may be stale, and the catch-up has its own status
         return f"rounds wait until {context.name_of(node)} has fetched the job's state"
 
     def _waits_for(self, node: NodeId, budget: _Budget) -> bool:

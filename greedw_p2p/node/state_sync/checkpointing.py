@@ -59,7 +59,7 @@ class CheckpointScheduler:
         """Write a checkpoint if the last one is older than the interval."""
         context = self._context
         job = None if context.ledger is None else context.ledger.running_job
-        if job is None:
+        if job is None or _is_large_and_untrained(job):
             self._requested_us, self._spaced_until_us = context.now_us, 0
         elif context.now_us >= max(
             self._requested_us + CHECKPOINT_INTERVAL_US, self._spaced_until_us
@@ -176,6 +176,10 @@ class CheckpointScheduler:
 def saves_final_state(job: JobState) -> bool:
     """Return whether members write a checkpoint of this job's final state."""
     return not is_benchmark(job.spec.kind) and not _may_be_corrupt(job)
+
+
+def _is_large_and_untrained(job: JobState) -> bool:
+    return job.next_round == job.spec.first_round and is_large(state_bytes_of(job.spec))
 
 
 def _may_be_corrupt(job: JobState) -> bool:

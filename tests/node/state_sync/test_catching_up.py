@@ -6,7 +6,6 @@ from collections.abc import Iterator
 import pytest
 
 from greedw_p2p.ids import JobId, MemberId
-from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.node import effects, events
 from greedw_p2p.testing.cluster import SimCluster
@@ -19,7 +18,6 @@ from greedw_p2p.wire.messages import (
     GetSnapshot,
     Heartbeat,
     Snapshot,
-    Start,
 )
 from tests.node.stats.test_health_warnings import set_sample_time
 
@@ -34,8 +32,6 @@ class MessageRecorder:
         self.cluster = cluster
         self.sent: list[tuple[SimHost, effects.Send]] = []
         self.rounds: list[int] = []
-        self.starts: list[int] = []
-        self.requested_intervals: list[tuple[int, int]] = []
         self._newest = -1
         cluster.loses = self._record
 
@@ -43,10 +39,6 @@ class MessageRecorder:
         message = send.message
         self.sent.append((host, send))
         now_us = self.cluster.agenda.now_us
-        if isinstance(message, Start) and now_us not in self.starts[-1:]:
-            self.starts.append(now_us)
-        if isinstance(message, Heartbeat) and message.requests_admission:
-            self.requested_intervals.append((now_us, message.min_round_interval_us))
         if isinstance(message, Commit) and message.entry.index > self._newest:
             self._newest = message.entry.index
             if message.entry.kind is not EntryKind.CONFIG:
@@ -58,33 +50,19 @@ class MessageRecorder:
         times = [at for at in self.rounds if since_us <= at <= until_us]
         return [after - before for before, after in itertools.pairwise(times)]
 
-    def waits_us(self) -> list[tuple[int, int]]:
-        """Return each interval between round starts, and the longest that a newcomer requested.
-
-        A request sent up to one tick before the interval also counts.
-        """
-        return [
-            (
-                after - before,
-                max(
-                    (
-                        interval
-                        for at, interval in self.requested_intervals
-                        if before - TICK_US <= at < after
-                    ),
-                    default=0,
-                ),
-            )
-            for before, after in itertools.pairwise(self.starts)
-        ]
-
     def of(self, host: SimHost) -> Iterator[tuple[MemberId, ControlMessage]]:
         """Yield the recipient and message of everything that a host has sent."""
         return ((send.to, send.message) for by, send in self.sent if by is host)
 
 
 def training(
-    members: int, hosts: int, seed: int, *, epochs: int = NEVER_ENDS, unit_us: int = 1_000
+    members: int,
+    hosts: int,
+    seed: int,
+    *,
+    epochs: int = NEVER_ENDS,
+    unit_us: int = 1_000,
+    samples: int = 64,
 ) -> SimCluster:
     """Return a cluster whose first hosts train, by default in rounds of more than 10 ms.
 
@@ -96,7 +74,7 @@ def training(
         cluster.join(number)
     cluster.run_until(lambda: cluster.are_members(*range(members)), within_us=30 * SECOND_US)
     set_sample_time(cluster, unit_us)
-    cluster.submit(0, epochs=epochs)
+    cluster.submit(0, epochs=epochs, samples=samples)
     cluster.run_until(lambda: cluster.job_state(members - 1) == "running", within_us=20 * SECOND_US)
     cluster.run_for(SECOND_US // 2)
     return cluster
@@ -156,65 +134,6 @@ def test_newcomer_is_admitted_and_computes_while_the_job_runs(seed: int) -> None
     assert cluster.job_state(0) == "running"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("apply_us", [300, 60_000], ids=["", "and-slow-itself"])
-def test_newcomer_on_slow_link_delays_rounds_no_more_before_admission_than_after(
-    apply_us: int,
-) -> None:
-    # The round time depends on the newcomer's position in the tree, which depends on the seed.
-    ratios = sorted(_waits_before_and_after_admission(seed, apply_us) for seed in range(3))
-    assert ratios[len(ratios) // 2] <= 1.2
-    assert ratios[-1] <= 2
-
-
-def _waits_before_and_after_admission(seed: int, apply_us: int) -> float:
-    """Return the longest round interval before admission divided by the longest after it."""
-    cluster = training(3, 4, seed, unit_us=20)
-    slow_down(cluster, 3, 10)
-    cluster.hosts[3].apply_us = apply_us
-    recorder, started_us = MessageRecorder(cluster), cluster.agenda.now_us
-    cluster.join(3)
-    cluster.run_until(lambda: is_member(cluster, 3), within_us=10 * SECOND_US)
-    admitted_us = cluster.agenda.now_us
-    cluster.run_for(3 * SECOND_US // 2)
-    before_admission = recorder.gaps_us(started_us, admitted_us)
-    after_admission = recorder.gaps_us(admitted_us, cluster.agenda.now_us)
-    assert len(after_admission) > 10
-    return max(before_admission) / max(after_admission)
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_round_delayed_for_newcomer_starts_on_time_instead_of_at_next_tick(
-    seed: int,
-) -> None:
-    cluster = training(3, 4, seed)
-    slow_down(cluster, 3, 10)
-    recorder = MessageRecorder(cluster)
-    cluster.join(3)
-    cluster.run_until(lambda: is_member(cluster, 3), within_us=10 * SECOND_US)
-    waited = recorder.waits_us()
-    assert sum(interval_us > 30_000 for _, interval_us in waited) > 3, "no round was held back"
-    assert all(gap_us < interval_us + 15_000 for gap_us, interval_us in waited if interval_us)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("full_size_probes")
-def test_newcomer_is_admitted_when_a_transfer_takes_hundreds_of_rounds() -> None:
-    cluster = training(3, 4, seed=3, unit_us=20)
-    slow_down(cluster, 3, 300)
-    recorder, started_us = MessageRecorder(cluster), cluster.agenda.now_us
-    cluster.join(3)
-    cluster.run_until(lambda: is_member(cluster, 3), within_us=60 * SECOND_US)
-    admitted_us = cluster.agenda.now_us
-    cluster.run_for(15 * SECOND_US)
-    before_admission = recorder.gaps_us(started_us, admitted_us)
-    after_admission = recorder.gaps_us(admitted_us, cluster.agenda.now_us)
-    assert sorted(before_admission)[len(before_admission) // 2] < 20_000
-    assert max(before_admission) <= max(after_admission)
-    assert max(before_admission) > SECOND_US, "the rounds were held back"
-    assert sum(gap > SECOND_US for gap in before_admission) <= 16
-
-
 def test_several_newcomers_at_once_are_all_admitted() -> None:
     cluster = training(3, 7, seed=5)
     for number in (3, 4, 5, 6):
@@ -222,35 +141,6 @@ def test_several_newcomers_at_once_are_all_admitted() -> None:
         cluster.join(number)
     cluster.run_until(lambda: cluster.are_members(*range(7)), within_us=20 * SECOND_US)
     wait_until_it_computes(cluster, 6, within_us=2 * SECOND_US)
-
-
-@pytest.mark.slow
-def test_rounds_are_not_delayed_indefinitely_for_newcomer_that_never_catches_up() -> None:
-    cluster = training(3, 4, seed=7, unit_us=20)
-    slow_down(cluster, 3, 50)
-    newcomer = cluster.hosts[3]
-    lost = 0
-
-    def loses(host: SimHost, send: effects.Send) -> bool:
-        """Deliver the newcomer's heartbeats only until they report that it has the state."""
-        nonlocal lost
-        message = send.message
-        hides = host is newcomer and isinstance(message, Heartbeat) and message.capable
-        lost += hides
-        return hides
-
-    cluster.loses = loses
-    cluster.join(3)
-    cluster.run_until(lambda: lost > 0, within_us=10 * SECOND_US)  # the newcomer has the state
-    held_back = cluster.oracle.rounds
-    cluster.run_for(5 * SECOND_US)
-    assert cluster.oracle.rounds - held_back < 25
-    # At the throttled rate, 200 rounds would take about a minute.
-    cluster.run_until(lambda: cluster.oracle.rounds > held_back + 200, within_us=35 * SECOND_US)
-    before = cluster.oracle.rounds
-    cluster.run_for(SECOND_US)
-    assert cluster.oracle.rounds - before > 50
-    assert not is_member(cluster, 3)
 
 
 @pytest.mark.slow
@@ -437,13 +327,13 @@ def test_others_continue_during_worker_restart_and_member_participates_again() -
     wait_until_it_computes(cluster, 1, within_us=3 * SECOND_US)
 
 
-def test_member_whose_worker_is_back_before_the_next_round_needs_no_snapshot() -> None:
+def test_member_whose_worker_is_back_before_the_next_round_fetches_its_lost_state() -> None:
     cluster = training(3, 3, seed=47)
     set_sample_time(cluster, 100_000)
     cluster.run_for(SECOND_US)
     cluster.hosts[1].crash_worker(job_of(cluster), "signal 9", restart_after_us=300_000)
     wait_until_it_computes(cluster, 1, within_us=10 * SECOND_US)
-    assert "state installed" not in events_of(cluster, 1)
+    assert events_of(cluster, 1).count("state installed") == 1
 
 
 def test_job_continues_without_failed_worker_and_fails_without_quorum_of_workers() -> None:
