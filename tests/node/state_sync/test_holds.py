@@ -183,7 +183,7 @@ def test_hold_is_granted_again_after_the_cooldown() -> None:
 
 
 def test_job_that_is_about_to_end_is_not_held_for_a_longer_transfer() -> None:
-    cluster = training(3, 4, seed=17, epochs=15, unit_us=5_000)
+    cluster = training(3, 4, seed=17, epochs=20, unit_us=5_000)
     for host in cluster.hosts[:3]:
         host.results_kept = 3
     cluster.hosts[3].load_us = 2 * SECOND_US
