@@ -135,7 +135,7 @@ class DashboardView:
         context = {
             "job": job,
             "detail": status_text.progress_details(job),
-            "done": job.round / job.rounds if has_fixed_length else None,
+            "done": job.newest_round / job.rounds if has_fixed_length else None,
             "left_s": remaining_s,
             "ends_s": None if remaining_s is None else time.time() + remaining_s,
         }
@@ -274,6 +274,16 @@ def _charts(job: JobDetails, jobs: Sequence[JobCurves], axis: Axis) -> list[char
         )
         candidates = [
             score,
+            *(
+                charts.line_chart(
+                    name,
+                    [each.metric(name) for each in jobs],
+                    axis,
+                    formatting.metric,
+                    newest=value,
+                )
+                for name, value in job.metrics.items()
+            ),
             charts.line_chart("Loss", losses, axis, formatting.loss, newest=mean),
             charts.throughput_chart("Samples per second", jobs, axis, batch),
         ]

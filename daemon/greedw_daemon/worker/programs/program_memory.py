@@ -12,14 +12,20 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.worker.footprint import footprint_bytes
-from greedw_daemon.worker.shared_memory import SharedMemory, available_bytes
-from greedw_p2p.jobs.job import Job
+from greedw_daemon.worker.shared_memory import available_bytes
+from greedw_p2p.jobs.job import Gradient
+from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.machine import PROGRAM_HOST
 
 _TRIAL_SAMPLES: Final = 2
 """Number of samples in the trial: the minimum for batch normalization."""
+
+
+_ACTIVATION_MARGIN: Final = 2
+"""The fraction 1 / n of the free memory that activations may use. Samples vary in size."""
 
 
 def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> None:
@@ -39,9 +45,9 @@ def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> N
 
 
 def check_micro_batch(
-    job: Job, memory: SharedMemory, spec: JobSpec, free: Callable[[], int] = available_bytes
+    replica: Replica, spec: JobSpec, gradient: Gradient, free: Callable[[], int] = available_bytes
 ) -> None:
-    """Refuse a job whose micro-batches are too large, extrapolating from a few samples.
+    """Fit the micro-batches to the free memory, or refuse a job whose size is fixed and too large.
 
     Raises:
         ProgramError: a micro-batch is too large. The message has the needed and the free memory.
@@ -51,12 +57,18 @@ def check_micro_batch(
     trial_samples = min(_TRIAL_SAMPLES, full_samples)
 
     def bytes_used_by(samples: int) -> int:
+        replica.begin_share(samples, lambda: None, extends=False)
         return _peak_growth(
-            lambda: job.compute(
-                memory.states[0], 0, 0, samples, gradient=memory.sums[0], ready=lambda _: None
-            )
+            lambda: replica.compute(0, 0, samples, gradient=gradient, ready=lambda _: None)
         )
 
+    if spec.is_size_free:
+        step_samples = spec.batch if spec.local is None else spec.micro_batch_size
+        PROGRAM_HOST.micro_batch_max = trial_samples
+        bytes_used_by(trial_samples)  # later calls do not count the memory that stays in use
+        budget_bytes = max(free() - footprint_bytes(spec), free() // 2) // _ACTIVATION_MARGIN
+        _raise_size_limit(bytes_used_by, step_samples, budget_bytes)
+        return
     trial_bytes = bytes_used_by(trial_samples)
     # Linear scaling is an upper bound, because some memory does not depend on the sample count.
     if trial_bytes * full_samples <= (available := free()) * trial_samples:
@@ -77,6 +89,18 @@ def check_micro_batch(
         raise _too_large(spec, needed_bytes, available, hint)
 
 
+def _raise_size_limit(bytes_used_by: Callable[[int], int], samples: int, budget_bytes: int) -> None:
+    """Raise ``micro_batch_max`` toward ``samples``, as far as the activations fit a budget.
+
+    Linear scaling is an upper bound, so each size that is tried fits if the previous one did.
+    """
+    while (size := PROGRAM_HOST.micro_batch_max) < samples:
+        fitting = size * budget_bytes // max(bytes_used_by(size), 1)
+        PROGRAM_HOST.micro_batch_max = max(fitting, 1)
+        if fitting < 2 * size:
+            return
+
+
 def memory_headroom(work: Callable[[], object]) -> float:
     """Run ``work``, and return the ratio of the free memory to the memory that it used."""
     return available_bytes() / max(_peak_growth(work), 1)
@@ -84,10 +108,6 @@ def memory_headroom(work: Callable[[], object]) -> float:
 
 def _too_large(spec: JobSpec, needed_bytes: int, available: int, hint: str) -> ProgramError:
     free = f"{available / MIB:,.0f} MiB are free"
-    hint += (
-        "; it needs less with train --together, or if it is resumed on this machine"
-        * spec.reserves_state_results
-    )
     return ProgramError(
         f"it needs about {needed_bytes / MIB:,.0f} MiB of memory, and {free}", hint=hint
     )
