@@ -119,8 +119,8 @@ class Context:
     worker_down: JobId | None = None
     """The job whose worker died and is being restarted."""
 
-    lost_state: tuple[LineageId, JobId] | None = None
-    """The newest job whose state died with this node's worker, and the lineage at that time."""
+    lost_states: dict[JobId, LineageId] = field(default_factory=dict[JobId, LineageId])
+    """The jobs whose state has died with this node's worker, and the lineage at that time."""
 
     has_minority_state: bool = False
     """Whether a quorum of the others has a different state while this node is bound by its vote for

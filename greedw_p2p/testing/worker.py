@@ -12,7 +12,7 @@ import msgspec
 from greedw_p2p.executor import events as work
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
 from greedw_p2p.executor.reports import Applied, Report, SegmentTrained, SnapshotSaved
-from greedw_p2p.executor.requests import Adopt, Apply, BeginSpeculation
+from greedw_p2p.executor.requests import Adopt, Apply, BeginSpeculation, Request
 from greedw_p2p.executor.results import RESULTS_MIN
 from greedw_p2p.ids import NO_STATE, EntryId, JobId, StateDigest
 from greedw_p2p.jobs.spec import JobSpec
@@ -302,7 +302,9 @@ class SimWorker:
         while self._events and not self._is_closed:
             self._track_commit(self._events[0])
             for effect in self.executor.handle(self._events[0]):
-                if not self._is_closed:
+                if not self._is_closed and (
+                    not self._is_unloaded or isinstance(effect, Request | work.SnapshotSettled)
+                ):
                     self._perform(effect)
             self._events.popleft()
         if self.snapshots:

@@ -219,7 +219,7 @@ class Voting:
     def on_state_lost(self, job: JobId) -> None:
         """Continue without a state that died with its worker."""
         context = self._context
-        context.lost_state = context.lineage, job
+        context.lost_states[job] = context.lineage
         running = None if context.ledger is None else context.ledger.running_job
         is_current = job == self._finished_job or (running is not None and running.spec.id == job)
         if not is_current or context.lacks_state or context.awaits_state:
@@ -479,7 +479,7 @@ class Voting:
             log_job_start(context, running.spec, value.config)
             context.measurements.reset_for_job()
             self._set_state(running.initial_state)
-            if context.lost_state is not None and context.lost_state[1] == running.spec.id:
+            if running.spec.id in context.lost_states:
                 context.drop_state()  # the worker died between loading the job and its start
         if before is not None and running is None:
             self._finished_job = before.spec.id

@@ -82,7 +82,7 @@ class LostStateMonitor:
         if ledger is None or job is None or context.state is not None:
             self._incarnations = self._confirming_since_us = None
             return False
-        if ledger.entry.kind.trains or context.lost_state == (context.lineage, job.spec.id):
+        if ledger.entry.kind.trains or context.lost_states.get(job.spec.id) == context.lineage:
             self._trained_in = context.lineage
         if self._incarnations is None:
             self._incarnations = known_incarnations(context)

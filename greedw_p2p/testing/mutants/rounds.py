@@ -67,10 +67,12 @@ _original_serve: Final = StateCatchUp._serve
 
 
 def _serves_accepted_segment(self: StateCatchUp, ledger: Ledger) -> None:
-    """Serve the state of an accepted but uncommitted solo segment."""
+    """Wait for the solo segment in progress, and serve its state as soon as it is accepted."""
     kept = None if self._voting.open is None else self._voting.open.kept
-    if kept is None or kept.kind is not EntryKind.SEGMENT:
+    if ledger.view.solo_trainer is None or ledger.running_job is None:
         _original_serve(self, ledger)
+        return
+    if kept is None or kept.kind is not EntryKind.SEGMENT:
         return
     for requester in self._requesters:
         checkpoint = Checkpoint(ledger.entry, ledger.view, StateDigest(kept.result), ledger.trail)

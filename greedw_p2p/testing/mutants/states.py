@@ -2,12 +2,15 @@
 
 from typing import Final
 
+import msgspec
+
 from greedw_p2p.executor.attempt_executor import AttemptExecutor
 from greedw_p2p.executor.committed_state import CommittedState, PendingSave
+from greedw_p2p.executor.reports import SnapshotSaved
 from greedw_p2p.executor.request_queue import WorkerQueue, _QueuedRequest
-from greedw_p2p.executor.requests import SaveSnapshot
+from greedw_p2p.executor.requests import SaveSnapshot, TrainSegment
 from greedw_p2p.executor.solo_training import SoloTraining
-from greedw_p2p.ids import NO_STATE, EntryId, StateDigest
+from greedw_p2p.ids import EntryId, StateDigest
 from greedw_p2p.node.consensus import voting
 from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.effects import ApplyResult
@@ -23,7 +26,8 @@ from greedw_p2p.testing.process import ProcessCoroutine, SimProcess
 _original_accept: Final = AttemptExecutor.accept
 _original_commit: Final = AttemptExecutor.commit
 _original_on_applied: Final = CommittedState.on_applied
-_original_load: Final = SimProcess._load
+_original_train_segment: Final = SimProcess._train_segment
+_original_on_saved: Final = CommittedState.on_saved
 _original_apply: Final = CommittedState.apply
 _original_must_wait: Final = WorkerQueue._must_wait
 
@@ -78,11 +82,16 @@ def _applies_before_saving(
             self._queue.submit(SaveSnapshot(effect.round_number), save, 0)
 
 
-def _never_rolls_back(self: SimProcess) -> ProcessCoroutine:
-    """Treat the state that a discarded solo segment has left as the committed one."""
-    if self._solo is not None and self._solo.delivered not in (NO_STATE, self._snapshot):
-        self._is_stale = False
-    yield from _original_load(self)
+def _never_rolls_back(self: SimProcess, request: TrainSegment) -> ProcessCoroutine:
+    """Treat the state that a solo segment has left as the committed one."""
+    yield from _original_train_segment(self, request)
+    self._is_stale = False
+
+
+def _trusts_any_snapshot(self: CommittedState, save: object, report: SnapshotSaved) -> bool:
+    if isinstance(save, PendingSave) and save.wanted is not None:
+        report = msgspec.structs.replace(report, state=save.wanted)
+    return _original_on_saved(self, save, report)
 
 
 def _no_snapshots(_self: SoloTraining) -> list[StateDigest]:
@@ -138,6 +147,7 @@ STATES: Final = (
         combine_patches(
             patch_attribute(CommittedState, "_save", _saves_after_next_apply),
             patch_attribute(CommittedState, "apply", _applies_before_saving),
+            patch_attribute(CommittedState, "on_saved", _trusts_any_snapshot),
         ),
     ),
     Mutant(
@@ -149,7 +159,7 @@ STATES: Final = (
     Mutant(
         "segment-not-rolled-back",
         "a worker continues from a solo segment that was not committed",
-        patch_attribute(SimProcess, "_load", _never_rolls_back),
+        patch_attribute(SimProcess, "_train_segment", _never_rolls_back),
         profiles=("alone",),
     ),
     Mutant(
