@@ -26,7 +26,7 @@ from greedw_p2p.node.events import (
 )
 from greedw_p2p.reduction.content import content_digest
 from greedw_p2p.reduction.parts import Contribution, MetricSums
-from tests.daemon.snapshots import flat_state
+from tests.daemon.snapshots import filled_state, flat_state
 
 from .conftest import BATCH, HOLDER, ME, digest_of, loaded_job, run
 
@@ -167,7 +167,7 @@ def fetch_request_for(content: bytes, *, index: int = 1) -> FetchResult:
 def test_a_result_is_fetched_checked_and_applied(spec: JobSpec, state: bytes) -> None:
     async def test() -> None:
         async with loaded_job(spec, state) as harness:
-            content = np.ones(harness.memory.layout.gradient.elements, np.float32).tobytes()
+            content = filled_state(spec, 1)[: harness.memory.layout.gradient.nbytes]
             request = fetch_request_for(content)
             harness.node.contents[request.digest] = content
             harness.jobs.fetch_result(request)

@@ -26,6 +26,7 @@ from greedw_p2p.programs.bundle import Bundle, digest_of, pack
 from greedw_p2p.programs.packages import PACKAGE_LIST_FILE, with_packages
 from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
+from tests.daemon.snapshots import write_state
 from tests.programs.tiny import TINY
 
 from .conftest import HOLDER, FakeNode, run
@@ -210,8 +211,10 @@ def test_program_is_kept_while_a_checkpoint_of_its_job_exists(tmp_path: Path) ->
     entry = msgspec.structs.replace(checkpoint.entry, job=job)
     state = b"\0" * layout_of(spec).state_bytes
     digest = StateDigest(xxhash.xxh3_128(state).digest())
-    CheckpointStore(tmp_path).write(
-        msgspec.structs.replace(checkpoint, entry=entry, state=digest), state
+    write_state(
+        CheckpointStore(tmp_path),
+        msgspec.structs.replace(checkpoint, entry=entry, state=digest),
+        state,
     )
     files.remove_unneeded([incoming])
     assert files.read_packed(trained) == packed[0]
