@@ -188,7 +188,9 @@ class Snapshot:
             raise CheckpointError(f"the state file cannot be read: {error}") from error
         for name, entry in self.arrays.items():
             start, stop = entry.data_offsets
-            is_whole = entry.nbytes == math.prod(entry.shape) * ITEM_BYTES.get(entry.dtype, -1)
+            if entry.dtype not in ITEM_BYTES:
+                raise CheckpointError(f"the state file cannot be read: {name} has an unknown type")
+            is_whole = entry.nbytes == math.prod(entry.shape) * ITEM_BYTES[entry.dtype]
             if not is_whole or start < 0 or self._body_start + stop > self.nbytes:
                 raise CheckpointError(
                     f"the state file cannot be read: the data of {name} is missing"
