@@ -243,7 +243,15 @@ class TorchBackend:
             UnsupportedError: the program has written another trained parameter.
         """
         backups = {slot: slot.storage.clone() for slot in self._written_by_scoring}
-        yield
+        try:
+            yield
+        except ProgramError:
+            if not self.is_device_lost():
+                self._discard_writes(backups, is_trial=is_trial)
+            raise
+        self._discard_writes(backups, is_trial=is_trial)
+
+    def _discard_writes(self, backups: dict[TensorSlot, Tensor], *, is_trial: bool) -> None:
         written = set(self.state.guard.written()) & set(self.state.slots)
         if is_trial and written:
             self._written_by_scoring |= written
