@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from greedw_p2p.errors import DataSetError
+from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.programs.inspection import DIGEST_LAYOUT
@@ -247,6 +247,32 @@ def test_late_write_that_cannot_be_replicated_ends_the_job_immediately(
     rounds = enable_late_behavior(Rounds(spec_of(make_program(net(f"if LATE: {change}")))))
     with pytest.raises(ProgramError, match=f"round 2: loss.. {message}"):
         rounds.sum()
+
+
+def test_evaluation_does_not_change_the_state_even_if_it_fails(make_program: MakeProgram) -> None:
+    change = "if not self.training: self.weight.data.mul_(2); self.late += 1; 1 / (not LATE)"
+    rounds = Rounds(spec_of(make_program(net(change))))
+    rounds.step()
+    state, gradient = rounds.state, rounds.sum()
+    assert rounds.evaluate() == rounds.evaluate()
+    sys.modules["train_it"].LATE = True
+    with pytest.raises(ProgramError, match="ZeroDivisionError"):
+        rounds.evaluate()
+    assert np.array_equal(rounds.state, state)
+    assert np.array_equal(rounds.sum(), gradient)
+
+
+@pytest.mark.parametrize("ending", ["", "; 1 / 0"])
+@pytest.mark.parametrize("is_training", [True, False])
+def test_state_is_not_saved_after_a_late_write_to_a_parameter(
+    make_program: MakeProgram, is_training: bool, ending: str
+) -> None:
+    change = f"if LATE and self.training is {is_training}: self.weight.data.mul_(2){ending}"
+    rounds = enable_late_behavior(Rounds(spec_of(make_program(net(change)))))
+    with pytest.raises(ProgramError, match="writes to weight, although it did not"):
+        rounds.sum() if is_training else rounds.evaluate()
+    with pytest.raises(CheckpointError, match="failed while it was changing the state"):
+        rounds.replica.snapshot()
 
 
 def test_a_late_write_to_a_small_buffer_is_kept_with_one_warning(

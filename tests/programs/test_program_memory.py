@@ -46,6 +46,21 @@ def loss(model, batch):
 def gradient(model, batch):
     return {{"weights": 2 * model["weights"] * len(batch)}}
 """
+TORCH_MEMORY_INTENSIVE = f"""
+import torch
+
+torch.set_num_threads(1)
+
+def model():
+    return torch.nn.Linear(3, 1)
+
+def data():
+    return list(torch.randn(64, 3)), []
+
+def loss(model, batch):
+    held = torch.ones(({SAMPLE_MIB} << 18) * len(batch))
+    return model(batch).square().mean() * held[-1]
+"""
 
 
 def free(mib: float) -> Callable[[], int]:
@@ -119,7 +134,8 @@ def in_fresh_process(function: Callable[[Path], object], path: Path) -> list[str
 
 
 def test_micro_batch_of_free_size_shrinks_to_fit_the_memory(make_program: MakeProgram) -> None:
-    (size,) = in_fresh_process(fitted, make_program(MEMORY_INTENSIVE))
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+    (size,) = in_fresh_process(fitted, make_program(TORCH_MEMORY_INTENSIVE))
     assert 8 <= int(size) < 32
 
 

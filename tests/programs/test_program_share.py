@@ -23,14 +23,17 @@ def starts(share: ShareTracker) -> list[tuple[int, int, int]]:
     return [tuple(part) for part in share.upcoming(16)]
 
 
-def test_prediction_is_the_same_range_of_the_next_round_clipped_to_its_size(spec: JobSpec) -> None:
+def test_prediction_is_the_same_range_of_the_next_rounds_clipped_to_their_size(
+    spec: JobSpec,
+) -> None:
     share = ShareTracker(spec)
+    second_epoch = [(1, 32, 48), (1, 48, 64), (1, 160, 176), (1, 176, 192), (1, 288, 300)]
     share.record(0, range(32, 64))
-    assert starts(share) == [(0, 160, 176), (0, 176, 192)]
+    assert starts(share) == [(0, 160, 176), (0, 176, 192), (0, 288, 300), *second_epoch]
     share.record(1, range(160, 192))
-    assert starts(share) == [(0, 288, 300)], "the epoch's last round is shorter"
+    assert starts(share) == [(0, 288, 300), *second_epoch], "the epoch's last round is shorter"
     share.record(2, range(288, 300))
-    assert starts(share) == [(1, 32, 48), (1, 48, 64)]
+    assert starts(share) == second_epoch
     share.record(5, range(288, 300))
     assert starts(share) == [], "no round follows"
 
@@ -42,10 +45,11 @@ def test_share_computed_in_parts_is_predicted_to_end_where_the_previous_share_di
     for start in (0, 16, 32):
         share.record(0, range(start, start + 16))
     share.record(1, range(128, 144))
-    assert starts(share) == [
+    assert starts(share)[:6] == [
         (0, 144, 160),
         (0, 160, 176),
         (0, 256, 272),
         (0, 272, 288),
         (0, 288, 300),
+        (1, 0, 16),
     ]
