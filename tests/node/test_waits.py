@@ -2,7 +2,7 @@
 
 import pytest
 
-from greedw_p2p.node.consensus import admissions
+from greedw_p2p.node.consensus import holds
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.runner import STALL_US_MAX, JobStalledError, JobStallMonitor
 
@@ -26,7 +26,7 @@ def events_of(cluster: SimCluster, number: int) -> list[str]:
 def test_lagging_member_ends_its_backoff_when_rounds_wait_for_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(admissions, "PACED_ROUNDS_MAX", 1)  # so that the member cannot keep up
+    monkeypatch.setattr(holds, "SEGMENTS_ENDED_MAX", -1)  # every budget is used up, so no holds
     cluster = SimCluster.formed(3, seed=1)
     for host in cluster.hosts:
         host.results_kept = 2
