@@ -26,7 +26,7 @@ def events_of(cluster: SimCluster, number: int) -> list[str]:
 def test_lagging_member_ends_its_backoff_when_rounds_wait_for_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(holds, "SEGMENTS_ENDED_MAX", -1)  # no hold, so the member cannot keep up
+    monkeypatch.setattr(holds, "SEGMENTS_ENDED_MAX", -1)  # every budget is used up, so no holds
     cluster = SimCluster.formed(3, seed=1)
     for host in cluster.hosts:
         host.results_kept = 2
