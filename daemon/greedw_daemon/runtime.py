@@ -385,8 +385,6 @@ class NodeRuntime:
                 self.mesh.send(to, self._node.lineage, message)
             case fx.Dial(node, address):
                 self.mesh.dial(node, address)
-            case fx.WakeAfter(delay_us):
-                asyncio.get_running_loop().call_later(delay_us / 1e6, self.post, events.Woken())
             case fx.GiveUpOn():
                 self._give_up_on(effect)
             case fx.Persist():

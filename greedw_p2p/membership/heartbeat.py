@@ -40,7 +40,7 @@ class Heartbeat(Record, frozen=True):
     - ``requests_admission``, ``leaving``: whether the sender requests admission or removal.
     - ``progress``: increases while the sender's worker computes or its transfers advance, which
       distinguishes a slow node from a stalled one.
-    - ``min_round_interval_us``: unused; always 0.
+    - ``reserved``: unused; always 0.
     - ``sent_us``: the sender's clock.
     - ``echo_us``: the newest ``sent_us`` that the sender got from the receiver.
     - ``echo_delay_us``: the time since the sender got that heartbeat.
@@ -65,7 +65,7 @@ class Heartbeat(Record, frozen=True):
     requests_admission: bool
     leaving: bool
     progress: Counter
-    min_round_interval_us: Counter
+    reserved: Counter
     sent_us: Counter
     echo_us: Counter
     echo_delay_us: Counter

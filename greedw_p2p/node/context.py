@@ -94,9 +94,6 @@ class Context:
     """The signature of the optimizer's rounding on this machine, for the running job. Members with
     different signatures need a parameter broadcast after each data-parallel round."""
 
-    min_round_interval_us: int = 0
-    """Minimum interval between rounds that this node requests while it catches up; otherwise 0."""
-
     requests_hold: bool = False
     """Whether this node asks the leader to start no attempt until it has caught up."""
 

@@ -256,8 +256,6 @@ class Node:
                 self._context.progress, self._context.allowed_percent = progress, allowed_percent
                 self._prober.tick(lag_us, active_peers)
                 self._tick()
-            case events.Woken():
-                pass  # ``_settle`` checks the deadlines, as after every event
             case events.PeerConnected(member):
                 self._connected(member)
             case events.PeerDisconnected(peer, reason):

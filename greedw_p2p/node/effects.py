@@ -45,12 +45,6 @@ class Dial(msgspec.Struct, frozen=True):
     address: Address
 
 
-class WakeAfter(msgspec.Struct, frozen=True):
-    """Wake the node after a delay that is shorter than a tick."""
-
-    delay_us: int
-
-
 class GiveUpOn(msgspec.Struct, frozen=True):
     """Abort the fetches from this incarnation, and close its bulk connections.
 
@@ -291,7 +285,6 @@ class Stopped(msgspec.Struct, frozen=True):
 Effect = (
     Send
     | Dial
-    | WakeAfter
     | GiveUpOn
     | Persist
     | LoadJob

@@ -44,10 +44,6 @@ class Ticked(msgspec.Struct, frozen=True):
     free_mib: int = 0
 
 
-class Woken(msgspec.Struct, frozen=True):
-    """The timer of a ``WakeAfter`` has expired; the node rechecks its pending work."""
-
-
 class PeerConnected(msgspec.Struct, frozen=True):
     """A control connection to ``member`` has completed its handshake."""
 
@@ -348,7 +344,6 @@ class Leave(msgspec.Struct, frozen=True):
 
 Event = (
     Ticked
-    | Woken
     | PeerConnected
     | PeerDisconnected
     | DialFailed

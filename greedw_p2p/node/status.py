@@ -82,9 +82,8 @@ class MemberStatus(msgspec.Struct, frozen=True):
 class NewcomerStatus(msgspec.Struct, frozen=True):
     """A connected node that is waiting for admission.
 
-    ``behind`` is the number of log entries that it lacks. ``pace_ms`` is the round interval that it
-    requests while catching up, slightly more than it needs to fetch and apply one result; 0 if it
-    requests none.
+    ``behind`` is the number of log entries that it lacks. ``pace_ms`` is always 0; it remains
+    because it is a released JSON key.
     """
 
     id: NodeId

@@ -463,8 +463,6 @@ class SimHost:
                 self._services.send_control(self, effect)
             case effects.Dial():
                 self._services.dial(self, effect)
-            case effects.WakeAfter(delay_us):
-                self.deliver_later(delay_us, events.Woken())
             case effects.GiveUpOn():
                 self._services.give_up_on(self, effect)
             case effects.Persist(durable):

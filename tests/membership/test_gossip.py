@@ -36,7 +36,7 @@ def heartbeat(*unreachable: NodeId) -> Heartbeat:
         requests_admission=False,
         leaving=False,
         progress=0,
-        min_round_interval_us=0,
+        reserved=0,
         sent_us=1,
         echo_us=0,
         echo_delay_us=0,

@@ -103,7 +103,7 @@ def heartbeat(voter: Voter) -> Heartbeat:
         requests_admission=False,
         leaving=False,
         progress=0,
-        min_round_interval_us=0,
+        reserved=0,
         sent_us=voter.now_us,
         echo_us=0,
         echo_delay_us=0,

@@ -120,7 +120,7 @@ def test_heartbeat_has_the_documented_bytes() -> None:
         requests_admission=False,
         leaving=False,
         progress=0,
-        min_round_interval_us=0,
+        reserved=0,
         sent_us=5_000_000,
         echo_us=0,
         echo_delay_us=0,

@@ -408,7 +408,6 @@ def _newcomer_lines(newcomers: Sequence[NewcomerStatus]) -> list[Line]:
             f"{newcomer.name} at {newcomer.address}, "
             f"{formatting.plural(newcomer.behind, 'entry')} behind"
         )
-        + (f", {formatting.millis(newcomer.pace_ms)} per round" if newcomer.pace_ms else "")
         for newcomer in newcomers[:NAMED_MAX]
     ]
     if len(newcomers) > NAMED_MAX:

@@ -87,7 +87,6 @@ class LeaderTakeover:
         self._started_us = context.now_us
         self._ballot_active_us = context.now_us
         self._round_us = 0
-        self._round_interval_us = 0
         self._failures = 0
         self._available_members: frozenset[MemberId] = frozenset()
         self._unreachable_pairs: frozenset[tuple[MemberId, NodeId]] = frozenset()
@@ -98,14 +97,9 @@ class LeaderTakeover:
         entry = self._voting.open
         return entry is None or (entry.active_ballot is None and entry.proposer.ballot is None)
 
-    def tick(self, *, has_no_work: bool, round_interval_us: int) -> None:
-        """Update progress tracking; the timeout does not run while ``has_no_work``.
-
-        ``round_interval_us`` is the time for which a leader may delay the next round for nodes that
-        are catching up.
-        """
+    def tick(self, *, has_no_work: bool) -> None:
+        """Update progress tracking; the timeout does not run while ``has_no_work``."""
         context = self._context
-        self._round_interval_us = round_interval_us
         self._record_progress(context.id, context.progress)
         self._reset_failures_on_recovery()
         if not context.reaches_quorum:
@@ -285,7 +279,7 @@ class LeaderTakeover:
 
     def _timeout_us(self) -> int:
         usual_us = max(DEADLINE_TICKS * TICK_US, ROUNDS_PER_DEADLINE * self._round_us)
-        return self._round_interval_us + (usual_us << min(self._failures, DOUBLINGS_MAX))
+        return usual_us << min(self._failures, DOUBLINGS_MAX)
 
     def _update_suspicion(self, current: MemberId, promised: Ballot | None) -> _Suspicion | None:
         """Return the suspicion of the current proposer, or None if it is not suspected."""

@@ -151,7 +151,7 @@ class Leading:
         has_no_work = self._takeover.is_idle and (
             entry is None or not self._has_work(is_held=is_held)
         )
-        self._takeover.tick(has_no_work=has_no_work, round_interval_us=0)
+        self._takeover.tick(has_no_work=has_no_work)
         # A node that is still fetching a chosen result cannot judge whether a round is possible:
         # members that report being incapable may have finished the job.
         is_behind = entry is None or (entry.waiting_commit is not None and bool(entry.fetching))

@@ -119,7 +119,7 @@ class Proposals:
         reports = (
             self._submission.first_reports(job) if job and starts_job else self._follower_reports()
         )
-        delta = ViewDelta(self._new_link_cells(config), reports)
+        delta = self._delta(config, reports)
         return self._entry(entry, EntryKind.CONFIG, config, job, delta)
 
     def skipped_round_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
@@ -169,9 +169,7 @@ class Proposals:
             reports = tuple(_without_units(report) for report in reports)
         config = self._ledger().config
         value = msgspec.structs.replace(
-            self._entry(
-                entry, attempt.kind, config, after, ViewDelta(self._new_link_cells(config), reports)
-            ),
+            self._entry(entry, attempt.kind, config, after, self._delta(config, reports)),
             result=event.digest,
             outcome=outcome,
             contributions=event.contributions,
@@ -182,6 +180,10 @@ class Proposals:
         fault = validation_error(value, config, job)
         assert not fault, f"the root built an invalid entry: {fault}"
         return value
+
+    def _delta(self, config: Config, reports: tuple[RoundReport, ...]) -> ViewDelta:
+        arithmetic = self._participant_selection.new_arithmetic()
+        return ViewDelta(self._new_link_cells(config), reports, arithmetic)
 
     def _entry(
         self,

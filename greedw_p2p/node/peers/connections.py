@@ -291,7 +291,7 @@ class PeerConnections:
             requests_admission=not context.is_member and not context.leaving,
             leaving=context.leaving,
             progress=context.progress,
-            min_round_interval_us=0,
+            reserved=0,
             sent_us=context.now_us,
             echo_us=0,
             echo_delay_us=0,

@@ -54,18 +54,7 @@ class HealthMonitor:
         # Exclude evaluations, which have no expected duration.
         trains = attempt is None or attempt.kind is not EntryKind.EVALUATION
         can_compute = context.is_capable and context.reaches_quorum and not context.no_round_reason
-        heartbeats = ((p.heartbeat, p.member.node) for p in context.peers.all())
-        pacing = [
-            (heartbeat.min_round_interval_us, node)
-            for heartbeat, node in heartbeats
-            if heartbeat is not None
-        ]
-        pacing.append((context.min_round_interval_us, context.me.node))
-        context.slow_rounds.tick(
-            context.now_us,
-            can_progress=can_compute and trains,
-            pacing=max((pace for pace in pacing if pace[0]), default=None),
-        )
+        context.slow_rounds.tick(context.now_us, can_progress=can_compute and trains)
         self._track_idle_members()
         self._report_stall()
         self._save_final_digests()

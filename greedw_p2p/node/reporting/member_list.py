@@ -30,7 +30,7 @@ def newcomer_statuses(context: Context, ledger: Ledger) -> tuple[NewcomerStatus,
             address=str(member.address),
             committed=heartbeat.committed,
             behind=max(0, newest - heartbeat.committed),
-            pace_ms=heartbeat.min_round_interval_us / 1000,
+            pace_ms=0.0,
         )
         for member, heartbeat in ((peer.member, peer.heartbeat) for peer in context.peers.all())
         if heartbeat is not None and heartbeat.requests_admission and member.id not in ledger.config

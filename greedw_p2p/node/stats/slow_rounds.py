@@ -4,8 +4,7 @@ The protocol tolerates both, so without these warnings a cluster could look heal
 at a fraction of its speed. The rules are:
 
 1. A round's expected time is the slowest member's reported busy time, including duty-cycle sleep,
-   plus the plan's predicted all-reduce time. Rounds may also be paced for a node that is catching
-   up.
+   plus the plan's predicted all-reduce time.
 2. Only sustained slowdowns by large factors count, because machines are shared, estimates are
    rough, and a job's first rounds have no measurements. Time during which the job was stalled is
    excluded and reported separately.
@@ -63,9 +62,6 @@ BURST_US: Final = 10_000_000
 THROTTLE_PERCENT_MIN: Final = 5
 """Minimum throttle percentage, which applies when all hosts request a pause."""
 
-PACED_MAX_US: Final = 50_000_000
-"""Time within the window that rounds may be paced for a lagging node before a warning."""
-
 NameOf = Callable[[NodeId], str]
 
 
@@ -82,8 +78,6 @@ class _Round:
     leader: NodeId
     busy_us: dict[NodeId, int]
     wait_us: dict[NodeId, int]
-    paced_for: NodeId | None
-    """The lagging node, if pacing for it made the round much longer than expected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,11 +104,10 @@ class SlowRoundDetector:
         self._job: JobId | None = None
         self._throttle_percent: dict[NodeId, int] = {}
         self._rounds_done = 0
-        self._pacing: tuple[int, NodeId] | None = None
 
-    def tick(self, now_us: int, *, can_progress: bool, pacing: tuple[int, NodeId] | None) -> None:
-        """Exclude stalled time, and record the pacing interval and the node it is for."""
-        self._pacing, self._ticked_us = pacing, now_us
+    def tick(self, now_us: int, *, can_progress: bool) -> None:
+        """Exclude the time in which the job is stalled."""
+        self._ticked_us = now_us
         if not can_progress:
             self._round_started_us = now_us
 
@@ -169,17 +162,15 @@ class SlowRoundDetector:
         expected_us = max(map(self._throttled_busy_us, reports), default=0)
         expected_us += entry.attempt.plan.predicted_ns // 1_000
         self._throttle_percent = {report.node: report.allowed_percent for report in reports}
-        paced_us, paced_for = self._pacing or (0, None)
         self._rounds.append(
             _Round(
                 at_us=now_us,
                 duration_us=now_us - round_started_us,
-                expected_us=max(expected_us, paced_us),
+                expected_us=expected_us,
                 start_delay_us=max(entry.started_us - round_started_us, 0),
                 leader=leader,
                 busy_us={report.node: report.busy_us for report in reports},
                 wait_us={report.node: report.wait_us for report in reports},
-                paced_for=paced_for if paced_us > SLOW_FACTOR * expected_us + SLACK_US else None,
             )
         )
         while len(self._rounds) > ROUNDS_MIN and self._rounds[0].at_us < now_us - WINDOW_US:
@@ -191,7 +182,6 @@ class SlowRoundDetector:
             self._check_failures(now_us, name_of),
             self._check_open_round(now_us) or self._check_round_times(name_of),
             self._check_straggler(name_of),
-            self._check_pacing(name_of),
         )
         return tuple(warning for warning in warnings if warning is not None)
 
@@ -231,11 +221,7 @@ class SlowRoundDetector:
         """Warn if the current round is far over the expected time of the previous rounds."""
         expected_us = max((r.expected_us for r in self._rounds), default=0)
         elapsed_us = now_us - self._round_started_us
-        paced_us = 0 if self._pacing is None else self._pacing[0]
-        if (
-            not self._rounds
-            or elapsed_us <= SLOW_FACTOR * max(expected_us, paced_us) + OBSERVED_MIN_US
-        ):
+        if not self._rounds or elapsed_us <= SLOW_FACTOR * expected_us + OBSERVED_MIN_US:
             return None
         text = (
             f"the current round has taken {_format_seconds(elapsed_us)} so far; previous rounds "
@@ -311,26 +297,6 @@ class SlowRoundDetector:
         )
         advice = (
             f"check the other load on {name}; if it stays this slow, run greedw leave on it so "
-            "that the others train faster"
-        )
-        return HealthWarning("rounds", text, advice)
-
-    def _check_pacing(self, name_of: NameOf) -> HealthWarning | None:
-        """Warn if rounds have been paced for a lagging node for at least ``PACED_MAX_US``."""
-        newest = self._rounds[-1].paced_for if self._rounds else None
-        paced = [
-            r.duration_us for r in self._rounds if newest is not None and r.paced_for == newest
-        ]
-        if newest is None or sum(paced) < PACED_MAX_US:
-            return None
-        name = name_of(newest)
-        text = (
-            f"a round takes {_format_seconds(sum(paced) // len(paced))} because the others wait "
-            "for "
-            f"{name}, which catches up more slowly than they compute"
-        )
-        advice = (
-            f"this resolves automatically; if {name} stays this slow, run greedw leave on it so "
             "that the others train faster"
         )
         return HealthWarning("rounds", text, advice)

@@ -187,14 +187,14 @@ def test_indirectly_reachable_member_is_up_and_its_link_needs_repair() -> None:
 def test_members_that_are_catching_up_are_shown_with_their_lag() -> None:
     reactivated = member("pi-2", can_compute=False, behind=0)
     members = (member("attic"), member("pi-1", can_compute=False, behind=37), reactivated)
-    pi_3 = NewcomerStatus(NodeId("pi-3"), "pi-3", 1, "192.0.2.9:7946", 60, 1240, 850.0)
+    pi_3 = NewcomerStatus(NodeId("pi-3"), "pi-3", 1, "192.0.2.9:7946", 60, 1240, 0.0)
     lines = text_of(node(members=members, newcomers=(pi_3,), catching_up="its state is 40 % here"))
     assert lines["behind"].splitlines() == [
         "this machine: its state is 40 % here",
         "pi-1 is not participating yet, 37 entries behind",
         "pi-2 is not participating yet, waiting for the job's state",
     ]
-    assert lines["newcomers"] == "pi-3 at 192.0.2.9:7946, 1,240 entries behind, 850.0 ms per round"
+    assert lines["newcomers"] == "pi-3 at 192.0.2.9:7946, 1,240 entries behind"
     assert verdict_of(node(catching_up="it waits for a state")) == "degraded"
 
 
