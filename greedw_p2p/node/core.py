@@ -341,6 +341,7 @@ class Node:
                 return
             case events.StateInstalled():
                 self._catch_up.installed(event)
+                self._lost_state.state_installed(event)
             case events.StateNotInstalled():
                 self._catch_up.not_installed(event)
             case events.StateLost(job):

@@ -5,6 +5,7 @@ import pytest
 from greedw_p2p.node.consensus import holds
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.runner import STALL_US_MAX, JobStalledError, JobStallMonitor
+from greedw_p2p.wire.messages import Accept
 
 SECOND_US = 1_000_000
 
@@ -90,7 +91,7 @@ def test_simulator_detects_job_that_stalls_although_a_quorum_could_continue() ->
     watch(2 * STALL_US_MAX)  # no quorum can continue
     for one, other in ((0, 1), (1, 2), (2, 0)):
         cluster.unblock(one, other)
-    cluster.loses = lambda _host, _send: True
+    cluster.loses = lambda _host, send: isinstance(send.message, Accept)
     with pytest.raises(JobStalledError, match="although a quorum could continue"):
         watch(2 * STALL_US_MAX)
 

@@ -126,17 +126,6 @@ def test_targeted_faults_reach_every_step() -> None:
     assert missing == set()
 
 
-def test_members_reincarnate_and_continue_when_state_is_lost_with_oldest_member() -> None:
-    """The oldest member chose a round alone, admitted a third, and crashed with the state."""
-    run = Run(CampaignSpec(163, 164, profile="three", only=frozenset({2, 3, 4})).run_plan(163))
-    assert run.go().fault == ""
-    reincarnated = [
-        h.name for h in run.cluster.hosts for n in h.notes if n.event == "votes given up"
-    ]
-    assert reincarnated == ["host-1", "host-2"]
-    assert run.cluster.oracle.recovery.count == 1
-
-
 @pytest.mark.parametrize(
     ("profile", "seed", "only"),
     [

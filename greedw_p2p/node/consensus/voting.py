@@ -222,6 +222,9 @@ class Voting:
         context.lost_states[job] = context.lineage
         running = None if context.ledger is None else context.ledger.running_job
         is_current = job == self._finished_job or (running is not None and running.spec.id == job)
+        newest = None if context.ledger is None else context.ledger.job
+        if not is_current and newest is not None and newest.spec.id == job:
+            context.reported_state = NO_STATE  # it is fetched unless its checkpoint is on disk
         if not is_current or context.lacks_state or context.awaits_state:
             return
         reason = "the worker had the only copy on this machine"

@@ -14,6 +14,8 @@ Rules:
    which then fails with that reason.
 4. A checkpoint is not usable if ``ROLLBACKS_MAX`` lineages have started since it was written.
    Otherwise a worker that always dies in the same round would repeat the rounds before it forever.
+5. If an ended job's state died before its last checkpoint was written, that checkpoint is written
+   again once the state has been fetched from a peer.
 """
 
 from collections.abc import Callable
@@ -24,7 +26,8 @@ from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.log.succession import Incarnations, dead_members
 from greedw_p2p.node.context import Context
-from greedw_p2p.node.events import CheckpointEnded
+from greedw_p2p.node.effects import WriteCheckpoint
+from greedw_p2p.node.events import CheckpointEnded, StateInstalled
 from greedw_p2p.node.lineage_state import known_incarnations, lineage_peers
 
 CONFIRMATION_US: Final = 3_000_000
@@ -42,6 +45,7 @@ class LostStateMonitor:
         self._fail_job = fail_job
         self._writing: dict[EntryIndex, Checkpoint] = {}
         self._newest_checkpoint = context.boot.checkpoint
+        self._failed_checkpoint: Checkpoint | None = None
         self._trained_in: LineageId | None = None
         """The newest lineage in which this node has seen the job run."""
 
@@ -58,6 +62,16 @@ class LostStateMonitor:
         checkpoint = self._writing.pop(event.index, None)
         if checkpoint is not None and not event.error:
             self._newest_checkpoint = checkpoint
+        self._failed_checkpoint = checkpoint if event.error else None
+
+    def state_installed(self, event: StateInstalled) -> None:
+        """Repeat an ended job's failed checkpoint, if its state has arrived (rule 5)."""
+        failed, ledger = self._failed_checkpoint, self._context.ledger
+        if failed is None or ledger is None or ledger.running_job is not None:
+            return
+        # After a later entry, the scheduler writes a checkpoint of that entry by itself.
+        if failed.index == ledger.index and failed.state == event.state:
+            self._context.out.emit(WriteCheckpoint(failed))
 
     def is_lost(self) -> bool:
         """Return whether no node can supply this member with the running job's state."""

@@ -55,6 +55,18 @@ def test_job_returns_to_a_checkpoint_within_seconds_if_all_workers_die(hosts: in
     assert EPOCH_ROUNDS < cluster.jobs(0)[-1].round < EPOCH_ROUNDS + 10
 
 
+def test_members_reincarnate_and_continue_when_state_is_lost_with_oldest_member() -> None:
+    cluster, job = training(3, EPOCH_ROUNDS + 10)
+    crash_workers(cluster, job, 1, 2)
+    cluster.crash(0)
+    cluster.run_for(SECOND_US)
+    cluster.restart(0)
+    cluster.run_until(lambda: cluster.oracle.recovery.count == 1, within_us=20 * SECOND_US)
+    train(cluster, 3)
+    assert [n for n in range(3) if "votes given up" in events_of(cluster, n)] == [1, 2]
+    assert cluster.oracle.recovery.count == 1
+
+
 @pytest.mark.parametrize("holder", range(3))
 def test_job_returns_to_a_checkpoint_that_only_one_member_has(holder: int) -> None:
     cluster, job = training(3, 1)

@@ -95,11 +95,7 @@ def test_worker_failure_on_final_state_does_not_block_next_job(
     cluster.run_for(SECOND_US // 10)
     cluster.stop_job(0, job)
     cluster.run_until(ends(cluster, LAST), within_us=20 * SECOND_US)
-<<<<<<< HEAD
-    assert host.workers[job].executor.state != host.workers[job].current
-=======
     assert host.node.save_status(job).pending, "the last result is still being applied"
->>>>>>> l-join
     if is_permanent:
         host.kill_worker(job, "it raised")
     else:
