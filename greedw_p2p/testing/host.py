@@ -293,11 +293,13 @@ class SimHost:
     def kill_worker(self, job: JobId, reason: str, *, saves: bool = False) -> None:
         """End a job's worker permanently. With ``saves``, it first tries to write a snapshot."""
         self.failed_jobs.add(job)
-        self.workers[job].fail(reason, saves=saves)
+        if job in self.workers:  # a process outlives its job while it writes the last snapshot
+            self.workers[job].fail(reason, saves=saves)
 
     def crash_worker(self, job: JobId, reason: str, *, restart_after_us: int) -> None:
         """Crash a job's worker; the daemon starts a replacement."""
-        self.workers[job].crash(reason, restart_after_us)
+        if job in self.workers:
+            self.workers[job].crash(reason, restart_after_us)
 
     def _start_worker(self, spec: JobSpec, state: StateDigest) -> SimWorker:
         worker = self.workers[spec.id] = SimWorker(
