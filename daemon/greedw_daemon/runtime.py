@@ -4,6 +4,7 @@ The components post events to the state machine and perform the effects that it 
 """
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -55,6 +56,7 @@ from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId, State
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.membership.heartbeat import LiveProgress
 from greedw_p2p.node import effects as fx
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
@@ -228,8 +230,17 @@ class NodeRuntime:
             run_isolated("reading round-trip times", self._post_round_trips)
         self._active_peers = ()
         run_isolated("counting received traffic", self._update_progress)
-        host = self.throttle.percent, self._free_mib
+        host = self.throttle.percent, self._free_mib, self._live_progress()
         self.post(events.Ticked(lag_us, self._progress, self._active_peers, *host))
+
+    def _live_progress(self) -> LiveProgress | None:
+        """Return this node's progress in the running job, if it is the solo trainer."""
+        ledger = self._node.ledger
+        job = None if ledger is None else ledger.running_job
+        if job is None or (progress := self._jobs.solo_progress_of(job.spec.id)) is None:
+            return None
+        rounds_done, loss = progress
+        return LiveProgress(job.spec.id, rounds_done, loss if math.isfinite(loss) else None)
 
     def _read_free_memory(self) -> None:
         self._free_mib = self._jobs.free_mib()

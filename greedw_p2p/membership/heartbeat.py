@@ -9,7 +9,7 @@ exceptions:
 2. The leader receives one every tick, because it plans the next round from the heartbeats.
 """
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
@@ -17,6 +17,7 @@ from greedw_p2p.ids import (
     Counter,
     EntryIdField,
     EntryIndexField,
+    JobIdField,
     MemberId,
     NodeId,
     NodeIdField,
@@ -25,6 +26,17 @@ from greedw_p2p.ids import (
 from greedw_p2p.limits import HEARTBEATS_PER_TICK, MEMBERS_MAX
 from greedw_p2p.record import Record
 from greedw_p2p.view import Percent
+
+DEVICE_CHARS_MAX: Final = 100
+"""Maximum length of a device's description; longer ones are truncated."""
+
+
+class LiveProgress(Record, frozen=True):
+    """The rounds of a job that a solo trainer has completed, and the last one's finite loss."""
+
+    job: JobIdField
+    rounds_done: Counter
+    loss: float | None
 
 
 class Heartbeat(Record, frozen=True):
@@ -75,6 +87,11 @@ class Heartbeat(Record, frozen=True):
     arithmetic: Counter = 0
     requests_hold: bool = False
     held_for: NodeIdField | None = None
+    device: Annotated[str, msgspec.Meta(max_length=DEVICE_CHARS_MAX)] = ""
+    """The sender's device for the newest job; empty unless it is a PyTorch job. Diagnostic only."""
+
+    live: LiveProgress | None = None
+    """The sender's progress as the solo trainer, ahead of the log. Diagnostic only."""
 
 
 def spacing_ticks(peers: int) -> int:

@@ -19,6 +19,7 @@ from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import AcceptedConfig, DurableState
 from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.membership.heartbeat import DEVICE_CHARS_MAX, LiveProgress
 from greedw_p2p.membership.peers import Peers
 from greedw_p2p.membership.roster import Roster
 from greedw_p2p.node.effects import Persist
@@ -89,6 +90,12 @@ class Context:
 
     round_estimate: tuple[JobId, int] | None = None
     """The most recently loaded job, and its estimated round time on this node in microseconds."""
+
+    loaded_device: tuple[JobId, str] | None = None
+    """The most recently loaded job, and the description of its device on this node."""
+
+    live: LiveProgress | None = None
+    """This node's progress in single-node mode, as last reported by the runtime."""
 
     arithmetic: int = 0
     """The signature of the optimizer's rounding on this machine, for the running job. Members with
@@ -186,6 +193,12 @@ class Context:
         compute it by applying the results.
         """
         return job != self.lost_job and not self.lacks_state
+
+    @property
+    def device(self) -> str:
+        """The device of the newest job on this node; empty unless it has loaded a PyTorch model."""
+        job, loaded = None if self.ledger is None else self.ledger.job, self.loaded_device
+        return loaded[1][:DEVICE_CHARS_MAX] if job and loaded and loaded[0] == job.spec.id else ""
 
     def job_excludes(self, node: NodeId) -> bool:
         """Return whether the running job excludes ``node``."""

@@ -251,8 +251,8 @@ class Node:
         match event:
             case events.MessageReceived(sender, lineage, message):
                 self._received(sender, lineage, message)
-            case events.Ticked(lag_us, progress, active_peers, allowed_percent, free_mib):
-                self._context.free_mib = free_mib
+            case events.Ticked(lag_us, progress, active_peers, allowed_percent, free_mib, live):
+                self._context.free_mib, self._context.live = free_mib, live
                 self._context.progress, self._context.allowed_percent = progress, allowed_percent
                 self._prober.tick(lag_us, active_peers)
                 self._tick()
@@ -306,6 +306,7 @@ class Node:
             case events.Restart(after):
                 self._recovery.restart(after)
             case events.SubmitJob():
+                self._context.loaded_device = event.spec.id, event.device
                 self._replicas.record_arithmetic(event.spec.id, event.arithmetic)
                 self._submission.submit(event, submission_blocker(self._context, self._voting.open))
             case events.StopJob():
@@ -327,6 +328,7 @@ class Node:
                 self._checkpointing.advance()
                 return
             case events.JobLoaded():
+                self._context.loaded_device = event.spec.id, event.device
                 self._replicas.record_arithmetic(event.spec.id, event.arithmetic)
                 self._voting.on_loaded(event)
                 self._submission.loaded(event)

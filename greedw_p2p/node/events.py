@@ -20,6 +20,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.flows import Window
+from greedw_p2p.membership.heartbeat import LiveProgress
 from greedw_p2p.reduction.parts import Contribution, Evaluation, MetricSums
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import ControlMessage
@@ -42,6 +43,8 @@ class Ticked(msgspec.Struct, frozen=True):
     received_from: tuple[NodeId, ...] = ()
     allowed_percent: int = 100
     free_mib: int = 0
+    live: LiveProgress | None = None
+    """This node's progress in single-node mode, including uncommitted rounds."""
 
 
 class Woken(msgspec.Struct, frozen=True):
@@ -312,8 +315,8 @@ class Restart(msgspec.Struct, frozen=True):
 class SubmitJob(msgspec.Struct, frozen=True):
     """A user submits a job. ``spec`` is complete, because the local worker has loaded it.
 
-    ``round_us`` is the time of a round on this node alone, 0 if unknown. ``arithmetic`` is the
-    same as in ``JobLoaded``.
+    ``round_us`` is the time of a round on this node alone, 0 if unknown. ``arithmetic`` and
+    ``device`` are the same as in ``JobLoaded``.
     """
 
     request: int
@@ -321,6 +324,7 @@ class SubmitJob(msgspec.Struct, frozen=True):
     state: StateDigest
     round_us: int = 0
     arithmetic: int = 0
+    device: str = ""
 
 
 class StopJob(msgspec.Struct, frozen=True):

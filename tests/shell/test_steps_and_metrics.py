@@ -1,13 +1,15 @@
-"""``--steps`` and a program's ``metrics()`` on real daemons."""
+"""``--steps``, a program's ``metrics()``, devices and live progress on real daemons."""
 
 import json
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
+from greedw_daemon.harness.process import DaemonProcess
 
 pytestmark = pytest.mark.slow
 
@@ -69,6 +71,7 @@ def test_metrics_of_a_program_reach_the_commands_and_files(
     trained = greedw("train", path, "--steps", 12, "--batch", 16, mode, *where, limit_s=180)
     assert trained.code == 0, trained
     assert "positives 0.25" in trained.out.partition("Done:")[2]
+    assert "Devices: " in trained.out
     job = greedw("jobs", "--json", *where).json()["jobs"][-1]
     assert job["metrics"] == pytest.approx({"positives": 0.25, "error": job["held_out_loss"]})
     assert greedw("jobs", "audit", job["id"], *where).code == 0  # waits for the final commit
@@ -81,3 +84,26 @@ def test_metrics_of_a_program_reach_the_commands_and_files(
     assert evaluations[-1]["metrics"] == job["metrics"]
     manifests = (state_dir / "checkpoints" / job["id"]).glob("*/manifest.json")
     assert job["metrics"] in [json.loads(each.read_text())["job"]["metrics"] for each in manifests]
+
+
+def test_every_member_shows_the_devices_and_the_solo_trainers_uncommitted_rounds(
+    pair: LocalCluster, greedw: Run, tmp_path: Path
+) -> None:
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+    for daemon in pair.daemons.values():
+        assert greedw("join", "--programs", "--state-dir", daemon.state_dir).code == 0
+    where, path = ("--state-dir", pair.daemons["a"].state_dir), tmp_path / "line.py"
+    path.write_text(PROGRAM)
+    train = ("train", path, "--steps", 10**6, "--batch", 16, "--evaluate-every", 1000, "--detach")
+    assert greedw(*train, *where, limit_s=180).code == 0
+
+    def is_shown(daemon: DaemonProcess) -> bool:
+        status = daemon.status()
+        job = status["jobs"][-1]
+        is_ahead = job["live"] is not None and job["live"]["round"] > job["round"]
+        return is_ahead and all(member["device"] for member in status["members"])
+
+    for daemon in pair.daemons.values():
+        pair.wait_for(partial(is_shown, daemon), 120, f"{daemon.name} shows the progress")
+    assert " on a and b" in greedw("status", *where).out.partition("devices")[2]
+    assert greedw("stop", *where).code == 0

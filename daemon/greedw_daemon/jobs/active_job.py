@@ -85,7 +85,9 @@ class ActiveJob:
         """The rounds that this node has trained in single-node mode, committed or not, and the loss
         of the last one. None while this node is not the solo trainer."""
 
-        self._device = ""
+        self.device = ""
+        """The device that the model is on, for the user; empty unless it is a PyTorch model."""
+
         self._load_request: LoadJob | None = None
         self._machine_warning = ""
         """Warning about this machine for the job's user, displayed after the machine's name."""
@@ -391,7 +393,7 @@ class ActiveJob:
             case JobLoaded():
                 note, round_us = self._machine_warning, self._require_memory().round_us
                 self._context.post(
-                    replace(effect, note=note, round_us=round_us, device=self._device)
+                    replace(effect, note=note, round_us=round_us, device=self.device)
                 )
             case ResultFetched() | ResultNotFetched() | WorkerLost():
                 self._context.post(effect)
@@ -548,7 +550,7 @@ class ActiveJob:
         return self._context.device_losses.get(self.id, [])
 
     def _notify_opened(self, spec: JobSpec, worker: Worker) -> None:
-        memory, self._device = self._require_memory(), worker.device
+        memory, self.device = self._require_memory(), worker.device
         properties = memory.can_speculate, memory.round_us, worker.arithmetic
         self.dispatch(ev.Opened(spec, len(memory.results), *properties))
 

@@ -382,6 +382,11 @@ class JobTable:
         active_job = self._jobs.get(job)
         return None if active_job is None else active_job.solo_progress
 
+    def device_of(self, job: JobId) -> str:
+        """Return a job's ``ActiveJob.device``; empty if it has no worker."""
+        active_job = self._jobs.get(job)
+        return "" if active_job is None else active_job.device
+
     def baseline_of(self, job: JobId) -> MajorityBaseline | None:
         """Return a job's majority-class baseline, or None if it is unknown."""
         memory = self._memory_of(job)

@@ -288,7 +288,8 @@ class JobSubmitter:
         """Propose a prepared job to the log. On failure, make sure that it does not run."""
 
         def event(number: int) -> events.Event:
-            return events.SubmitJob(number, spec, state, self._jobs.round_us(spec.id))
+            round_us, device = self._jobs.round_us(spec.id), self._jobs.device_of(spec.id)
+            return events.SubmitJob(number, spec, state, round_us, device=device)
 
         try:
             is_sending_data = partial(self._node.job_data.is_being_fetched, spec.id)

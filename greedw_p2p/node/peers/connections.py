@@ -301,6 +301,8 @@ class PeerConnections:
             arithmetic=context.arithmetic,
             requests_hold=context.requests_hold,
             held_for=context.held_for,
+            device=context.device,
+            live=context.live,
         )
 
     def _gossip(self) -> None:

@@ -84,7 +84,15 @@ def _member(context: Context, plan: Plan | None, member: Member, newest: int) ->
         dials_only=dials_only(context, member.node),
         left_out=context.job_excludes(member.node),
         rests=is_standby,
+        device=context.device if is_self else _device_of(context, peer),
     )
+
+
+def _device_of(context: Context, peer: Peer | None) -> str:
+    """Return a reachable peer's device. An older heartbeat may describe an earlier job."""
+    if peer is None or peer.heartbeat is None or not context.peers.is_reachable(peer.member.id):
+        return ""
+    return peer.heartbeat.device
 
 
 def _state_of(context: Context, member: Member, peer: Peer | None) -> str:

@@ -20,7 +20,14 @@ from greedw_p2p.node.peers.versions import describe_mismatch, upgrade_advice
 from greedw_p2p.node.reporting.member_list import has_restarted, member_statuses, newcomer_statuses
 from greedw_p2p.node.reporting.topology import topology_status
 from greedw_p2p.node.stats.stall_reason import stall_advice
-from greedw_p2p.node.status import JobStatus, ModeStatus, NodeState, NodeStatus, SkipStatus
+from greedw_p2p.node.status import (
+    JobStatus,
+    LiveStatus,
+    ModeStatus,
+    NodeState,
+    NodeStatus,
+    SkipStatus,
+)
 from greedw_p2p.plan.mode import estimate_modes, trains_solo
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
@@ -260,7 +267,23 @@ def _job(
     status = job_status(state.spec, name, state, digests, reason)
     if not newest or not running:
         return status
-    return msgspec.structs.replace(status, ways=_mode_status(context, state.spec))
+    ways, live = _mode_status(context, state.spec), _live_status(context, state)
+    return msgspec.structs.replace(status, ways=ways, live=live)
+
+
+def _live_status(context: Context, state: JobState) -> LiveStatus | None:
+    """Return the leader's progress beyond the log, if it trains in single-node mode."""
+    assert context.ledger is not None, "a running job implies a ledger"
+    leader, live = context.ledger.leader, context.live
+    if leader != context.me.node:
+        peer = context.peers.find(leader)
+        if peer is None or peer.heartbeat is None or not context.peers.is_reachable(peer.member.id):
+            return None
+        live = peer.heartbeat.live
+    if live is None or live.job != state.spec.id:
+        return None
+    is_ahead = state.next_round < live.rounds_done <= state.spec.rounds
+    return LiveStatus(live.rounds_done, live.loss) if is_ahead else None
 
 
 def _mode_status(context: Context, spec: JobSpec) -> ModeStatus | None:
