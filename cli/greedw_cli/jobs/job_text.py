@@ -130,8 +130,8 @@ def device_texts(members: Sequence[MemberStatus]) -> list[str]:
 
 
 def are_devices_known(members: Sequence[MemberStatus]) -> bool:
-    """Return whether every directly reachable member that can train has reported its device."""
-    return all(m.device for m in members if _can_train(m) and m.state in PARTICIPATING_STATES)
+    """Return whether every reachable member of the job has reported its device."""
+    return all(m.device for m in members if m.state in PARTICIPATING_STATES and not m.left_out)
 
 
 def _can_train(member: MemberStatus) -> bool:

@@ -96,10 +96,10 @@ class DeviceLines:
     def __init__(self) -> None:
         self._printed: set[tuple[str, str]] = set()
 
-    def due(self, members: Sequence[MemberStatus], *, has_ended: bool) -> list[str]:
-        """Return a line with the new devices, once all are known or the job has ended."""
+    def due(self, members: Sequence[MemberStatus], *, has_trained: bool) -> list[str]:
+        """Return a line with the new devices, once all are known or the first round is done."""
         new = [m for m in members if m.device and (m.name, m.device) not in self._printed]
-        if not new or not (has_ended or are_devices_known(members)):
+        if not new or not (has_trained or are_devices_known(members)):
             return []
         self._printed |= {(member.name, member.device) for member in new}
         return [f"Devices: {'; '.join(device_texts(new))}."]
@@ -256,7 +256,8 @@ def follow(
             )
             if job.kind == PROGRAM:
                 if job.state != "preparing" and job.id == response["jobs"][-1]["id"]:
-                    reporter.print_lines(devices.due(members, has_ended=has_ended))
+                    has_trained = job.newest_round > job.first_round
+                    reporter.print_lines(devices.due(members, has_trained=has_trained))
                 reporter.print_lines(output.drain() if has_ended else output.read_new())
             for warning in warnings.due(job, now_s, has_ended=has_ended):
                 print_stderr(f"warning: {warning}")

@@ -17,7 +17,8 @@ from greedw_cli.jobs.job_history import seconds_left
 from greedw_cli.jobs.job_text import (
     device_texts,
     loss_text,
-    scores_text,
+    metric_texts,
+    score_text,
     terms_of,
     warnings_of,
     work_text,
@@ -441,7 +442,9 @@ def _job_text(job: JobDetails) -> str:
     name = job.id.rpartition("-")[0] if job.kind == PROGRAM else job.kind
     text = f"{name} ({job.id}) {job.state}{_REDUCTION_SUFFIX[job.reduction]}, {loss_text(job)}"
     if job.accuracy is not None:
-        text += f", {scores_text(job)} (round {job.accuracy_round:,})"
+        text += f", {score_text(job)} (round {job.accuracy_round:,})"
+    if metrics := metric_texts(job):
+        text += f"\n{', '.join(metrics)}"
     return f"{text}\n{job.reason}" if job.reason and job.state != "waiting" else text
 
 

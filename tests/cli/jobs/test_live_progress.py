@@ -51,11 +51,12 @@ def test_status_and_dashboard_show_live_progress_and_devices(
 
 def test_train_names_each_device_once_when_all_are_known() -> None:
     lines = DeviceLines()
-    assert lines.due((MEMBERS[0], member("attic")), has_ended=False) == []
-    known = (*MEMBERS[:2], member("pi", can_compute=False))
-    assert lines.due(known, has_ended=False) == [f"Devices: {GPU} on desk; cpu on attic."]
-    assert lines.due(known, has_ended=False) == []
-    assert lines.due(MEMBERS, has_ended=False) == ["Devices: cpu on pi."]
+    assert lines.due((MEMBERS[0], member("attic")), has_trained=False) == []
+    known = (*MEMBERS[:2], member("pi", left_out=True))
+    assert lines.due(known, has_trained=False) == [f"Devices: {GPU} on desk; cpu on attic."]
+    assert lines.due(known, has_trained=False) == []
+    late = (*MEMBERS, member("tv"))
+    assert lines.due(late, has_trained=True) == ["Devices: cpu on pi."]
 
 
 def test_excluded_member_does_not_count_as_training() -> None:

@@ -42,7 +42,7 @@ def test_progress_summary_table_and_status_show_known_values(make_job: MakeJob) 
     assert f"accuracy 94.1 %, {TEXT}, finished" in round_text(job, None)
     assert f"accuracy 94.1 %, {TEXT} on 2,000" in result_sentence(job, 1.0, embedded=False)
     assert job_lines([job])[2] == f"  {TEXT}"
-    assert f"{TEXT} (round 31)" in dict(status_lines(node(job), None))["job"]
+    assert f"(round 31)\n{TEXT}" in dict(status_lines(node(job), None))["job"]
     assert headline_of(node(job)).sentence.endswith(f"accuracy 94.1 %, {TEXT}.")
 
 
