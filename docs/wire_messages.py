@@ -70,7 +70,7 @@ def _described(info: types.StructType, inner: dict[str, types.StructType]) -> st
     return "\n".join([text, "", "| # | field | type |", "| --- | --- | --- |", *rows, ""])
 
 
-def _named(info: types.Type, inner: dict[str, types.StructType]) -> str:
+def _named(info: types.Type, inner: dict[str, types.StructType]) -> str:  # noqa: PLR0911
     match info:
         case types.Metadata(type=wrapped):
             return _named(wrapped, inner)
@@ -79,6 +79,8 @@ def _named(info: types.Type, inner: dict[str, types.StructType]) -> str:
             return f"[{cls.__name__}](#{cls.__name__.lower()})"
         case types.VarTupleType(item_type=item):
             return f"array of {_named(item, inner)}{_lengths(info, 'elements')}"
+        case types.TupleType(item_types=items):
+            return f"({', '.join(_named(item, inner) for item in items)})"
         case types.UnionType(types=options):
             return " or ".join(_named(option, inner) for option in options)
         case types.EnumType(cls=cls):

@@ -160,7 +160,7 @@ _NAME_COLUMNS: Final = 11
 def sparkline_rows(job: JobDetails, jobs: Sequence[JobCurves], width: int) -> list[tuple[str, str]]:
     """Return labeled sparklines of the loss, accuracy and metrics, where there is data."""
     columns = min(COLUMNS_MAX, width - _LABEL_COLUMNS)
-    lines = (
+    lines: tuple[tuple[str, list[Curve], Callable[[float], str]], ...] = (
         (terms_of(job.kind).loss, [each.rounds for each in jobs], formatting.loss),
         ("accuracy", [each.accuracy for each in jobs], formatting.percent),
         *((name, [each.metric(name) for each in jobs], formatting.metric) for name in job.metrics),
