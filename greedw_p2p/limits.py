@@ -31,8 +31,9 @@ no member is missing.
 EVICT_AFTER_US: Final = 120_000_000
 """Time that a member must be unreachable from a quorum before it is removed automatically.
 
-An unreachable member is excluded from rounds immediately. Removing it early would only constrain
-the remaining members if it returned before the removal was committed.
+An unreachable member is excluded from rounds immediately. Early removal therefore gains nothing,
+and it is risky: an accepted config change must be completed even if the removed member returns and
+another one fails.
 """
 
 EVICTED_MAX: Final = 4096
@@ -57,7 +58,8 @@ CHUNK_BYTES_MAX: Final = 512 * KIB
 """Maximum size of a pipelined slice of a bucket; larger chunks gained nothing on loopback."""
 
 LINK_CELL_BYTES_MAX: Final = 98
-"""Encoded size of a link cell: two ids, incarnation, version, three codes and two sources."""
+"""Encoded size of a link cell: two node ids, the incarnation, the version, three log-quantized
+measurements and two fields for the measurement method."""
 
 COUNTER_BYTES_MAX: Final = 9
 """Maximum msgpack size of an index or a count."""
@@ -90,7 +92,7 @@ A child whose slots are full is not read from (backpressure).
 """
 
 CHILD_SLOTS_BYTES_MAX: Final = 1 * MIB
-"""Maximum total size of one child's slots; more would leave the CPU caches before reuse.
+"""Maximum total size of one child's slots; more would be evicted from the CPU caches.
 
 A CPU-bound all-reduce took 8 % longer with eight maximum-size chunks than with two.
 """

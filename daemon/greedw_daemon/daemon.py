@@ -74,7 +74,7 @@ PROCESS_BYTES: Final = 8
 
 _SHUTDOWN_DELAY_S: Final = 0.05
 
-_ABANDONABLE: Final = frozenset({"train", "pagerank", "resume", "allreduce", "events"})
+_CANCEL_ON_DISCONNECT: Final = frozenset({"train", "pagerank", "resume", "allreduce", "events"})
 """Calls that are canceled when the calling command is interrupted."""
 
 log = get_logger()
@@ -111,7 +111,9 @@ class Daemon:
             exclusions=Exclusions(directory.evicted(), directory.write_evicted),
         )
         self._listener = Listener(self._acceptor, authenticator=self._authenticator)
-        self._control = ControlServer(directory.path, self._call, abandonable=_ABANDONABLE)
+        self._control = ControlServer(
+            directory.path, self._call, cancel_on_disconnect=_CANCEL_ON_DISCONNECT
+        )
         self._kernels = Kernels(directory.path)
         self._process_token = os.urandom(PROCESS_BYTES)
         self._bound_address: Address | None = None

@@ -332,7 +332,7 @@ def test_join_with_a_mistyped_token_fails_quickly_and_writes_no_cluster(tmp_path
         assert directory.cluster() is None
 
 
-def test_client_disconnect_cancels_only_abandonable_calls(tmp_path: Path) -> None:
+def test_client_disconnect_cancels_only_listed_calls(tmp_path: Path) -> None:
     started, ended, finished = (asyncio.Event() for _ in range(3))
 
     async def wait(name: str, _: dict[str, Any]) -> dict[str, Any]:
@@ -346,7 +346,7 @@ def test_client_disconnect_cancels_only_abandonable_calls(tmp_path: Path) -> Non
         return {}
 
     async def main() -> None:
-        server = ControlServer(tmp_path, wait, abandonable={"train"})
+        server = ControlServer(tmp_path, wait, cancel_on_disconnect={"train"})
         await server.open()
         async with asyncio.timeout(20):
             for name in ("train", "leave"):
@@ -373,7 +373,7 @@ def test_long_running_call_sends_keepalives(
         return {"called": name}
 
     async def main() -> None:
-        server = ControlServer(tmp_path, take_long, abandonable={"train"})
+        server = ControlServer(tmp_path, take_long, cancel_on_disconnect={"train"})
         await server.open()
         assert await call(tmp_path, "train", timeout_s=wait_s) == {"called": "train"}
         silent = await raises(call(tmp_path, "leave", timeout_s=wait_s))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from greedw_cli.daemon import convert
-from greedw_cli.observation.status import HEALTHY, verdict_of
+from greedw_cli.observation.status import HEALTHY, health_of
 from greedw_daemon.checkpoints.export import export
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.cluster.state_dir import StateDir
@@ -163,7 +163,7 @@ def test_models_predict_as_before_and_can_be_exported(sample, recorded, tmp_path
 
 
 def verdict(daemon):
-    return verdict_of(convert(daemon.status(), NodeStatus))
+    return health_of(convert(daemon.status(), NodeStatus))
 
 
 @pytest.mark.slow

@@ -96,8 +96,8 @@ def status(
     if response.get("prepared", True):
         response["burden"] = client.call("burden")["burden"]
     directory = chosen_state_dir(context, state_dir)
-    verdict = _print_status(directory, response, as_json=as_json, verbose=verbose)
-    if check and verdict != HEALTHY:
+    health = _print_status(directory, response, as_json=as_json, verbose=verbose)
+    if check and health != HEALTHY:
         raise typer.Exit(Exit.DEGRADED)
 
 
@@ -128,7 +128,7 @@ def _print_status(
         return "unprepared"
     node = convert(response, NodeDetails)
     bottleneck = msgspec.convert(response["burden"], BottleneckStatus | None)
-    verdict = verdict_of(node)
+    health = health_of(node)
     if as_json:
         print_json(response)
     else:
@@ -141,7 +141,7 @@ def _print_status(
         if verbose and node.members:
             print_line("")
             make_console().print(node_table(node.members))
-    return verdict
+    return health
 
 
 def labelled(label: str, text: str) -> str:
@@ -155,7 +155,7 @@ def health_warnings_of(response: dict[str, Any]) -> tuple[HealthWarning, ...]:
     return msgspec.convert(response.get("concerns", ()), tuple[HealthWarning, ...])
 
 
-def verdict_of(node: NodeStatus) -> str:
+def health_of(node: NodeStatus) -> str:
     """Return the one-word summary of the cluster's health."""
     if node.state is not NodeState.MEMBER and node.state is not NodeState.FROZEN:
         return node.state.value
@@ -181,12 +181,12 @@ def verdict_of(node: NodeStatus) -> str:
 def status_lines(
     node: NodeDetails, remaining_s: float | None, bottleneck: BottleneckStatus | None = None
 ) -> list[Line]:
-    """Return the labeled status lines: verdict, members, job, balance, tree and advice.
+    """Return the labeled status lines: health, members, job, balance, tree and advice.
 
     ``remaining_s`` is the job's estimated remaining time, or None if it is unknown.
     """
-    verdict = verdict_of(node)
-    lines = [(verdict, _headline(node, verdict, remaining_s))]
+    health = health_of(node)
+    lines = [(health, _headline(node, health, remaining_s))]
     if node.identity_conflict:
         lines.append(("refused", node.identity_conflict))
     if node.apart:
@@ -224,8 +224,8 @@ def status_lines(
         lines.append(
             ("next", "follow the advice above; the cluster continues without this process")
         )
-    elif verdict not in _NOT_A_MEMBER:
-        lines.append(("next", advice(node, verdict)))
+    elif health not in _NOT_A_MEMBER:
+        lines.append(("next", advice(node, health)))
     elif next_steps := list(
         dict.fromkeys([*filter(None, [node.advice]), *remedies(node.concerns)])
     ):
@@ -235,14 +235,14 @@ def status_lines(
     return lines
 
 
-def _headline(node: NodeDetails, verdict: str, remaining_s: float | None) -> str:
+def _headline(node: NodeDetails, health: str, remaining_s: float | None) -> str:
     total = len(node.members)
-    if verdict == "frozen":
+    if health == "frozen":
         return _frozen_headline(node)
     alive = total - len(unavailable_members(node.members))
-    if verdict == "joining":
+    if health == "joining":
         return f'not yet a member of "{node.cluster}"\n{node.pause or "waiting to be admitted"}'
-    if verdict in {"leaving", "left"}:
+    if health in {"leaving", "left"}:
         return "this node is leaving the cluster; the other members continue"
     if total == 1:
         text = "1 member, this machine"

@@ -17,10 +17,10 @@ _DIVERGED_ADVICE: Final = (
 )
 
 
-def advice(node: NodeDetails, verdict: str) -> str:
+def advice(node: NodeDetails, health: str) -> str:
     """Return the advice for a node that is a member."""
-    if verdict in {"frozen", "waiting", "degraded"}:
-        return _unhealthy_advice(node, verdict)
+    if health in {"frozen", "waiting", "degraded"}:
+        return _unhealthy_advice(node, health)
     job = newest_job(node)
     if job is not None and job.state in {"running", "preparing"}:
         return f"greedw jobs {job.id} or greedw web shows progress, greedw stop stops the job"
@@ -42,7 +42,7 @@ def remedies(warnings: Sequence[HealthWarning]) -> list[str]:
     return [f"{warning.subject}: {warning.advice}" for warning in warnings]
 
 
-def _unhealthy_advice(node: NodeDetails, verdict: str) -> str:
+def _unhealthy_advice(node: NodeDetails, health: str) -> str:
     missing = unavailable_members(node.members)[:NAMED_MAX]
     indirect = [member for member in missing if member.state == "indirect"]
     # After a dropped connection or a suspend, a member returns as the same incarnation.
@@ -53,10 +53,10 @@ def _unhealthy_advice(node: NodeDetails, verdict: str) -> str:
         lines.append(f"check that {_name_list(offline)} {verb} {node.address}")
     if indirect:
         lines.append(f"repair the network between this machine and {_name_list(indirect)}")
-    if offline and verdict != "frozen":
-        lines.append(_eviction_advice(offline, verdict))
+    if offline and health != "frozen":
+        lines.append(_eviction_advice(offline, health))
     restarted = [member for member in missing if member.state == "restarted"]
-    if restarted and verdict != "frozen":
+    if restarted and health != "frozen":
         lines.append(f"{_name_list(restarted)} will rejoin automatically after catching up")
     if node.advice and node.advice not in lines:
         lines.append(node.advice)
@@ -66,10 +66,10 @@ def _unhealthy_advice(node: NodeDetails, verdict: str) -> str:
     return "\n".join(dict.fromkeys(lines))
 
 
-def _eviction_advice(offline: Sequence[MemberStatus], verdict: str) -> str:
+def _eviction_advice(offline: Sequence[MemberStatus], health: str) -> str:
     """Explain when unreachable members are evicted, and how to evict them immediately."""
     evict = ", ".join(f"greedw evict {member.name}" for member in offline)
-    if verdict == "waiting":
+    if health == "waiting":
         return f"If {'it' if len(offline) == 1 else 'they'} cannot return: {evict}"
     pronoun = "it" if len(offline) == 1 else "them"
     minutes = EVICT_AFTER_US // 60_000_000

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from greedw_cli import formatting
 from greedw_cli.jobs.job_text import live_loss_text, loss_text, scores_text, skipped_text, terms_of
-from greedw_cli.observation.status import HEALTHY, status_lines, verdict_of
+from greedw_cli.observation.status import HEALTHY, status_lines, health_of
 from greedw_cli.status_details import JobDetails, NodeDetails, newest_job, unavailable_members
 from greedw_p2p.explain.responses import BottleneckStatus
 from greedw_p2p.jobs.kinds import PROGRAM, is_pagerank
@@ -59,28 +59,28 @@ def headline(word: str, sentence: str) -> Headline:
 
 def headline_of(node: NodeDetails) -> Headline:
     """Return the headline for a node's status."""
-    verdict, job = verdict_of(node), newest_job(node)
-    if verdict in {"joining", "leaving", "left", "frozen"}:
-        return headline(verdict, _capitalize(dict(status_lines(node, None))[verdict]))
-    if verdict == "waiting":
+    health, job = health_of(node), newest_job(node)
+    if health in {"joining", "leaving", "left", "frozen"}:
+        return headline(health, _capitalize(dict(status_lines(node, None))[health]))
+    if health == "waiting":
         reason = node.pause or (job.reason if job is not None else "")
-        return headline(verdict, _capitalize(reason or "waiting for a member to return"))
+        return headline(health, _capitalize(reason or "waiting for a member to return"))
     members, unavailable = len(node.members), len(unavailable_members(node.members))
     machines = formatting.plural(members, "machine")
     if job is None:
         ready = f"{members - unavailable} of {machines}" if unavailable else machines
         ready += " is ready" if members == 1 else " are ready"
-        return headline("ready" if verdict == HEALTHY else verdict, f"{ready}. No job is running.")
+        return headline("ready" if health == HEALTHY else health, f"{ready}. No job is running.")
     if job.state in ENDED:
         # The cluster is also healthy after a job was stopped, so prefer the job's state.
-        word = job.state if verdict in {HEALTHY, job.state} else verdict
+        word = job.state if health in {HEALTHY, job.state} else health
         ended = headline(word, _ended_text(job))
         has_warnings = bool(job.lesson or job.skips)
         return ended._replace(tone="warn") if has_warnings and ended.tone == "good" else ended
     if job.state == "preparing":
         activity = "the machines are loading data and compiling kernels"
         return headline("preparing", f"{display_name(job)} is starting: {activity}.")
-    return headline(verdict, _running_text(node, job, members - unavailable, machines))
+    return headline(health, _running_text(node, job, members - unavailable, machines))
 
 
 def _running_text(node: NodeDetails, job: JobDetails, available: int, machines: str) -> str:
@@ -146,7 +146,7 @@ def _is_multiline(reason: str) -> bool:
 
 def problems_of(node: NodeDetails, bottleneck: BottleneckStatus | None) -> list[tuple[str, str]]:
     """Return labeled descriptions of the current problems, followed by advice."""
-    verdict = verdict_of(node)
+    health = health_of(node)
     lines = status_lines(node, None, bottleneck)
     problems = [(word, text) for word, text in lines[1:] if word not in _ROUTINE_LABELS]
     job = newest_job(node)
@@ -161,7 +161,7 @@ def problems_of(node: NodeDetails, bottleneck: BottleneckStatus | None) -> list[
         problems += [("warning", text) for text in (*causes, skipped_text(job)) if text]
     if node.checkpoint is not None and node.checkpoint.error:
         problems.append(("checkpoint", f"write failed: {node.checkpoint.error}"))
-    if verdict in {"degraded", "frozen", "waiting"}:
+    if health in {"degraded", "frozen", "waiting"}:
         problems += [(word, text) for word, text in lines if word == "next"]
     return problems
 

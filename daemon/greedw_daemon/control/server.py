@@ -44,12 +44,12 @@ class ControlServer:
     """Serves the control socket in a state directory."""
 
     def __init__(
-        self, directory: Path, handler: Handler, *, abandonable: Collection[str] = ()
+        self, directory: Path, handler: Handler, *, cancel_on_disconnect: Collection[str] = ()
     ) -> None:
-        """Dispatch calls to ``handler``; cancel ``abandonable`` calls if the client closes."""
+        """Dispatch calls to ``handler``. Calls in ``cancel_on_disconnect`` end with their client."""
         self._path = directory / CONTROL_SOCKET
         self._handler = handler
-        self._abandonable = abandonable
+        self._cancel_on_disconnect = cancel_on_disconnect
         self._server: asyncio.Server | None = None
         self._tasks = TaskSet()
         self._file: tuple[int, int] | None = None
@@ -147,10 +147,10 @@ class ControlServer:
         next_line: "asyncio.Future[bytes]",
         writer: asyncio.StreamWriter,
     ) -> dict[str, Any]:
-        """Run the call, and cancel it if it is abandonable and the connection closes."""
+        """Run the call, and cancel it on disconnection if it is configured that way."""
         call = asyncio.ensure_future(self._handler(name, arguments))
         try:
-            if name in self._abandonable:
+            if name in self._cancel_on_disconnect:
                 either, first = (call, next_line), asyncio.FIRST_COMPLETED
                 while not (await asyncio.wait(either, timeout=KEEPALIVE_S, return_when=first))[0]:
                     writer.write(b" ")

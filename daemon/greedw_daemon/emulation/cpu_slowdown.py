@@ -80,21 +80,21 @@ class CpuSlowdown:
     def delay_compute(self) -> None:
         """Sleep for the work done so far in the current computation of samples."""
         self._samples_cpu_ns += self._take_cpu_ns()
-        self._delay_work_until(self._samples_cpu_ns / self._overrun_ratio)
+        self._apply_slowdown(self._samples_cpu_ns / self._overrun_ratio)
 
     def end_samples(self) -> None:
         """Sleep for the remaining cost at the end of a computation of samples."""
         self._samples_cpu_ns += self._take_cpu_ns()
         if self._expected_ns:
             self._overrun_ratio = max(self._samples_cpu_ns / self._expected_ns, 1.0)
-        self._delay_work_until(self._expected_ns or self._samples_cpu_ns)
+        self._apply_slowdown(self._expected_ns or self._samples_cpu_ns)
 
-    def _delay_work_until(self, until_ns: float) -> None:
-        """Sleep for the part of the first ``until_ns`` of work that has not been delayed yet."""
-        until_ns = min(until_ns, self._expected_ns or until_ns)
+    def _apply_slowdown(self, total_work_ns: float) -> None:
+        """Sleep so that the slowdown covers ``total_work_ns`` of work, counting earlier sleeps."""
+        total_work_ns = min(total_work_ns, self._expected_ns or total_work_ns)
         previously_delayed_ns, self._delayed_work_ns = (
             self._delayed_work_ns,
-            max(until_ns, self._delayed_work_ns),
+            max(total_work_ns, self._delayed_work_ns),
         )
         self._sleep_for_work(self._delayed_work_ns - previously_delayed_ns)
 

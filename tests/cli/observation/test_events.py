@@ -50,7 +50,7 @@ class Daemon:
             assert name == "events"
             return {"schema": 1} | await handle_events_call(self.feed, arguments)
 
-        server = ControlServer(self._directory, answer, abandonable={"events"})
+        server = ControlServer(self._directory, answer, cancel_on_disconnect={"events"})
         await server.open()
         self._is_open.set()
         await self._stop.wait()

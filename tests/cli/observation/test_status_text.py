@@ -7,7 +7,7 @@ from rich.console import Console
 
 from greedw_cli.cluster.members import admission_lines
 from greedw_cli.observation.node_table import node_table
-from greedw_cli.observation.status import status_lines, verdict_of
+from greedw_cli.observation.status import status_lines, health_of
 from greedw_cli.status_details import JobDetails, NodeDetails, Totals
 from greedw_daemon.history.totals import SmoothedLoss, TimeBreakdown
 from greedw_p2p.ids import JobId, NodeId
@@ -136,7 +136,7 @@ def test_outbound_only_member_is_listed_and_the_cluster_is_healthy() -> None:
     members = (member("attic"), member("pi-1", dials_only=True))
     status = node(members=members)
     assert text_of(status)["outbound"].startswith("pi-1 accepts no inbound connections")
-    assert verdict_of(status) == "healthy"
+    assert health_of(status) == "healthy"
     assert "outbound" not in text_of(node())
     screen = io.StringIO()
     Console(file=screen, width=200).print(node_table(members))
@@ -195,7 +195,7 @@ def test_members_that_are_catching_up_are_shown_with_their_lag() -> None:
         "pi-2 is not participating yet, waiting for the job's state",
     ]
     assert lines["newcomers"] == "pi-3 at 192.0.2.9:7946, 1,240 entries behind"
-    assert verdict_of(node(catching_up="it waits for a state")) == "degraded"
+    assert health_of(node(catching_up="it waits for a state")) == "degraded"
 
 
 def test_identity_conflict_is_shown_first_and_is_not_healthy() -> None:
@@ -218,7 +218,7 @@ def test_last_event_and_checkpoint_are_shown_with_their_age() -> None:
     assert lines["checkpoint"] == "round 500 of job-1, 12 s ago"
     full = msgspec.structs.replace(saved, error="no space left on device")
     assert "latest write failed: no space left" in text_of(node(checkpoint=full))["checkpoint"]
-    assert verdict_of(node(checkpoint=full)) == "degraded"
+    assert health_of(node(checkpoint=full)) == "degraded"
 
 
 @pytest.mark.parametrize(
@@ -308,7 +308,7 @@ def test_frozen_status_shows_the_quorum_size() -> None:
     ],
 )
 def test_verdict_is_one_word(changes: dict[str, Any], verdict: str) -> None:
-    assert verdict_of(node(**changes)) == verdict
+    assert health_of(node(**changes)) == verdict
     assert status_lines(node(**changes), None)[0][0] == verdict
 
 
@@ -321,13 +321,13 @@ def test_diverged_histories_are_reported_and_are_not_healthy() -> None:
     why = "an operator forced a recovery on the other side"
     status = node(members=members, apart=("pi-2", "pi-3"), why_apart=why)
     lines = text_of(status)
-    assert verdict_of(status) == "degraded"
+    assert health_of(status) == "degraded"
     assert lines["degraded"].startswith("2 of 3 members")
     assert lines["diverged"] == f"pi-2, pi-3 have a different history ({why})"
     assert "greedw leave, then greedw join" in lines["next"]
     assert "up, but has a different history" in lines["missing"]
     alone = node(apart=("pi-2",), why_apart=why)
-    assert verdict_of(alone) == "degraded"
+    assert health_of(alone) == "degraded"
 
 
 def test_frozen_status_counts_restarted_members_as_reachable() -> None:
@@ -367,7 +367,7 @@ def test_paused_job_shows_the_reason_and_how_to_resume() -> None:
 def test_health_warning_is_shown_with_its_remedy_and_degrades_the_cluster():
     late = HealthWarning("slow", "rounds take 50 times as long as they should", "restart greedwd")
     status = node(concerns=(late,))
-    assert verdict_of(status) == "degraded"
+    assert health_of(status) == "degraded"
     lines = status_lines(status, None)
     assert ("slow", late.text) in lines
     assert dict(lines)["next"] == "restart greedwd"
