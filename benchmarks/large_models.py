@@ -22,13 +22,13 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from report import failed, spread, table
 from safetensors import safe_open
-from support import Training
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_p2p.errors import DaemonError
+from report import failed, spread, table
+from support import Training
 
 MODELS: Final = Path(__file__).parent / "models"
 ENVIRONMENT: Final = {

@@ -13,7 +13,7 @@ import msgspec
 from greedw_cli import formatting
 from greedw_cli.daemon import CALL_TIMEOUT_S, convert, member_status
 from greedw_cli.diagnosis.findings import Finding, Verdict, fail, failure, ok, warn
-from greedw_cli.observation.status import HEALTHY, health_warnings_of, health_of
+from greedw_cli.observation.status import HEALTHY, health_of, health_warnings_of
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.control.client import ControlClient

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from greedw_cli import formatting
 from greedw_cli.jobs.job_text import live_loss_text, loss_text, scores_text, skipped_text, terms_of
-from greedw_cli.observation.status import HEALTHY, status_lines, health_of
+from greedw_cli.observation.status import HEALTHY, health_of, status_lines
 from greedw_cli.status_details import JobDetails, NodeDetails, newest_job, unavailable_members
 from greedw_p2p.explain.responses import BottleneckStatus
 from greedw_p2p.jobs.kinds import PROGRAM, is_pagerank

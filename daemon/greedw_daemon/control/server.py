@@ -46,7 +46,7 @@ class ControlServer:
     def __init__(
         self, directory: Path, handler: Handler, *, cancel_on_disconnect: Collection[str] = ()
     ) -> None:
-        """Dispatch calls to ``handler``. Calls in ``cancel_on_disconnect`` end with their client."""
+        """Dispatch calls to ``handler``; ``cancel_on_disconnect`` names the cancelable calls."""
         self._path = directory / CONTROL_SOCKET
         self._handler = handler
         self._cancel_on_disconnect = cancel_on_disconnect

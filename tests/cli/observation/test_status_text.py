@@ -7,7 +7,7 @@ from rich.console import Console
 
 from greedw_cli.cluster.members import admission_lines
 from greedw_cli.observation.node_table import node_table
-from greedw_cli.observation.status import status_lines, health_of
+from greedw_cli.observation.status import health_of, status_lines
 from greedw_cli.status_details import JobDetails, NodeDetails, Totals
 from greedw_daemon.history.totals import SmoothedLoss, TimeBreakdown
 from greedw_p2p.ids import JobId, NodeId
