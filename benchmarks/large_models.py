@@ -20,7 +20,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from statistics import median
-from typing import Final
+from typing import Final, Self
 
 from safetensors import safe_open
 
@@ -58,7 +58,7 @@ class MemoryWatch(threading.Thread):
         self.largest_bytes = self.total_bytes = 0
         """The peak of the largest process with its children, and the peak of all together."""
 
-    def __enter__(self) -> "MemoryWatch":
+    def __enter__(self) -> Self:
         self.start()
         return self
 

@@ -209,8 +209,10 @@ def test_sparse_adam_trains_in_both_modes(make_program: MakeProgram) -> None:
             r"optimizer\.0\.shadow\.file is a object",
         ),
         (
-            "average = Average(model)\n    average.shadow['1.weight'] = model[1].running_mean\n"
-            "    return average",
+            (
+                "average = Average(model)\n    average.shadow['1.weight'] = model[1].running_mean\n"
+                "    return average"
+            ),
             r"writes to 1\.running_mean",
         ),
     ],

@@ -36,7 +36,7 @@ Form = Callable[..., LocalCluster]
 @pytest.fixture(scope="module", autouse=True)
 def _fork_with_pytorch(_fork: None) -> Generator[None]:
     """Fork workers from a process that has imported what optimizers need, which saves seconds."""
-    with forking("torch._dynamo"):
+    with forking("torch._dynamo.config"):
         yield
 
 
@@ -57,7 +57,9 @@ def test_job_has_the_plain_loops_bits_after_a_kill_and_a_resume(
     job.wait_for_rounds(daemons, 3, WAIT_S)
 
     trainer = cluster.wait_for(
-        lambda: cluster.daemons.get((job.at(daemons[0])["ways"] or {}).get("alone")), WAIT_S, "single-node mode"
+        lambda: cluster.daemons.get((job.at(daemons[0])["ways"] or {}).get("alone")),
+        WAIT_S,
+        "single-node mode",
     )
     trainer.kill()
     survivors = [daemon for daemon in daemons if daemon is not trainer]
@@ -95,7 +97,9 @@ def test_unlike_devices_have_identical_parameters_after_every_round(
     path.write_text(ON_DEVICE + source + ROUNDS_UNLIKE_THE_CPU)
     cluster = form("a", "b", a=ENVIRONMENT | {"GREEDW_DEVICE": "cpu"}, b=ENVIRONMENT)
     options = "--batch", 32, "--steps", 12, "--max-share", 0.5, "--json"
-    trained = greedw("train", path, *options, "--state-dir", cluster.first.state_dir, limit_s=WAIT_S)
+    trained = greedw(
+        "train", path, *options, "--state-dir", cluster.first.state_dir, limit_s=WAIT_S
+    )
     assert trained.code == 0, trained
     ended = Training(cluster, trained.json()["job"]["id"]).wait_for_end(
         cluster.daemons.values(), WAIT_S

@@ -102,6 +102,7 @@ def export(
                 "job": state.spec.id,
                 "round": state.next_round,
                 "accuracy": state.accuracy,
+                "metrics": state.metrics,
                 "output": str(output),
                 "arrays": list(arrays),
             }

@@ -88,6 +88,9 @@ class ActiveJob:
         self.device = ""
         """The device that the model is on, for the user; empty unless it is a PyTorch model."""
 
+        self.arithmetic = 0
+        """The signature of the optimizer's rounding (``Replica.arithmetic``)."""
+
         self._load_request: LoadJob | None = None
         self._machine_warning = ""
         """Warning about this machine for the job's user, displayed after the machine's name."""
@@ -551,7 +554,8 @@ class ActiveJob:
 
     def _notify_opened(self, spec: JobSpec, worker: Worker) -> None:
         memory, self.device = self._require_memory(), worker.device
-        properties = memory.can_speculate, memory.round_us, worker.arithmetic
+        self.arithmetic = worker.arithmetic
+        properties = memory.can_speculate, memory.round_us, self.arithmetic
         self.dispatch(ev.Opened(spec, len(memory.results), *properties))
 
     async def _localize_spec(self, spec: JobSpec) -> JobSpec:

@@ -387,6 +387,11 @@ class JobTable:
         active_job = self._jobs.get(job)
         return "" if active_job is None else active_job.device
 
+    def arithmetic_of(self, job: JobId) -> int:
+        """Return a job's ``ActiveJob.arithmetic``; 0 if it has no worker."""
+        active_job = self._jobs.get(job)
+        return 0 if active_job is None else active_job.arithmetic
+
     def baseline_of(self, job: JobId) -> MajorityBaseline | None:
         """Return a job's majority-class baseline, or None if it is unknown."""
         memory = self._memory_of(job)

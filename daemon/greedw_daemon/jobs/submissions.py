@@ -289,7 +289,8 @@ class JobSubmitter:
 
         def event(number: int) -> events.Event:
             round_us, device = self._jobs.round_us(spec.id), self._jobs.device_of(spec.id)
-            return events.SubmitJob(number, spec, state, round_us, device=device)
+            arithmetic = self._jobs.arithmetic_of(spec.id)
+            return events.SubmitJob(number, spec, state, round_us, arithmetic, device)
 
         try:
             is_sending_data = partial(self._node.job_data.is_being_fetched, spec.id)
