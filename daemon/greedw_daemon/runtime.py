@@ -70,7 +70,6 @@ from greedw_p2p.wire.messages import (
     StealingMessage,
 )
 
-MEMORY_EVERY_TICKS: Final = 4
 ROUND_TRIPS_EVERY_TICKS: Final = 8
 """Ticks between reads of the kernel's round-trip times, which are minima and rarely change."""
 
@@ -212,7 +211,7 @@ class NodeRuntime:
         )
         self._closing: asyncio.Task[None] | None = None
         self._last_tick_us = monotonic_us()
-        self._ticks = self._progress = self._free_mib = 0
+        self._ticks = self._progress = 0
         self._active_peers: tuple[NodeId, ...] = ()
 
     # -- daemon interface ------------------------------------------------------------------------
@@ -223,14 +222,12 @@ class NodeRuntime:
         elapsed_us, self._last_tick_us = now_us - self._last_tick_us, now_us
         run_isolated("maintaining connections", lambda: self.data_plane.tick(now_us))
         run_isolated("supervising workers", lambda: self._jobs.tick(elapsed_us))
-        if self._ticks % MEMORY_EVERY_TICKS == 0:
-            run_isolated("reading free memory", self._read_free_memory)
         self._ticks += 1
         if self._ticks % ROUND_TRIPS_EVERY_TICKS == 0:
             run_isolated("reading round-trip times", self._post_round_trips)
         self._active_peers = ()
         run_isolated("counting received traffic", self._update_progress)
-        host = self.throttle.percent, self._free_mib, self._live_progress()
+        host = self.throttle.percent, self._live_progress()
         self.post(events.Ticked(lag_us, self._progress, self._active_peers, *host))
 
     def _live_progress(self) -> LiveProgress | None:
@@ -241,9 +238,6 @@ class NodeRuntime:
             return None
         rounds_done, loss = progress
         return LiveProgress(job.spec.id, rounds_done, loss if math.isfinite(loss) else None)
-
-    def _read_free_memory(self) -> None:
-        self._free_mib = self._jobs.free_mib()
 
     def _update_progress(self) -> None:
         """Update the progress counter and the peers that sent data since the last tick."""

@@ -85,9 +85,6 @@ class Context:
     allowed_percent: int = 100
     """Percentage of the host's CPU speed that this node may use."""
 
-    free_mib: int = 0
-    """Memory available to a job on this machine; 0 if unknown."""
-
     round_estimate: tuple[JobId, int] | None = None
     """The most recently loaded job, and its estimated round time on this node in microseconds."""
 

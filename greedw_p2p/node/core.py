@@ -11,7 +11,7 @@ import msgspec
 
 from greedw_p2p.config import Config, Member
 from greedw_p2p.explain.snapshot import ClusterSnapshot
-from greedw_p2p.ids import JobId, LineageId, MemberId, NodeId
+from greedw_p2p.ids import JobId, LineageId, MemberId
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JobRecord
@@ -217,13 +217,6 @@ class Node:
         self._context.now_us = max(now_us, self._context.now_us)
         return submission_blocker(self._context, self._voting.open)
 
-    def free_mib(self) -> dict[NodeId, int]:
-        """Return the memory available to a job on each node that has reported it."""
-        context = self._context
-        reported = {p.member.node: p.heartbeat.free_mib for p in context.peers.all() if p.heartbeat}
-        reported[context.me.node] = context.free_mib
-        return {node: mib for node, mib in reported.items() if mib}
-
     def records(self) -> tuple[JobRecord, ...]:
         """Return the job records that this incarnation knows, newest last."""
         ledger = self._context.ledger
@@ -251,8 +244,8 @@ class Node:
         match event:
             case events.MessageReceived(sender, lineage, message):
                 self._received(sender, lineage, message)
-            case events.Ticked(lag_us, progress, active_peers, allowed_percent, free_mib, live):
-                self._context.free_mib, self._context.live = free_mib, live
+            case events.Ticked(lag_us, progress, active_peers, allowed_percent, live):
+                self._context.live = live
                 self._context.progress, self._context.allowed_percent = progress, allowed_percent
                 self._prober.tick(lag_us, active_peers)
                 self._tick()

@@ -34,15 +34,13 @@ class Ticked(msgspec.Struct, frozen=True):
     attempt transfers, and while the worker computes within its time limit. ``received_from`` lists
     the nodes that delivered bytes since the previous tick, on any connection, including partial
     messages: a congested link is slow, not dead. ``allowed_percent`` is the percentage of the
-    host's CPU speed that this node may currently use, and ``free_mib`` the memory available to a
-    job.
+    host's CPU speed that this node may currently use.
     """
 
     lag_us: int = 0
     progress: int = 0
     received_from: tuple[NodeId, ...] = ()
     allowed_percent: int = 100
-    free_mib: int = 0
     live: LiveProgress | None = None
     """This node's progress in single-node mode, including uncommitted rounds."""
 

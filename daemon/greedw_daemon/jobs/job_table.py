@@ -19,14 +19,12 @@ from greedw_daemon.programs.output_buffer import OutputBuffer
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.job_memory import JobMemory
-from greedw_daemon.worker.shared_memory import available_bytes
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, JobError, PeerError, WorkerError
 from greedw_p2p.executor.events import TimePassed
 from greedw_p2p.ids import EntryId, JobId, MemberId, StateDigest
 from greedw_p2p.jobs.kinds import ALLREDUCE, PROGRAM
 from greedw_p2p.jobs.model_labels import MajorityBaseline
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.limits import MIB
 from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.node.effects import (
     ApplyResult,
@@ -187,12 +185,6 @@ class JobTable:
         """Return the time this machine needs for a whole round of a job, or 0 if unknown."""
         memory = self._memory_of(job)
         return 0 if memory is None else memory.round_us
-
-    def free_mib(self) -> int:
-        """Return the memory available to a new job, including what current jobs will free."""
-        memories = (active_job.memory for active_job in self._jobs.values())
-        held_bytes = sum(memory.resident_bytes for memory in memories if memory is not None)
-        return (available_bytes() + held_bytes) // MIB
 
     def prestart(self, message: JobExpected) -> None:
         """Prestart a worker for a job that another node is about to submit, or cancel it."""

@@ -158,6 +158,7 @@ class LocalSgdJob:
 
     def initial_state(self, state: StateBytes) -> None:
         """Write the initial state."""
+        self._is_timing_only = True
         self.inner.initial_state(_bytes_of(self._next_state))
         state.view(np.float32)[...] = self._next_state[0]
 

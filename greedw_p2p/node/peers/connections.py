@@ -297,7 +297,6 @@ class PeerConnections:
             echo_delay_us=0,
             round_us=estimate[1] if job and estimate and estimate[0] == job.spec.id else 0,
             allowed_percent=context.allowed_percent,
-            free_mib=context.free_mib,
             arithmetic=context.arithmetic,
             requests_hold=context.requests_hold,
             held_for=context.held_for,

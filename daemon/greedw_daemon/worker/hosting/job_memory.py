@@ -85,11 +85,6 @@ class JobMemory:
         """The control block, which tracks the samples that are being computed."""
         return self._mapped().control
 
-    @property
-    def resident_bytes(self) -> int:
-        """Size of the pages that are allocated."""
-        return 0 if self._is_closed else 512 * os.fstat(self.descriptor).st_blocks
-
     def close(self) -> None:
         """Release the memory. Idempotent.
 
