@@ -103,8 +103,8 @@ def compute_proof(
     Args:
         secret_hash: the result of ``hash_of_secret``.
         cluster: the cluster to join.
-        inviter: the node whose certificate the joining node received, or None over plain TCP. It
-            makes the proof useless if the inviter relays it to another node.
+        inviter: the node whose certificate the joining node received, or None over plain TCP.
+            Including this id keeps the inviter from replaying the proof to another node.
         challenge: the inviter's nonce.
         nonce: the joining node's nonce.
         public_key: the key for which the joining node requests a certificate.
@@ -148,14 +148,14 @@ def _trim_to_token(text: str) -> str:
     """Cut ``text`` at the token's declared length, extended to the end of that word."""
     ends = [place.end() for place in re.finditer(r"[^\s>-]", text)]
     try:
-        wanted = len(_PREFIX) + _expected_chars(
+        token_chars = len(_PREFIX) + _expected_chars(
             _decode_chars(_strip_separators(text)[len(_PREFIX) :][:2])
         )
     except TokenError:
         return text
-    if len(ends) <= wanted:
+    if len(ends) <= token_chars:
         return text
-    end = ends[wanted - 1]
+    end = ends[token_chars - 1]
     return text[:end] + re.split(r"[\s>]", text[end:], maxsplit=1)[0]
 
 
@@ -237,9 +237,9 @@ def _expected_chars(values: list[int]) -> int:
 
 
 def _truncation_error(present: int, expected: int | None) -> TokenError:
-    wanted = "" if expected is None else f" of {expected}"
+    of_expected = "" if expected is None else f" of {expected}"
     return TokenError(
-        f"the token is cut short or mistyped: {present}{wanted} characters after {_PREFIX}",
+        f"the token is cut short or mistyped: {present}{of_expected} characters after {_PREFIX}",
         hint=_HINT,
     )
 

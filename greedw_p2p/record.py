@@ -42,8 +42,8 @@ def unpack(data: bytes | memoryview, kind: type[RecordT]) -> RecordT:
 
     The bytes are decoded directly against the declared fields, never into a generic tree, and
     decoding stops at the first mismatch. Nesting depth is therefore bounded by the types, and
-    memory use by the input size rather than by the lengths it announces. This is why msgspec is
-    used: a generic msgpack parse of 64 KiB of nested array headers took 80 MB.
+    memory use by the input size rather than by the lengths that the input announces. This is why
+    msgspec is used: a generic msgpack parse of 64 KiB of nested array headers took 80 MB.
 
     Raises:
         MalformedMessageError: the bytes are not msgpack, or do not match the record's fields and

@@ -5,7 +5,7 @@ from decimal import Decimal
 from typing import Final
 
 _PREFIXES: Final = ("", "k", "M", "G", "T")
-_FORM: Final = re.compile(r"\s*(\d+(?:\.\d+)?)\s*(?:([kMGT])(i?))?B?\s*", re.IGNORECASE)
+_SIZE_PATTERN: Final = re.compile(r"\s*(\d+(?:\.\d+)?)\s*(?:([kMGT])(i?))?B?\s*", re.IGNORECASE)
 
 HELP: Final = "k, M, G are powers of 1000 and Ki, Mi, Gi of 1024; a B after them is ignored"
 
@@ -17,7 +17,7 @@ def parse_size(text: str) -> int:
         ValueError: ``text`` is not a size (the message shows examples), or not a whole number of
             bytes.
     """
-    found = _FORM.fullmatch(text)
+    found = _SIZE_PATTERN.fullmatch(text)
     if found is None:
         raise ValueError(f"{text!r} is not a size; write 4096, 6.65MB or 2GiB: {HELP}")
     number, prefix, binary = found.groups(default="")

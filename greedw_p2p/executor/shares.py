@@ -27,8 +27,8 @@ class ShareMetrics:
     ``apply_us`` is the time spent beforehand on applying the previous round's result; 0 if there
     was none. ``run_queue_us`` is the part of ``compute_us`` spent waiting for a CPU.
     ``computations`` is the number of requests that made up the share. ``is_representative`` means
-    that the share was computed in one request without work stealing, so its time is typical of its
-    size.
+    that the share was computed in one request without work stealing, so its time is typical for a
+    share of that size.
     """
 
     metric_sums: MetricSums
@@ -52,8 +52,8 @@ class Share:
     """Whether work stealing changed the share."""
 
     request_count: int = 1
-    """The number of requests for this share: the first computes it, and later ones accumulate into
-    it."""
+    """The number of requests sent to the worker for this share. The first starts the partial sum,
+    and later ones add to it."""
 
     replies: list[Computed] = field(default_factory=list[Computed])
     """The replies to the completed requests."""

@@ -82,7 +82,7 @@ def peer_bandwidths(
 
 
 def _alternatives(snapshot: ClusterSnapshot) -> tuple[AlternativeStatus, ...]:
-    """Return the plans of every style, including the current plan, fastest first."""
+    """Return the plans of every ``PlanStyle``, including the current plan, fastest first."""
     network, traffic = snapshot.network, snapshot.view.workload
     current_edges = _edges(snapshot.stripes)
     name = describe_shape(shape_of(snapshot.stripes), len(snapshot.stripes))

@@ -28,10 +28,10 @@ class NetworkPart(StrEnum):
 class LinkLoad:
     """The load on one network resource under a plan.
 
-    For a pair, ``source`` and ``target`` are the sender's and receiver's ranks; for a cut, the two
-    site numbers; for an uplink or downlink, both are the node's rank. The resource carries ``parts
-    / total`` of the payload at ``cost_ns`` per MiB, so it is busy for ``busy_ns`` per MiB of
-    payload.
+    For a pair (the link between two nodes), ``source`` and ``target`` are the sender's and
+    receiver's ranks; for a cut (the shared link between two sites), the two site numbers; for an
+    uplink or downlink, both are the node's rank. The resource carries ``parts / total`` of the
+    payload at ``cost_ns`` per MiB, so it is busy for ``busy_ns`` per MiB of payload.
     """
 
     busy_ns: int

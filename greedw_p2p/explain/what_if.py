@@ -31,7 +31,7 @@ PARENTS_MAX: Final = 32
 
 
 def alternatives(network: Network, traffic: Workload) -> list[tuple[ScoredCandidate, list[str]]]:
-    """Return the distinct plans of every style with all their names, fastest first."""
+    """Return the distinct plans of every ``PlanStyle`` with all their names, fastest first."""
     plans: list[tuple[ScoredCandidate, list[str]]] = []
     for style in PlanStyle:
         if style is not PlanStyle.AUTO:
@@ -167,10 +167,10 @@ def hypothetical_view(
         sorted({node for node in view.members if node not in dropped} | {new.node for new in added})
     )
     present = frozenset(members)
-    links, since = _with_node_costs(view, node_costs)
+    links, updated_at = _with_node_costs(view, node_costs)
     kept = [
         (cell, entry)
-        for cell, entry in zip(links, since, strict=True)
+        for cell, entry in zip(links, updated_at, strict=True)
         if cell.writer in present and cell.peer in present
     ]
     for new in added:
@@ -179,15 +179,15 @@ def hypothetical_view(
     kept += [(cell, view.entry) for cell in _unreachable_cells(added, outbound_only_members(view))]
     kept.sort(key=lambda item: (item[0].writer, item[0].peer))
     before = view.stripes if members == view.members else ()
-    links, since = tuple(cell for cell, _ in kept), tuple(entry for _, entry in kept)
+    links, updated_at = tuple(cell for cell, _ in kept), tuple(entry for _, entry in kept)
     stripes = select_for_network(
-        Network.of(members, links, since), view.workload, before, view.root
+        Network.of(members, links, updated_at), view.workload, before, view.root
     )
     return msgspec.structs.replace(
         view,
         members=members,
         links=links,
-        link_updated_at=since,
+        link_updated_at=updated_at,
         speeds=_speeds_after(view, present, added),
         share_speeds=(),
         next_share_speeds=(),
@@ -199,9 +199,9 @@ def hypothetical_view(
 def outbound_only_members(view: View) -> tuple[NodeId, ...]:
     """Return the members that accept no inbound connections.
 
-    Whether an added machine will accept connections is unknown. If some members do not, it is
-    assumed not to either, so it has no link to them. The result is empty if no member can connect
-    to all others.
+    Whether an added machine will accept connections is unknown. If some members accept none, the
+    added machine is assumed to accept none either, so it has no link to those members. The result
+    is empty if no member can connect to all others.
     """
     network = network_of(view)
     if not network.open_nodes:

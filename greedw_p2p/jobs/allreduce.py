@@ -4,8 +4,8 @@ Work unit ``u`` contributes ``u + 1`` times a pattern of small integers. Every p
 order of addition, and the mean over all units are exact in float32. Each node can therefore check
 the result bit for bit, whichever units it contributed.
 
-A few elements, the markers, depend on the round number. The rest of a node's partial sum stays the
-same while its share does, so only the markers are rewritten and the measured rounds compute almost
+A few elements, the markers, depend on the round number. The rest of a node's partial sum changes
+only with its share, so only the markers are rewritten and the measured rounds compute almost
 nothing. The state is the number of completed rounds. A result is verified by the evaluation in the
 entry after its round. Verifying it on arrival would delay other nodes on a shared machine that are
 still waiting for the round to end.
@@ -42,7 +42,7 @@ UNITS_MAX: Final = 256
 STATE_BYTES: Final = 64
 
 REUSE_ELEMENTS_MIN: Final = 2
-"""Minimum vector length for reuse. A shorter vector is all markers and is always rewritten."""
+"""Minimum vector length for reuse. A shorter vector holds only a marker and is always rewritten."""
 
 assert PERIOD * UNITS_MAX * (UNITS_MAX + 1) // 2 <= 2**24
 assert STATE_BYTES >= ELEMENT_BYTES

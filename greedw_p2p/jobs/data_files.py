@@ -1,8 +1,8 @@
 """File listings for transferring a job's data set to members that lack it.
 
 Files are transferred unchanged. The receiver decodes them and checks the digest of the decoded
-content against the job's, so it need not trust anything else. Only file names that the data readers
-look for are accepted, and no path is ever sent.
+content against the digest in the job's spec, so it need not trust the sender. Only file names that
+the data readers look for are accepted, and no path is ever sent.
 """
 
 import hashlib
@@ -63,7 +63,7 @@ class DataListing(Record, frozen=True):
 def has_transferable_data(spec: JobSpec) -> bool:
     """Return whether a job has data that members can transfer to each other.
 
-    Every node has the embedded data set, and a program reads its own data.
+    The data set that ships with greedw is on every node, and a program reads its own data.
     """
     return bool(spec.data_dir) and spec.kind not in {PROGRAM, ALLREDUCE}
 

@@ -42,8 +42,8 @@ DEFAULTS: Final = {
     ),
 }
 """Defaults by training job kind. With them, Mnist-CNN reaches 98.0 % held-out accuracy on the
-embedded digits (mean of the last three epochs and of seeds 1 to 3), and TextCNN 80.8 % on the
-embedded definitions."""
+digits that ship with greedw (mean of the last three epochs and of seeds 1 to 3), and TextCNN 80.8 %
+on the text data set that ships with it."""
 
 PROGRAM_DEFAULTS: Final = TrainingDefaults(
     epochs=10,

@@ -5,8 +5,8 @@ bit-identical for any number of machines and any failures. Edges are sorted by t
 edges contributes to a contiguous range of graph nodes, and the vector of sums becomes final bucket
 by bucket.
 
-A round's loss is the L1 change made by the previous round. Every machine reads it from its own
-state, so it needs no reduction.
+A round's loss is the L1 change made by the previous round. Every machine has that value in its own
+state, so it needs no all-reduce.
 """
 
 from collections.abc import Callable

@@ -5,7 +5,7 @@ channels, kernel rows, kernel columns * input channels), so that a row of a wind
 are each contiguous. Images are channels-last and padded by half the kernel size.
 
 Positions that pooling did not select are skipped rather than multiplied by zero, so a NaN weight
-does not propagate through them. It still shows in the loss.
+does not propagate through them. The NaN still appears in the loss.
 """
 
 from dataclasses import dataclass

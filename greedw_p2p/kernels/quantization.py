@@ -4,8 +4,8 @@ A quantization block has 64 bytes: a float32 scale and 60 integers from -127 to 
 multiplied by the scale. Stripe and chunk boundaries are aligned to cache lines, so they never split
 a block. Sums are computed in float32 and rounded once for each output block.
 
-A block with a negative scale (``EXACT``) holds 15 unquantized floats. It is used for values such as
-counts, which would make the gradients in the same block round to zero.
+A block with a negative scale (``EXACT``) holds 15 unquantized floats. It is used for large values
+such as counts: in a quantized block, they would raise the scale until the gradients round to zero.
 
 A value that is not finite, or has a magnitude of 2^127 or more, cannot be quantized. It makes its
 whole block NaN, and therefore every sum that includes the block.

@@ -36,7 +36,7 @@ def add_rows_reference(out: Floats, source: Floats, offsets: Offsets, factors: F
 
 
 def _emit_run(builder: Builder, arguments: Sequence[Value]) -> None:
-    """Emit a switch with one sum for a partial vector and one for each count of whole vectors."""
+    """Emit a switch on the row width: one case for a partial vector, one per vector count."""
     *rest, floats = arguments
     part = partial(_emit_sum, builder, rest, 1, simd.first_lanes(builder, floats))
     whole = [partial(_emit_sum, builder, rest, 1 + more, None) for more in range(RUN_VECTORS)]

@@ -1,23 +1,23 @@
 """Bottleneck attribution for network-limited flows.
 
-A network-limited flow runs at the minimum of the sender's upload capacity, the receiver's download
-capacity and the bandwidth of the path between them. Neither end can identify the bottleneck alone.
-After each attempt, the sender therefore reports every network-limited flow to its receiver, which
-compares the report with its own measurement windows and responds with a verdict.
+A network-limited flow (defined in ``links.flows``) runs at the minimum of the sender's upload
+capacity, the receiver's download capacity and the bandwidth of the path between them. Neither end
+can identify the bottleneck alone. After each attempt, the sender therefore reports every
+network-limited flow to its receiver, which compares the report with its own measurement windows and
+responds with a verdict.
 
 1. Existing estimates take precedence: a node or path that runs at its estimated capacity is the
    bottleneck. That estimate is refined, and no other is lowered.
-2. Estimates may be wrong. A sender of several limited flows with a steady total considers itself
-   the bottleneck, unless the receivers attribute the flows to themselves. A receiver considers
-   itself the bottleneck of several concurrent flows that neither their senders nor their paths
-   limit.
-3. A single flow is attributed to the end that has no other neighbor, or to the path if that holds
-   for neither end or for both. If the path was known to be faster, both ends also cross-check their
-   own capacity over another path (``links.cross_check``).
+2. Estimates may be wrong. Several limited flows from one sender with a steady total bandwidth are
+   attributed to the sender, unless the receivers report that they are the bottleneck. Several
+   concurrent flows that neither their senders nor their paths limit are attributed to the receiver.
+3. If exactly one end of a single flow has no other tree neighbor, the flow is attributed to that
+   end. Otherwise it is attributed to the path. If the path was known to be faster, both ends also
+   cross-check their own capacity over another path (``links.cross_check``).
 
 Rule 3 can misattribute, and so can rule 2 if several flows share a path. Such errors are
-self-correcting: a limit is withdrawn as soon as more bandwidth is observed, and a probe over
-another path tests for more bandwidth.
+self-correcting: a capacity limit (``links.capacity``) is withdrawn as soon as more bandwidth is
+observed, and a probe over another path tests for more bandwidth.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -98,7 +98,7 @@ class _IncomingReport:
 
 
 PairCodes = Callable[[NodeId], float | None]
-"""Returns the estimated cost code of one direction of the link with a peer, or None."""
+"""Returns the estimated cost code (``links.scale``) of one link direction with a peer, or None."""
 
 
 class BottleneckAttributor:

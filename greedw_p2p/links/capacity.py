@@ -7,9 +7,9 @@ two kinds of observation:
 - A *limit*: a bandwidth at which the node itself was the bottleneck.
 
 A limit is accepted immediately if it is close to the current estimate, and otherwise once enough
-windows support it. It may have been misattributed, so it is withdrawn as soon as more bandwidth is
-observed, which restores the earlier estimate. If a limit is refuted soon after it was accepted,
-much lower limits are ignored for ``REFUTED_FOR_US``.
+measurement windows (``links.flows``) support it. It may have been misattributed, so it is withdrawn
+as soon as more bandwidth is observed, which restores the earlier estimate. If a limit is refuted
+soon after it was accepted, much lower limits are ignored for ``REFUTED_FOR_US``.
 """
 
 from typing import Final
@@ -22,7 +22,7 @@ from greedw_p2p.links.traffic_summary import BandwidthLevel
 SMOOTHING: Final = 0.3
 
 SAME_CODES: Final = codes_between(1.04)
-"""An ambiguous limit refines the estimate only if it is within this distance (4 %)."""
+"""Maximum distance (4 %) from the estimate for a limit that another bottleneck also explains."""
 
 REFUTATION_CODES: Final = codes_between(1.5)
 """Bandwidth that exceeds a limit by this much (1.5 times) refutes it; less only adjusts it."""
@@ -91,7 +91,7 @@ class Capacity:
             codes = max(codes, previous_codes)
         known = self.codes
         if known is None or codes < known - NOISE_CODES:
-            self._raise(codes, now_us)
+            self._raise_estimate(codes, now_us)
         if known is not None and codes < known + NEAR_CODES:
             self._candidate_limit = None
         if self._codes is not None and codes < self._codes + NEAR_CODES:
@@ -103,11 +103,11 @@ class Capacity:
         """Record a bandwidth at which this node was the bottleneck; return whether it is credible.
 
         ``is_ambiguous`` means that another bottleneck explains the observation equally well. Such
-        an observation counts as a limit only within ``SAME_CODES`` of the estimate; otherwise the
-        estimate would follow other nodes' limits down step by step.
+        an observation counts as a limit only within ``SAME_CODES`` of the estimate; otherwise other
+        nodes' bottlenecks would gradually lower this node's estimate.
         """
         codes, known = level.codes, self.codes
-        if codes < FASTEST_LIMIT_CODES or (is_ambiguous and not self._is_same(codes)):
+        if codes < FASTEST_LIMIT_CODES or (is_ambiguous and not self._is_near_estimate(codes)):
             self.record_lower_bound(level, now_us)
             return True
         if known is None or abs(codes - known) <= NEAR_CODES:
@@ -119,7 +119,7 @@ class Capacity:
             self._candidate_limit = None
             self.record_lower_bound(level, now_us)
             return True
-        return self._lower(level, now_us)
+        return self._lower_estimate(level, now_us)
 
     def needs_check(self, now_us: int) -> bool:
         """Return whether a probe should verify a limit that is far below the fastest link."""
@@ -138,10 +138,10 @@ class Capacity:
         if self._codes is not None and now_us - self._confirmed_us >= EXPIRE_AFTER_US:
             self._codes, self._is_limit = None, False
 
-    def _is_same(self, codes: float) -> bool:
+    def _is_near_estimate(self, codes: float) -> bool:
         return self.codes is not None and abs(codes - self.codes) <= SAME_CODES
 
-    def _raise(self, codes: float, now_us: int) -> None:
+    def _raise_estimate(self, codes: float, now_us: int) -> None:
         if self._is_limit and self._codes is not None and codes > self._codes - REFUTATION_CODES:
             self._codes = codes
             return
@@ -149,7 +149,7 @@ class Capacity:
             self._refuted_us = now_us
         self._codes, self._is_limit, self._confirmed_us = codes, False, now_us
 
-    def _lower(self, level: BandwidthLevel, now_us: int) -> bool:
+    def _lower_estimate(self, level: BandwidthLevel, now_us: int) -> bool:
         """Accept a much lower limit once enough consecutive windows support it."""
         if self._refuted_us is not None and now_us - self._refuted_us < REFUTED_FOR_US:
             return False

@@ -21,8 +21,8 @@ from greedw_p2p.links.traffic_summary import BandwidthLevel
 TRIGGER_CODES: Final = codes_between(3.0)
 """A path that is this much slower (3 times) than the node's capacity triggers a cross-check.
 
-The probe may share the node's link with the slow flow. If the capacity is unchanged, two thirds of
-it remain for the probe.
+The probe may share the node's link with the slow flow. At this ratio, that flow leaves two thirds
+of an unchanged capacity for the probe.
 """
 
 CROSS_CHECK_INTERVAL_US: Final = 2_000_000
@@ -33,7 +33,7 @@ RESULT_TIMEOUT_US: Final = 5_000_000
 
 
 class CapacityCrossCheck:
-    """Tests the suspicion that a node's upload or download capacity has dropped sharply."""
+    """Tests whether a node's upload or download capacity has dropped sharply."""
 
     def __init__(self, capacity: Capacity) -> None:
         """Create an idle cross-check for ``capacity``."""

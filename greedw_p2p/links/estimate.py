@@ -4,8 +4,9 @@ Estimates are floats that stay local. They are published as integer codes with a
 (hysteresis), so that noise does not change the view.
 
 A sample is *trusted* if its transfer took at least ``TRUSTED_US``. A shorter transfer may be a
-burst, so its sample is provisional and is replaced by larger samples. Of the first samples of one
-size the fastest is used, because a stall can make any single one too slow.
+burst that a traffic shaper passed at full speed, so its sample is provisional and is replaced by
+samples from larger probes. Of the first ``PROBES_OF_LAST_SIZE`` samples of one size the fastest is
+used, because a stall can make any single one too slow.
 
 The bandwidth of round traffic is only a lower bound, because the sender may have waited for its own
 children. If the link is identified as the bottleneck (``links.attribution``), that bandwidth
@@ -57,7 +58,7 @@ SMOOTHING: Final = 0.2
 """EWMA weight of a new sample; it keeps noise of 8 % in either direction within the dead band."""
 
 DECAY: Final = 0.05
-"""EWMA weight of a slower sample while samples are bursts: the fastest one decays slowly."""
+"""EWMA weight of a slower untrusted sample; small, so the estimate stays near the fastest one."""
 
 OUTLIER_CODES: Final = codes_between(1.5)
 """Two consecutive samples that are off by over 1.5 times in one direction reset the estimate."""
@@ -216,7 +217,7 @@ class LinkEstimator:
             link.round_trip.kernel_us = rtt_us
 
     def add_transfer(self, peer: NodeId, nbytes: int, elapsed_us: int) -> None:
-        """Record a transfer from ``peer`` to this node that only the link limited."""
+        """Record a transfer from ``peer`` to this node whose only bottleneck was the link."""
         link = self._links.setdefault(peer, _LinkState())
         codes = rate_codes(nbytes, elapsed_us)
         trusted = elapsed_us >= TRUSTED_US

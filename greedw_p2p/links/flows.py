@@ -35,7 +35,7 @@ SERIES_WINDOWS: Final = 5
 """Number of windows per report for a series of short attempts."""
 
 SERIES_PAUSE_US: Final = 2_000_000
-"""A longer pause ends a series, because its windows may be out of date."""
+"""A longer pause between short attempts discards their windows, which may be out of date."""
 
 
 class ConnectionReading(NamedTuple):
@@ -202,8 +202,8 @@ class SeriesMeter:
     """Builds windows that span several attempts, for attempts shorter than one window.
 
     Without it, a link that the first probe underestimated would never be corrected: the faster the
-    link really is, the shorter the attempts are. Such windows contain pauses, so no flow in them
-    counts as network-limited.
+    link really is, the shorter the attempts are. These windows contain the pauses between attempts,
+    so no flow in them counts as network-limited.
     """
 
     def __init__(self) -> None:

@@ -3,12 +3,13 @@
 The sender schedules probes because only it can put bytes on the link; the receiver measures and
 publishes. A traffic shaper or switch passes a burst at full speed, so only the second half of a
 probe is timed. A link's probes double in size until that half takes long enough to be trusted
-(measured: five bursts, about 5 ms at the path's bandwidth, give an error within 15 %).
+(measured: five times the burst size, about 5 ms at the path's bandwidth, gives an error within
+15 %).
 
-A receiver that is descheduled later reads a lot of data at once, so its timing can be many times
-too short or too long (measured with a quarter of a CPU). The delivery rate from the sender's
-kernel, if available, is nearly always within 2 %. It is also sometimes far off, but rarely in the
-same way, so both measurements are combined.
+A receiver that was descheduled reads the queued data all at once, so its timing can be many times
+too short or too long (measured with a quarter of a CPU). The TCP delivery rate from the sender's
+kernel (the *kernel rate*), if available, is nearly always within 2 %. The kernel rate is sometimes
+far off too, but rarely in the same way as the receiver's timing, so both measurements are combined.
 """
 
 from collections.abc import Collection, Sequence
@@ -50,9 +51,9 @@ may have slowed all of them.
 BAD_REPROBE_AFTER_US: Final = 5_000_000
 """The initial repeat delay for a *bad* link: one that is clearly slower than both its ends.
 
-Plans avoid such a link, so a wrong estimate must be corrected soon, while the backoff leaves a
-truly slow link alone. The backoff restarts when the link becomes bad, because other traffic may
-have used it at that time.
+Plans avoid such a link, so only a probe can correct a wrong estimate, and it should do so soon.
+Exponential backoff keeps probes of a truly slow link rare. The backoff restarts when the link
+becomes bad, because other traffic may have used it at that time.
 """
 
 CONTRADICTION_CODES: Final = 24
@@ -62,14 +63,17 @@ CHECK_AFTER_US: Final = 30_000_000
 """Time between two verification probes of the same capacity limit."""
 
 INCONCLUSIVE_US_MAX: Final = 100_000
-"""Duration of a probe's second half beyond which a larger probe would get no kernel rate either."""
+"""A probe without a kernel rate is doubled only if its second half took less than this time.
+
+Beyond it, a larger probe would get no kernel rate either.
+"""
 
 INCONCLUSIVE_PROBES_MAX: Final = 6
 """Maximum number of retries of probes that got no kernel rate; the receiver's timing is then used.
 """
 
 KERNEL_FASTER_PERCENT: Final = 15
-"""A kernel rate that exceeds the receiver's by more than this percentage is a burst."""
+"""A kernel rate more than this percentage above the receiver's rate is ignored as a burst."""
 
 THROTTLED_INTERVAL_US: Final = 2_000_000
 BAD_INTERVAL_US: Final = 10_000_000
@@ -388,8 +392,9 @@ class ProbeSchedule:
     ) -> bool:
         """Return whether it is this node's turn to verify a peer's published download limit.
 
-        Nodes take turns, as far as their clocks agree: some may be behind the true bottleneck, and
-        two simultaneous probes would slow each other down.
+        Nodes take turns, as far as their clocks agree. Every node gets a turn because the path from
+        some of them may contain the true bottleneck. Turns are separate because two simultaneous
+        probes would slow each other down.
         """
         node_cell = table.get(writer=peer, peer=peer)
         cell = table.get(writer=peer, peer=self._me)

@@ -13,8 +13,9 @@ LinkKey: TypeAlias = tuple[NodeId, NodeId]
 def _rank(cell: LinkCell) -> tuple[int, ...]:
     """Return the sort key that orders the cells of one link.
 
-    The values break ties between cells that a node with a copied identity published under the same
-    version: a total order keeps the merge commutative even then.
+    Two daemons that run on copies of one state directory can publish different cells with the same
+    version. The measured values break that tie, so the order is total and the merge stays
+    commutative.
     """
     values = (
         cell.latency,

@@ -1,9 +1,9 @@
 """Traffic summaries: bandwidth statistics over one node's measurement windows of an attempt.
 
 A *peak* is the third-fastest window, because the fastest may contain a traffic shaper's burst. A
-*level* is the bandwidth that a third of the windows reach, because the flow may have starved
-briefly in the others. The bandwidth of a network-limited flow is computed over the time that it was
-limited, which can start and end within a window.
+*level* is the bandwidth that the fastest third of the windows reach, because the sender may have
+briefly run out of data in the others. The bandwidth of a network-limited flow is computed over the
+time that it was limited, which can start and end within a window.
 """
 
 from collections.abc import Mapping, Sequence

@@ -2,7 +2,7 @@
 
 Rules (single-decree Paxos; L. Lamport, "The Part-Time Parliament", ACM TOCS 16 (1998)):
 
-1. A new acceptor has promised and accepted nothing, which ranks below every ballot.
+1. A new acceptor has promised and accepted nothing, so it refuses no ballot.
 2. After a promise to ballot b, it permanently refuses every lower ballot. Repeating ballot b gets
    the same answer.
 3. Accepting at ballot b implies a promise to b.

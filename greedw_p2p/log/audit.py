@@ -1,9 +1,9 @@
 """A job's audit trail: the committed rounds, their samples, and the contributing nodes.
 
 The trail is derived from committed entries only, so it is identical on every replica. It stays
-small because consecutive rounds merge into one run. The invariant is that each round is counted
-once and in order, and that its contributions cover exactly its samples. A violation is recorded as
-a fault that names the entry and the round.
+small because consecutive rounds are stored as one range, called a run. The invariant is that each
+round is counted once and in order, and that its contributions cover exactly its samples. A
+violation is recorded as a fault that names the entry and the round.
 """
 
 from collections.abc import Iterable

@@ -31,10 +31,10 @@ class AcceptedConfig(Record, frozen=True):
 class Succession(Record, frozen=True):
     """The unique successor of lineage ``old``.
 
-    ``genesis`` holds the successor's first entry, the view after that entry, and the state of
-    ``old`` that it resumes from, with the audit trail. The entry names the new lineage and its
-    members, with the holder of the state first. ``forced`` means that an operator overrode the
-    quorum requirement.
+    ``genesis`` holds the successor's first entry, the view after that entry, and the job state from
+    ``old`` that the successor resumes from, with the audit trail. The entry names the new lineage
+    and its members, with the holder of the state first. ``forced`` means that an operator overrode
+    the quorum requirement.
     """
 
     old: LineageIdField

@@ -1,4 +1,4 @@
-"""A node's job history: each job's progress, audit trail and unwitnessed rounds."""
+"""A node's job history: each job's progress, audit trail and the rounds that the node missed."""
 
 from typing import Annotated, Final
 

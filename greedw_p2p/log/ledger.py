@@ -25,7 +25,7 @@ from greedw_p2p.view import View, ViewDelta, Workload
 
 
 def genesis(lineage: LineageId, config: Config) -> Entry:
-    """Return entry 0 of a lineage. It needs no vote, and its only member is the leader."""
+    """Return entry 0 of a lineage. It needs no vote, and its first member is the leader."""
     return Entry(
         lineage=lineage,
         index=EntryIndex(0),

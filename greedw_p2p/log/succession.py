@@ -6,19 +6,20 @@ Rules:
 
 1. A promise or an acceptance is on disk before it is sent. A ballot's owner makes its own promise
    before it announces the ballot, so no two incarnations of a node use the same ballot.
-2. A member is proven dead when its node responds with a later incarnation. Silence proves nothing.
+2. A member is proven dead when its node responds with a later incarnation. An unreachable member is
+   not proven dead.
 3. The *required* configs are the newest config that any respondent knows to be committed, and every
    config that a respondent accepted at a later entry. The respondents qualify if their proven-dead
    members form a quorum of every required config. The newest chosen config is then among the
    required ones, because a quorum of each config persisted the next config before voting for it.
-   That config can no longer choose an entry, and any two qualifying sets share a node, which has
-   stored its vote.
+   With a dead quorum, the newest chosen config cannot choose another entry. Any two qualifying sets
+   also share a node, which has stored its vote.
 4. The value is the one that a respondent accepted at the highest ballot. Only if there is none is a
    new value created, which resumes from the newest committed state that any respondent offers. Its
    members are the respondents, with the holder of the state first. The holder accepts first.
 5. The value is chosen when the proven-dead members of the nodes that accepted it form a quorum of
    every required config. These nodes need not know those configs themselves.
-6. In a forced recovery, the respondents replace the qualifying sets, and a majority of them chooses
+6. In a forced recovery, any set of respondents qualifies, and a majority of the respondents chooses
    the value. An already accepted value is kept even then.
 """
 

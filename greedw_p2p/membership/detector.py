@@ -4,13 +4,13 @@ The rules follow SWIM (Das et al., DSN 2002) and Lifeguard (Dadgar et al., DSN-W
 
 1. Any bytes from a peer count as activity, even part of a message. The detector bounds silence, not
    the duration of a transfer.
-2. A peer is *late* if its heartbeat is overdue by one tick plus its link's round-trip limit. It is
-   then pinged directly and through other nodes.
+2. A peer is *late* if its heartbeat is overdue by one tick (``TICK_US``) plus its link's round-trip
+   limit. It is then pinged directly and through other nodes.
 3. A late peer is *suspected* once it was pinged, the response is overdue, and the silence exceeds
    the suspicion timeout. The timeout is longest without confirmations, shrinks with each other node
    that confirms the silence, and is scaled by this node's local health multiplier.
-4. A peer that responds to other nodes but not to this one is alive behind a failed link. This case
-   gets the shortest timeout and is reported separately.
+4. A peer that responds to other nodes but not to this one is alive behind a failed link. Such a
+   peer gets the shortest timeout and is reported separately.
 5. Time during which this node was stalled does not count as silence of its peers.
 6. After a long suspend, earlier information is invalid and incoming messages may be old. A peer
    counts as reachable again only once it responds to a message sent after the wake-up.
@@ -103,7 +103,7 @@ class PeerWatch:
     """The time at which the peer responded again after it was suspected or unverified."""
 
     def late_us(self, spacing: int) -> int:
-        """Return the silence after which the peer is late; ``spacing`` is in ticks."""
+        """Return the silence until the peer is late, if heartbeats are ``spacing`` ticks apart."""
         ticks = spacing + LATE_TICKS
         return ticks * TICK_US + min(self.round_trip.limit_us, SUSPECT_US_MIN)
 

@@ -9,7 +9,7 @@ from collections import deque
 from typing import Generic, TypeVar
 
 RETRANSMIT_FACTOR = 3
-"""Lambda: the number of transmissions of an item per doubling of the cluster size."""
+"""SWIM's lambda: the number of transmissions of an item per doubling of the cluster size."""
 
 RETRANSMITS_MAX = 12
 """Maximum number of times that a node transmits an item.

@@ -410,7 +410,7 @@ def _groups(samples: int, threads: int) -> tuple[slice, ...]:
 
 @cache
 def _w3_runs(blocks: range, threads: int) -> tuple[tuple[slice, int | None], ...]:
-    """Split blocks of W3 into row ranges, tagging each block's last with its bucket."""
+    """Split blocks of W3 into row ranges; the last range of a block has the block's bucket."""
     runs: list[tuple[slice, int | None]] = []
     for block in blocks:
         start, stop = _W3_ROWS[block].start, _W3_ROWS[block].stop

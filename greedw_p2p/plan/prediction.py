@@ -51,10 +51,10 @@ streams, frames and wake-ups. With 1 kB on 2 cores and 4 stripes, each of the 3 
 cost 0.8 ms among 4 nodes and 1.8 ms among 8."""
 
 STRIPE_BUSY_NS: Final = 1_750_000
-"""Further time per additional stripe on a CPU-bound network, in ns. It shrinks with the slowest
-node's bandwidth, because the work then overlaps with waiting for the links. With 4 nodes on 2 cores
-and 4 stripes, each of the 3 additional stripes cost 1.3 to 2.3 ms at 0.8 and 6.65 MB, and nothing
-at 100 MB."""
+"""Further time per additional stripe on a CPU-bound network, in ns. It is scaled down in proportion
+to the slowest node's bandwidth, because the work then overlaps with waiting for the links. With 4
+nodes on 2 cores and 4 stripes, each of the 3 additional stripes cost 1.3 to 2.3 ms at 0.8 and
+6.65 MB, and nothing at 100 MB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,7 +266,7 @@ def traverse_reference(
     heads_down: list[int],
     tails_down: list[int],
 ) -> int:
-    """Traverse a stripe's trees and lower each node's heads and tails to this stripe's.
+    """Traverse a stripe's trees, and update each node's minimum head and tail times.
 
     ``up_order`` and ``down_order`` list each tree's nodes, parents before children. This function
     runs as plain Python for small networks and is the source of the compiled version.

@@ -210,7 +210,7 @@ def _size_of(workload: Workload) -> int:
 
 
 def _is_near_optimal(stripes: tuple[Stripe, ...], network: Network, workload: Workload) -> bool:
-    """Return whether even the lower bound gains too little, so the search can be skipped."""
+    """Return whether even a plan at the lower bound would gain less than ``GAIN_PERCENT``."""
     lower_bound_ns = min_predicted_ns(bound_ns_per_mib(network), _size_of(workload))
     return not _is_clear_gain(lower_bound_ns, predict(stripes, network, workload))
 

@@ -35,7 +35,7 @@ class ProgramError(DataSetError):
 
 
 class LossError(ProgramError):
-    """``loss()`` failed on the trial samples, possibly because it needs a larger batch."""
+    """``loss()`` failed while the program was checked, possibly because it needs a larger batch."""
 
 
 class UnsupportedError(ProgramError):

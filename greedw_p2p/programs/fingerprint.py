@@ -29,8 +29,8 @@ DECODING_TOLERANCE: Final = 0.05
 or 1 %."""
 
 _GROUPS: Final = SKETCH_BYTES_MAX // 4 - 1
-"""Number of sample groups. The sketch has one float per group, and a last one for the data's
-magnitude."""
+"""Number of sample groups. The sketch (the fingerprint's random projections) has one float per
+group, and a last one for the data's magnitude."""
 
 _SAMPLES_PER_READ: Final = 8
 """Samples per read."""

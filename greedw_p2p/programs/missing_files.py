@@ -78,7 +78,7 @@ class MissingFiles:
         return False
 
     def describe_unsent(self) -> str:
-        """Describe accessed files that the original has and the copy lacks; empty if none."""
+        """Describe accessed files that exist only in the original directory; empty if none."""
         unsent: dict[str, None] = {}
         for name, is_listed in tuple(self._accessed_paths.items()) if self._origin else ():
             relative = os.path.relpath(os.path.join(self._directory, name), self._directory)

@@ -60,9 +60,9 @@ class ModelFile(Record, frozen=True):
 
     With ``needs_program``, the real ``state_dict`` has more entries: extra state, entries that
     hooks compute, or large constants. ``frozen_projection`` is a scalar projection of those
-    constants, for comparison. ``flags`` holds the Python numbers, such as ``initialized = True``,
-    that the program set on its first batch. ``variables`` holds the values that the program read
-    from the daemon's environment.
+    constants, used to check that ``model()`` recreates the same values. ``flags`` holds the Python
+    numbers, such as ``initialized = True``, that the program set on its first batch. ``variables``
+    holds the values that the program read from the daemon's environment.
     """
 
     is_torch: bool

@@ -44,9 +44,9 @@ result c cannot arrive before this node's sum of c has been sent.
 A child's chunks wait in ``receive_slots`` slots from arrival until they are summed; chunk c uses
 slot c modulo the slot count. ``has_free_slot`` returns whether the next chunk has a free slot, and
 ``ResumeChild`` signals that a slot is free again. If the result and a child's chunks arrive on the
-same connection, a chunk without a slot blocks the results behind it, but never a result that it
-depends on. The sender of chunk c already had result c - window and forwarded it first (see the
-order in ``_on_result_chunk``), so no later frame is needed to open this node's window.
+same connection, a chunk without a slot blocks the result chunks behind it, but never one that is
+needed to free a slot. The sender of chunk c already had result c - window and forwarded it first
+(see the order in ``_on_result_chunk``), so no later frame is needed to open this node's window.
 
 Once the local metrics and all children's summaries are present and the last sum has been sent, a
 non-root node sends a summary with the merged metrics to its parent. The root instead sends the

@@ -121,7 +121,7 @@ def shrink_plan(plan: RunPlan, *, stalled: bool) -> RunPlan:
 
 
 def find_named_mutant(name: str) -> MutantResult:
-    """Search for a seed that exposes the named mutant."""
+    """Search for a seed that exposes the named mutant (a deliberately injected protocol bug)."""
     mutant = mutant_named(name)
     assert mutant is not None, f"unknown mutant {name}"
     return find_mutant(mutant)

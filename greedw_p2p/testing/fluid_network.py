@@ -2,9 +2,10 @@
 
 Backlogged flows share every bandwidth limit on their path with max-min fairness. The limits are
 each node's uplink and downlink, the link of a pair, and cuts that all pairs across them share. A
-reduce edge is fed by the sender's slowest child, a broadcast edge by the result, and a leaf is at
-most one window ahead of the result that it has received. Most flows are therefore
-application-limited most of the time, as real ones are. Time advances in steps of ``STEP_US``.
+reduce edge can carry only what the sender has received from its slowest child, and a broadcast edge
+only the part of the result that the sender has. A leaf is at most one window ahead of the result
+that it has received. Most flows are therefore application-limited most of the time, as real ones
+are. Time advances in steps of ``STEP_US``.
 """
 
 from collections import Counter

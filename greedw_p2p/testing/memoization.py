@@ -1,4 +1,4 @@
-"""Memoization of what all simulated nodes compute identically, such as views and plans.
+"""Memoization of values that all simulated nodes compute identically, such as views and plans.
 
 The memoized functions are pure, and the nodes of one simulation pass them the same objects, because
 messages are delivered without serialization. Real nodes compute the results in parallel, whereas

@@ -72,13 +72,13 @@ def view_of(
         cells += [node_cell(number, *bandwidth) for number, bandwidth in enumerate(bandwidths)]
     links = tuple(sorted(cells))
     members = tuple(node_id(number) for number in range(count))
-    since = (EntryIndex(1),) * len(links)
-    stripes = select_stripes(members, links, traffic, (), link_updated_at=since)
+    updated_at = (EntryIndex(1),) * len(links)
+    stripes = select_stripes(members, links, traffic, (), link_updated_at=updated_at)
     return View(
         entry=EntryIndex(9),
         members=members,
         links=links,
-        link_updated_at=since,
+        link_updated_at=updated_at,
         speeds=(),
         share_speeds=(),
         next_share_speeds=(),

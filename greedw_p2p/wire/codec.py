@@ -174,8 +174,10 @@ def decode(
     found = TYPE_OF.get(frame_kind)
     if found is None or found not in expected:
         name = f"kind {frame_kind}" if found is None else f"a {found.__name__}"
-        wanted = ", ".join(sorted(kind.__name__ for kind in expected))
-        raise MalformedMessageError(f"{name} is not allowed here, expected one of: {wanted}")
+        expected_names = ", ".join(sorted(kind.__name__ for kind in expected))
+        raise MalformedMessageError(
+            f"{name} is not allowed here, expected one of: {expected_names}"
+        )
     return unpack(header, cast("type[RecordT]", found))
 
 

@@ -23,7 +23,7 @@ from greedw_p2p.optim.optimizer import Optimizer
 
 
 def layout_of(spec: JobSpec) -> JobLayout:
-    """Return the memory layout. Of the embedding, the gradient has only the touched rows."""
+    """Return the memory layout. The gradient holds only the embedding rows that a round uses."""
     sizes = sizes_of(spec.text)
     layout = training_layout(buckets_of(sizes), shapes_of(sizes), spec.optimizer)
     return replace(layout, applies_in_place=True)

@@ -148,9 +148,9 @@ class SparseEmbeddingUpdate:
     """Sparse embedding update. Implements :class:`greedw_p2p.jobs.built_in.training.Update`.
 
     The optimizer runs on a compact state that holds the touched rows and all non-embedding
-    parameters. The untouched rows are copied in full, although the new state's memory usually holds
-    them already: that memory could also hold a partly fetched state, and one wrong row would make
-    the replicas diverge. Only an in-place update skips the copy.
+    parameters. All untouched rows are copied to the new state. Its memory usually holds them
+    already, but may instead hold a partly fetched state, and one wrong row would make the replicas
+    diverge. Only an in-place update skips the copy.
     """
 
     def __init__(

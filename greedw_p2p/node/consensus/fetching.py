@@ -1,4 +1,4 @@
-"""Fetching a result from a peer when no attempt of this node will deliver it."""
+"""Fetching an entry's result from a peer that has it (a holder), if no all-reduce delivers it."""
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.jobs.spec import JobPhase
@@ -19,8 +19,9 @@ holders may still be receiving it."""
 
 ACCEPTED_TIMEOUT_TICKS = 20
 """Time without progress before an accepted result is fetched instead of awaited from the broadcast
-tree. The root had the complete result by then, so a node on the path has lost it, possibly without
-reporting that. A slow link can take longer, but keeps making progress."""
+tree. The root had the complete result when it proposed the entry, so a node on the path has lost
+the result, possibly without reporting the loss. A slow link can take longer, but keeps making
+progress."""
 
 CHOSEN_TIMEOUT_TICKS = 4
 """The same timeout for a chosen result; it is shorter because the next round needs this node."""
@@ -139,13 +140,13 @@ def is_behind(context: Context, entry: OpenEntry) -> bool:
 
 
 def _holders(context: Context, entry: OpenEntry, value: Entry) -> list[NodeId]:
-    """Return the nodes to fetch from: the named holder, then capable peers, then the others.
+    """Return the nodes to fetch from: the named holder, peers able to train, then the others.
 
     If no holder was named, the holder of a solo segment is the trainer in its contributions.
 
     A non-member that is ahead in the log is included: it may have been admitted since, and be the
     only remaining holder. Peers are included even if they last reported this node as unreachable,
-    because that report may be stale; their reply shows whether it is.
+    because that report may be stale.
     """
     ledger = context.ledger
     assert ledger is not None, "a result belongs to the entry after a known one"

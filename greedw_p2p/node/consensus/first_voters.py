@@ -3,8 +3,8 @@
 Rules:
 
 1. A state is chosen as soon as a quorum has it. If all members fetched it at the same time, each
-   transfer would be slower, and so would the quorum. The other members fetch the state after they
-   receive the commit.
+   transfer would be slower and the commit would be later. Only the first voters are therefore asked
+   to accept it; the other members fetch the state after they receive the commit.
 2. Only members that report being able to vote are asked first. If they are not a quorum, all
    members are asked.
 3. Progress does not depend on the first voters: after twice their expected transfer time, all other

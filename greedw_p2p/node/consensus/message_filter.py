@@ -1,5 +1,7 @@
 """Message filter: delivers messages about the open entry, and catches up on missing entries.
 
+The open entry is the one after the newest committed entry.
+
 Rules for a message about entry i at a node that has committed entry c; the first match applies:
 
 1. i <= c: the entry is committed. A sender that requests votes on it gets the entries that it
@@ -31,7 +33,7 @@ InstanceMessage = (
 
 CATCH_UP_RETRIES_MAX = 3
 """Times that a slightly lagging node asks again for the missing entries before it skips them and
-discards its state."""
+discards its job state."""
 
 assert HELD_MESSAGES_MAX * MEMBERS_MAX < 10_000, "the total number of buffered messages is bounded"
 

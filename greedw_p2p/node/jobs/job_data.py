@@ -97,11 +97,11 @@ class JobDataFetcher:
                 self._begin(event)
             case _ if download is None:
                 pass  # the download was aborted in the meantime
-            case DataProgress(received_bytes=came, nbytes=nbytes):
-                if came != download.received_bytes:
+            case DataProgress(received_bytes=received_bytes, nbytes=nbytes):
+                if received_bytes != download.received_bytes:
                     download.last_progress_us = self._context.now_us
                 has_size_changed = nbytes != download.nbytes
-                download.received_bytes, download.nbytes = came, nbytes
+                download.received_bytes, download.nbytes = received_bytes, nbytes
                 if has_size_changed:
                     self._report_progress(event.job, download)
             case DataNotFetched():

@@ -1,9 +1,9 @@
 """Members that do not compute the running job: excluded, or with a failed worker.
 
 A node whose worker has failed permanently reports the failure to the leader every tick, because the
-leader may change. The cause may be resolved later, for example when the machine's owner grants the
-program permission. The node then catches up with the job, and stops counting as failed as soon as
-it can compute.
+leader may change. The cause may be resolved later, for example when the machine's owner permits it
+to run users' programs. The node then catches up with the job, and stops counting as failed as soon
+as it can compute.
 """
 
 from collections.abc import Callable, Collection

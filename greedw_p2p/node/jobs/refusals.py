@@ -17,9 +17,9 @@ ANSWER_WAIT_US: Final = 2_000_000
 """Time that the leader waits for the other members' answers after the first refusal."""
 
 LOADING_WAIT_US: Final = 60_000_000
-"""Time that the leader waits for members that are loading a user's program or data. A member
-without program permission refuses immediately, but a missing file is detected only after PyTorch
-has been imported."""
+"""Time that the leader waits for members that are loading a user's program or data. A member that
+is not permitted to run programs refuses immediately, but a missing file is detected only after
+PyTorch has been imported."""
 
 _OVERHEAD_CHARS: Final = 100
 """Characters reserved for the text around each reason, excluding the names."""

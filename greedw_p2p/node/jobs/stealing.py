@@ -6,15 +6,15 @@ would delay all others, because only the shares of later rounds adapt. The proto
 1. Each node periodically checks its worker's progress. If it will be late by at least a fifth of
    the round, it redistributes its unstarted units with the planner's rule, and notifies each node
    that would get some (``StragglerNotice``).
-2. A notified node holds its own share open, requests the units (``StealRequest``), and receives
-   those that are still unstarted (``StealGrant``). The straggler first removes them from its own
-   worker, so a unit is never started on both nodes.
+2. A notified node holds its own share open (its worker does not start the last block), requests the
+   units (``StealRequest``), and receives those that are still unstarted (``StealGrant``). The
+   straggler first removes them from its own worker, so a unit is never started on both nodes.
 3. No consensus is involved, and correctness does not depend on this protocol. The partial sums list
    the units that each node computed, and a round is accepted only if it covers every unit exactly
    once.
 4. A node whose request is not answered cannot know whether it owns the units. It aborts the attempt
-   while its share is still held, so that no partial sum is sent without them. Later attempts at the
-   same entry do not steal, which guarantees that they end.
+   while its share is still held, so that it sends no partial sum that lacks those units. Later
+   attempts at the same entry do not steal, so stealing cannot abort them again.
 5. A node does not steal while it waits for an answer, or if it is late itself.
 """
 
@@ -42,7 +42,7 @@ STEAL_LATENCY_US: Final = 2_000
 """Delay until another node starts the first stolen unit: the notice, the request and the reply."""
 
 REPLY_TIMEOUT_US: Final = 1_000_000
-"""Timeout for a reply. The connection is up, or the attempt would have been aborted."""
+"""Timeout for a reply on an open connection; a lost connection already aborts the attempt."""
 
 
 @dataclass(frozen=True, slots=True)

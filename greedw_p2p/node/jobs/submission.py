@@ -46,14 +46,14 @@ REQUEST_TIMEOUT_US = 15_000_000
 the last ``PrepareJob``."""
 
 STOP_REQUEST_TTL_TICKS = 8
-"""Time that a non-leader remembers a stop request. A request that is not resent has failed."""
+"""Time that a non-leader keeps a stop request. Pending requests are resent every tick."""
 
 WARNINGS_MAX = MEMBERS_MAX
 """Maximum number of warnings per job: one for each member."""
 
 DECLINED_KEPT = 16
-"""Number of jobs to remember as declined by this node as the leader, and as timed out on this node.
-"""
+"""Maximum length of two lists: the jobs that this node declined as the leader, and the jobs whose
+start request timed out on this node."""
 
 
 @dataclass(slots=True)
@@ -261,7 +261,8 @@ class JobSubmission:
     def first_reports(self, job: JobState) -> tuple[RoundReport, ...]:
         """Return the speeds that the members measured while loading the job, as round reports.
 
-        They let the first round use shares by speed, or the fastest member as the solo trainer.
+        With these reports, the first round already has shares in proportion to speed, or the
+        fastest member as the solo trainer.
         """
         starting, spec = self._pending_start, job.spec
         if starting is None or starting.spec.id != spec.id:
@@ -426,8 +427,8 @@ class JobSubmission:
         # With a built-in model, a member that loads slowly must not make the job slower than it
         # would be on one machine. A user's program waits for all members, so that the user learns
         # which members cannot run it.
-        traffic = workload_after(JobState.started(starting.spec, starting.state))
-        if starting.spec.program is None and traffic.solo_units:
+        workload = workload_after(JobState.started(starting.spec, starting.state))
+        if starting.spec.program is None and workload.solo_units:
             return ()
         return tuple(m for m in unready if not self.data.is_lacking(starting.spec.id, m))
 

@@ -1,10 +1,11 @@
 """Graceful leave: the conditions under which a leaving node may stop.
 
 A leaving member keeps voting and serving until its removal is committed and a quorum of the
-remaining members knows that entry, so that the entry cannot be lost with it. The only member stays
-while a reachable node is waiting for admission, which no other node could grant. A restarted node
-whose previous incarnation is still a member stays until the others can continue without it: if they
-are not a quorum, they need its proof that the previous incarnation is dead.
+remaining members knows that entry, so that the entry is not lost when the member stops. A cluster's
+only member stays while a reachable node is waiting for admission, because no other node could admit
+it. A restarted node whose previous incarnation is still a member stays until the others can
+continue without it: if they are not a quorum, they need its proof that the previous incarnation is
+dead.
 """
 
 from collections.abc import Callable
@@ -104,7 +105,7 @@ class Departure:
                 # The cluster stops with its only member, so that member's state must be saved
                 # first.
                 is_last = len(ledger.config.members) == 1
-                is_awaited = bool(self._newcomers()) or self._has_lagging_leaver(ledger)
+                is_awaited = bool(self._newcomers()) or self._is_needed_by_leaving_peer(ledger)
                 return is_last and not self._is_saving() and not is_awaited
             # An entry that admits this node may be in flight. Stopping now would leave a dead
             # member in the config.
@@ -122,7 +123,7 @@ class Departure:
             member for member, last in heartbeats if last and last.committed >= self._removal_index
         )
 
-    def _has_lagging_leaver(self, ledger: Ledger) -> bool:
+    def _is_needed_by_leaving_peer(self, ledger: Ledger) -> bool:
         """Return whether another leaving node still needs its removal entry from this node.
 
         No other node has that entry. The wait is limited to the timeout of a user's request.

@@ -3,8 +3,8 @@
 Rules:
 
 1. A node sends at most one scheduled probe per tick. While rounds run, it probes only right after a
-   round: to verify a limit, or occasionally for a link that is poorly measured or appears slow. A
-   probe that arrives during an attempt never lowers a link's estimate.
+   round: to verify a capacity limit, or occasionally for a link that is poorly measured or appears
+   slow. A probe that arrives during an attempt never lowers a link's estimate.
 2. A probe that ran at the known capacity of either node gives only a lower bound for the link.
 3. If the network limited a flow during an attempt, its two ends identify the bottleneck together
    (``attribution.py``).

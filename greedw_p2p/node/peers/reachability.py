@@ -3,7 +3,7 @@
 Rules:
 
 1. A link may stay down while both its ends are up. A node that cannot reach the leader can neither
-   take part in rounds nor be admitted. The member that fails to reach the fewest nodes therefore
+   take part in rounds nor be admitted. The member with the fewest unreachable nodes therefore
    becomes the leader.
 2. A node counts as unreachable from this node only after ``UNREACHABLE_GRACE_TICKS``, because
    connections are established one by one and stalls are temporary.
@@ -132,7 +132,7 @@ class LeaderReachability:
         )
 
     def best_leader(self, members: Sequence[MemberId]) -> MemberId:
-        """Return the candidate that fails to reach the fewest live nodes; the first on a tie."""
+        """Return the candidate with the fewest unreachable live nodes; the first on a tie."""
         context = self._context
         waiting = context.peers.admission_requests(context.config)
         if not (waiting or context.peers.unreachable_reports or self._unreachable_since_us):
@@ -159,7 +159,7 @@ class LeaderReachability:
         ]
 
     def _reached_only_by_others(self) -> list[NodeId]:
-        """Return the members and joining nodes that only this node's reachable peers reach."""
+        """Return the members and joining nodes that other members reach but this node does not."""
         peers, config = self._context.peers, self._context.config
         if config is None:
             return []
@@ -182,7 +182,8 @@ class LeaderReachability:
 def nearest_first(links: LinkTable, me: NodeId, members: Iterable[MemberId]) -> list[MemberId]:
     """Sort members by the cost of their link to this node, then by latency, then by id.
 
-    Measured links come first. Latency is known long before cost, so it decides on a joining node.
+    Measured links come first. Latency is measured long before cost, so on a joining node it
+    determines the order.
     """
 
     def rank(member: MemberId) -> tuple[bool, int, bool, int, MemberId]:

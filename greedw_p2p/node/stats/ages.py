@@ -11,7 +11,7 @@ class MeasurementAges:
     """The times at which this node first received, or last sampled, each link measurement.
 
     A measurement is republished only when it changes, so the time since receipt shows how long the
-    value has held. Only the measuring node knows when it was last confirmed.
+    value has been unchanged. Only the measuring node knows when it was last confirmed.
     """
 
     def __init__(self) -> None:

@@ -14,8 +14,8 @@ class StallReason:
 
     ``missing`` lists the members with no reachable incarnation. The log resumes automatically when
     ``needed`` of them return, restarted or not. If ``needed`` is 0, the reachable nodes suffice and
-    are waiting out a grace period for the others. ``tie_breaker`` is a missing member that would
-    complete a quorum alone although the others would not: the oldest member, which breaks ties.
+    are waiting out a grace period for the others. ``tie_breaker`` is the oldest member if it is
+    missing and its return alone would complete a quorum, although ``needed`` is above 1.
     ``is_recovering`` means that the reachable nodes are running recovery or are about to.
     ``round_number`` is the round of this node's own state, or None if it has no state.
     """
@@ -44,7 +44,7 @@ def diagnose_stall(
     is_recovering: bool,
     round_number: int | None,
 ) -> StallReason:
-    """Return the stall reason, given configs that need a quorum alive or proven dead.
+    """Return the stall reason. Resuming needs a quorum that is alive or has restarted.
 
     Args:
         configs: the required configs, latest committed config first.

@@ -8,7 +8,8 @@ from greedw_p2p.plan.costs.network import Network
 
 SPLIT_SITES_MAX: Final = 6
 """Maximum number of sites for which all bipartitions are checked (31 for 6 sites). Their number
-grows exponentially, so with more sites each is only checked against the rest."""
+grows exponentially, so with more sites only the bipartitions that split off one site are
+checked."""
 
 _BANDWIDTH_SCALE: Final = 1 << 62
 """Fixed-point scale of bandwidths: this value is 1 MiB per ns. It is large enough to resolve the

@@ -129,10 +129,10 @@ def components(adjacency: Mask) -> list[int]:
 
 
 def _cut_costs(pairs: Pairs, sites: Row) -> Matrix:
-    """Return each cut's cost: the lowest measured since it last limited a real transfer.
+    """Return each cut's lowest cost measured since the cut was last a transfer's bottleneck.
 
-    Concurrent probes across a cut each get only part of its bandwidth, so a slower measurement
-    carries no information. A cut measured in one direction only is assumed to be symmetric.
+    Concurrent probes across a cut each get only part of its bandwidth, so a slower probe does not
+    show that the cut is slower. A cut measured in one direction only is assumed to be symmetric.
     """
     count = int(sites.max()) + 1
     one, other = sites[pairs.source], sites[pairs.target]

@@ -275,7 +275,7 @@ def _node_costs(
 
     An ``AT_LEAST`` report means that the bottleneck was elsewhere, so a faster pair of that node
     overrides it. A node without measurements gets the cost of the best known node. It is therefore
-    tried, but not preferred: the fastest possible cost would make it the hub of a slow network
+    tried, but not preferred: the lowest possible cost would make it the hub of a slow network
     before it has been measured.
     """
     costs = list(best_pairs)

@@ -48,16 +48,17 @@ WINDOW_CHUNKS_PER_HOP: Final = 2
 """Minimum chunks in flight per stripe for each hop up and down, so that no hop is idle."""
 
 SEND_BUFFER_NS: Final = 12_000_000
-"""Duration of a connection's flow that its send buffer holds: 12 ms. All of a node's buffers
-together then hold 12 ms at its total bandwidth; 10 to 20 ms performed best in measurements."""
+"""Send buffer size, as the time that the connection needs to transmit it: 12 ms. All of a node's
+buffers together then hold 12 ms at its total bandwidth; 10 to 20 ms performed best in
+measurements."""
 
 SEND_BUFFER_BYTES_MAX: Final = 128 * KIB
 """Cap in bytes on the queued part of a send buffer, except as allowed by ``LOOP_ITERATION_NS``."""
 
 LOOP_ITERATION_NS: Final = 4_000_000
-"""Time until a busy event loop runs again: 4 ms. A fast flow may buffer this much, even beyond
-``SEND_BUFFER_BYTES_MAX``. Without that allowance, links measured slightly too slow for
-``is_cpu_bound`` took nearly twice as long."""
+"""Time until a busy event loop runs again: 4 ms. A fast flow may buffer the data that it sends in
+this time, even beyond ``SEND_BUFFER_BYTES_MAX``. Without that allowance, an all-reduce took nearly
+twice as long on links that were just too slow to count as ``is_cpu_bound``."""
 
 SEND_BUFFER_BYTES_FAST: Final = 512 * KIB, 1 * MIB, 2 * MIB
 """Send buffer in bytes on a CPU-bound network, per gradient size class. Data that the kernel

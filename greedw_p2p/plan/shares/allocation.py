@@ -250,7 +250,7 @@ def compute_ns(view: View, units: int) -> int:
 
 
 def _proportional_start(timings: Sequence[tuple[int, int]], units: int) -> list[int]:
-    """Return initial shares that the greedy rule is sure to reach, leaving it few units.
+    """Return lower bounds on the greedy shares, so that few units remain to be assigned.
 
     The shares are the units that each node finishes by a deadline at which at most ``units`` are
     finished in total. The greedy rule would assign these first, in some order. The deadline is

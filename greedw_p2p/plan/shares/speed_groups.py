@@ -25,8 +25,8 @@ speed."""
 
 NOISE_DEVIATIONS: Final = 3
 """Number of standard deviations from the cluster's median run-queue wait within which a node's own
-wait counts as noise. A deviation of twice this size counts in full, and the effect grows linearly
-in between, so that no share jumps."""
+wait counts as noise. At twice this distance, the node's own wait is used unchanged. In between, the
+result is interpolated linearly, so that shares change continuously."""
 
 TOLERANCE_PER_MILLE: Final = 80
 """Maximum relative difference, in per mille, at which two well-measured speeds count as equal.

@@ -27,24 +27,25 @@ and frequent, and a mean that follows them makes the shares of equal machines dr
 SLOW_OUTLIERS_TO_RESET: Final = 3
 """Number of consecutive reports over 1.5 times slower that reset the estimate.
 
-The estimate jumps to the closer of the newest two, because the node may have become slow in the
-middle of the first round. Measured without run-queue statistics, with four workers on two busy
-cores: one round in 8 is that slow, and one pair of rounds in 40. A report over 1.5 times faster
-resets the estimate immediately, because delays never speed up a computation.
+The new estimate is the faster of the newest two reports. The first report is not used, because the
+node may have become slow in the middle of that round. Measured without run-queue statistics, with
+four workers on two busy cores: one round in 8 is that slow, and one pair of rounds in 40. A report
+over 1.5 times faster resets the estimate immediately, because delays never speed up a computation.
 """
 
 MUCH_SLOWER_TENTHS: Final = 25
 """Slowdown, in tenths, above which two similar consecutive reports reset the estimate."""
 
 SUSTAINED_PERCENT_MAX: Final = 200
-"""Maximum time of sustained training, in percent of the time that a brief measurement predicts.
-Beyond that, the machine itself is assumed to have become slower."""
+"""Maximum time per sample in a solo segment, in percent of the time measured before the node's
+first segment. Beyond that, the machine itself is assumed to have become slower."""
 
 RECOVERY_DIVISOR: Final = 128
 """Decay of a former solo trainer's slowdown: 1/128 for each segment of another node.
 
-A node that was replaced for being slow cannot show that it has recovered. The decay retries it
-after some minutes. If it is permanently slow, that costs about 3 segments in 150.
+A solo trainer that was replaced for being slow computes nothing, so its speed is not measured
+again. With the decay, it is chosen again after some minutes. If it is permanently slow, these
+retries cost about 3 segments in 150.
 """
 
 
@@ -126,8 +127,8 @@ def _observed_unit_ns(before: Speed, reported: ReportedSpeed) -> int:
     """Return the observed time per sample.
 
     It is the reported time, or the time that the known fixed cost implies if that is closer to the
-    estimate. A node learns its fixed cost gradually, and each increase of it could otherwise look
-    like a twofold speedup.
+    estimate. A node estimates its fixed cost gradually, and each increase of that estimate could
+    otherwise look like a twofold speedup.
     """
     total_ns = reported.fixed_ns + reported.units * reported.unit_ns
     implied_ns = max((total_ns - before.cpu_fixed_ns) // reported.units, 1)

@@ -2,8 +2,8 @@
 
 Two costs limit how small a block can be. First, every block has a fixed compute overhead, and its
 gradients must be added to the earlier ones. Second, gradients are sent only while the last block is
-computed, so that block must last long enough to send them (unless the job sends nothing before the
-end). A share that takes less than ``SPLIT_US_MIN`` is not split.
+computed, so that block must last long enough to send them (unless the job sends its gradients only
+after the whole share is computed). A share that takes less than ``SPLIT_US_MIN`` is not split.
 """
 
 from dataclasses import dataclass

@@ -21,9 +21,9 @@ from greedw_p2p.view import Stripe
 
 def star_stripes(network: Network) -> tuple[Stripe, ...]:
     """Return a star around the node with the best links, like a parameter server."""
-    reach = network.total_hop_us
+    total_hop_us = network.total_hop_us
     hubs = network.open_nodes or range(len(network))
-    hub = min(hubs, key=lambda node: (network.cost[node], reach[node], node))
+    hub = min(hubs, key=lambda node: (network.cost[node], total_hop_us[node], node))
     star = _star(len(network), hub)
     return even_stripes([(star, star)])
 

@@ -3,10 +3,10 @@
 The stripe rooted at node s is reduced along the chain from the successor of s around to s, and
 broadcast along the chain from s around to its predecessor. Every node therefore has one incoming
 and one outgoing stream. In each stripe, the root and its predecessor send once instead of twice,
-and the root and its successor receive once. Cutting an even ring at every other node saves each
-node one send and one receive, which is as effective as cutting at every node with twice the
-stripes: every node carries 2 (N - 1) / N times the gradient, the optimum. An odd ring reaches the
-optimum only if it is cut at every node.
+and the root and its successor receive once. Cutting a ring with an even number of nodes at every
+other node saves each node one send and one receive, which is as effective as cutting at every node
+with twice the stripes: every node carries 2 (N - 1) / N times the gradient, the optimum. A ring
+with an odd number of nodes reaches the optimum only if it is cut at every node.
 """
 
 from collections.abc import Sequence

@@ -3,8 +3,8 @@
 Each tree has 2 (N - 1) edge endpoints ("ends"), and a node's degree is its number of ends. The ends
 of all trees are assigned one at a time to the node whose load would be lowest with one more (the
 D'Hondt highest-averages method). For K trees, this keeps the maximum load within a factor of 1 +
-1/K of the lower bound. Each tree is then grown as flat as the ends left by the earlier trees allow,
-so a hub in one tree tends to be a leaf in the others.
+1/K of the lower bound. Each tree is then grown as shallow as possible with the ends that the
+earlier trees left unused, so a hub in one tree tends to be a leaf in the others.
 
 With several sites, each tree crosses each cut that it needs exactly once. Ends are assigned per
 site, and each stripe picks its cuts according to the load that they already carry.

@@ -9,7 +9,8 @@ If only node capacities matter, every node starts with degree 1, and the remaini
 endpoints go one at a time to the node with the lowest (degree + 1) x cost. This is the D'Hondt
 highest-averages method, and it is optimal. With slow or unreachable pairs, a tree is grown under a
 bottleneck budget as in Prim's algorithm (BSTJ 36, 1957), and bisection finds the lowest budget. If
-growth misses the proven lower bound on a small network, an exact search decides (``exact.py``).
+the grown tree misses the proven lower bound on a small network, an exact search finds the optimum
+(``exact.py``).
 
 Hubs are limited to half of the bottleneck's load if the degrees allow it, because a deeper tree
 with idle hubs measured faster than a flat tree with saturated hubs.

@@ -1,4 +1,6 @@
-"""Makes a sample's output independent of its position in the batch, for ``splitting.py``.
+"""Makes a sample's output independent of its position in the batch.
+
+This lets ``splitting.py`` compare the gradient of a group of samples with those of its halves.
 
 Dropout is disabled, and batch normalization uses its running statistics. The draws of PyTorch's
 random functions are recorded for a group of samples, and each half of the group replays its part.

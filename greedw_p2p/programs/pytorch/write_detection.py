@@ -2,7 +2,8 @@
 
 A write that the second call does not repeat is a data-dependent initialization, as in ActNorm or a
 quantization observer. Its result becomes part of the initial state, provided that the loss then
-reproduces the first call exactly. All other writes are undone, because round 1 makes them again.
+reproduces the first call exactly. All other writes are undone, because the first round repeats
+them.
 """
 
 import math
@@ -89,9 +90,9 @@ def detect_writes(
         samples: the size of that batch.
     """
     before = [slot for slot in collect() if slot.is_dense]
-    backups, values = _back_up(before), [_own_values(program, model)]
+    backups, values = _back_up(before), [_program_values(program, model)]
     first_call = _trace_call(before, call)
-    values.append(_own_values(program, model))
+    values.append(_program_values(program, model))
     slots, new = _merge_slots(before, collect())
     dense = [slot for slot in slots if slot.is_dense]
     changed = {s for s in dense if s in backups and not _is_unchanged(s, backups[s])}
@@ -99,7 +100,7 @@ def detect_writes(
         s: s.current.detach().clone() for s in dense if s in first_call.touched | changed | new
     }
     second_call, first_loss = _trace_call(dense, call), first_call.loss
-    values.append(_own_values(program, model))
+    values.append(_program_values(program, model))
 
     evolving = {s for s in after_first_call if not _is_unchanged(s, after_first_call[s])}
     touched = {*second_call.touched, *evolving}
@@ -243,7 +244,7 @@ def _merge_slots(
     return slots, new
 
 
-def _own_values(program: Program, model: Module) -> dict[str, object]:
+def _program_values(program: Program, model: Module) -> dict[str, object]:
     """Return the numbers and arrays in the variables that the program itself defines."""
     kinds = int, float, np.ndarray, torch.Tensor
     own = (variable for variable in variables_of(program, model) if variable.is_own)
