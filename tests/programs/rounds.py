@@ -31,7 +31,8 @@ Split = Sequence[tuple[int, int]]
 
 def examine_program(path: Path, **options: object) -> tuple[JobSpec, str]:
     """Return the job that ``greedw train`` would start, and its notes."""
-    request = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32, "epochs": 3} | options)
+    length = {} if "steps" in options else {"epochs": 3}
+    request = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32} | length | options)
     facts = open_data(PROGRAM, str(path), request.data_use())
     spec = msgspec.structs.replace(request.spec(JobId("plain-1"), facts), data_dir=str(path))
     return spec, "\n".join(facts.description)

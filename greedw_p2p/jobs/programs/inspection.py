@@ -180,13 +180,14 @@ def inspect_program(path: str, options: ProgramOptions | None) -> DataSetInfo:
     _check_options(program, options)
     with program.watch_files():
         splitting = _detect_splitting(program, backend, options.seed, batch)
-        fingerprints = [fingerprint.fingerprint_of(*one) for one in _readers(program)]
+        train, held_out = (fingerprint.fingerprint_of(*one) for one in _readers(program))
         steps = options.steps or options.epochs * -(-len(program.train) // batch)
         findings = ProgramFindings(
             splitting.kind,
             not splitting.obstacle,
             recipe.first_batch_size,
-            *fingerprints,
+            train,
+            held_out,
             has_optimizer=program.optimizer is not None,
             optimizer_state_bytes=(
                 0

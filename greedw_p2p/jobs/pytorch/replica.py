@@ -154,7 +154,7 @@ class TorchReplica:
         return StepPosition(round_number, self._spec.learning_rate_of(round_number))
 
     def _buckets_of(self, mean: Floats) -> Iterator[Tensor]:
-        return iter(torch.from_numpy(mean).split(self._state.flat.buckets))
+        yield from torch.from_numpy(mean).split(self._state.flat.buckets)
 
 
 class ExactTorchReplica(TorchReplica):
