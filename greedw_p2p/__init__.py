@@ -38,7 +38,7 @@ _MODULE_BY_NAME: Final = {
 
 
 def __getattr__(name: str) -> object:
-    """Import public names lazily, so that importing an error does not load the compiler."""
+    """Import public names lazily, so that importing ``GreedwError`` does not load numba."""
     if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)

@@ -1,4 +1,4 @@
-"""The exception hierarchy of greedw, grouped by who must act.
+"""The exception hierarchy of greedw, grouped by the source of the fault.
 
 ::
 

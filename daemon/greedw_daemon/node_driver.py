@@ -25,7 +25,7 @@ EVENTS_PER_TURN: Final = 64
 """Maximum number of events handled before yielding to sockets and timers."""
 
 INBOX_EVENTS_MAX: Final = 4096
-"""Backpressure threshold: reading from peers pauses above this backlog, as with a slow disk."""
+"""Backlog above which reading from peers pauses (backpressure). A slow disk can cause this."""
 
 log = get_logger()
 
@@ -116,9 +116,9 @@ class NodeDriver:
     def _schedule(self) -> None:
         if not self._is_scheduled and not self._is_persisting and not self._is_halted:
             self._is_scheduled = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._run_batch)
 
-    def _turn(self) -> None:
+    def _run_batch(self) -> None:
         """Handle one batch of queued events."""
         self._is_scheduled = False
         try:

@@ -1,9 +1,9 @@
 """Trial start of the installed build: ``python -m greedw_daemon.trial KIND...``.
 
-A running daemon invokes this module. It imports everything that a daemon and its workers need, and
-compiles the kernels of the daemon and of the given job kinds, so that the restart is fast and does
-not fail. It runs at low priority to limit the effect on the running job. The last line of its
-output contains the build and the protocol version.
+A running daemon invokes this module before it restarts for an upgrade. The trial imports everything
+that a daemon and its workers need, and compiles the kernels of the daemon and of the given job
+kinds, so that the restart is fast and does not fail. It runs at low priority to limit the effect on
+the running job. The last line of its output contains the build and the protocol version.
 """
 
 import importlib

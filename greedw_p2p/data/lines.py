@@ -21,8 +21,8 @@ from greedw_p2p.limits import MIB
 _PIECE_BYTES: Final = MIB
 
 _IMPLAUSIBLE_ONE_IN: Final = 5
-"""A file is not Windows-1252 if at least 1 in N letters is non-ASCII, or if at least 1 in N
-non-UTF-8 lines matches ``_NOT_WINDOWS``. This constant is N."""
+"""Threshold for rejecting Windows-1252: a file is rejected if at least 1 in 5 letters is non-ASCII,
+or if at least 1 in 5 non-UTF-8 lines matches ``_NOT_WINDOWS``."""
 
 _ASCII_LETTERS: Final = ascii_letters.encode()
 _ASCII: Final = bytes(range(128))

@@ -1,7 +1,7 @@
 """Text encoding of paths, for messages between members and for display.
 
-Linux file names are bytes, but messages hold text. A path that is valid UTF-8 is its own text. Any
-other path becomes a ``file://`` URL, which cannot be confused with an absolute path.
+Linux file names are bytes, but messages hold text. A path that is valid UTF-8 is simply decoded.
+Any other path becomes a ``file://`` URL, which cannot be confused with an absolute path.
 """
 
 import os

@@ -16,8 +16,8 @@ _SECOND_FACTOR: Final = 0x94D049BB133111EB
 _FEISTEL_ROUNDS: Final = 6
 
 SORTED_SAMPLES_MAX: Final = 2**22
-"""Maximum number of samples that a program shuffles by sorting, which then takes 100 MB and 0.5 s.
-Larger data sets use ``permuted``."""
+"""Maximum number of samples for which a program's data set is shuffled by sorting. At this size,
+the sort takes 100 MB and 0.5 s. Larger data sets use ``permuted``."""
 
 
 def epoch_permutation(seed: int, epoch: int, samples: int) -> NDArray[np.int64]:

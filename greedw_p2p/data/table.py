@@ -80,9 +80,8 @@ class Table:
             _ESCAPED.sub(lambda found: found[1].replace(b'"', b'""'), piece)
             for piece in original_pieces
         ]
-        if any(
-            map(self._has_valid_quoting, TAB + _OTHER_SEPARATORS + ONE_COLUMN)
-        ):  # fast if none matches
+        # Skip the slower separator detection if the quoting is invalid with every separator.
+        if any(map(self._has_valid_quoting, TAB + _OTHER_SEPARATORS + ONE_COLUMN)):
             self.set_separator(declared_separator or self._detect_separator())
         if not self.is_quoted:
             self._pieces = original_pieces
@@ -155,9 +154,8 @@ class Table:
 
     def _lines(self) -> Iterator[str]:
         for text in self._texts():
-            yield from io.StringIO(
-                text, newline="\n"
-            )  # splitlines() would split at other characters too
+            # Split only at newlines; ``splitlines`` would also split at other characters.
+            yield from io.StringIO(text, newline="\n")
 
     def _quoted_rows(self) -> Iterator[Row]:
         csv.field_size_limit(LINE_BYTES_MAX)

@@ -1,23 +1,27 @@
 """A node's data plane: its bulk connections and the attempt that uses them.
 
+A bulk connection (a "link" in this package) carries one stripe's chunks between two nodes. A stream
+is one attempt's sequence of frames on a link, and starts with a ``StreamOpen`` frame.
+
 Rules:
 
 1. At most one attempt runs at a time. Attempts of a lineage are ordered by (entry, ballot), and
    starting one ends the previous one.
 2. Every frame identifies its attempt. Frames of an attempt that has ended or was skipped on this
    node are read and discarded. Frames of an attempt that has not started yet stay unread in the
-   socket until it does. A neighbor can thus be ahead or behind safely, at no memory cost.
+   socket until it does. A neighbor can thus safely run an older or a newer attempt than this node,
+   and no frames are buffered in this process.
 3. Two neighbors in a stripe share one connection for it, regardless of their roles in its trees.
    The child dials (if each is the other's child, the sender of partial sums does), unless either
    side has already opened a connection for that stripe. A parent replies on the connection on which
    the child opened its stream. Connections outlive attempts.
 4. Every attempt ends as finished, failed (reported once, with the peer and the phase), cancelled or
-   replaced. Ending never waits for a peer. A peer's violation in one stripe ends the attempt in all
-   stripes, and never raises an exception in the caller.
+   replaced. Ending never waits for a peer. A peer's protocol violation in one stripe ends the
+   attempt in all stripes, and never raises an exception in the caller.
 5. Frames that an unfinished attempt has left queued in this process are never sent. They are views
    of memory that the next attempt overwrites, and a neighbor that is unaware of the abort would sum
-   them. Such a connection is therefore dropped. So is a stalled connection, before it can delay an
-   attempt.
+   them. A connection with such frames is therefore dropped. A stalled connection (one whose sent
+   bytes are not acknowledged) is also dropped, before it can delay an attempt.
 """
 
 import asyncio
@@ -151,8 +155,8 @@ class DataPlane:
             on_fault=self._handle_fault,
             on_bucket=on_bucket,
         )
-        self._find_links(self._running)
-        self._retry_all()
+        self._assign_links(self._running)
+        self._retry_held_frames()
 
     def own_bucket_ready(self, index: EntryIndex, ballot: Ballot, bucket: int) -> None:
         """Release a bucket of local gradients for sending, if that attempt is running."""
@@ -178,7 +182,7 @@ class DataPlane:
         """End the attempt if it is running, notifying no one; later frames are discarded."""
         if self._running_attempt(index, ballot) is not None:
             self._abort()
-            self._retry_all()
+            self._retry_held_frames()
 
     def own_failed(
         self, index: EntryIndex, ballot: Ballot, reason: str, peer: NodeId | None = None
@@ -189,14 +193,14 @@ class DataPlane:
         """
         running = self._running_attempt(index, ballot)
         if running is not None:
-            self._break(running, self._me.node if peer is None else peer, reason)
+            self._fail_attempt(running, self._me.node if peer is None else peer, reason)
 
     def is_running(self, index: EntryIndex, ballot: Ballot) -> bool:
         """Return whether this attempt is running."""
         return self._running_attempt(index, ballot) is not None
 
     def tick(self, now_us: int) -> None:
-        """Check for stalled connections and drop those that no attempt needs."""
+        """Drop stalled connections, except those that the running attempt is using."""
         self._check_not_suspended()
         self._last_tick_s = boot_time_s()
         for link in self._all_links:
@@ -253,7 +257,7 @@ class DataPlane:
                 old.drop(PeerError(_SUPERSEDED))
         self._add_link((member.node, stripe), transport)
         if running is not None:
-            self._find_links(running)
+            self._assign_links(running)
 
     def flows(self) -> list[BulkLink]:
         """Return the connections that can carry traffic, for sampling."""
@@ -286,26 +290,27 @@ class DataPlane:
     def frame_announced(
         self, link: BulkLink, kind: int, header: bytes, body_bytes: int
     ) -> memoryview | FrameVerdict:
-        """Return the destination or verdict for a frame that is not an expected chunk."""
+        """Return a buffer for the body of a frame other than an expected chunk, or SKIP or HOLD."""
         running = self._running
         message = cast("BulkMessage", decode(kind, header, BULK_TYPES))
-        verdict = self._verdict_on(message)
+        verdict = self._classify_frame(message)
         if verdict is not None:
             return verdict
         assert running is not None
-        is_answer = running.has_used(link)  # a reply proves that the link delivers
+        is_reply = running.has_used(link)  # a reply proves that the link delivers
         if (
             isinstance(message, StreamOpen)
-            and not is_answer
+            and not is_reply
             and not link.is_delivering(monotonic_us())
         ):
-            # The result would have to use this stalled link. The peer redials and loses nothing.
+            # The result would be sent over this stalled link. The error drops the link, and the
+            # peer redials and resends its data.
             raise PeerError("data sent to it earlier is not being acknowledged")
         try:
             return running.validate_frame(link, message, body_bytes)
         except ViewMismatchError as error:
-            # The peer follows the protocol and may be right, so abort only the attempt.
-            self._break(running, link.peer, str(error))
+            # Either node's view may be the wrong one, so abort the attempt but keep the link.
+            self._fail_attempt(running, link.peer, str(error))
             return FrameVerdict.SKIP
 
     def frame_received(self, link: BulkLink) -> None:
@@ -329,9 +334,9 @@ class DataPlane:
         if running.release(link):
             self._redials[key] += 1
             if self._redials[key] <= REDIALS_MAX:
-                self._find_links(running)
+                self._assign_links(running)
                 return
-        self._break(running, link.peer, reason, phase)
+        self._fail_attempt(running, link.peer, reason, phase)
 
     # -- internals ------------------------------------------------------------------------------
 
@@ -348,7 +353,7 @@ class DataPlane:
             self._old_lineages += (self._lineage,)
         self._lineage, self._latest_key = lineage, None
 
-    def _verdict_on(self, message: BulkMessage) -> FrameVerdict | None:
+    def _classify_frame(self, message: BulkMessage) -> FrameVerdict | None:
         """Return None for a frame of the running attempt, SKIP if older and HOLD if newer."""
         if message.lineage != self._lineage:
             return FrameVerdict.SKIP if message.lineage in self._old_lineages else FrameVerdict.HOLD
@@ -389,12 +394,12 @@ class DataPlane:
         if isinstance(error, ContributionError):
             children = stripe.spec.up_children
             faulty_peer = self._me.node if error.child is None else children[error.child]
-            self._break(running, faulty_peer, str(error))
+            self._fail_attempt(running, faulty_peer, str(error))
         else:
             assert link is not None, f"no link to attribute the error to: {error}"
             link.drop(error)
 
-    def _break(
+    def _fail_attempt(
         self, running: AllReduce, peer: NodeId, reason: str, phase: str | None = None
     ) -> None:
         """End the running attempt and report the peer at fault and the phase."""
@@ -410,7 +415,7 @@ class DataPlane:
             reason=reason,
         )
         self._on_aborted(AttemptAborted(index, ballot, peer, phase, reason))
-        self._retry_all()
+        self._retry_held_frames()
 
     def _was_suspended(self) -> bool:
         """Return whether the tick is so late that the peers have continued without this node."""
@@ -420,18 +425,18 @@ class DataPlane:
         )
 
     def _check_not_suspended(self) -> bool:
-        """Return whether the process ran continuously; if not, abort before anything is sent."""
+        """Return whether the process ran without suspension; if not, abort the attempt."""
         was_suspended = self._was_suspended()
         if was_suspended:
             self._abort_after_suspend()
         return not was_suspended
 
     def _abort_after_suspend(self) -> None:
-        """Abort an attempt that continued without this node, and drop the links it used.
+        """Abort the attempt that was running during a suspension, and drop the links it used.
 
-        Downstream neighbors are waiting for this node to forward the result, and only the dropped
-        links notify them. Without the result they cannot take part in the next entry, which would
-        stall the cluster for 5 s.
+        Downstream neighbors are waiting for this node to forward the result, and stop waiting only
+        when their link is dropped. While they lack the result they cannot take part in the next
+        entry, which would stall the cluster for 5 s.
         """
         running = self._running
         self._end()
@@ -470,14 +475,14 @@ class DataPlane:
         """Return the number of bytes sent since this incarnation started."""
         return self._sent_by_lost_links + sum(link.sent_bytes for link in self._all_links)
 
-    def _retry_all(self) -> None:
+    def _retry_held_frames(self) -> None:
         """Retry every held frame, because its attempt may have started or ended."""
         for link in self._all_links:
             link.retry()
 
     # -- links to parents -----------------------------------------------------------------------
 
-    def _find_links(self, running: AllReduce) -> None:
+    def _assign_links(self, running: AllReduce) -> None:
         """Give the attempt its missing links, reusing open connections or dialing new ones."""
         for key in running.missing_links():
             link = self._usable_link(key)
@@ -494,10 +499,10 @@ class DataPlane:
         self, running: AllReduce, key: LinkKey, transport: asyncio.Transport
     ) -> None:
         self._add_link(key, transport)
-        self._find_links(running)
+        self._assign_links(running)
 
     def _dial_failed(self, running: AllReduce, key: LinkKey, reason: str) -> None:
-        self._break(running, key[0], reason, f"connecting to {self._name_of(key[0])}")
+        self._fail_attempt(running, key[0], reason, f"connecting to {self._name_of(key[0])}")
 
     def _usable_link(self, key: LinkKey) -> BulkLink | None:
         """Return a connection that is delivering data, dropping any stalled ones found."""

@@ -77,14 +77,14 @@ class TrafficSampler:
         self._timer: asyncio.TimerHandle | None = None
         self._samples_left: int | None = None
         self._was_short = False
-        """Whether the latest attempt has so far been too short for a second counter reading."""
+        """Whether no periodic sample has been taken while the latest attempt was running."""
 
     def start(self) -> None:
         """Start sampling an attempt, after reporting the previous attempt's measurements.
 
-        After a short attempt, the initial counter reading is skipped. Reading the counters of all
-        connections costs as much as sending a message, and ``SeriesMeter`` measures consecutive
-        short attempts in aggregate.
+        If the previous attempt ended before its first periodic sample, the initial reading of the
+        TCP counters is skipped. Reading the counters of all connections costs as much as sending a
+        message, and ``SeriesMeter`` measures consecutive short attempts in aggregate.
         """
         self.close()
         self._set_timer()
@@ -135,7 +135,7 @@ class TrafficSampler:
             self._on_traffic(TrafficSeen(windows, is_series=True))
 
     def _read(self, flow: Flow) -> ConnectionReading:
-        """Read a flow. Skip the system call if it is idle, as most are with many stripes."""
+        """Read a flow. Skip the system call for an idle flow; with many stripes, most are."""
         counts = flow.sent_bytes, flow.received_bytes
         last = self._last_samples.get(flow)
         if last is not None and last.is_idle and last.counts == counts:

@@ -1,8 +1,12 @@
 """One stripe of a running all-reduce: binds its pure state machine to memory and links.
 
 ``greedw_p2p.reduction.attempt`` makes the decisions; this module moves the bytes. Children's chunks
-are received into slots and summed into the result region. Result chunks are received directly in
-place. Everything sent is a view of a region, never a copy.
+are received into slots (buffers of one chunk each) and summed into the result buffer. Result chunks
+are received directly into that buffer. Everything sent is a view of a buffer, never a copy.
+
+Partial sums travel "up" the reduce tree and the result travels "down" the broadcast tree. A chunk's
+"head" is the encoded start of its frame, before the body. A "summary" is the frame after the last
+chunk, which carries the metrics.
 
 Two neighbors share one connection for the stripe, regardless of their roles in its two trees. One
 of them opens the stream (``StripeSpec``), and the other replies on the same connection.
@@ -137,8 +141,8 @@ class StripeReduce:
         self.spec: Final = stripe
         self.frames: Final = StripeFrames(spec, stripe, chunks.heads)
         self.final_metrics: tuple[MetricSums, SumMetadata | None] | None = None
-        """The round's metrics and, at the root, its contributions; set when the result is complete.
-        """
+        """The round's metrics and, at the root only, the work units that each member contributed.
+        Set when the result is complete."""
 
         self.first_result_us: int | None = None
         """Time at which the first result chunk was available on this node."""
@@ -147,7 +151,7 @@ class StripeReduce:
         self._spans: Final = chunks.spans
         self._is_root: Final = stripe.is_root
         # A leaf of the reduce tree sends its own chunks unchanged.
-        self._is_sum: Final = stripe.is_root or bool(stripe.up_children)
+        self._computes_sum: Final = stripe.is_root or bool(stripe.up_children)
         self._is_integer: Final = spec.layout.kind is ElementKind.INT64
         self._sum: Final = (
             sum_quantized_slots if spec.layout.kind is ElementKind.INT8_BLOCKS else sum_slots
@@ -161,7 +165,7 @@ class StripeReduce:
         self._digest = memory.digest
         self._bucket_tracker: Final = memory.bucket_tracker
         self._result_bytes = memory.result_bytes
-        self._up_bytes = self._result_bytes if self._is_sum else memory.own_bytes
+        self._up_bytes = self._result_bytes if self._computes_sum else memory.own_bytes
         self._slots_bytes = bytes_of(memory.slots.reshape(-1))
         self._machine = StripeAttempt(
             StripeShape(
@@ -275,7 +279,7 @@ class StripeReduce:
         return True
 
     def _register_link(self, link: BulkLink, *, is_opened_here: bool) -> NeighborStream:
-        """Assign a link to all of this stripe's traffic with the link's peer."""
+        """Use a link for all of this stripe's traffic with the link's peer."""
         spec, peer = self.spec, link.peer
         stream = self._streams[link] = NeighborStream(
             child=spec.up_children.index(peer) if peer in spec.up_children else None,
@@ -426,8 +430,8 @@ class StripeReduce:
 
         An action can trigger another event, so events are queued and each event's actions complete
         before the next event is handled. Children with a newly freed slot are resumed only
-        afterward, because the machine must see the current chunk to decide whether the next one has
-        a slot. Any step can end the attempt, which stops all processing.
+        afterward, because the state machine must process the current chunk before it can decide
+        whether the next one has a slot. Any step can end the attempt, which stops all processing.
         """
         events, owner = self._events, self._owner
         events.append((event, source))
@@ -449,7 +453,7 @@ class StripeReduce:
             self._resume()
 
     def _resume(self) -> None:
-        """Resume paused children in a loop; recursion overflows the stack in a large star."""
+        """Resume paused children in a loop; with many children, recursion overflows the stack."""
         self._is_resuming = True
         try:
             while self._links_to_resume and not self._owner.has_ended:
@@ -482,8 +486,8 @@ class StripeReduce:
                 self._notify_if_done()
 
     def _reduce(self, span: ChunkSpan) -> None:
-        """Sum one chunk into the result region if there is anything to add, and send it."""
-        if self._is_sum:
+        """Sum one chunk into the result buffer if there is anything to add, and send it."""
+        if self._computes_sum:
             slot = span.index % self._slots.shape[1]
             slot_and_range = slot, span.start, span.stop
             if self._is_integer:
@@ -521,8 +525,8 @@ class StripeReduce:
     def _reply(self, link: BulkLink, stream: NeighborStream) -> None:
         """Open the reply direction, and send a broadcast child the result chunks so far.
 
-        If the two trees differ, such a child can connect late, because the reduction on this node
-        does not wait for it.
+        If the reduce and broadcast trees differ, a broadcast child can connect late, because the
+        reduction on this node does not wait for it.
         """
         self._open_stream(link)
         if not stream.is_down_child:

@@ -43,7 +43,7 @@ class TracedStripe(StripeReduce):
     def _reduce(self, span: ChunkSpan) -> None:
         started_us = monotonic_us()
         super()._reduce(span)
-        if self._is_sum:
+        if self._computes_sum:
             self._record_span(SpanKind.SUM, started_us, span)
         if not self._is_root and self._up_link is not None:
             self._record_span(SpanKind.SEND_SUM, monotonic_us(), span, self._up_link)

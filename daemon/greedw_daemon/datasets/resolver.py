@@ -43,7 +43,8 @@ from greedw_p2p.node.events import (
 )
 
 PART_WINDOWS: Final = 16
-"""Maximum size of a file part, in fetch windows. Each part boundary costs one idle round trip."""
+"""Maximum size of a file part, as a multiple of the congestion window (``FetchWindow``). The link
+is idle for one round trip between two parts."""
 
 PART_BYTES_MIN: Final = 256 * KIB
 PART_BYTES_MAX: Final = 8 * MIB
@@ -108,7 +109,7 @@ class DataSetResolver:
         """The node's fetch instructions, for each job whose data is missing."""
 
         self._tasks = TaskSet()
-        self._clean_in_us = 0
+        self._until_cleanup_us = 0
 
     def localize_spec(self, spec: JobSpec) -> JobSpec:
         """Return the spec for a local worker, with the local path of the data."""
@@ -117,7 +118,7 @@ class DataSetResolver:
     async def open_with_data(
         self, spec: JobSpec, holder: NodeId, open_job: Callable[[], Awaitable[ResultT]]
     ) -> ResultT:
-        """Call ``open_job`` until it accepts the data, fetching it if needed; return the result.
+        """Retry ``open_job`` until it succeeds, fetching the data if needed; return its result.
 
         ``open_job`` must use the spec that ``localize_spec`` returns. ``holder`` is a member known
         to have the data, or this node's own id if none is known.
@@ -178,9 +179,9 @@ class DataSetResolver:
 
     def tick(self, elapsed_us: int) -> None:
         """Advance the timer that periodically deletes old, unused data sets."""
-        self._clean_in_us -= elapsed_us
-        if self._clean_in_us <= 0:
-            self._clean_in_us = CLEAN_EVERY_US
+        self._until_cleanup_us -= elapsed_us
+        if self._until_cleanup_us <= 0:
+            self._until_cleanup_us = CLEAN_EVERY_US
             work = asyncio.to_thread(self._store.clean, tuple(self._digests.values()))
             self._tasks.start(work, "clean the data store")
 

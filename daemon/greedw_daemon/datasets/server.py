@@ -1,8 +1,9 @@
 """Serve the data sets of local jobs to members that lack them.
 
-A member can request only the listing and the files of a data set that a local job has opened, using
-keys derived from the data set's digest. Files are read in a thread, in batches of pieces, so that a
-slow disk does not block the event loop.
+A member can request only the listing (file names and sizes) and the files of a data set that a
+local job has opened, using keys derived from the data set's digest. Each request is for one piece
+(a byte range). Batches of pieces are read in a thread, so that a slow disk does not block the event
+loop.
 """
 
 import asyncio

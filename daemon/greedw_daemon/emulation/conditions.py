@@ -37,16 +37,18 @@ MBIT_MAX: Final = 10_000.0
 SLOWDOWN_MAX: Final = 1000.0
 
 PIECE_NS: Final = 4_000_000
-"""Target transmission time of one piece; connections share a link in time slices of this length."""
+"""Target transmission time of a piece, the unit in which writes are paced. Connections share a link
+in time slices of this length."""
 
 PIECE_BYTES_MIN: Final = 2 * KIB
 PIECE_BYTES_MAX: Final = 64 * KIB
 BURST_PIECES: Final = 2
-"""Burst size in pieces. It must cover a late timer, or a busy host misses the target bandwidth."""
+"""Burst size in pieces. The burst makes up for timers that fire late; without it, a busy host would
+not reach the configured bandwidth."""
 
 MEASUREMENT_LOCK_TIMEOUT_S: Final = 20.0
 MEASUREMENT_LOCK_POLL_S: Final = 0.005
-"""Timeout and poll interval for the measurement lock.
+"""Timeout and poll interval for the lock that lets one node at a time measure a job's cost.
 
 A measurement takes less than a second, but the process that holds the lock may be stopped.
 """
@@ -162,8 +164,8 @@ class Conditions:
     def round_ns(self, name: str, job: int, measured_ns: int) -> int:
         """Return a job's round time as measured by the first node that called this method.
 
-        With per-node measurements, identical machines would appear to differ as the host's load
-        changes.
+        If each node used its own measurement, changes in the host's load would make identical
+        emulated machines appear to differ.
         """
         for other in self._node_indices:
             if self._word(other, _Field.ROUND_JOB) == job:
@@ -181,7 +183,7 @@ class Conditions:
         """Take a piece's tokens from the sender's and the receiver's bucket; return its send time.
 
         Return None if another process holds the lock of the token buckets. This call does not
-        block, because that process may be stopped.
+        block, because the lock holder may be stopped (SIGSTOP).
         """
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,7 +1,7 @@
 """Emulation of a slow CPU: a thread sleeps after each piece of work, in proportion to its cost.
 
-All work is done exactly once: a computation that takes 10 ms on the host takes 40 ms at a slowdown
-of 4.
+No work is repeated to add time. At a slowdown of 4, a computation that takes 10 ms on the host gets
+30 ms of sleep and so takes 40 ms.
 
 The nodes of a lab share the host's cores and caches, so the time for the same samples varies, which
 it would not on separate slow machines. At a slowdown of 20, a few milliseconds of jitter would look
@@ -21,10 +21,10 @@ SLEEP_NS_MIN: Final = 500_000
 """Shorter sleeps are accumulated, because each sleep overshoots by about 60 us."""
 
 OVERSLEEP_NS_MAX: Final = 100_000
-"""Maximum oversleep that is credited to the next piece of work.
+"""Maximum oversleep that is subtracted from the sleep for the next piece of work.
 
-Otherwise, after a sleep that ended 3 ms late on a busy host, a machine would appear three times as
-fast for one round and get most of the next round's samples.
+Without this limit, after a sleep that ended 3 ms late on a busy host, a machine would appear three
+times as fast for one round and get most of the next round's samples.
 """
 
 
@@ -83,7 +83,7 @@ class CpuSlowdown:
         self._apply_slowdown(self._samples_cpu_ns / self._overrun_ratio)
 
     def end_samples(self) -> None:
-        """Sleep for the remaining cost at the end of a computation of samples."""
+        """End a computation of samples, sleeping for the part of its delay not yet slept."""
         self._samples_cpu_ns += self._take_cpu_ns()
         if self._expected_ns:
             self._overrun_ratio = max(self._samples_cpu_ns / self._expected_ns, 1.0)

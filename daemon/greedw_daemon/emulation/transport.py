@@ -1,10 +1,10 @@
 """An asyncio transport that emulates a slow link by queuing writes, as a network card would.
 
 In a lab, it sits between a protocol and the socket's transport. Written data waits, piece by piece,
-for tokens at both ends before it goes to the kernel; reads are unaffected. On a real link, the
-kernel would report the connection as busy during that time. This transport therefore synthesizes
-those statistics (``tcp_info``), so that link estimation works the same in a lab as on a real
-network.
+for tokens from the sender's and the receiver's token bucket before it goes to the kernel; reads are
+unaffected. On a real link, the kernel would report the connection as busy during that wait. This
+transport therefore synthesizes the busy time and the delivery rate (``tcp_info``), so that
+bandwidth estimation works the same in a lab as on a real network.
 """
 
 import asyncio
@@ -101,7 +101,7 @@ class SlowTransport(asyncio.Transport):
         self._inner.set_write_buffer_limits(high, low)
 
     def _flush(self) -> None:
-        """Send the pieces whose time has come, and set a timer for the rest."""
+        """Send the pieces whose send time has passed, and set a timer for the rest."""
         self._timer = None
         while self._queue and not self._inner.is_closing():
             now_ns = time.monotonic_ns()
@@ -118,8 +118,8 @@ class SlowTransport(asyncio.Transport):
                 self._timer = self._loop.call_later(wait_ms / 1000, self._flush)
                 return
             self._send_piece(*reservation)
-        # This process may be late; a network card would have finished at the last piece's scheduled
-        # time.
+        # End the busy period at the last piece's scheduled send time, as a network card would, even
+        # if this process ran late.
         self._link_stats.mark_idle(self._next_request_ns or time.monotonic_ns())
         self._next_request_ns = None
         if self._inner.is_closing():
@@ -234,7 +234,7 @@ class _EmulatedLinkStats:
             self._busy_since_ns, self._first_send_ns, self._sent_bytes = now_ns, 0, 0
 
     def record_sent(self, nbytes: int, now_ns: int) -> None:
-        """Count sent bytes. Bytes sent while the link is idle are a burst, and are ignored."""
+        """Count bytes for the delivery rate, except a burst that did not wait for the link."""
         if self._busy_since_ns is None:
             return
         if not self._first_send_ns:

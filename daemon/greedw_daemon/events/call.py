@@ -11,7 +11,7 @@ WAIT_S_MAX: Final = 30.0
 """Maximum wait of one call; it then returns no events, and the client calls again."""
 
 ROUTINE: Final = frozenset({"shares changed", "tree changed"})
-"""Events that add nothing to a display of the current tree and shares."""
+"""Events that ``last_event`` skips, because the current tree and shares are displayed anyway."""
 
 
 async def handle_events_call(feed: EventFeed, arguments: dict[str, Any]) -> dict[str, Any]:

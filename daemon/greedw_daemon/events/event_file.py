@@ -70,9 +70,8 @@ class EventFile:
         self._thread.shutdown()
 
     def _write(self) -> None:
-        self._is_write_scheduled = (
-            False  # later events may miss this batch, so they schedule another
-        )
+        # Clear the flag first: an event queued later may miss this batch and needs another write.
+        self._is_write_scheduled = False
         events = [self._waiting.popleft() for _ in range(len(self._waiting))]
         try:
             with contextlib.suppress(FileNotFoundError):

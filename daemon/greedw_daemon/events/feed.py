@@ -31,7 +31,7 @@ log = get_logger()
 
 @dataclass(frozen=True, slots=True)
 class FeedEvent:
-    """One event: a past-tense phrase and its fields.
+    """One event: its name (a phrase such as "daemon started") and its fields.
 
     ``boot_s`` is the time since the machine booted. It is used for the event's age, because the
     wall clock may be adjusted.
@@ -47,7 +47,7 @@ class FeedEvent:
 
 @dataclass(frozen=True, slots=True)
 class EventPage:
-    """Consecutive events; ``dropped`` counts requested earlier events that were discarded."""
+    """Consecutive events; ``dropped`` counts the requested events that are too old to be kept."""
 
     feed: str
     newest: int

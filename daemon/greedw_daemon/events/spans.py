@@ -1,6 +1,6 @@
 """Timeline of this process's activity, recorded for ``greedw trace``.
 
-While no trace is active, nothing is recorded and the data plane runs its normal code.
+While no trace is active, nothing is recorded and the data plane runs without instrumentation.
 """
 
 from enum import IntEnum

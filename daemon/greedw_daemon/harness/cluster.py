@@ -1,7 +1,7 @@
 """Start, monitor and clean up a local cluster of daemon processes.
 
 Each daemon has its own state directory under a common parent and listens on an ephemeral loopback
-port. It dies with the process that started it, so no daemon survives, however that process exits.
+port. A daemon exits when the process that started it exits for any reason, so none is orphaned.
 """
 
 import contextlib
@@ -50,8 +50,8 @@ POLL_MAX_S: Final = 0.25
 POLL_FRACTION: Final = 0.05
 """Polling interval as a fraction of the time waited so far, clamped to the bounds above.
 
-The backoff matters because each poll is a call, and answering calls is most of an idle daemon's
-work.
+The backoff matters because each poll is a control-socket call, and answering such calls is most of
+an idle daemon's work.
 """
 
 
@@ -192,7 +192,7 @@ class LocalCluster:
             except DaemonError as error:
                 response.set_exception(error)
 
-        # A daemon thread, because the response is not needed once a signal ends the wait.
+        # With daemon=True, the thread does not delay the exit if a signal interrupts the wait.
         threading.Thread(target=make_call, name=f"call {name}", daemon=True).start()
         return self.wait_for(
             lambda: response.result() if response.done() else None,

@@ -15,7 +15,7 @@ PERIOD_US: Final = 20_000
 """CFS period. With the default of 100 ms, a quarter-core node would pause for 75 ms at a time."""
 
 REMOVE_TIMEOUT_S: Final = 5.0
-_JOIN: Final = 'echo $$ > "$0/cgroup.procs" && exec "$@"'
+_JOIN_CGROUP_SCRIPT: Final = 'echo $$ > "$0/cgroup.procs" && exec "$@"'
 
 
 class CpuGroup:
@@ -54,7 +54,7 @@ class CpuGroup:
 
     def command_prefix(self) -> list[str]:
         """Return a command prefix that joins the cgroup and then execs the command."""
-        return ["sh", "-c", _JOIN, str(self.path)]
+        return ["sh", "-c", _JOIN_CGROUP_SCRIPT, str(self.path)]
 
     def pids(self) -> list[int]:
         """Return the PIDs of the processes in the cgroup."""

@@ -34,11 +34,11 @@ def set_conditions(cluster: LocalCluster, nodes: Mapping[str, NodeConditions]) -
 
 
 def common_slowdown(nodes: Mapping[str, NodeConditions]) -> float:
-    """Return the common slowdown factor at which this machine can host all nodes.
+    """Return the extra slowdown factor that all nodes need in order to fit on this host.
 
     The workers then use a quarter of the CPUs in total, which leaves the rest to the daemons and
-    other processes. With half of the CPUs, four nodes spent a seventh of the time waiting for a
-    CPU.
+    other processes. When the workers used half of the CPUs, four nodes spent a seventh of the time
+    waiting for a CPU.
     """
     cores_needed = sum(1 / node.slowdown for node in nodes.values())
     return max(1.0, float(round(4 * cores_needed / (os.cpu_count() or 1))))

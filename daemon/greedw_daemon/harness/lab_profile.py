@@ -52,7 +52,7 @@ class ChangingLinks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     seed: int = 1
 
     def bandwidths(self, number: int, names: Sequence[str]) -> dict[str, float]:
-        """Return the bandwidths of sample ``number``, drawn from a log-uniform distribution.
+        """Return the bandwidths for interval ``number``, drawn from a log-uniform distribution.
 
         For example, in a range of 10 to 1000 Mbit/s, half of the values are below 100.
         """
@@ -83,7 +83,7 @@ class LabProfile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def resampled(
         self, nodes: Mapping[str, NodeConditions], number: int
     ) -> dict[str, NodeConditions]:
-        """Return the nodes' conditions with the bandwidths of sample ``number``."""
+        """Return the nodes' conditions with the bandwidths drawn for interval ``number``."""
         assert self.changes is not None
         bandwidths = self.changes.bandwidths(number, list(nodes))
         return {

@@ -71,9 +71,8 @@ class NamespaceNetwork:
         for name in self._numbers:
             with contextlib.suppress(DaemonError):
                 run_command("ip", "netns", "del", self._namespace(name))
-            with contextlib.suppress(
-                DaemonError
-            ):  # deleting a namespace also deletes its veth pair, but asynchronously
+            # Deleting a namespace also deletes its veth pair, but only asynchronously.
+            with contextlib.suppress(DaemonError):
                 run_command("ip", "link", "del", self._veth(name))
         for bridge in self._bridges:
             with contextlib.suppress(DaemonError):

@@ -25,7 +25,7 @@ LOG_LINES: Final = 10
 """Number of trailing log lines that an error quotes."""
 
 TAG_VARIABLE: Final = "GREEDW_HARNESS"
-"""Environment variable that tags all descendants of a harness, so that strays can be found."""
+"""Environment variable that tags all descendants of a harness, so that orphans can be found."""
 
 _NO_CONFIG_FILE: Final = {CONFIG_VARIABLE: os.devnull}
 """Keeps the harness's daemons from reading this machine's configuration file."""

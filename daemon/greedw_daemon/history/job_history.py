@@ -23,7 +23,7 @@ log = get_logger()
 
 
 class JobHistoryStore:
-    """Records of the most recent jobs. A background thread writes snapshots to disk."""
+    """Records of the most recent jobs. A background thread writes them to disk."""
 
     def __init__(self, directory: StateDir) -> None:
         """Load the history file. If it is damaged, log a warning and start empty."""

@@ -62,16 +62,16 @@ class TimeWindow:
 
 # The loss of a round is that of one batch, and its noise exceeds the real change over dozens of
 # rounds. A plain mean over one epoch includes every sample once, so it does not depend on the
-# sample order. The trend is a linear fit over the last three epochs, because one epoch has too few
-# rounds to distinguish a slow change from noise.
+# sample order. The trend is a linear fit over three times the mean's window, because one epoch has
+# too few rounds to distinguish a slow change from noise.
 LOSS_WINDOW_MIN: Final = 16
 """Minimum window of the mean, in rounds, for jobs with shorter epochs."""
 
 LOSS_WINDOW_MAX: Final = 64
-"""Maximum window of the mean, in rounds. With longer epochs, the lag of a whole epoch would distort
-the mean more than omitting some samples does."""
+"""Maximum window of the mean, in rounds. A mean over a longer epoch would lag so far behind the
+current loss that omitting some samples is the smaller error."""
 
-TREND_SPANS: Final = 3
+TREND_WINDOW_FACTOR: Final = 3
 """Length of the trend's window, as a multiple of the mean's window."""
 
 TREND_ROUNDS_MIN: Final = 8
@@ -83,7 +83,7 @@ threshold once in a few hundred checks."""
 
 LEVEL_FRACTION: Final = 0.01
 """The trend is also level if the change over the window is at most this fraction of the mean,
-however significant it is."""
+even if the slope is statistically significant."""
 
 
 class SmoothedLoss(msgspec.Struct, frozen=True):
@@ -98,9 +98,9 @@ class LossWindow:
     """Sliding window of one job's recent losses."""
 
     def __init__(self, rounds_per_epoch: int) -> None:
-        self._span = min(max(rounds_per_epoch, LOSS_WINDOW_MIN), LOSS_WINDOW_MAX)
-        self._losses: deque[float] = deque(maxlen=TREND_SPANS * self._span)
-        self._weights: deque[float] = deque(maxlen=self._span)
+        self._mean_rounds = min(max(rounds_per_epoch, LOSS_WINDOW_MIN), LOSS_WINDOW_MAX)
+        self._losses: deque[float] = deque(maxlen=TREND_WINDOW_FACTOR * self._mean_rounds)
+        self._weights: deque[float] = deque(maxlen=self._mean_rounds)
 
     def add(self, loss: float, weight: float = 1.0) -> None:
         """Add the next round's mean loss and the total weight of its samples."""
@@ -110,7 +110,7 @@ class LossWindow:
 
     def smoothed(self) -> SmoothedLoss | None:
         """Return the weighted mean and the trend, or None if there is no finite loss yet."""
-        count = min(len(self._losses), self._span)
+        count = min(len(self._losses), self._mean_rounds)
         if not count:
             return None
         newest = zip(reversed(self._losses), reversed(self._weights), strict=False)
@@ -125,9 +125,8 @@ class LossWindow:
         mean, middle = sum(self._losses) / count, (count - 1) / 2
         x_squares = count * (count * count - 1) / 12
         slope = sum((x - middle) * y for x, y in enumerate(self._losses)) / x_squares
-        y_squares = sum(
-            (y - mean) * (y - mean) for y in self._losses
-        )  # ** raises on overflow; * gives inf
+        # Square by multiplying: on overflow, ``*`` returns inf, whereas ``**`` raises an exception.
+        y_squares = sum((y - mean) * (y - mean) for y in self._losses)
         standard_error = sqrt(
             max(0.0, y_squares - slope * slope * x_squares) / (count - 2) / x_squares
         )
@@ -148,7 +147,7 @@ class RoundTotals(msgspec.Struct, dict=True):
     ``samples`` covers all nodes. The times and ``sent_bytes`` are this node's own, for rounds and
     evaluations, taken from its reports, which are committed one entry later. ``transfer_us`` is the
     time from the end of the node's computation to the last byte of the result, and ``wait_us`` is
-    the part of that time before anything arrived.
+    the part of that time before the first result chunk arrived.
 
     ``work`` (the time breakdown of all nodes) and ``losses`` (per job) are averages over recent
     rounds for display, since a single round is noisy. ``snapshot`` computes them on demand, because

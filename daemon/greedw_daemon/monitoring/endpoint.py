@@ -1,8 +1,8 @@
 """The HTTP endpoint that Prometheus scrapes.
 
-Every two seconds, the daemon passes in the status that it builds anyway. A scrape reads the newest
-status in a separate thread and does not involve the event loop, so it never delays a round. The age
-of the status is also a metric, which reveals a stalled event loop.
+Every two seconds, the daemon passes in the node status that it also builds for the service manager.
+A scrape reads the newest status in a separate thread and does not involve the event loop, so it
+never delays a round. The age of the status is also a metric, which reveals a stalled event loop.
 """
 
 import asyncio

@@ -5,8 +5,8 @@ Rules:
 1. Plain TCP is used for loopback addresses, or for all addresses with ``--insecure``. Both ends
    derive the choice from the dialed address, so there is no negotiation.
 2. The TLS handshake and the certificate check complete before any byte from the other end reaches a
-   greedw parser. A client without a certificate is a joining node, and passes only while an
-   invitation is open.
+   greedw parser. A client without a certificate is a joining node, and is accepted only while an
+   invitation can be redeemed.
 3. An evicted node is notified of its eviction, and its messages are never processed.
 """
 
@@ -98,7 +98,7 @@ class TlsAuthenticator:
         """
         if self.is_plain(address.host):
             return await connect(address)
-        # Lazy import: it takes about 0.3 s, and many commands need no keys.
+        # Imported lazily, because the import takes about 0.3 s and many commands do not need it.
         from greedw_daemon.security.certificates import check_cluster  # noqa: PLC0415
 
         stream = await connect(address, newcomer_context())

@@ -41,7 +41,7 @@ class ControlConnection(asyncio.Protocol):
         self.process = process
         self.dialled_by = dialled_by
         self.is_open = True
-        self._loop = asyncio.get_running_loop()  # cached: each call makes a system call
+        self._loop = asyncio.get_running_loop()  # cached: each lookup makes a system call
         self.last_received_s = self._loop.time()
         self.has_received = False
         """Whether bytes have arrived since this flag was last cleared."""

@@ -141,7 +141,7 @@ class HandshakeStream(asyncio.BufferedProtocol):
         certificate = self.certificate
         if not certificate:
             return None
-        # Lazy import: it takes about 0.3 s, and many commands need no keys.
+        # Imported lazily, because the import takes about 0.3 s and many commands do not need it.
         from greedw_daemon.security.certificates import node_of  # noqa: PLC0415
 
         return node_of(certificate)
@@ -202,7 +202,7 @@ class HandshakeStream(asyncio.BufferedProtocol):
     def detach(self, peer: str) -> asyncio.Transport:
         """Return the transport to ``peer``, with reading paused, for use by another protocol."""
         if self.transport.is_closing():
-            # With TLS, uvloop reports the loss to the current protocol, not to its successor.
+            # With TLS, uvloop would report the closure to this protocol, not to the next one.
             self._mark_lost("the connection was closed")
         if self._lost_reason is not None:
             raise HandshakeError(self._lost_reason)

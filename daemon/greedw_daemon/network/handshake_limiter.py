@@ -1,6 +1,7 @@
 """Handshake limiter: bounds the cost of unauthenticated clients, per source and in total.
 
-A TLS handshake costs about 1 ms of CPU time, and any client can start one. Rules:
+A TLS handshake costs about 1 ms of CPU time, and any client can start one. A source is a client's
+IPv4 address or IPv6 /64 prefix. Rules:
 
 1. The number of concurrent handshakes is limited. At the limit, the oldest handshake of the source
    that has the most is dropped. A legitimate handshake ends within milliseconds, so the oldest one

@@ -1,6 +1,6 @@
 """Track which process represents each node, and detect duplicated identities.
 
-Each process draws a random number at startup and sends it in every handshake. Rules:
+Each process identifies itself in every handshake by a random number drawn at startup. Rules:
 
 1. A restarted node is a newer incarnation in a different process. It replaces the older incarnation
    once the old connection has ended or has been silent for ``SILENCE_TIMEOUT_S``.
@@ -22,7 +22,7 @@ SILENCE_TIMEOUT_S: Final = 2.0
 """Time without data (eight heartbeats) after which a process can be replaced."""
 
 IN_FLIGHT_S: Final = 0.15
-"""How long data from a dead process may still arrive after its successor's Hello."""
+"""How long data from a dead process may still arrive after the Hello of the restarted one."""
 
 _POLL_INTERVAL_S: Final = 0.02
 
@@ -42,7 +42,7 @@ class ConnectedPeer(Protocol):
 
     @property
     def process(self) -> bytes:
-        """The process's random number."""
+        """The random number that identifies the peer's process."""
         ...
 
     @property

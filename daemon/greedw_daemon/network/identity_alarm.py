@@ -22,7 +22,7 @@ class IdentityAlarm:
     def report_conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
         """Report a conflict detected at ``peer``.
 
-        ``is_mine`` means that it is over this node's id.
+        ``is_mine`` is true if the conflict concerns this node's own id.
         """
         now_s = asyncio.get_running_loop().time()
         if is_mine:

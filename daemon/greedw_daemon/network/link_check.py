@@ -1,9 +1,9 @@
 """Link checks that need a peer's help: inbound reachability, clock offset and path MTU.
 
 Each peer is asked to dial this node's address, which shows whether a firewall admits the connection
-and whether this node is the one that answers there. The reply includes the peer's clock. Request
-and reply are padded to several full-size packets: if a tunnel drops such packets, heartbeats still
-pass but the reply is missing.
+and whether the address leads to this node. The reply includes the peer's clock. Request and reply
+are padded to several full-size packets. This reveals a tunnel that drops such packets: the small
+heartbeats still pass, but the reply never arrives.
 
 ``greedw doctor`` checks all peers. A few peers are also checked periodically, so that a node can
 detect that it is outbound-only (for example behind NAT) and notify the others.
@@ -36,7 +36,7 @@ REQUESTS_PER_DIAL_MAX: Final = 4
 
 assert REPLY_TIMEOUT_S > DIAL_TIMEOUT_S
 
-_NO_STRIPE: Final = STRIPES_MAX - 1
+_UNUSED_STRIPE: Final = STRIPES_MAX - 1
 """A stripe that no plan uses, so that the test dial replaces no active connection."""
 
 PEERS_PER_CHECK: Final = 4
@@ -185,11 +185,11 @@ class LinkChecker:
             waiting.set_result(LinkCheckResult(answer.refusal, ahead_ms))
 
     async def _dial_back(self, peer: Member) -> None:
-        """Dial back a peer at its known address, never a supplied one, and report the result."""
+        """Dial a peer at its known address, never one from the request, and send it the result."""
         refusal = ""
         try:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
-                (await self._dial(peer.node, _NO_STRIPE)).close()
+                (await self._dial(peer.node, _UNUSED_STRIPE)).close()
         except TimeoutError:
             refusal = f"no answer within {DIAL_TIMEOUT_S:g} s"
         except PeerError as error:

@@ -110,7 +110,8 @@ class Listener:
             if not self._limiter.is_blocked(source, loop.time()):
                 self._start_handshake(accepted, name, source)
                 return
-            # Rejecting it in this loop keeps a flood to a few event loop iterations.
+            # Close blocked connections within this loop, so that a flood of them takes only a few
+            # event loop iterations.
             accepted.close()
 
     def _accept_next(self) -> tuple[socket.socket | None, tuple[str, int]]:
@@ -140,8 +141,8 @@ class Listener:
 
         def ended(task: asyncio.Task[None]) -> None:
             self._limiter.remove(task)
-            for untouched in waiting:  # the task was cancelled before it started
-                untouched.close()
+            for unclaimed_socket in waiting:  # the task was cancelled before it started
+                unclaimed_socket.close()
 
         task.add_done_callback(ended)
 
@@ -228,7 +229,8 @@ def _cannot_listen(error: OSError, host: str, port: int) -> ConfigError | Daemon
     if error.errno == errno.EADDRINUSE:
         return port_in_use(f"cannot listen on {where}", host, port, option="--listen")
     if error.errno == errno.EADDRNOTAVAIL:
-        # The address may return, and a service manager does not restart after a ConfigError.
+        # Not a ConfigError: the machine may regain the address, and the service manager does not
+        # restart the daemon after a ConfigError.
         return DaemonError(
             f"cannot listen on {where}: no interface of this machine has that address",
             hint="list this machine's addresses: ip -brief address",

@@ -1,5 +1,8 @@
 """The mesh: maintains one control connection per peer and dials bulk connections.
 
+A control connection carries protocol messages and content fetched by digest. A bulk connection
+carries the all-reduce chunks of one stripe.
+
 Rules:
 
 1. A connection links two specific incarnations, fixed by Hello and Welcome. A newer incarnation of
@@ -9,8 +12,8 @@ Rules:
    id. The other connection is half-closed and still delivers what was sent on it, so no message is
    lost.
 3. Send queues are bounded: a peer that does not read is disconnected and reported.
-4. The listener is notified exactly once of the end of a connection, with the reason, and receives
-   nothing from that connection afterward.
+4. The ``MeshListener`` is notified exactly once of the end of a connection, with the reason, and
+   receives nothing from that connection afterward.
 """
 
 import asyncio
@@ -56,7 +59,7 @@ DIALS_MAX: Final = 32
 """Maximum number of concurrent dials."""
 
 BULK_WAIT_S: Final = 1.0
-"""How long a bulk Hello waits for the same peer's control connection."""
+"""How long the admission of a bulk connection waits for the same peer's control connection."""
 
 
 Greet = Callable[[Address, Hello], Awaitable[tuple[HandshakeStream, Welcome]]]
@@ -190,7 +193,7 @@ class Mesh:
         message: AnyMessage,
         body: bytes = b"",
     ) -> None:
-        """Send a message to a specific incarnation, or drop it if that is not the connected one."""
+        """Send a message to a specific incarnation; drop the message if it is not connected."""
         connection = self._peers.get(to.node)
         if connection is None or connection.member.id != to:
             return
@@ -394,7 +397,11 @@ class Mesh:
             self._peers_changed.notify_all()
 
     def _decode(self, frame: Frame) -> tuple[LineageId, AnyMessage]:
-        """Decode a message. The expected Commit, a round's largest, is matched by its bytes."""
+        """Decode a message.
+
+        A Commit is the largest message of a round and repeats the entry of the preceding Accept.
+        If its bytes equal those of the expected Commit, decoding is skipped.
+        """
         expected = self._expected_commit
         may_match = expected is not None and frame.kind == _COMMIT and not frame.body
         if expected is not None and may_match and frame.header[LINEAGE_BYTES:] == expected[0]:

@@ -48,6 +48,6 @@ def _overlap(one: str, other: str) -> bool:
 
 
 def _name_of(process: psutil.Process) -> str:
-    """Return a process's name, or "greedwd" for a daemon named after its interpreter."""
+    """Return a process's name; "greedwd" for a daemon, whose process name may be "python"."""
     is_daemon = any(_DAEMON_MODULE in argument for argument in process.cmdline()[:4])
     return "greedwd" if is_daemon else process.name()

@@ -22,7 +22,7 @@ PROBE_TIMEOUT_S: Final = 3.0
 
 _NULL_ID: Final = "0" * 32
 _PROBE_MEMBER: Final = Member(NodeId(_NULL_ID), Incarnation(1), "doctor", Address("127.0.0.1", 1))
-"""Dummy sender that belongs to no cluster. Every daemon refuses it, which identifies the daemon."""
+"""Dummy sender that belongs to no cluster. A refusal of its Hello shows that a daemon listens."""
 
 
 class ServiceKind(Enum):
@@ -88,7 +88,7 @@ async def _probe_plain(stream: HandshakeStream) -> ServiceKind:
 
 async def _probe_tls(address: Address) -> ServiceKind | None:
     """Classify the service by its TLS certificate; return None if TLS fails."""
-    # Lazy import: it takes about 0.3 s, and many commands need no keys.
+    # Imported lazily, because the import takes about 0.3 s and many commands do not need it.
     from greedw_daemon.security.certificates import is_node_certificate  # noqa: PLC0415
 
     try:

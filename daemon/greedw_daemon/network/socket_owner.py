@@ -50,9 +50,9 @@ def owner_of(local: Address, remote: Address) -> int | None:
 
 
 def foreign_user_reason(stream: HandshakeStream) -> str:
-    """Return an error message unless this user or root owns the other end, else empty.
+    """Return an error message, or an empty string if this user or root owns the other end.
 
-    The message is worded for both ends and both users.
+    The message is shown at both ends, so it names both users instead of saying "this user".
     """
     transport = stream.transport
     ends = [transport.get_extra_info(name) for name in ("peername", "sockname")]

@@ -2,7 +2,7 @@
 
 The node that receives the command asks all peers to record spans and polls their clocks throughout.
 As in NTP, each reply gives the clock offset to within half the round-trip time, and the fastest
-reply is used. The recorded spans are then fetched like any other content.
+reply is used. The recorded spans are then fetched by digest (``content.py``).
 """
 
 import asyncio

@@ -1,7 +1,8 @@
 """Wait at startup until the machine has the daemon's address, and report what is missing.
 
 A machine starts its services before DHCP, Wi-Fi or a VPN is up. Exiting with a configuration error
-would stop the service permanently, and a restart every few seconds would leave commands unanswered.
+would stop the service permanently, and restarting it every few seconds would leave ``greedw``
+commands without a daemon to answer them.
 """
 
 import asyncio
@@ -106,7 +107,8 @@ class AddressWaiter:
             return True
         if is_local_address(self.settings.listen[0]):  # 0.0.0.0 can always be bound
             check_port(*self.settings.listen)
-        self._shutdown.watch_signals(self._reload, runs_rounds=False)  # the daemon replaces these
+        # The daemon installs its own signal handlers after the wait.
+        self._shutdown.watch_signals(self._reload, runs_rounds=False)
         control = ControlServer(self._directory.path, self._call)
         await control.open()
         # Report readiness before waiting, because the machine's boot waits for this service.

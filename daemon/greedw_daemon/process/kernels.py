@@ -1,4 +1,4 @@
-"""The daemon's own kernels, for summation and planning, compiled at its first start."""
+"""The daemon's numba kernels, for summation and planning, compiled at its first start."""
 
 import gc
 import importlib
@@ -53,7 +53,7 @@ class Kernels:
         cache.lookup_callbacks.remove(self._on_kernel)
         if self._is_compiling:
             log.info("kernels compiled", seconds=round(time.monotonic() - started_s, 1))
-        # A full garbage collection would spend 30 ms scanning these long-lived objects.
+        # Each full garbage collection would spend 30 ms scanning the long-lived loaded objects.
         gc.freeze()
         self._is_done = True
 

@@ -54,7 +54,8 @@ async def listen_on_previous_port(
 ) -> Address:
     """Listen at a host and port. Port 0 means the previous port if free, else any port.
 
-    Peers know only the previous port: if all members took new ones, none could dial another.
+    Peers know only the previous port. If all members restarted on new ports, no member could dial
+    another.
 
     Raises:
         ConfigError, DaemonError: the address cannot be listened on.

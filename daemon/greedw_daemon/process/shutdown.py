@@ -13,7 +13,8 @@ if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime
 
 LEAVE_TIMEOUT_S: Final = 10.0
-"""How long a signal-triggered shutdown waits, after the current round, for the leave to commit."""
+"""How long a signal-triggered shutdown waits, after the current round, for the commit of the config
+change that removes this node."""
 
 LEAVE_TIMEOUT_MAX_S: Final = 600.0
 STOP_TIMEOUT_S: Final = 40
@@ -30,7 +31,7 @@ class Shutdown:
         """Set to stop after the current round."""
 
         self.forced = asyncio.Event()
-        """Set to stop immediately, without waiting for the leave to commit."""
+        """Set to stop immediately, without waiting for this node's removal to be committed."""
 
         self.failure: str | None = None
         """The failure that forced the shutdown, or None if the shutdown was requested."""
@@ -56,7 +57,10 @@ class Shutdown:
         self.requested.set()
 
     async def leave_gracefully(self, runtime: "NodeRuntime | None", notifier: Notifier) -> None:
-        """Leave gracefully, time permitting. The state directory keeps its cluster record."""
+        """Have this node removed from the config, unless that times out or the stop is forced.
+
+        The state directory keeps its cluster record, so the node rejoins at its next start.
+        """
         if runtime is None or runtime.ended.done():
             return
         leaving = asyncio.ensure_future(
@@ -78,7 +82,7 @@ class Shutdown:
             self.fail(runtime.ended.result().reason)
 
     def watch_signals(self, reload: Callable[[], None], *, runs_rounds: bool = True) -> None:
-        """Stop on SIGTERM and SIGINT. SIGHUP stops if there is a terminal, else it reloads."""
+        """Stop on SIGTERM and SIGINT. On SIGHUP, stop if on a terminal, else call ``reload``."""
         self._runs_rounds = runs_rounds
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):

@@ -53,7 +53,8 @@ CACHED_FILES: Final = (
 that it depends on, as in ``StateDir.write_cluster``."""
 
 CHECKPOINTS: Final = "checkpoints"
-"""Duplicated from ``checkpoints.store``, whose imports the daemon loads only later."""
+"""Name of the checkpoint directory. It is not imported from ``checkpoints.store``, because that
+module has dependencies that the daemon loads only later in its startup."""
 
 SUBJECT: Final = "state"
 

@@ -1,7 +1,7 @@
 """The daemon's tick loop: runs per-tick tasks and less frequent periodic tasks.
 
-The next tick is scheduled before any work is done, and each task runs even if another one fails. A
-lost tick would leave a daemon that looks healthy but does nothing.
+The next tick is scheduled before any work is done, and each task runs even if another one fails.
+Otherwise an exception would end the loop, leaving a daemon that looks healthy but does nothing.
 """
 
 import asyncio
@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 PERIODIC_TICKS: Final = 8
 STALLED_BACKLOG: Final = 1024
-"""Event backlog at which the node is considered stalled and the watchdog is not fed."""
+"""Event backlog at which the node counts as stalled and the service manager's watchdog is not fed.
+"""
 
 
 class TickLoop:

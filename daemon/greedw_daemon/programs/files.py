@@ -2,10 +2,10 @@
 
 Each program has a directory in the state directory::
 
-    programs/<digest>/packed      the bundle, as sent between members
+    programs/<digest>/packed      the bundle (its files, serialized), as sent between members
                       own         marks a program that was uploaded on this machine
                       files/      the unpacked bundle, where a worker runs it
-                      models/     per job, what export needs in addition to a checkpoint
+                      models/     one file per job, which export needs besides a checkpoint
 
 All methods block.
 """

@@ -10,7 +10,7 @@ from typing import Any, Final
 from greedw_p2p.ids import JobId
 
 LINES_KEPT: Final = 400
-"""Lines kept per job: more than a command misses between two polls."""
+"""Number of lines kept per job: more than a job prints between two polls by a command."""
 
 JOBS_KEPT: Final = 4
 """Number of jobs whose output is kept; equal to the maximum number of concurrent workers."""

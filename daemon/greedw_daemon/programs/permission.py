@@ -1,4 +1,7 @@
-"""The daemon's program permission, from the settings or from a command by the owner."""
+"""The program permission: whether this machine runs programs that other members submit.
+
+The permission comes from the settings or from a command by the machine's owner.
+"""
 
 from collections.abc import Callable
 from typing import Any

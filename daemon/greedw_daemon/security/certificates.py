@@ -3,11 +3,11 @@
 Rules:
 
 1. A node id is the hash of the node's public key, and a cluster id is the hash of its CA's public
-   key. No signature can therefore impersonate another node or cluster.
+   key. A certificate for a different key therefore cannot impersonate a node or a cluster.
 2. The CA's name is its own public key. A member's certificate can thus be verified against the
    cluster id alone, without the CA certificate.
-3. Certificates never expire: the clocks of small machines start in 1970, and a cluster must not
-   stop on a given date. Revocation uses an explicit list (``exclusions.py``).
+3. Certificates never expire: a machine without a real-time clock boots in 1970, and a cluster must
+   not stop on a given date. Revocation uses an explicit list (``exclusions.py``).
 """
 
 import base64

@@ -16,7 +16,7 @@ AUTHORITY: Final = "ca.crt"
 
 
 class TlsContexts(NamedTuple):
-    """A member's TLS contexts: for dialing, accepting members, and also accepting joiners."""
+    """A member's TLS contexts: to dial, to accept only members, and to accept joining nodes too."""
 
     dialling: ssl.SSLContext
     members: ssl.SSLContext

@@ -1,4 +1,4 @@
-"""Report unexpected exceptions in the daemon while the rest keeps running.
+"""Report unexpected exceptions in one part of the daemon while the other parts keep running.
 
 Periodic work (the tick, traffic sampling) schedules its next run first and runs each step through
 ``run_isolated``. Exceptions from those steps, from tasks and from event loop callbacks all reach

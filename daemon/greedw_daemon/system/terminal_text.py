@@ -21,7 +21,7 @@ _SEQUENCES: Final = re.compile(
 def escape_controls(text: str) -> str:
     r"""Return text with its control characters spelled out (``\x1b``), except tab and newline.
 
-    They are not removed, so that two labels or names that differ only in them look different.
+    Escaping instead of removing keeps apart two names that differ only in control characters.
     """
     return _CONTROLS.sub(
         lambda found: found[0].encode("unicode_escape").decode(), text.replace("\r\n", "\n")
@@ -34,7 +34,7 @@ def single_line(text: str) -> str:
 
 
 def escape_json_controls(encoded: str) -> str:
-    """Return JSON with the same values and no raw control character; encoders escape only C0."""
+    """Escape the control characters in encoded JSON, since JSON encoders escape only C0."""
     return _CONTROLS.sub(lambda found: rf"\u{ord(found[0]):04x}", encoded)
 
 

@@ -1,7 +1,7 @@
-"""CPU throttle: the share of this machine that greedw may use, by time of day and by load.
+"""CPU throttle: the share of this machine's CPU that greedw may use, by time of day and by load.
 
-The node reports this share to its peers with each round, and they adjust the work assigned to it
-from the next round on.
+In this module, "share" is that percentage, not a node's work units in a round. The node reports the
+percentage to its peers with each round, and they adjust its work from the next round on.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ SAMPLE_S: Final = 2.0
 
 SAMPLES_TO_PAUSE: Final = 3
 SAMPLES_TO_RESUME: Final = 5
-"""Consecutive load samples required to change state, so that brief spikes do not move shares."""
+"""Consecutive load samples required to pause or resume, so that brief spikes do not move work."""
 
 RESUME_BELOW: Final = 0.75
 """Hysteresis: work resumes when other processes' load is below this fraction of the pause limit."""
@@ -130,7 +130,7 @@ class CpuThrottle:
         return next(matching, self.settings.share)
 
     def tick(self) -> None:
-        """Sample the load periodically, in a thread because that scans every process."""
+        """Sample the load periodically, in a thread because a sample scans every process."""
         if self.settings.pause_load is None:
             self._previous_sample, self._is_paused, self._samples_for_change = None, False, 0
             return

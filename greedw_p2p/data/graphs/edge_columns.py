@@ -142,7 +142,7 @@ def detect_columns(name: str, rows: Sequence[str], comments: Sequence[str]) -> E
     if detected is None:
         if is_adjacency_list(uncommented_rows):
             raise adjacency_list_error(name)
-        return EdgeColumns(split_table(rows, WHITESPACE))  # the reader reports the invalid line
+        return EdgeColumns(split_table(rows, WHITESPACE))  # the parser reports the invalid line
     columns = _with_direction(name, detected)
     return replace(columns, weight_key=key, has_weights=True) if key else columns
 
@@ -216,8 +216,9 @@ def _detect_named_nodes(
         pairs = zip(table.rows, *endpoints, strict=True)
         valid = [len(row) == width and bool(one and other) for row, one, other in pairs]
         invalid_rows = valid.count(False)
-        # Tolerate up to two irregular rows, since the reader reports a missing node. Tolerate none
-        # with whitespace separators: the reader would silently split a two-word name.
+        # Tolerate up to two irregular rows, since the parser later reports any row that lacks a
+        # node. Tolerate none with whitespace separators: the parser would silently split a
+        # two-word name.
         if (
             width < 2
             or 2 * invalid_rows >= len(valid)
@@ -341,7 +342,7 @@ def _endpoint_columns(names: Sequence[str]) -> tuple[int, int] | None:
         for source, target in _ENDPOINT_HEADERS:
             if source in known and target in known:
                 return known.index(source), known.index(target)
-        if "head" in known and "tail" in known:  # conventions differ, so use the column order
+        if "head" in known and "tail" in known:  # either may be the source; use the column order
             first, second = sorted((known.index("head"), known.index("tail")))
             return first, second
     return None
@@ -367,8 +368,8 @@ def _without_row_numbers(body: _TableBody) -> _TableBody:
     are_alike = {"." in one for one in second_column} == {"." in other for other in third_column}
     if not are_alike or not all(map(is_id, (*second_column, *third_column))):
         return body
-    # The rows could also be source, target and weight, with one edge per source. Unlike weights,
-    # node ids occur in both of the other columns, and some repeat within a column.
+    # The rows could also be source, target and weight, with one edge per source. If the second and
+    # third columns both hold node ids, they share many values, and the second has repeated values.
     one, other = set(second_column), set(third_column)
     is_shared = 2 * len(one & other) >= min(len(one), len(other))
     if (

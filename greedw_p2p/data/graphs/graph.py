@@ -19,10 +19,11 @@ from greedw_p2p.kernels.pagerank import FIXED_ONE, Int64s, Sources, fractions
 from greedw_p2p.record import DIGEST_BYTES
 
 NODES_MAX: Final = 2**31
-"""Maximum node count: a node index must fit in 32 bits, and the product of two in 63."""
+"""Maximum node count: a node index must fit in 32 bits, and the product of two indices in 63."""
 
 _LOOKUP_TABLE_FACTOR: Final = 8
-"""Ids below this multiple of the endpoint count are indexed by lookup table, without sorting."""
+"""If all ids are below this multiple of the number of edge endpoints, they are mapped to indices
+with a lookup table instead of by sorting."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,12 +22,12 @@ EMBEDDED_GRAPH_DIR: Final = "stdlib-imports"
 _ID_HEADERS: Final = ("id", "node id", "nodeid", "node", "vertex", "index")
 _NAME_HEADERS: Final = ("label", "name", "names", "node name", "title", "node label")
 _SINGLE_COLUMN_HEADERS: Final = ("name", "names", "label", "node name")
-"""Headers recognized in a single-column file. The other headers are plausible node names."""
+"""Headers recognized in a single-column file. Other headers, such as "title", could name a node."""
 
 _ID: Final = re.compile(r"(\d{1,19})(?:\.0*)?", re.ASCII)
 _SHOWN_CHARS: Final = 60
 _UNNAMED_IDS_MAX: Final = 16 * MIB
-"""Maximum excess of the highest id over the number of names. Each unnamed id costs 8 bytes."""
+"""Maximum number of ids below the highest id that have no name. Each one costs 8 bytes."""
 
 
 def read_names(path: str, notes: Notes | None = None) -> tuple[str, ...]:

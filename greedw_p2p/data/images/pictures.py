@@ -42,8 +42,8 @@ _INK_THRESHOLD: Final = 0.25
 are paper, noise or shadow."""
 
 _LOW_CONTRAST: Final = 0.6
-"""Low-contrast threshold, as a fraction of the full range. A digit whose largest difference from
-the background is smaller is reported as having its contrast raised."""
+"""Low-contrast threshold, as a fraction of the full range. If a digit's largest difference from the
+background is below this, "contrast raised" is listed among its preprocessing steps."""
 
 _BACKGROUND_TOLERANCE: Final = 64
 """Maximum difference of a background pixel from the median color of the border."""

@@ -44,8 +44,8 @@ _FENCE: Final = re.compile(r"```\w*\s*")
 
 _SHOWN_CHARS: Final = 30
 _SINGLE_COLUMN_NAMES: Final = frozenset({"text", "texts"})
-"""Names that are accepted as the header of a single column, even below a title. Other names could
-be a one-word text."""
+"""Names that are accepted as the header of a single column, even below a title. Any other column
+name, such as "review", could be a one-word text."""
 
 _NAME_WORDS_MAX: Final = 3
 _SAMPLE_ROWS: Final = 1000
@@ -152,7 +152,7 @@ def inference_columns_of(table: Table, classes: Collection[str], notes: Notes) -
 def _columns_from_known_labels(
     rows: list[Row], known_labels: Collection[str], notes: Notes
 ) -> TextColumns | None:
-    """Return the columns if one of them has a known label in every row but a header."""
+    """Return the columns if one has a known label in every row after a possible header."""
     if len(rows) <= LABEL_AND_TEXT_WIDTH or any(len(row) < LABEL_AND_TEXT_WIDTH for _, row in rows):
         return None
     number, first = rows[0]
@@ -177,7 +177,7 @@ def _are_columns(rows: list[Row], width: int) -> bool:
 
 
 def has_label_column(table: Table) -> bool:
-    """Return whether one of the first two columns has a label name or few distinct values."""
+    """Return whether one of the first two columns has a label header or few distinct values."""
     rows = [row for _, row in islice(table.rows(), _SAMPLE_ROWS) if _used_width(row) > 1]
     is_prose = any(row[1].startswith(" ") for row in rows)  # in prose, a space follows a comma
     for column in (0, 1):
@@ -231,7 +231,7 @@ def normalize_label(label: str) -> str:
 
 
 def similarity_key(label: str) -> str:
-    """Return a key that is equal for labels that differ only in case, form or punctuation."""
+    """Return a key that ignores a label's case, Unicode form and surrounding punctuation."""
     return normalize("NFKC", label).casefold().strip(" .,;:")
 
 
@@ -300,7 +300,7 @@ def _column_stats(table: Table, column: int) -> tuple[Counter[str], int]:
 
 
 def _is_header(row: list[str], label: int, labels: Counter[str]) -> bool:
-    """Return whether the first row is a header: a unique label next to a one-word text."""
+    """Return whether the first row is a header; it needs a unique label and a one-word text."""
     if (
         len(row) < LABEL_AND_TEXT_WIDTH
         or labels[row[label]] != 1
@@ -325,7 +325,7 @@ def _find_column(row: list[str], common_names: tuple[str, ...]) -> int | None:
     if found is not None:
         return found
     endings = tuple(f" {name}" for name in common_names)
-    # A text may also end in such a word, but it contains spaces.
+    # A text may also end in a common column name, so consider only cells without spaces.
     ends = [index for index, cell in enumerate(row) if " " not in cell.strip()]
     ends = [index for index in ends if names[index].endswith(endings)]
     return ends[0] if len(ends) == 1 else None

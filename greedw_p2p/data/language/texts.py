@@ -49,7 +49,7 @@ WORD_COUNT_MIN: Final = 2
 _CLASSES_SHOWN: Final = 5
 _LABEL_CHARS_SHOWN: Final = 30
 _CLASSES_PER_NOTE: Final = 50
-"""Limit that keeps a note small enough for one message from a worker."""
+"""Maximum number of classes listed in a note to the user, so that it fits in one worker message."""
 
 _EXTENSIONS: Final = ("tsv", "csv", "txt")
 _COMPRESSION_SUFFIXES: Final = ("", ".gz", ".bz2", ".xz")
@@ -301,7 +301,7 @@ def _read_splits(data_dir: str, reader: _Reader, notes: Notes) -> tuple[_Texts, 
 def _single_sample_notes(texts: _Texts, reader: _Reader, file: Path) -> Notes:
     """Report each class with only one text, which is often a totals row, header or typo."""
     are_single = np.bincount(texts.labels)[texts.labels] == 1
-    if not 0 < np.count_nonzero(are_single) <= CLASSES_MAX:  # more are rejected anyway
+    if not 0 < np.count_nonzero(are_single) <= CLASSES_MAX:  # more classes are an error
         return []
     names = list(reader.labels)
     places = zip(texts.labels[are_single].tolist(), texts.lines[are_single].tolist(), strict=True)
@@ -337,7 +337,7 @@ def _find(directory: Path, name: str) -> Path:
 def _split_held_out(texts: _Texts, file: Traversable) -> tuple[_Texts, _Texts]:
     """Hold out a deterministic random subset, because the file may be sorted by label.
 
-    The last text of a class is never held out, because the model could not learn that class.
+    At least one text of each class stays in the training set, so that the model can learn it.
     """
     remaining = max(1, len(texts) // HELD_OUT_ONE_IN)
     texts_left_by_class = np.bincount(texts.labels).tolist()
