@@ -98,8 +98,8 @@ def discard_stdout() -> None:
 class _EscapingConsole(Console):
     """A console that escapes control characters before it lays text out."""
 
-    def render_str(self, text: str, **options: Any) -> Text:  # noqa: ANN401 - rich's own
-        """Convert a string; rich calls this to print one and to measure one."""
+    def render_str(self, text: str, **options: Any) -> Text:  # noqa: ANN401 - as in rich
+        """Convert a string; rich calls this method both to print and to measure strings."""
         return super().render_str(escape_controls(text), **options)
 
     def render(
@@ -111,7 +111,7 @@ class _EscapingConsole(Console):
 
 
 def _escaped(text: Text) -> Text:
-    """Return text with its control characters escaped and its styles on the same words."""
+    """Return text with its control characters escaped and its style spans shifted to match."""
     shown = escape_controls(text.plain)
     if shown == text.plain:
         return text
@@ -175,8 +175,8 @@ def json_text(fields: Mapping[str, Any], *, indent: int | None = None) -> str:
     Control characters are written as ``\uXXXX``, so values stay exact.
 
     Python represents each non-UTF-8 byte of a path as an unpaired surrogate, which no encoding
-    accepts. It is written as ``\udcXX``, as on the control socket: Python decodes the original path
-    from that, and most other programs get a replacement character.
+    accepts. The surrogate is written as ``\udcXX``, as on the control socket. Python recovers the
+    original path from this escape; most other programs get a replacement character.
     """
     try:
         encoded = msgspec.json.encode(fields)

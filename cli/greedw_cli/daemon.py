@@ -67,7 +67,9 @@ def connect(
 def fetch_status(client: ControlClient) -> dict[str, Any]:
     """Return the daemon's status as plain values, each job with its smoothed loss."""
     status = with_losses(client.call("status"))
-    if "build" in status:  # a daemon that reports its build also reports when it is outdated
+    # A daemon that reports its build adds its own warning when it is outdated. For an older daemon,
+    # this function adds the warning.
+    if "build" in status:
         return status
     warning = HealthWarning("restart", version_mismatch_text(status["version"]), RESTART_HINT)
     return status | {"concerns": [*status.get("concerns", ()), msgspec.to_builtins(warning)]}

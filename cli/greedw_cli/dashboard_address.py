@@ -1,7 +1,8 @@
 """The dashboard's URL, which contains a secret that only the node's owner can read.
 
 The dashboard uses no cookies, so another site in the same browser has no credentials to exploit
-(CSRF). With DNS rebinding it still lacks the secret path, as do other users of the machine.
+(CSRF). Neither a site that uses DNS rebinding nor another user of the machine knows the secret
+path.
 """
 
 import contextlib
@@ -41,9 +42,10 @@ def dashboard_url(state_dir: Path) -> str:
 
 
 def display_url(state_dir: Path, *, is_private: bool) -> str:
-    """Return the dashboard's URL for display, without the secret unless ``is_private``.
+    """Return the dashboard's URL for display.
 
-    Output that may end up in a log gets a hint on how to obtain the full URL instead.
+    Unless ``is_private``, the output may end up in a log, so the secret is replaced by a hint on
+    how to obtain the full URL.
     """
     address = dashboard_url(state_dir)
     if not address or is_private:

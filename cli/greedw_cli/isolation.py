@@ -38,7 +38,7 @@ _LINE_CHARS_MAX: Final = 65_536
 
 
 def daemon_environment(state_dir: Path, *, as_owner: bool = False) -> dict[str, str] | None:
-    """Return the environment of a job's program on this machine; None without a daemon.
+    """Return the environment variables that the daemon gives to programs; None without a daemon.
 
     Another user's daemon must not control the environment of this user's process. In that case the
     result is also None, unless ``as_owner`` indicates that the process will run as the owner of the
@@ -122,7 +122,7 @@ def run_isolated(
 def _collect(process: subprocess.Popen[Any], response_fd: int) -> bytes:
     """Relay a process's output until it exits, and return the bytes from the pipe ``response_fd``.
 
-    End of file is not enough: children that the program leaves behind keep both pipes open.
+    Waiting for end of file could hang: orphaned children of the program keep both pipes open.
     """
     assert process.stdout is not None
     response, output = bytearray(), _OutputRelay()
@@ -180,7 +180,7 @@ class _OutputRelay:
             else f"\n{text}"
         )
         self._written_text = text
-        with contextlib.suppress(OSError):  # a closed stderr must not lose the response
+        with contextlib.suppress(OSError):  # still return the response if stderr is closed
             sys.stderr.write(new + end)
             sys.stderr.flush()
 

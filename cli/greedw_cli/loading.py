@@ -14,7 +14,7 @@ from greedw_p2p.errors import Exit
 def loading() -> Generator[None]:
     """Make Ctrl-C exit immediately during slow imports, such as numpy and typer."""
     previous_handler = signal.getsignal(signal.SIGINT)
-    if previous_handler is signal.default_int_handler:  # unless Ctrl-C is ignored, as under nohup
+    if previous_handler is signal.default_int_handler:  # an ignored SIGINT stays ignored
         signal.signal(signal.SIGINT, _exit_immediately)
     try:
         yield

@@ -1,4 +1,8 @@
-"""The daemon's status, extended for display with smoothed losses and a learning check."""
+"""The daemon's status, extended for display.
+
+Each job gains its smoothed loss and a learning check: whether the model beats the baseline of the
+best constant prediction.
+"""
 
 from collections.abc import Iterable, Mapping
 from math import log
@@ -41,13 +45,13 @@ class JobDetails(JobStatus, frozen=True, kw_only=True):
 
 
 class Totals(msgspec.Struct, frozen=True):
-    """The part of the daemon's totals that commands use."""
+    """The part of the daemon's aggregate round statistics (``totals``) that commands use."""
 
     work: TimeBreakdown | None = None
 
 
 class NodeDetails(NodeStatus, frozen=True, kw_only=True):
-    """A node's status together with its daemon's totals."""
+    """A node's status together with its daemon's aggregate round statistics."""
 
     jobs: tuple[JobDetails, ...]
     totals: Totals = Totals()
@@ -56,7 +60,7 @@ class NodeDetails(NodeStatus, frozen=True, kw_only=True):
 def with_losses(status: Mapping[str, Any]) -> dict[str, Any]:
     """Return a status whose jobs include their smoothed loss and the learning check.
 
-    The daemon reports smoothed losses in its totals, keyed by job id.
+    The daemon reports smoothed losses under the key ``totals``, by job id.
     """
     losses = status.get("totals", {}).get("losses", {})
     jobs = [job | {"smoothed": losses.get(job["id"])} for job in status["jobs"]]
@@ -89,13 +93,13 @@ _HELD_OUT_SAMPLES_MIN: Final = 30
 """With fewer held-out samples, overfitting cannot be distinguished from sampling noise."""
 
 _INITIAL_LOSS_FACTOR: Final = 1.1
-"""Built-in models start within this factor of the loss of a uniform prediction."""
+"""A built-in model's initial loss is within this factor of the loss of a uniform prediction."""
 
 _SMALL_BATCH: Final = 8
 
 
 def beats_baseline(job: Mapping[str, Any]) -> bool | None:
-    """Return whether a job from the status beats guessing; None if undetermined.
+    """Return whether a job's model beats the best constant prediction; None if undetermined.
 
     The result is None for running jobs, programs, graphs, and jobs that had too little time.
     """

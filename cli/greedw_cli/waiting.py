@@ -1,4 +1,4 @@
-"""Print the reason for a long wait on standard error, where no program parses it."""
+"""Print the reason for a long wait on standard error, which keeps standard output parsable."""
 
 import threading
 import time
@@ -30,7 +30,7 @@ _PREPARING: Final = (
 )
 _TRANSFERRING: Final = "the other machines are still receiving the result of the latest job"
 _NO_RESPONSE: Final = "greedwd has not responded yet: it or this machine is busy"
-_LACKS_DATA: Final = " the data: "
+_DATA_TRANSFER_MARKER: Final = " the data: "
 """Substring of a job's reason while its data is still being sent to some members."""
 
 _SUBMIT_CALLS: Final = frozenset({"train", "pagerank", "resume", "allreduce"})
@@ -132,7 +132,7 @@ class WaitingClient(ControlClient):
         if any(job.get("handing_over") for job in jobs):
             return _TRANSFERRING
         reasons = [str(job["reason"]) for job in jobs if job["state"] == "preparing"]
-        return next((reason for reason in reasons if _LACKS_DATA in reason), _PREPARING)
+        return next((reason for reason in reasons if _DATA_TRANSFER_MARKER in reason), _PREPARING)
 
     def _wait_until_ready(self) -> None:
         """Wait until the daemon has started and compiled its kernels.
@@ -162,5 +162,5 @@ class WaitingClient(ControlClient):
             if error.exit_code != Exit.INCOMPATIBLE:
                 return ""  # the caller's own call reports the error
         self._is_daemon_outdated = True
-        # An older daemon lacks the "starting" call. Its first event signals that it is ready.
+        # An older daemon lacks the "starting" call. It is ready once it has recorded an event.
         return "" if poller.call("events", last=1)["newest"] else _COMPILING

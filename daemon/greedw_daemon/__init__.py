@@ -1,4 +1,4 @@
-"""The greedw daemon: asyncio, TCP, timers and the worker process around the pure core.
+"""The greedw daemon: asyncio, TCP, timers and the worker process around the I/O-free core.
 
 Start reading with one of these modules:
 
@@ -9,7 +9,7 @@ Start reading with one of these modules:
 The packages:
 
 - ``configuration``: Settings from options, environment variables and files.
-- ``process``: Process lifecycle: startup, tick loop, state files and shutdown.
+- ``process``: Process lifecycle: startup, the periodic tick loop, state files and shutdown.
 - ``system``: Operating system and asyncio utilities.
 - ``control``: The control socket, through which local commands reach the daemon.
 - ``rpc``: Handlers of control calls and of incoming connections.

@@ -124,10 +124,10 @@ def _reexec() -> NoReturn:
 
 
 def _exit_with_parent() -> None:
-    """Shut down gracefully when the parent dies, if requested, so a demo leaves no daemons.
+    """If requested, shut down gracefully when the parent dies, so a demo leaves no daemons.
 
-    The environment variable ``DIE_WITH_PARENT`` holds the parent's PID, because the parent may have
-    exited before this call. The value 1 selects the current parent.
+    The environment variable ``DIE_WITH_PARENT`` holds the parent's PID, which makes it possible to
+    detect a parent that exited before this call. The value 1 selects the current parent.
     """
     requested = os.environ.pop(DIE_WITH_PARENT, "")
     if not requested:

@@ -202,7 +202,7 @@ def admission_lines(cluster: str, node: NodeStatus) -> tuple[str, str]:
     if node.state is not NodeState.JOINING:
         members = formatting.plural(len(node.members), "member")
         return f'This machine is now a member of "{cluster}" ({members}).', "Next: greedw status"
-    # The node's own description of what it is waiting for.
+    # ``pause`` is the node's human-readable reason for the wait.
     waits_for = node.pause or "waiting to be admitted"
     condition = re.search(r"that happens when (job \S+ has ended)$", waits_for)
     if condition is None:
@@ -257,7 +257,10 @@ def _require_nonempty(token: str, subject: str) -> str:
 
 
 def prompt_program_permission(directory: Path, programs: bool | None) -> bool | None:
-    """Return the program permission; prompt on a terminal if it has not been configured."""
+    """Return whether other members' programs may run here; None leaves the setting unchanged.
+
+    Prompt on a terminal if neither ``programs`` nor a setting gives the answer.
+    """
     should_prompt = programs is None and sys.stdin.isatty() and sys.stderr.isatty()
     if not should_prompt:
         return programs
@@ -282,7 +285,7 @@ def set_program_permission(directory: Path, *, programs: bool, timeout_s: float)
 
 
 def warn_if_overridden(response: dict[str, Any], programs: bool | None) -> None:
-    """Warn if a setting overrides the permission that the owner just gave."""
+    """Warn if a setting overrides the program permission that the user just gave."""
     effective_policy = response.get("programs")
     if (
         programs is None

@@ -28,8 +28,11 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.node.status import NodeState
 
 SCHEMA: Final = 1
-TRIALS_S: Final = 300.0
-"""Timeout of the trials, which recompile all kernels with a small CPU share on each machine."""
+TEST_START_TIMEOUT_S: Final = 300.0
+"""Timeout for test-starting the installed version on every machine.
+
+Each test start recompiles all kernels while using only a small fraction of the CPU.
+"""
 
 REJOIN_S: Final = 90.0
 """Timeout from the restart until this machine is a member again and the job has resumed."""
@@ -91,7 +94,7 @@ def upgrade(
     everywhere, all daemons restart after the same round, and the job resumes with the next one.
     """
     directory = chosen_state_dir(context, state_dir)
-    client = WaitingClient(directory, TRIALS_S)
+    client = WaitingClient(directory, TEST_START_TIMEOUT_S)
     prior_status = client.call("status")
     if "build" not in prior_status:
         raise DaemonError(
@@ -134,7 +137,7 @@ def upgrade(
 
 
 def summary_of(status: UpgradeStatus, *, leave_out: bool) -> str:
-    """Return the summary line of a run that restarts nothing."""
+    """Return the summary line for an ``upgrade`` command that restarts no daemon."""
     others = [machine.name for machine in status.with_readiness(Readiness.OTHER)]
     if others and not (leave_out and status.is_needed):
         verb = "has" if len(others) == 1 else "have"
@@ -152,7 +155,7 @@ def summary_of(status: UpgradeStatus, *, leave_out: bool) -> str:
 
 
 def lines_of(machines: Sequence[MemberBuild]) -> list[str]:
-    """Return a line for each machine."""
+    """Return a line for each machine with its running and installed versions and its readiness."""
     width = max(len(machine.name) for machine in machines)
     return [f"  {machine.name:<{width}}  {_state_of(machine)}" for machine in machines]
 
@@ -163,7 +166,8 @@ def _state_of(machine: MemberBuild) -> str:
     if machine.running == machine.installed:
         return f"runs {machine.running}"
     text = f"runs {machine.running}, has {machine.installed}"
-    # Omit the failure of a broken machine: the command's error lists each distinct failure once.
+    # Omit the failure text if the readiness is BROKEN: the command's error message already lists
+    # each distinct failure once.
     if machine.failure and machine.readiness is not Readiness.BROKEN:
         return f"{text}: {_READINESS_LABELS[Readiness.BROKEN]}: {machine.failure}"
     return f"{text}: {_READINESS_LABELS[machine.readiness]}"

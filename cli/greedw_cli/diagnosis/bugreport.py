@@ -122,7 +122,7 @@ def _create(path: Path) -> BinaryIO:
 REMOVED: Final = "(removed)"
 
 _TOKEN: Final = re.compile(r"\bgw[0-9]+(?:-?[0-9a-z]){40,}", re.IGNORECASE)
-"""An invitation token, including mistyped ones and those of other versions."""
+"""An invitation token, even one that is mistyped or comes from another greedw version."""
 
 _FIELD: Final = re.compile(r'"(?:cluster|secret_hash|token_id)":\s*"([^"]+)"')
 """Secrets in ``cluster.json`` and ``invites.json``. If connections are not authenticated, the

@@ -13,7 +13,7 @@ import msgspec
 from greedw_cli import formatting
 from greedw_cli.daemon import CALL_TIMEOUT_S, convert, member_status
 from greedw_cli.diagnosis.findings import Finding, Verdict, fail, failure, ok, warn
-from greedw_cli.observation.status import HEALTHY, health_warnings_of, health_of
+from greedw_cli.observation.status import HEALTHY, health_of, health_warnings_of
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.control.client import ControlClient
@@ -111,7 +111,7 @@ def cluster_finding(status: dict[str, Any]) -> Finding:
 
 
 def unreachable_members(members: Iterable[MemberStatus]) -> dict[str, str]:
-    """Return the unreachable members by name, each with text for the outage's duration."""
+    """Return the unreachable members by name, each with a suffix such as " for 40 s"."""
     return {
         member.name: "" if member.heard_ms is None else f" for {formatting.age(member.heard_ms)}"
         for member in members
@@ -128,15 +128,16 @@ def port_finding(
 ) -> Finding:
     """Evaluate the results of peers' attempts to connect back to this machine.
 
-    A peer that cannot connect back is still connected, because this machine dialed it. This machine
-    then participates like any other member.
+    Even if a peer cannot connect to this machine, the two share the connection that this machine
+    opened, so this machine participates like any other member.
 
     Args:
         address: the address that this machine listens on.
-        links: the connected peers, with their results.
+        links: the connected peers, each with the result of its attempt.
         is_cut_off: whether the address is a loopback address although there are remote members.
         has_open_member: whether any member accepts incoming connections.
     """
+    # ``refusal`` is the peer's connection error: empty on success, None if it did not respond.
     refused = [f"{link.name} ({link.answer.refusal})" for link in links if link.answer.refusal]
     reached = [link.name for link in links if link.answer.refusal == ""]
     host, port = parse_listen(address, "the address")

@@ -24,7 +24,7 @@ from greedw_p2p.errors import GreedwError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import MNIST_2NN
 
-_TRIAL_JOB: Final = JobId("doctor-1")
+_TEST_JOB: Final = JobId("doctor-1")
 _CALL_TIMEOUT_S: Final = 5.0
 _DAY_S: Final = 86_400.0
 
@@ -62,11 +62,11 @@ def worker_finding() -> Finding:
 async def _open_job() -> int:
     memory = JobMemory()
     try:
-        worker = await Worker.start(_TRIAL_JOB, cast("WorkerListener", _NullListener()), memory)
+        worker = await Worker.start(_TEST_JOB, cast("WorkerListener", _NullListener()), memory)
         try:
             data_info = await worker.probe_data(MNIST_2NN, "")
             await worker.prepare(
-                JobRequest(kind=MNIST_2NN).spec(_TRIAL_JOB, data_info), initialise=True
+                JobRequest(kind=MNIST_2NN).spec(_TEST_JOB, data_info), initialise=True
             )
             return Regions.of(memory.layout).total
         finally:
@@ -102,7 +102,7 @@ async def _serve_once(directory: Path) -> None:
 
 
 def time_finding(now_s: Callable[[], float] = time.time) -> Finding:
-    """Check the clocks; a board without a battery-backed clock boots with a past date."""
+    """Check the clocks; a computer without a battery-backed clock boots with a past date."""
     try:
         boot_time_s()
     except OSError as error:

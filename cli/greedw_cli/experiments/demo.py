@@ -36,7 +36,7 @@ from greedw_p2p.node.status import ModeStatus
 
 _MODEL_DEFAULTS: Final = DEFAULTS[MNIST_2NN]
 BATCH: Final = 800
-"""Larger than the model's default, so that per-round overhead is a small part of the time."""
+"""Global batch size, above the model's default so that per-round overhead is relatively small."""
 
 NODES_MAX: Final = 32
 

@@ -21,7 +21,7 @@ They are low enough that computation dominates a round even if all daemons share
 """
 
 INITIAL_SLOWDOWN: Final = 30.0
-"""Slowdown of the fastest machine until the host's time per sample has been measured."""
+"""Slowdown factor of the fastest emulated machine until the real time per sample is measured."""
 
 KILL_AFTER_FRACTION: Final = 0.3
 """Fraction of the rounds that run before a machine is killed, so that the user first sees all
@@ -41,7 +41,7 @@ def speeds_of(names: Sequence[str]) -> dict[str, int]:
 
 
 class SpeedEmulator:
-    """Holds the machines at their configured throughput, independent of the host's speed."""
+    """Keeps the emulated machines at their configured throughput, whatever the real CPU's speed."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         """Set the initial slowdowns. Call before the daemons start. Bandwidth is not limited."""
@@ -55,7 +55,7 @@ class SpeedEmulator:
     def update(self, job_id: str) -> None:
         """Recompute the slowdowns from the job's time per sample on this host, if measured.
 
-        A restarted machine measures the job again. The lowest measurement applies to all machines.
+        A restarted machine measures that time again. The lowest time is used for all machines.
         """
         cost = self._conditions.cost_of(job_hash(job_id))
         if not cost.sample_ns:
@@ -97,7 +97,7 @@ class OutageInjector:
         return None if outage is None or outage.back_s is not None else outage.name
 
     def advance(self, node: NodeDetails, job: JobDetails, remaining_s: float | None) -> str:
-        """Take the outage's next step, if scheduled by now: kill, restart, or record the rejoin.
+        """Perform the outage's next step when it is time: kill, restart, or record the rejoin.
 
         Args:
             node: status reported by another machine.
@@ -124,8 +124,8 @@ class OutageInjector:
                 return f"Killed {daemon.name}. Training continues without it."
         elif not daemon.expected_to_run:
             if now_s > self.outage.died_s + RESTART_DELAY_S and not daemon.is_running():
-                # A signal during the start leaks no process: the cluster finds its processes by
-                # tag.
+                # A signal that interrupts this start cannot leak the process: the cleanup finds
+                # all of the cluster's processes by a tag in their environment.
                 daemon.start()
                 return f"Restarted {daemon.name}."
         elif self.offline_machine and any(

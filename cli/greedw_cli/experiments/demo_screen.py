@@ -124,11 +124,13 @@ class DemoScreen:
         with self._reporter:
             yield
 
-    def show(self, node: NodeDetails, job: JobDetails, pace: ThroughputMeter, now_s: float) -> None:
+    def show(
+        self, node: NodeDetails, job: JobDetails, meter: ThroughputMeter, now_s: float
+    ) -> None:
         """Display the latest status."""
         if job.state == "running" or self._node is None:
             self._node = node
-        self._reporter.show(job, pace, now_s)
+        self._reporter.show(job, meter, now_s)
 
     def _footer(self) -> list[RenderableType]:
         return [] if self._node is None else [Text(), _shares_table(self._names, self._node)]
@@ -169,7 +171,7 @@ def _duration(outcome: DemoOutcome) -> str:
 
 
 def _correctness_summary(outcome: DemoOutcome) -> str:
-    """Return the verdict of the sample audit and of the replica comparison."""
+    """Report whether each sample was counted once per epoch and the replicas are identical."""
     audit, count = outcome.audit, len(outcome.digests)
     counted = "Each digit was counted once per epoch"
     if not audit.complete:
@@ -215,7 +217,7 @@ def as_json_object(outcome: DemoOutcome) -> dict[str, Any]:
 
 
 def _shares_table(names: Sequence[str], node: NodeDetails) -> Padding:
-    """Return a table of each machine's share and state. An evicted one is shown as failed."""
+    """Return a table of each machine's share and state. A non-member is shown as failed."""
     members = {member.name: member for member in node.members}
     batch = node.jobs[-1].batch if node.jobs else 0
     table = _table("digits/s", "share")

@@ -1,7 +1,7 @@
-"""The lab's host process, which starts the daemons, updates their links and stops them.
+"""The lab's host process, which starts and stops the daemons and updates their emulated links.
 
-``greedw lab up`` starts the process in the background. It holds a lock in the lab's directory, so a
-free lock means that the lab has stopped, whether cleanly or not.
+``greedw lab up`` starts the process in the background. The process holds a lock in the lab's
+directory, so a free lock means that the lab has stopped, whether cleanly or not.
 """
 
 import contextlib
@@ -34,7 +34,7 @@ START_TIMEOUT_S: Final = 240.0
 """Startup timeout. It allows for many daemons compiling their kernels for the first time."""
 
 STOP_TIMEOUT_S: Final = 30.0
-"""Shutdown timeout, of which the daemons may use 8 s."""
+"""Timeout for stopping the whole lab. Stopping the daemons takes up to 8 s of this time."""
 
 LOG_CHARS: Final = 2000
 _POLL_S: Final = 0.1
@@ -45,7 +45,11 @@ _READY_FILE: Final = "ready"
 
 
 class LabSpec(msgspec.Struct, frozen=True):
-    """A lab's configuration, stored in its directory."""
+    """A lab's configuration, stored in its directory.
+
+    A node's conditions are its emulated bandwidths and compute slowdown. ``slow_all`` is an extra
+    slowdown factor for every node, because the nodes share this computer's cores.
+    """
 
     names: tuple[str, ...]
     profile: LabProfile
@@ -201,7 +205,8 @@ def _start_cluster(
     cluster.start()
     cluster.form("lab")
     for daemon in cluster.daemons.values():
-        # Export and predict also run programs, but do not see the daemons' environment.
+        # Store the permission on disk: ``greedw export`` and ``greedw predict`` also run programs,
+        # but do not see the environment variable that grants it to the daemons.
         write_program_permission(daemon.state_dir, allowed=True)
     return conditions
 

@@ -29,8 +29,8 @@ from greedw_p2p.testing.runner import MutantResult, RunOutcome
 SCHEMA: Final = 1
 SEEDS: Final = "0:300"
 NODES_MAX: Final = 64
-SHRUNK_MAX: Final = 3
-"""Maximum number of failing runs to shrink. Shrinking one costs as much as dozens of runs."""
+MINIMIZED_MAX: Final = 3
+"""Maximum number of failing runs whose faults are minimized. Each costs dozens of extra runs."""
 
 SHOWN_MAX: Final = 20
 """Maximum number of failing runs to print. Further failures are only counted."""
@@ -183,15 +183,18 @@ class _Campaign:
     def _report_failure(
         self, spec: CampaignSpec, outcome: RunOutcome, progress: SimulationProgress
     ) -> None:
-        """Report a failed run immediately, then shrink it, since shrinking may be interrupted."""
-        shrinks = len(self._failures) < SHRUNK_MAX and spec.only is None
+        """Report a failed run, then minimize its faults.
+
+        The report comes first because the user may interrupt the minimization.
+        """
+        should_minimize = len(self._failures) < MINIMIZED_MAX and spec.only is None
         failure = explain_failure(spec, outcome, minimize=False)
         self._failures.append(failure)
         self._print(_failure_lines(failure), progress)
-        if shrinks:
+        if should_minimize:
             progress.show_message(f"seed {outcome.seed} failed; minimizing its faults")
             failure = self._failures[-1] = explain_failure(spec, outcome, minimize=True)
-            self._print(_shrunk_lines(failure), progress)
+            self._print(_minimized_lines(failure), progress)
 
     def _print(self, lines: list[str], progress: SimulationProgress) -> None:
         if not self._as_json:
@@ -299,7 +302,7 @@ def _failure_lines(failure: Failure) -> list[str]:
     ]
 
 
-def _shrunk_lines(failure: Failure) -> list[str]:
+def _minimized_lines(failure: Failure) -> list[str]:
     return [f"  minimized: {failure.shrunk}", *(f"    {fault}" for fault in failure.faults)]
 
 

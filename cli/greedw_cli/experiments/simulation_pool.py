@@ -23,7 +23,7 @@ def available_cpus() -> int:
 
 
 class SimulationPool:
-    """A pool of ``jobs`` processes. With one job, the calling process does the work.
+    """A pool of ``jobs`` processes. If ``jobs`` is 1, the calling process does the work.
 
     Processes are spawned, because forking a multithreaded process can deadlock. They exit with the
     parent, even if the parent is killed.

@@ -115,7 +115,7 @@ def check(
             check_program(program, options, optimizer, directory, as_json=as_json)
             return
         reject_program_options(path_text(file), with_=extra, arguments=arguments, env=variables)
-        # Imported lazily: it loads numpy, which a program check needs only in its subprocess.
+        # Imported lazily: the module loads numpy, which the check of a program does not need here.
         from greedw_cli.files.file_summary import summarize_file  # noqa: PLC0415
 
         summary = summarize_file(file, detected, texts)

@@ -63,8 +63,8 @@ _DIMENSION_MIN: Final = 2
 _ID: Final = re.compile(r"\d+(?:\.0*)?", re.ASCII)
 _MAJORITY_FRACTION: Final = 0.8
 _TEXTS: Final = frozenset(TEXT_NAMES) - _NAMES
-_TEXT_WORDS: Final = 3
-"""Minimum mean words per line for lines to count as texts rather than node names."""
+_TEXT_WORDS_MIN: Final = 3
+"""Minimum mean number of words per line for a file of texts, as opposed to graph node names."""
 
 
 def kind_of(file: Path) -> FileKind:
@@ -110,7 +110,7 @@ def _kind_of_options(text: str) -> FileKind:
 
 
 def _kind_of_lines(text: str) -> FileKind:
-    """Distinguish edge lists, word vectors, node names and texts."""
+    """Distinguish edge lists, word vectors, graph node names and texts."""
     lines = [line for line in text.split("\n") if line.strip() and not _COMMENT.match(line)]
     is_graph = _GRAPH_HEAD.search(text) or is_unsupported_graph("\n".join(lines))
     if is_graph or _are_mostly_true([bool(_ATTRIBUTES.search(line)) for line in lines]):
@@ -118,7 +118,7 @@ def _kind_of_lines(text: str) -> FileKind:
     if (
         not lines
         or lines[0].startswith(_TEXT_PREFIXES)
-        or any(map(_has_texts, lines[:HEADER_SEARCH_ROWS]))
+        or any(map(_is_text_header, lines[:HEADER_SEARCH_ROWS]))
     ):
         return FileKind.TEXTS
     rows = [_SEPARATOR.split(_ARROW.sub(" ", line).strip("\"' \t,;|")) for line in lines]
@@ -131,23 +131,23 @@ def _kind_of_lines(text: str) -> FileKind:
     is_header = len(rows[0]) == 2 and all(map(_is_number, rows[0]))
     if is_header or _are_mostly_true(list(map(_is_vector, body))):
         return FileKind.VECTORS
-    return _kind_of_words(lines)
+    return _names_or_texts(lines)
 
 
-def _has_texts(line: str) -> bool:
+def _is_text_header(line: str) -> bool:
     """Return whether a header line has a text column and a label or id column."""
     names = {normalize_column_name(cell.strip("\"'")) for cell in re.split(r"[\t,;|]", line)}
     return not names.isdisjoint(_IDS.union(LABEL_NAMES)) and bool(names & _TEXTS)
 
 
-def _kind_of_words(lines: Sequence[str]) -> FileKind:
+def _names_or_texts(lines: Sequence[str]) -> FileKind:
     """Distinguish node names, which are short or paired with ids, from texts."""
     rows = [[cell.strip(" \"'") for cell in re.split(r"[\t,;|]", line)] for line in lines]
     heading = {normalize_column_name(cell) for cell in rows[0]}
     if heading & _NAMES and (heading & _IDS or len(rows[0]) == 1):
         return FileKind.NAMES
     words = sum(len(line.split()) for line in lines)
-    are_texts = words >= _TEXT_WORDS * len(lines)
+    are_texts = words >= _TEXT_WORDS_MIN * len(lines)
     for column in () if are_texts and len(rows[0]) > 2 else (0, 1):
         ids = [row[column] for row in rows if len(row) > 1 and _ID.fullmatch(row[column])]
         if 2 * len(ids) > len(rows) and len(set(ids)) == len(ids):

@@ -32,7 +32,7 @@ _NAMES_SHOWN: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class FileSummary:
-    """A file's summary line, digest, JSON fields, and notes for both kinds of output."""
+    """A file's summary line, digest, JSON fields, and notes that appear in both text and JSON."""
 
     line: str
     digest: str

@@ -181,7 +181,9 @@ def _last_checkpoint(store: CheckpointStore, job: JobDetails) -> tuple[StoredChe
                     try:
                         return stored, store.load(stored)
                     except CheckpointError:
-                        if not stored.is_removed:  # the agreed state replaces a provisional result
+                        # The daemon removes a provisional result when the committed state
+                        # replaces it. In that case, keep polling.
+                        if not stored.is_removed:
                             raise
             time.sleep(_POLL_S)
     raise DaemonError(

@@ -1,4 +1,4 @@
-"""Fetch the local output of a user's program while its job is followed."""
+"""Fetch what a user's program prints on this machine, for commands that show job progress."""
 
 import time
 from typing import Final

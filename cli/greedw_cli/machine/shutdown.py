@@ -16,7 +16,7 @@ from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import NodeState
 
 SHUTDOWN_S: Final = 660.0
-"""Shutdown timeout: 10 minutes for the current round, plus some seconds for consensus."""
+"""Shutdown timeout: 10 minutes for the current round, plus 60 s for consensus."""
 
 _POLL_S: Final = 0.2
 _STATUS_S: Final = 2.0

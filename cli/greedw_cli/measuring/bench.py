@@ -186,7 +186,7 @@ def _parse_sizes(given: Sequence[str]) -> list[int]:
 
 
 def _check_memory(count: int, nbytes: int) -> None:
-    """Check that all daemons together fit in memory. Each daemon checks only its own needs."""
+    """Check that all daemons together fit in memory, since each one checks only its own buffers."""
     required = count * (Regions.of(allreduce_layout(nbytes)).total + DAEMON_BYTES)
     available = available_bytes()
     if required > available:

@@ -39,11 +39,11 @@ TEXT_WORDS: Final = 40
 
 DEFAULT_STEPS: Final = 200
 TURN_STEPS: Final = 10
-"""Consecutive steps of one implementation before the next implementation runs.
+"""Steps per turn: each implementation runs this many consecutive steps before the next one runs.
 
-As in real training, most steps then follow a step of the same kind and find their data in the CPU
-caches. Each implementation's first such turn is an unmeasured warm-up, which compiles code and
-touches new memory.
+As in real training, most steps then follow a step of the same implementation and run with warm CPU
+caches. Each implementation's first turn is an unmeasured warm-up, which compiles code and faults in
+new memory pages.
 """
 
 _MS_PER_S: Final = 1000
@@ -167,7 +167,7 @@ def _measure_model(
 
 def _step_functions(kind: str, batch_size: int, threads: int, *, with_torch: bool) -> list[Step]:
     """Return greedw's step function and optionally PyTorch's, using ``threads`` threads."""
-    from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool  # noqa: PLC0415 - lazy import, see below
+    from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool  # noqa: PLC0415 - loads numba
 
     previous_pool, PROCESS_DEFAULTS.thread_pool = PROCESS_DEFAULTS.thread_pool, ThreadPool(threads)
     try:
@@ -244,7 +244,10 @@ def _learning_rate(kind: str, batch_size: int) -> float:
 
 
 def _batches(batch_size: int) -> list[Batch]:
-    """Return one epoch of real digits, because a step's cost depends on the learned weights."""
+    """Return one epoch of batches of real digit images.
+
+    The data must be real because a step's cost depends on the weights that the model has learned.
+    """
     digits = load_digits("").train
     order = np.random.default_rng(1).permutation(len(digits.labels))
     chosen = order[: len(order) // batch_size * batch_size].reshape(-1, batch_size)

@@ -21,11 +21,11 @@ _LEFT_ALIGNED_COLUMNS: Final = 1
 
 @dataclass(frozen=True, slots=True)
 class PlanResult:
-    """Summary of the measured rounds of one plan style.
+    """Summary of the measured rounds of one plan style (a ``--plan`` value, such as ring or star).
 
     ``predicted_s``, ``bound_s`` and ``sent_bytes`` are medians over the rounds. ``bound_s`` is the
-    lower bound for any plan under the agreed link costs, ``sent_bytes`` the bytes that each node
-    sent per round, and ``plan_changes`` the number of times the trees changed during the
+    lower bound for any plan, given the link costs in the view. ``sent_bytes`` holds the bytes that
+    each node sent per round. ``plan_changes`` counts how often the trees changed during the
     measurement.
     """
 
@@ -86,7 +86,10 @@ class SizeResult:
 
     @property
     def bound_s(self) -> float:
-        """The lower bound: the median over the plans, since link estimates improve over time."""
+        """The median of the plans' lower bounds.
+
+        The bounds differ because the link estimates improve while the benchmark runs.
+        """
         return median(result.bound_s for result in self.plans.values())
 
     def ratio(self, result: PlanResult) -> float | None:

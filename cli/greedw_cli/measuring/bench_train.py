@@ -128,8 +128,15 @@ def train(
         _parse_choices(division, Switch, "--division"),
     )
     all_variants = (
-        Variant(profile, model, plan, Shares(share), steals == Switch.ON, divides == Switch.ON)
-        for profile, model, plan, share, steals, divides in grid
+        Variant(
+            profile,
+            model,
+            plan,
+            Shares(share),
+            stealing_switch == Switch.ON,
+            overlap_switch == Switch.ON,
+        )
+        for profile, model, plan, share, stealing_switch, overlap_switch in grid
     )
     variants = list(dict.fromkeys(_normalize_solo(variant) for variant in all_variants))
     settings = RunSettings(nodes, rounds, batch, seed, target, slow_all)
@@ -170,7 +177,7 @@ def _run_missing(
 
 
 def _normalize_solo(variant: Variant) -> Variant:
-    """Reset the settings that do not affect a single-node run, so that duplicates collapse."""
+    """Reset the settings that do not affect a single-node run, so equivalent runs are equal."""
     if variant.plan != SOLO:
         return variant
     return Variant(variant.profile, variant.model, SOLO, Shares.ADAPTIVE, False, True)

@@ -30,9 +30,9 @@ def text_steps(
 ) -> list[Callable[[], None]]:
     """Return greedw's step function and optionally PyTorch's, on ``count`` unpadded texts.
 
-    The texts are the embedded definitions, concatenated and split into pieces of ``words`` words.
-    Both implementations use Adam and a sparse embedding gradient that covers only the rows in the
-    batch.
+    The texts are the WordNet definitions bundled with greedw, concatenated and split into pieces of
+    ``words`` words. Both implementations use Adam and a sparse embedding gradient that covers only
+    the rows in the batch.
     """
     texts = load_texts("")
     tokens = texts.train.tokens[: count * words].reshape(count, words)
@@ -72,7 +72,7 @@ def _greedw_step(texts: TextSet, tokens: Tokens, labels: Labels) -> Callable[[],
 
 
 def _torch_step(texts: TextSet, tokens: Tokens, labels: Labels, threads: int) -> Callable[[], None]:
-    """Return PyTorch's step function in its fastest form: sparse and fused Adam."""
+    """Return PyTorch's step function in its fastest form, with SparseAdam and fused Adam."""
     torch = cast("Any", importlib.import_module("torch"))
     torch.manual_seed(SEED)
     embedding, filters, last = torch_text_cnn(texts.tokens, DIMENSION, len(texts.classes))

@@ -29,7 +29,7 @@ _HEADER: Final = (
 
 
 class Variant(msgspec.Struct, frozen=True, order=True):
-    """One cell of the benchmark grid: profile, model, plan and settings.
+    """One combination of lab profile, model, plan and settings in the benchmark grid.
 
     ``division`` is whether sending gradients overlaps with computing them.
     """
@@ -68,9 +68,9 @@ class TrainRun(msgspec.Struct, frozen=True):
     """The measurements of one run.
 
     ``round_ms`` holds each round's time on its slowest node. ``idle`` is the fraction of the time
-    that each node was idle while others still worked: 1 - busy / finish, averaged over the rounds.
-    ``accuracy`` holds (seconds since the start, accuracy) pairs. ``time_to_target_s`` is None if
-    there was no target or it was not reached.
+    that each node was idle while others still worked: 1 - (its busy time) / (the longest busy time
+    of any node), averaged over the rounds. ``accuracy`` holds (seconds since the start, accuracy)
+    pairs. ``time_to_target_s`` is None if there was no target or it was not reached.
     """
 
     variant: Variant
@@ -118,10 +118,10 @@ def idle_fractions(rounds: Sequence[RoundMeasurement]) -> dict[str, float]:
     """Return each node's mean idle time as a fraction of the busiest node's working time."""
     fractions_by_node: dict[str, list[float]] = {}
     for measured in rounds:
-        finish_s = max(node.busy_s for node in measured.nodes.values())
+        longest_busy_s = max(node.busy_s for node in measured.nodes.values())
         for name, node in measured.nodes.items():
             fractions_by_node.setdefault(name, []).append(
-                1 - node.busy_s / finish_s if finish_s else 0.0
+                1 - node.busy_s / longest_busy_s if longest_busy_s else 0.0
             )
     return {name: mean(fractions) for name, fractions in sorted(fractions_by_node.items())}
 

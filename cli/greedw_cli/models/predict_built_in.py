@@ -41,7 +41,8 @@ class PredictionInputs:
 class ModelSource:
     """The model to run. ``name`` is for display; old exports lack ``job`` and ``round``.
 
-    ``load`` imports numba. ``with_hint`` adds a hint to an error from loading or predicting.
+    ``load`` is a function so that numba is imported only when the model is needed. ``with_hint``
+    adds a hint to an error from loading or predicting.
     """
 
     name: str
@@ -221,7 +222,7 @@ def _line(prediction: "SamplePrediction") -> str:
 
 
 def _preprocessing_lines(predictions: "Iterable[SamplePrediction]") -> list[str]:
-    """Describe the preprocessing of images, one line per distinct set of changes."""
+    """Describe the preprocessing of images, one line per distinct sequence of steps."""
     counts = Counter(prediction.changes for prediction in predictions if prediction.file)
     total = counts.total()
     lines: list[str] = []

@@ -35,7 +35,7 @@ class _EventBatch(msgspec.Struct, frozen=True):
 def events(
     context: typer.Context,
     *,
-    follow_it: Annotated[
+    should_follow: Annotated[
         bool, typer.Option("--follow", help="Keep printing new events until Ctrl-C.")
     ] = False,
     since: Annotated[
@@ -75,12 +75,12 @@ def events(
             "cannot be used with --json, which prints all events", param_hint="--brief"
         )
     client = connect(context, state_dir, CALL_TIMEOUT_S + WAIT_S)
-    is_brief = not follow_it if everything is None else not everything
+    is_brief = not should_follow if everything is None else not everything
     printer = _JsonPrinter() if as_json else _BriefPrinter() if is_brief else _TextPrinter()
     reader = _FeedReader(client, printer)
     try:
-        reader.start(since, last=SHOWN_BEFORE_FOLLOWING if follow_it else None)
-        while follow_it:
+        reader.start(since, last=SHOWN_BEFORE_FOLLOWING if should_follow else None)
+        while should_follow:
             reader.wait()
         while reader.print_next_batch():
             pass

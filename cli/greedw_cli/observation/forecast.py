@@ -147,7 +147,7 @@ def edge_change_lines(forecast: ForecastStatus) -> list[str]:
 
 
 def outbound_only_note(outbound_only: Sequence[str]) -> str:
-    """Explain why added machines have no link to some members."""
+    """Explain why hypothetical added machines have no link to the outbound-only members."""
     named = formatting.listing(outbound_only[:_PAIRS_SHOWN])
     more = len(outbound_only) - _PAIRS_SHOWN
     others = f" and {more} more" if more > 0 else ""

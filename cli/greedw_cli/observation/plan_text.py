@@ -10,7 +10,7 @@ from greedw_p2p.explain.responses import LimitStatus, PlanStatus
 from greedw_p2p.plan.trees.shape import TreeShape
 
 _NAMED_MAX: Final = 4
-"""Maximum number of a site's nodes that a sentence names."""
+"""Maximum number of nodes listed by name for each side of a network cut between sites."""
 
 
 def draw_trees(

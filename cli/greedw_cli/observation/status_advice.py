@@ -45,7 +45,7 @@ def remedies(warnings: Sequence[HealthWarning]) -> list[str]:
 def _unhealthy_advice(node: NodeDetails, health: str) -> str:
     missing = unavailable_members(node.members)[:NAMED_MAX]
     indirect = [member for member in missing if member.state == "indirect"]
-    # After a dropped connection or a suspend, a member returns as the same incarnation.
+    # These members may only be disconnected or suspended, and can return without a restart.
     offline = [member for member in missing if member.state in {"suspected", "failed", "left"}]
     lines = [_DIVERGED_ADVICE] if node.apart else []
     if offline:

@@ -29,7 +29,10 @@ def draw(root: str, children: Children) -> list[str]:
 
 
 def one_line(root: str, children: Children, nodes_max: int) -> str:
-    """Format paths as ``a > b > c, d; a > e``, or only the shape above ``nodes_max`` nodes."""
+    """Format a tree as its paths from the root, such as ``a > b > c, d; a > e``.
+
+    For a tree of more than ``nodes_max`` nodes, give only its root, fan-out, size and depth.
+    """
     heights = _heights(root, children)
     if len(heights) > nodes_max:
         fan_out = len(children.get(root, ()))

@@ -17,18 +17,18 @@ two ticks."""
 
 DAY_S: Final = 86_400
 
-EDGE_PERCENT: Final = 6.0
-"""Minimum distance of a tick label from an edge or from the previous tick."""
+TICK_GAP_PERCENT: Final = 6.0
+"""Minimum distance of a tick label from an edge or the previous tick, in percent of the width."""
 
-MARK_PERCENT: Final = 1.2
-"""Marks closer together than this distance are merged."""
+MARK_GAP_PERCENT: Final = 1.2
+"""Event markers closer together than this percentage of the width are merged."""
 
 
 @dataclass(frozen=True, slots=True)
 class TimelineEvent:
     """An event that may affect the curves.
 
-    ``is_loss`` is true if a machine was lost or the job stalled, and false for a recovery.
+    ``is_loss`` is true if a machine was lost or the job stalled, and false if the problem ended.
     """
 
     at_s: float
@@ -91,7 +91,7 @@ class Axis:
             for at in range(first, int(end) + 1, step):
                 position = self.position(at)
                 before = visible_ticks[-1][0] if visible_ticks else 0.0
-                if before + EDGE_PERCENT < position < 100 - EDGE_PERCENT:
+                if before + TICK_GAP_PERCENT < position < 100 - TICK_GAP_PERCENT:
                     visible_ticks.append((position, at))
         return visible_ticks
 
@@ -102,7 +102,7 @@ class Axis:
             if not any(begin <= event.at_s <= end for begin, end in self.pieces):
                 continue
             position = self.position(event.at_s)
-            if markers and position - markers[-1].place < MARK_PERCENT:
+            if markers and position - markers[-1].place < MARK_GAP_PERCENT:
                 before = markers.pop()
                 text = (
                     event.text

@@ -16,10 +16,10 @@ WIDTH: Final = 1000
 
 BINS: Final = 120
 TRAINING_FRACTION_MIN: Final = 0.3
-"""Minimum fraction of a bin spent training for the bin to give a throughput estimate."""
+"""Minimum fraction of a time bin that must be training time to estimate the bin's throughput."""
 
 EVALUATION_FRACTION_MAX: Final = 0.05
-"""Maximum fraction of a bin spent evaluating for its throughput to count as accurate."""
+"""A time bin's throughput counts as accurate if evaluation took less than this fraction of it."""
 
 ValueFormatter = Callable[[float], str]
 
@@ -88,8 +88,8 @@ def throughput_chart(
 ) -> Chart | None:
     """Plot throughput, with ``units_per_round`` work units per round. Idle periods show as 0.
 
-    Throughput is derived from round numbers, because the log has no lines for rounds that this node
-    missed. Evaluation time is excluded.
+    Throughput is derived from round numbers, because the metrics log has no lines for rounds that
+    this node missed. Evaluation time is excluded.
     """
     positions, rates = [0.0], [0.0]
     for curves, (begin, end) in zip(jobs, axis.pieces, strict=True):
@@ -153,7 +153,7 @@ def _strip_zeros(label: str) -> str:
 
 
 def _plotted_points(curve: Curve) -> list[Point]:
-    """Return a curve's finite points, omitting the last if it covers too little time."""
+    """Return a curve's finite points, omitting the last if its interval is under half full."""
     points = [point for point in curve.points if math.isfinite(point.mean)]
     if len(points) > 3 and points[-1].end_s - points[-1].begin_s < curve.span_s / 2:
         points.pop()

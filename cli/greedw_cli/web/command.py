@@ -175,7 +175,7 @@ def _refuse_root(state_dir: Path) -> None:
 
 
 def _format_time(at_s: float, resolution: str = "minute") -> str:
-    """Format a time in the server's time zone. The page's script replaces it with local time."""
+    """Format a time in the server's time zone. The page's script converts it to the browser's."""
     at = datetime.fromtimestamp(at_s).astimezone()
     if resolution == "second":
         return f"{at:%H:%M:%S}"

@@ -35,7 +35,8 @@ WRONG_GUESSES_MAX: Final = 5
 
 UNKNOWN_MAX: Final = 20
 UNKNOWN_WINDOW_S: Final = 60
-"""After ``UNKNOWN_MAX`` requests with unknown ids within this window, all requests are refused."""
+"""Rate limit: all join requests are refused while ``UNKNOWN_MAX`` requests with unknown invitation
+ids lie within this sliding window."""
 
 RETRY_WINDOW_S: Final = 60.0
 """Time after a redemption in which a node may retry, even if no invitation has uses left."""
@@ -55,7 +56,7 @@ def wall_clock() -> float:
 def steady_clock() -> Callable[[], float]:
     """Return a clock that starts at the current wall-clock time and never jumps.
 
-    A board without a battery-backed clock boots with a time in the past, which jumps when a time
+    A computer without a battery-backed clock boots with a time in the past, which jumps when a time
     server responds. An invitation issued before the jump must stay valid for exactly its TTL.
     """
     start_s = time.time() - boot_time_s()

@@ -93,7 +93,8 @@ async def redeem(
             except TimeoutError:
                 failures[str(address)] = f"no answer within {HANDSHAKE_TIMEOUT_S:g} s"
             except PeerError as error:
-                # A failure without a stream must be a TLS failure: plain TCP would have connected.
+                # Without a stream, assume that this node used TLS: a plain TCP connection to a
+                # reachable peer would have succeeded.
                 is_secured = stream is None or stream.is_secured
                 await _diagnose(address, error, is_secured=is_secured)
                 failures[str(address)] = str(error)
@@ -144,8 +145,8 @@ async def _request_join(
             Hello(PROTOCOL_VERSION, Channel.JOIN, invitation.cluster, me, 0, os.urandom(8))
         )
         challenge = await _read_response(stream, JoinChallenge)
-        # Check after the first reply: until then the kernel may not know which user owns the peer's
-        # socket.
+        # Check the peer only after its first reply: until then the kernel may not know which user
+        # owns the peer's socket.
         if (refused := authenticator.refuse(stream)) is not None:
             raise RefusedError(refused.code, refused.reason)
         proof = compute_proof(

@@ -8,7 +8,8 @@ share a volume. Each has its own process ids, so a second file records where the
                  host name
                  kernel boot id and PID namespace
 
-The second file is ignored if its process id differs, because greedw 0.1.0 writes only the first.
+``lock.host`` is ignored if its process id differs from the one in ``lock``, because greedw 0.1.0
+writes only ``lock``.
 """
 
 import contextlib
@@ -106,7 +107,7 @@ def take_lock(directory: Path) -> int:
     """
     path = directory / LOCK
     try:
-        # O_CLOEXEC: the worker must not inherit the lock, which has to end with this process.
+        # O_CLOEXEC: the worker must not inherit the lock, which must end with this process.
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise StateDirError(

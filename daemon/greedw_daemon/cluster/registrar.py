@@ -41,7 +41,7 @@ class Registrar:
         stream: HandshakeStream,
         build_response: Callable[[Credentials | None], JoinAccepted],
     ) -> None:
-        """Challenge a joining node to prove its invitation, then accept or refuse it.
+        """Challenge a joining node to prove that it knows the secret, then accept or refuse it.
 
         Raises:
             PeerError: the peer did not send a valid join request.

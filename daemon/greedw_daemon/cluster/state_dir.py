@@ -12,7 +12,8 @@ The directory has mode 0700 and its files have mode 0600::
     node.crt        this node's certificate for that cluster
     ca.crt, ca.key  the cluster's CA; every member has the key, so that each can invite
     agreement       durable consensus state (the ``Persist`` effect), with a checksum
-    reserve         space for the incarnation and consensus files (``state_files.py``)
+    reserve         space kept for writing the two files ``incarnation`` and ``agreement`` on a
+                    full disk (``state_files.py``)
     history         the jobs that this node has seen and their audit trails, with a checksum
     invites.json    issued invitations: hashes of their secrets, remaining uses, expiry
     evicted.json    nodes that were evicted from the cluster
@@ -261,7 +262,7 @@ class StateDir:
         return self._read_record(CONSENSUS_STATE, _CONSENSUS_MAGIC, DurableState)
 
     def write_consensus_state(self, durable: DurableState) -> None:
-        """Durably write the consensus state, using the reserve if the disk is full."""
+        """Durably write the consensus state, using the reserved space if the disk is full."""
         data = _encode_record(_CONSENSUS_MAGIC, durable)
         self._reserve.write_file(self.path / CONSENSUS_STATE, data)
 

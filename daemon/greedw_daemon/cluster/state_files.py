@@ -22,7 +22,7 @@ _DAMAGED_HINT: Final = (
 
 RESERVE: Final = "reserve"
 RESERVE_BYTES: Final = 256 * 1024
-"""Size of the reserve: enough for any file that is written through it."""
+"""Size of the reserve file: enough for any file that ``Reserve.write_file`` writes."""
 
 
 class Reserve:
@@ -45,7 +45,7 @@ class Reserve:
                 os.fsync(descriptor)
 
     def write_file(self, path: Path, data: bytes) -> None:
-        """Replace a file, releasing the reserve to make space if the disk is full.
+        """Replace a file, deleting the reserve file to make space if the disk is full.
 
         Raises:
             StateDirError: the write failed nevertheless.
@@ -107,7 +107,7 @@ def write_file(path: Path, data: bytes) -> None:
 
 
 def chown_to_directory_owner(descriptor: int, directory: Path) -> None:
-    """As root, give a file to the directory's owner, whose daemon must be able to read it."""
+    """If running as root, chown a file to the directory's owner so that the daemon can read it."""
     if os.geteuid() == 0:
         owner = directory.stat()
         os.fchown(descriptor, owner.st_uid, owner.st_gid)

@@ -1,6 +1,6 @@
 """The address that a node was given at its last start, stored so that a restart reuses it.
 
-An option applies to one process only. A member restarted without the option would listen on
+A command-line option lasts for one run. A member restarted without the option would listen on
 loopback, where no peer can reach it. Values from a settings file are not stored, because the file
 is read at every start and removing its line must restore the default.
 """
@@ -38,7 +38,8 @@ def read_last_start(
 ) -> dict[str, RawSetting]:
     """Return the stored name and addresses for the settings that are not given.
 
-    A user who cannot read the directory gets no values, since the node is not theirs.
+    If this user cannot read the directory, the node belongs to another user and the result is
+    empty.
 
     Raises:
         ConfigError: the address file is needed and is damaged.
@@ -71,7 +72,7 @@ def save_last_start(
         stored_data = read_file(path)
         if stored_data != data and (stored_data is not None or address != _EMPTY):
             write_file(path, data)
-    except StateDirError as error:  # a failed write must not keep a member out of its cluster
+    except StateDirError as error:  # a failed write must not prevent the daemon from starting
         log.warning("address not remembered for the next start", reason=str(error), hint=error.hint)
 
 

@@ -103,8 +103,8 @@ def variable_of(name: str) -> str:
 def unknown_variables(names: Sequence[str], environment: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each GREEDW_ variable that greedw does not read.
 
-    These are not errors, because other software also defines variables: Kubernetes derives them
-    from service names.
+    These are not errors, because other software may also define such variables: Kubernetes derives
+    variable names from service names.
     """
     known = _OTHER_VARIABLES.union(map(variable_of, names))
     for variable, text in environment.items():

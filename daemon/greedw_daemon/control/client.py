@@ -29,11 +29,11 @@ STARTING_S: Final = 20.0
 """Maximum wait for a daemon that has been started but is not listening yet."""
 
 DELEGATE_TIMEOUT_S: Final = 60.0
-"""Response timeout when a daemon locked the directory that a command was about to prepare."""
+"""Response timeout of a call that is forwarded to a daemon that took the directory's lock first."""
 
 _SUBMISSION_CALLS: Final = frozenset({"train", "pagerank", "resume", "allreduce"})
-"""Job submissions. Each returns once its job is in the log; until then, only this daemon knows the
-job."""
+"""Calls that submit a job. Each returns once its job is in the replicated log; until then, only the
+local daemon knows the job."""
 
 STARTING: Final = "starting"
 """The call that reports startup progress; it is served before the daemon is ready."""
@@ -128,8 +128,8 @@ class ControlClient:
                 else:
                     yield connection
                     return
-            # Check only after a failed attempt, because this scans all processes. One more attempt
-            # always follows, so a daemon that starts listening in between is still found.
+            # ``is_starting`` scans all processes, so call it only after a failed attempt. One more
+            # attempt always follows, so a daemon that starts listening in between is still found.
             may_be_starting = is_starting(self._state_dir)
             if may_be_starting:
                 time.sleep(_POLL_S)

@@ -38,9 +38,9 @@ class Removals:
             DaemonError: no node has that name or id, or there is no quorum without it.
         """
         evictions = self._node.evictions
-        outsider = evictions.find_non_member(name_or_id)
-        if outsider is not None:
-            self._evictor.evict((outsider,))
+        non_member = evictions.find_non_member(name_or_id)
+        if non_member is not None:
+            self._evictor.evict((non_member,))
             return False
         self._evictor.evict(evictions.evictable(name_or_id))
         await self._requests.make(lambda number: events.EvictMember(number, name_or_id))
@@ -58,7 +58,7 @@ class Removals:
         await asyncio.shield(self._ended)
 
     def check_not_evicted(self) -> None:
-        """Check for eviction locally, since the other members do not talk to an evicted node.
+        """Check for eviction locally, since the other members reject an evicted node.
 
         Raises:
             DaemonError: this node was evicted.

@@ -46,7 +46,10 @@ class ControlServer:
     def __init__(
         self, directory: Path, handler: Handler, *, cancel_on_disconnect: Collection[str] = ()
     ) -> None:
-        """Dispatch calls to ``handler``. Calls in ``cancel_on_disconnect`` end with their client."""
+        """Dispatch calls to ``handler``.
+
+        Calls named in ``cancel_on_disconnect`` are canceled when their client disconnects.
+        """
         self._path = directory / CONTROL_SOCKET
         self._handler = handler
         self._cancel_on_disconnect = cancel_on_disconnect
@@ -77,7 +80,7 @@ class ControlServer:
         if self._server is not None:
             self._server.close()
             self._server = None
-            if self.is_in_place():  # the directory may have been replaced by another daemon's
+            if self.is_in_place():  # another daemon may have replaced the directory
                 self._path.unlink(missing_ok=True)
         await self._tasks.close()
 
@@ -147,7 +150,7 @@ class ControlServer:
         next_line: "asyncio.Future[bytes]",
         writer: asyncio.StreamWriter,
     ) -> dict[str, Any]:
-        """Run the call, and cancel it on disconnection if it is configured that way."""
+        """Run the call, canceling it on disconnection if it is in ``cancel_on_disconnect``."""
         call = asyncio.ensure_future(self._handler(name, arguments))
         try:
             if name in self._cancel_on_disconnect:

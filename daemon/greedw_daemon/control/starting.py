@@ -15,7 +15,7 @@ from greedw_daemon.configuration.settings import default_state_dir, parse_direct
 from greedw_p2p.errors import ConfigError
 
 _OPTION: Final = "--state-dir"
-_PROGRAMS: Final = frozenset({"greedwd", "greedw_daemon"})
+_DAEMON_COMMANDS: Final = frozenset({"greedwd", "greedw_daemon"})
 
 
 def is_starting(directory: Path) -> bool:
@@ -26,7 +26,10 @@ def is_starting(directory: Path) -> bool:
 
 
 def _is_locked(directory: Path) -> bool:
-    """Test the lock by briefly taking it in shared mode; a starting daemon retries its lock."""
+    """Test the lock by briefly taking it in shared mode.
+
+    The test cannot make a daemon's start fail, because the daemon retries taking the lock.
+    """
     try:
         descriptor = os.open(directory / LOCK, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -45,7 +48,7 @@ def _is_daemon_of(process: Path, directory: Path) -> bool:
     # The process may have exited, belong to another user, or be about to fail on an invalid file.
     with contextlib.suppress(OSError, ConfigError):
         arguments = process.joinpath("cmdline").read_bytes().decode(errors="replace").split("\0")
-        if not any(os.path.basename(a) in _PROGRAMS for a in arguments):
+        if not any(os.path.basename(a) in _DAEMON_COMMANDS for a in arguments):
             return False
         chosen = _state_dir_option(arguments)
         state_dir = (

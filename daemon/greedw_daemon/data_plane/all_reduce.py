@@ -2,8 +2,8 @@
 
 Each stripe runs independently (``stripe.py``). This module holds what the stripes share: the
 memory, the result digest (which does not depend on the striping), and completion, which requires
-all stripes to finish. The round's metrics are taken from stripe 0, whose root is the leader; the
-roots of the other stripes perform the same checks.
+all stripes to finish. The round's metrics are taken from stripe 0, whose root is the leader. The
+root of every stripe checks that each work unit was counted exactly once.
 """
 
 from collections.abc import Callable, Sequence
@@ -96,7 +96,7 @@ class AllReduce:
         return _elapsed(self._own_finished_us, min(known, default=self._finished_us))
 
     def missing_links(self) -> list[LinkKey]:
-        """Return the keys of the links that this node still needs for the streams it opens."""
+        """Return the keys of the links that this node must still establish to its parents."""
         return [(p, stripe.spec.number) for stripe in self._stripes for p in stripe.missing_peers()]
 
     def is_using(self, link: BulkLink) -> bool:
@@ -130,7 +130,10 @@ class AllReduce:
         report: RoundReport,
         links: Sequence[LinkCell],
     ) -> None:
-        """Add the local metrics and at least one contribution, after all buckets are ready."""
+        """Add this node's metrics, report and link measurements, after all buckets are ready.
+
+        ``contributions`` lists the ranges of work units that this node computed (at least one).
+        """
         assert contributions, "a participant without units contributes an empty run"
         self._own_finished_us = monotonic_us()
         self._stripes[0].frames.add_reports((report,), links)
@@ -169,7 +172,7 @@ class AllReduce:
         return stripe.validate_frame(link, message, body_bytes)
 
     def handle_frame(self, link: BulkLink) -> None:
-        """Process the frame that was last announced on this link."""
+        """Process the frame that ``validate_frame`` last accepted on this link."""
         self._by_number[link.stripe].handle_frame(link)
 
     # -- callbacks from stripes -----------------------------------------------------------------

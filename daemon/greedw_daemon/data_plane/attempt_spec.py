@@ -30,22 +30,22 @@ class ChunkHeads:
     """Cache of the constant bytes of a stripe's chunk heads (frame prefix and header)."""
 
     def __init__(self, spans: Sequence[ChunkSpan]) -> None:
-        self._ends = [_encode(span.bucket) + _encode(span.number) for span in spans]
+        self._suffixes = [_encode(span.bucket) + _encode(span.number) for span in spans]
         self._nbytes = [span.nbytes for span in spans]
         self._affixes: dict[tuple[int, int], list[tuple[bytes, bytes]]] = {}
         """The bytes before and after ``start`` in each head, by frame kind and length of ``start``.
         """
 
     def of(self, kind: int, start: bytes) -> list[bytes]:
-        """Return each chunk's head; ``start`` is the header without its last two fields."""
+        """Return each chunk's head; ``start`` is the header up to the bucket and chunk numbers."""
         key = kind, len(start)
         affixes = self._affixes.get(key)
         if affixes is None:
             # The header occasionally grows by a byte as the entry index increases.
-            sizes = [len(start) + len(end) for end in self._ends]
+            sizes = [len(start) + len(end) for end in self._suffixes]
             pairs = zip(sizes, self._nbytes, strict=True)
             prefixes = [pack_prefix(kind, size, nbytes) for size, nbytes in pairs]
-            affixes = self._affixes[key] = list(zip(prefixes, self._ends, strict=True))
+            affixes = self._affixes[key] = list(zip(prefixes, self._suffixes, strict=True))
         return list(map(start.join, affixes))
 
 
@@ -92,6 +92,7 @@ class StripeSpec:
     def opened_here(self) -> tuple[NodeId, ...]:
         """The neighbors to which this node opens the stream: its parents.
 
+        A stream is the frames that two neighbors exchange for one stripe of one attempt.
         If two nodes are each other's child, one in each tree, the sender of partial sums opens the
         stream.
         """
@@ -169,9 +170,9 @@ class StripeChunks(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, layout: BucketLayout, part: StripePart, chunk_bytes: int) -> "StripeChunks":
         """Split a stripe's part of the gradient into chunks."""
-        spans, places = part.chunks(chunk_bytes), layout.send_positions
-        send_positions = [places[span.bucket] for span in spans]
-        ready_chunks = tuple(bisect_right(send_positions, place) for place in places)
+        spans, bucket_positions = part.chunks(chunk_bytes), layout.send_positions
+        send_positions = [bucket_positions[span.bucket] for span in spans]
+        ready_chunks = tuple(bisect_right(send_positions, place) for place in bucket_positions)
         chunk_elements_max = max((span.stop - span.start for span in spans), default=0)
         return cls(spans, ChunkHeads(spans), ready_chunks, chunk_elements_max)
 
@@ -239,7 +240,7 @@ class ReceiveSlots:
 
 
 def checked_vector(vector: Vector, elements: int) -> Vector:
-    """Return the first ``elements`` of a region, checking that they are usable in place."""
+    """Return a view of a vector's first ``elements``, checking that it is contiguous float32."""
     assert vector.dtype == np.float32
     assert vector.ndim == 1
     assert vector.flags.c_contiguous
@@ -253,5 +254,5 @@ def bytes_of(vector: Vector) -> memoryview:
 
 
 def chunk_view(region: memoryview, span: ChunkSpan) -> memoryview:
-    """Return a chunk's bytes within a region."""
+    """Return a view of a chunk's bytes within a gradient or result buffer."""
     return region[span.start * ELEMENT_BYTES : span.stop * ELEMENT_BYTES]

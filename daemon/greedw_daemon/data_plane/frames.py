@@ -49,7 +49,7 @@ class StripeFrames:
         return frozenset(member.node for member in self._spec.participants)
 
     def add_reports(self, reports: Sequence[RoundReport], links: Sequence[LinkCell]) -> None:
-        """Add reports and link measurements to the summary for the parent.
+        """Add round reports and link measurements to the ``PartSummary`` sent to the parent.
 
         Items from non-participants are dropped, so the summary cannot outgrow its frame.
         """
@@ -72,7 +72,7 @@ class StripeFrames:
         return encode(message)
 
     def part_summary(self, metadata: SumMetadata) -> PartSummary:
-        """Return the summary that ends the reduce phase."""
+        """Return the message that ends the reduce phase: the subtree's work units and metrics."""
         spec = self._spec
         return PartSummary(
             spec.lineage,

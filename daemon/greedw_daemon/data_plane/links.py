@@ -1,19 +1,19 @@
 """A bulk connection for one stripe: receives frame bodies in place, sends whole frames.
 
-The link handles frames and is unaware of attempts. For each frame, it asks its owner for the
-destination of the body and fills exactly that buffer. A frame that the owner does not want is
-skipped; one that the owner cannot take yet pauses reading until ``retry`` (backpressure). The
-received bytes that a link buffers in this process are thus bounded by its inbox: ``INBOX_BYTES``,
+The link handles frames and has no notion of attempts. For each frame, it asks its owner
+(``LinkOwner``) for the destination of the body and fills exactly that buffer. The owner may instead
+skip the frame, or hold it, which pauses reading until ``retry`` (backpressure). The received bytes
+that a link buffers in this process are thus bounded by its read buffer, the inbox: ``INBOX_BYTES``,
 or one head (frame prefix and header) if that is longer.
 
 Each frame is written whole, in one call. A sender that aborts an attempt therefore never leaves a
-partial frame, and the connection can carry the next attempt. The exception is a connection with
-frames still queued in this process, because those frames are views of memory that the next attempt
-overwrites.
+partial frame, and the connection can carry the next attempt. However, a connection with frames
+still queued in this process cannot be reused, because those frames are views of memory that the
+next attempt overwrites.
 
 A frame is passed to TLS only after the TLS write buffer has drained. TLS encrypts its input
-immediately, so a whole window would otherwise be copied three times, outside the CPU caches, before
-any of it is sent.
+immediately, so all chunks of the send window would otherwise be copied three times, outside the CPU
+caches, before any of them is sent.
 """
 
 import array
@@ -68,7 +68,7 @@ class LinkOwner(Protocol):
         ...
 
     def frame_received(self, link: "BulkLink") -> None:
-        """Handle an announced frame whose body is complete in its destination."""
+        """Handle a frame whose body has been read into the buffer from ``frame_announced``."""
         ...
 
     def link_lost(self, link: "BulkLink", reason: str) -> None:
@@ -84,7 +84,7 @@ class ChunkReceiver(Protocol):
         ...
 
     def chunk_ended(self, link: "BulkLink") -> None:
-        """Handle a chunk whose body is complete in its destination."""
+        """Handle a chunk whose body has been read into the buffer from ``chunk_started``."""
         ...
 
 
@@ -129,7 +129,7 @@ class BulkLink(asyncio.BufferedProtocol):
         self._is_held = False
         self._send_buffer_bytes = 0
         self._is_encrypted = False
-        self._is_full = False
+        self._is_tls_buffer_full = False
         """Whether the TLS write buffer is full, so that frames queue in ``_unsent``."""
 
         self._unsent: deque[tuple[bytes | memoryview, ...]] = deque()
@@ -184,8 +184,8 @@ class BulkLink(asyncio.BufferedProtocol):
             return
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         # With a limit of 0, uvloop writes immediately instead of after all reads of the loop
-        # iteration: 6.5 ms instead of 10 ms for 0.8 MB down and up a four-node chain on loopback.
-        # With TLS, a limit of 0 would report an empty buffer as full.
+        # iteration. This cuts the time to send 0.8 MB up and down a four-node chain on loopback
+        # from 10 ms to 6.5 ms. With TLS, a limit of 0 would report an empty buffer as full.
         self._is_encrypted = transport.get_extra_info("ssl_object") is not None
         transport.set_write_buffer_limits(high=1 if self._is_encrypted else 0)
         transport.resume_reading()
@@ -193,9 +193,9 @@ class BulkLink(asyncio.BufferedProtocol):
     def set_send_buffer(self, nbytes: int) -> None:
         """Limit the kernel's send buffer; 0 keeps the current size (initially autotuned).
 
-        The kernel doubles the value for its bookkeeping. The buffer always fits two segments,
+        The kernel doubles the value for its bookkeeping. The buffer always fits two TCP segments,
         because otherwise the peer's delayed acknowledgments limit the bandwidth. On loopback a
-        segment is 64 KiB, and with half of that an all-reduce was 100 times slower.
+        segment is 64 KiB, and a buffer of half a segment made an all-reduce 100 times slower.
         """
         if not nbytes or nbytes == self._send_buffer_bytes or not self.is_open:
             return
@@ -213,7 +213,7 @@ class BulkLink(asyncio.BufferedProtocol):
         frame = (head,) if body is None else (head, body)
         nbytes = len(head) if body is None else len(head) + len(body)
         self.sent_bytes += nbytes
-        if self._is_full:
+        if self._is_tls_buffer_full:
             self._unsent.append(frame)
             self._unsent_bytes += nbytes
         else:
@@ -306,12 +306,12 @@ class BulkLink(asyncio.BufferedProtocol):
 
     def pause_writing(self) -> None:
         """Hold back further frames from TLS. A plain transport queues them without copying."""
-        self._is_full = self._is_encrypted
+        self._is_tls_buffer_full = self._is_encrypted
 
     def resume_writing(self) -> None:
         """Pass queued frames to the transport until its buffer is full again."""
-        self._is_full = False
-        while self._unsent and not self._is_full and self.is_open:
+        self._is_tls_buffer_full = False
+        while self._unsent and not self._is_tls_buffer_full and self.is_open:
             self._send_oldest()
 
     def eof_received(self) -> bool:

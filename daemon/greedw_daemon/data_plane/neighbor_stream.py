@@ -1,4 +1,8 @@
-"""Per-connection state of a stripe, and errors for frames that arrive out of order."""
+"""Per-connection state of a stripe, and errors for frames that arrive out of order.
+
+A stream is the frames that two neighbors exchange for one stripe of one attempt: a ``StreamOpen``,
+then the chunks of the reduce or broadcast phase, and a summary frame that ends each phase.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
