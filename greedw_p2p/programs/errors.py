@@ -129,6 +129,24 @@ def format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:_LISTED_MAX]) + more
 
 
+@contextmanager
+def explain_device_assertion() -> Generator[None]:
+    """Convert a device-side assert during a program's trials into an UnsupportedError.
+
+    Every later use of the device fails too, so the exception may come from greedw's own cleanup.
+    """
+    try:
+        yield
+    except (ProgramError, RuntimeError) as error:
+        if "device-side assert" not in str(error):
+            raise
+        raise UnsupportedError(
+            "the program triggered a device-side assert on the samples that were tried",
+            hint="look for a label or an index that is out of range. On the CPU, PyTorch names "
+            "the operation: GREEDW_DEVICE=cpu greedw check FILE",
+        ) from error
+
+
 def is_out_of_memory(error: BaseException | None) -> bool:
     """Return whether an error or one of its causes is a CPU or GPU out-of-memory error."""
     while error is not None:

@@ -54,7 +54,7 @@ def packages_of(bundle: Bundle) -> tuple[Package, ...]:
         imported.parts[0]
         for name, source in bundle.files.items()
         if name.endswith(".py")
-        for imported in imports_of(ast.parse(source))
+        for imported in imports_of(_parsed(source))
         if imported.level == 0
     }
     distributions = metadata.packages_distributions()
@@ -64,6 +64,13 @@ def packages_of(bundle: Bundle) -> tuple[Package, ...]:
             name = distributions.get(module, [""])[0]
             packages.append(Package(module, name, _version(name) if name else ""))
     return tuple(packages)
+
+
+def _parsed(source: bytes) -> ast.Module:
+    try:
+        return ast.parse(source)
+    except (SyntaxError, ValueError):  # sent by --with, and never imported
+        return ast.Module([], [])
 
 
 def with_packages(bundle: Bundle) -> Bundle:

@@ -114,9 +114,10 @@ def test_missing_empty_or_non_text_file_is_reported(written: Path) -> None:
     assert "file exists" in error.value.hint
     with pytest.raises(DataSetError, match="Is a directory"):
         read_edge_list(written.parent, weighted=False)
-    written.write_text("# nothing\n\n")
-    with pytest.raises(DataSetError, match="holds no edges"):
-        read_edge_list(written, weighted=False)
+    for text in ("# nothing\n\n", "source,target", "source,target\n"):
+        written.write_text(text)
+        with pytest.raises(DataSetError, match="holds no edges"):
+            read_edge_list(written, weighted=False)
     written.write_bytes(b"#" * 70_000)
     with pytest.raises(DataSetError, match="line 1 is too long"):
         read_edge_list(written, weighted=False)

@@ -41,6 +41,11 @@ def test_first_matching_time_range_sets_the_share_even_across_midnight(
     assert CpuThrottle(settings, minute_of_day=lambda: minute).percent == percent
 
 
+def test_range_of_a_whole_day_always_applies() -> None:
+    (hours,) = parse_settings([], {"GREEDW_SHARE_HOURS": "00:00-24:00 = 0.25"}).share_hours
+    assert all(hours.contains(minute) for minute in range(24 * 60))
+
+
 def test_throttle_settings_are_read_from_file_variable_and_option(tmp_path: Path) -> None:
     file = tmp_path / "greedw.toml"
     file.write_text('share = 0.5\nshare-hours = "8:00-24:00 = 0.25"\npause-load = 1\n')

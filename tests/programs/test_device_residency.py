@@ -163,3 +163,21 @@ def test_share_reports_its_fault_after_a_failed_assertion_on_the_device(
     make_program: MakeProgram, options: dict[str, object]
 ) -> None:
     run_on_device(lose_device, make_program(BUILT_IN), options)
+
+
+def fail_trial(path: Path) -> None:
+    with pytest.raises(ProgramError, match="triggered a device-side assert on the samples"):
+        on("auto", path, batch=24)
+
+
+@pytest.mark.parametrize("part", ["train", "held_out"])
+def test_bad_label_in_a_trial_is_explained(make_program: MakeProgram, part: str) -> None:
+    source = f"""
+good_data = data
+def data():
+    train, held_out = good_data()
+    bad = 77 if {part!r} == "train" else 0
+    {part}[bad] = {part}[bad][0], torch.tensor(7)
+    return train, held_out
+"""
+    run_on_device(fail_trial, make_program(BUILT_IN + source))

@@ -20,7 +20,8 @@ from greedw_p2p.programs.packages import (
 
 def test_package_list_contains_installed_third_party_imports() -> None:
     source = b"import json, numpy.linalg, helps\ntry:\n    import rarelib\nexcept ImportError: pass"
-    found = packages_of(Bundle("a.py", {"a.py": source, "helps.py": b"import msgspec"}))
+    files = {"a.py": source, "helps.py": b"import msgspec", "unused.py": b"print 'Python 2'"}
+    found = packages_of(Bundle("a.py", files))
     assert [str(one) for one in found] == [
         f"msgspec=={version('msgspec')}",
         f"numpy=={version('numpy')}",

@@ -115,6 +115,7 @@ BAD_LABEL = """
 good_data = data
 def data():
     train, held_out = good_data()
+    train *= 20  # so that the trials, which try the start of the first epoch, miss the bad one
     train[77] = train[77][0], torch.tensor(7)
     return train, held_out
 """
@@ -130,7 +131,7 @@ def test_bad_label_on_a_device_skips_its_round_and_restarts_the_worker(
     path.write_text(ON_DEVICE + source_of(OPTIMIZERS["adadelta"]) + BAD_LABEL)
     cluster = form(*members, **dict.fromkeys(members, ENVIRONMENT))
     epochs = 1 if options else 4  # more restarts than a crashing worker is allowed
-    options = *options, "--batch", 24, "--epochs", epochs, "--json"
+    options = *options, "--batch", 480, "--epochs", epochs, "--json"
     trained = greedw("train", path, *options, "--state-dir", cluster.first.state_dir, limit_s=240)
     assert trained.code == 0, trained
     job = trained.json()["job"]

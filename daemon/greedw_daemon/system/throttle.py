@@ -41,7 +41,8 @@ class Hours:
 
     def contains(self, minute: int) -> bool:
         """Return whether a minute of the day is in the range, which may span midnight."""
-        return (minute - self.start) % _DAY_MINUTES < (self.stop - self.start) % _DAY_MINUTES
+        length = (self.stop - self.start) % _DAY_MINUTES or _DAY_MINUTES  # 00:00-24:00
+        return (minute - self.start) % _DAY_MINUTES < length
 
 
 class ThrottleSettings(Protocol):

@@ -142,7 +142,7 @@ class _EdgeListReader:
             self.weighted = self.edge_format.has_weights
         offset = 0
         for _ in range(self.edge_format.first_line):
-            offset = text.find(b"\n", offset) + 1
+            offset = text.find(b"\n", offset) + 1 or len(text)
         self.lines = self.edge_format.first_line
         self._parse(text[offset:])
 

@@ -23,7 +23,7 @@ from greedw_p2p.jobs.programs.runner import ProgramRunner, SampleBatch
 from greedw_p2p.jobs.programs.trained import save_model_file
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.errors import ProgramError, explain_device_assertion
 from greedw_p2p.programs.flat_layout import PARAMETERS, FlatLayout
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.numpy_backend import NumpyBackend
@@ -60,7 +60,8 @@ def open_data(kind: str, data_dir: str, options: DataOptions | None) -> DataSetI
         ProgramError: the program has an error, or something it needs is missing on this machine.
     """
     del kind
-    return inspect_program(data_dir, options if isinstance(options, ProgramOptions) else None)
+    with explain_device_assertion():
+        return inspect_program(data_dir, options if isinstance(options, ProgramOptions) else None)
 
 
 def open_model(spec: JobSpec) -> tuple[Program, ModelBackend]:
@@ -70,7 +71,8 @@ def open_model(spec: JobSpec) -> tuple[Program, ModelBackend]:
         ProgramError: the program has an error, or something it needs is missing on this machine.
         DataSetError: the data or the model differs from that of the machine that started the job.
     """
-    program, backend = open_checked(spec)
+    with explain_device_assertion():
+        program, backend = open_checked(spec)
     save_model_file(spec, program, backend)
     return program, backend
 

@@ -24,6 +24,7 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.jobs.wrappers.local_sgd import Trajectory, inner_round
 from greedw_p2p.kernels import finite
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.programs.errors import explain_device_assertion
 from greedw_p2p.programs.flat_layout import PARAMETERS
 from greedw_p2p.programs.pytorch.tensors import torch
 from greedw_p2p.reduction.content import state_digest
@@ -62,7 +63,7 @@ class LocalSgdTorchReplica:
         """Run trials of the optimizer, of short micro-batches and of held-out samples."""
         finite.warm()
         self.trainer.optimizer.arithmetic()
-        with self.trainer.backend.scoring(is_trial=True):
+        with explain_device_assertion(), self.trainer.backend.scoring(is_trial=True):
             self.trainer.runner.warm()
 
     def initialize(self) -> None:

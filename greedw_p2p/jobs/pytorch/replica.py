@@ -23,6 +23,7 @@ from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.jobs.wrappers import exact_sums
 from greedw_p2p.jobs.wrappers.quantized_sums import Quantizer
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.programs.errors import explain_device_assertion
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.pytorch.devices import request_determinism
 from greedw_p2p.programs.pytorch.tensors import Tensor, torch
@@ -72,7 +73,7 @@ class TorchReplica:
     def warm(self) -> None:
         """Run trials of the optimizer, of short micro-batches and of held-out samples."""
         self.arithmetic = self.trainer.optimizer.arithmetic()
-        with self.trainer.backend.scoring(is_trial=True):
+        with explain_device_assertion(), self.trainer.backend.scoring(is_trial=True):
             self.trainer.runner.warm()
 
     def initialize(self) -> None:
