@@ -199,7 +199,7 @@ def inspect_program(path: str, options: ProgramOptions | None) -> DataSetInfo:
         )
     notes += (*backend.notes, *_batch_notes(splitting, options, batch), *_function_notes(program))
     notes += (*_option_notes(program, backend, options), *_launch_notes(program))
-    if not all(one.sketch for one in fingerprints):
+    if not (train.sketch and held_out.sketch):
         notes.append(
             "a sample differs each time that it is read, so the machines' data cannot be compared"
             " in full, and loaders may repeat each other's draws. Draw from random, numpy.random"
