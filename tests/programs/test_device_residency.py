@@ -67,6 +67,31 @@ def test_own_optimizers_give_the_plain_loops_bits(make_program: MakeProgram) -> 
     run_on_device(compare_with_plain_loop, make_program(""))
 
 
+AVERAGE_ON_THE_HOST = """
+class Average(Average):
+    def __init__(self, model):
+        super().__init__(model)
+        self.shadow["calls"] = torch.zeros((), device=model[0].bias.device)
+        self.shadow["on the host"] = torch.zeros(32)
+    def step(self):
+        super().step()
+        self.shadow["calls"].add_(self.model[0].bias.detach()[0])
+        self.shadow["on the host"].add_(self.model[0].bias.detach().cpu())
+"""
+
+
+def take_over(path: Path) -> None:
+    rounds = on("auto", path, batch=24, epochs=2)
+    train_with_takeovers(rounds)
+    shadow = rounds.replica.trainer.optimizer._parts._parts[1].shadow
+    assert (shadow["calls"].device.type, shadow["on the host"].device.type) == ("strict", "cpu")
+
+
+def test_each_tensor_of_the_state_returns_to_its_device(make_program: MakeProgram) -> None:
+    source = source_of("return optim.SGD(parameters, 0.1), Average(model)")
+    run_on_device(take_over, make_program(source + AVERAGE_ON_THE_HOST))
+
+
 def count_copies(path: Path) -> None:
     from tests.support.strict_device import COPIES  # noqa: PLC0415
 

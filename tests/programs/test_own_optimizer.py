@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 
 from greedw_p2p.errors import CheckpointError
+from greedw_p2p.jobs.programs import inspection
 from greedw_p2p.jobs.registry import layout_of, open_replica
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.reduction.parts import HeldOutLoss
@@ -278,3 +279,100 @@ def test_invalid_metrics_are_refused_before_training(
         examine_program(
             make_program(source_of(SGD) + f"def metrics(model, batch): return {result}")
         )
+
+
+CONVOLUTIONS = """
+def model():
+    layers = nn.Unflatten(1, (2, 3, 1)), nn.Conv2d(2, 4, 3, 1, 1), nn.Flatten(), nn.Linear(12, 3)
+    return nn.Sequential(*layers).to(memory_format=torch.channels_last)
+"""
+BFLOAT16 = """
+def model():
+    return nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 3)).bfloat16()
+def loss(model, batch):
+    return nn.functional.cross_entropy(model(batch[0].bfloat16()).float(), batch[1])
+class WithMasters(optim.Optimizer):
+    def step(self):
+        for p in self.param_groups[0]["params"]:
+            master = self.state[p].setdefault("master", p.detach().float())
+            p.data.copy_(master.sub_(0.01 * p.grad))
+"""
+
+
+@pytest.mark.parametrize(
+    ("body", "model"),
+    [
+        ("return optim.AdamW(parameters, 0.01, fused=True)", CONVOLUTIONS),
+        ("return optim.NAdam(parameters, 0.01)", BFLOAT16),
+        ("return WithMasters(parameters, {})", BFLOAT16),
+    ],
+    ids=["channels_last", "float32 scalars", "float32 masters"],
+)
+def test_snapshot_keeps_the_dtype_and_the_memory_format_of_the_state(
+    make_program: MakeProgram, body: str, model: str
+) -> None:
+    spec, _ = examine_program(make_program(source_of(body) + model), **WHOLE_BATCHES)
+    rounds, undisturbed = Rounds(spec), Rounds(spec)
+    train_with_takeovers(rounds)
+    for _ in range(spec.rounds):
+        undisturbed.train()
+    assert rounds.losses == undisturbed.losses
+    assert rounds.replica.digest() == undisturbed.replica.digest()
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        "OneCycleLR(sgd, 0.1, total_steps=steps)",
+        "CosineAnnealingLR(sgd, steps)",
+        "LambdaLR(sgd, lambda step: 1 - step / steps)",
+    ],
+)
+def test_job_that_is_resumed_with_more_steps_follows_the_longer_schedule(
+    make_program: MakeProgram, schedule: str
+) -> None:
+    body = f"sgd = optim.SGD(parameters, 0.1, momentum=0.9)\n    return sgd, schedules.{schedule}"
+    path = make_program(source_of(body))
+    short, resumed, long = (Rounds(examine_program(path, steps=n, batch=24)[0]) for n in (6, 9, 9))
+    for _ in range(6):
+        short.train()
+        long.train()
+    resumed.replica.load(snapshot_of(short.replica), no_progress)
+    resumed.number = 6
+    for _ in range(3):
+        found, expected = (r.replica.trainer.optimizer._parts._parts[0] for r in (resumed, long))
+        assert found.state_dict()["param_groups"] == expected.state_dict()["param_groups"]
+        assert len(found.state) == len(expected.state) > 0
+        resumed.train()
+        long.train()
+
+
+def test_machine_without_local_steps_follows_the_plateau_scheduler(
+    make_program: MakeProgram,
+) -> None:
+    path = make_program(source_of(OPTIMIZERS["plateau"], has_batch_norm=False))
+    replica = Rounds(examine_program(path, batch=12, local_steps=5)[0]).replica
+    for number in (1, 2, 2, 3):
+        replica.observe(HeldOutLoss(number, 1.0))
+    assert replica.trainer.optimizer._parts._parts[0].param_groups[0]["lr"] == pytest.approx(1e-4)
+
+
+def test_half_precision_parameter_that_the_forward_pass_writes_keeps_its_master_copy(
+    make_program: MakeProgram,
+) -> None:
+    model = """
+def model():
+    return nn.Embedding(3, 3, max_norm={}).bfloat16()
+def loss(model, batch):
+    return nn.functional.cross_entropy(model(batch[1]).float(), batch[1])
+"""
+    states = []
+    for max_norm in (None, 50):
+        source = source_of("pass").partition("def optimizer")[0] + model.format(max_norm)
+        path = make_program(source)
+        inspection.load.cache_clear()
+        rounds = Rounds(examine_program(path, learning_rate=1e-3, **WHOLE_BATCHES)[0])
+        for _ in range(rounds.spec.rounds):
+            rounds.train()
+        states.append(rounds.arrays())
+    assert_same_bits(*states)

@@ -181,7 +181,8 @@ def calibrate_job(
         return JobCost()
     if spec.kind == PROGRAM and not (math.isfinite(sum(losses)) and is_finite(gradient)):
         return JobCost()
-    gradient[:] = 0  # a valid result of every job
+    if spec.kind != PROGRAM:  # to a program, zeros would mean that no parameter has a gradient
+        gradient[:] = 0
     # A program's scheduler may refuse more steps than the job has.
     passes = min(APPLY_PASSES, spec.rounds)
     return replace(cost, apply_ns=measure_apply_ns(lambda: timed(apply), passes))

@@ -4,6 +4,7 @@ In a lab, this module wraps the job to slow it down. No other worker code knows 
 """
 
 import gc
+import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -192,6 +193,7 @@ def reopen_job(
     """
     spec = request.spec
     replica = _load(spec, threads, report)
+    PROGRAM_HOST.micro_batch_max = request.micro_batch_max or sys.maxsize
     memory = SharedMemory(descriptor, replica.layout)
     add, is_finite = _compile(replica, spec.kind, report)
     emulated, run_queue = _emulate_machine(replica, spec, None)
@@ -292,4 +294,5 @@ def _opened_report(
         round_us,
         replica.arithmetic,
         PROGRAM_HOST.device_description,
+        0 if PROGRAM_HOST.micro_batch_max == sys.maxsize else PROGRAM_HOST.micro_batch_max,
     )

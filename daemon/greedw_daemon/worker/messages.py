@@ -130,12 +130,14 @@ class OpenJob(Record, frozen=True, tag="open-job"):
 class ReopenJob(Record, frozen=True, tag="reopen-job"):
     """Request to load and compile a dead worker's job in its shared memory, without a state.
 
-    The fields and the reply are as for ``OpenJob``.
+    ``micro_batch_max`` is from the dead worker's ``JobOpened``. The other fields and the reply are
+    as for ``OpenJob``.
     """
 
     spec: JobSpec
     directory: bytes = b""
     device_losses: tuple[DeviceLost, ...] = ()
+    micro_batch_max: Counter = 0
 
 
 Request = Preload | ProbeData | TimeStep | OpenJob | ReopenJob | WorkRequest
@@ -185,6 +187,7 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
         round_us: the time that this machine alone needs for a whole round.
         arithmetic: the signature of the optimizer's rounding (``Replica.arithmetic``).
         device: the device that the model is on, for the user; empty unless it is a PyTorch model.
+        micro_batch_max: the most samples whose activations fit in memory; 0 if unlimited.
     """
 
     buckets: tuple[Annotated[int, msgspec.Meta(ge=1, lt=2**40)], ...]
@@ -199,6 +202,7 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
     round_us: Counter = 0
     arithmetic: Annotated[int, msgspec.Meta(ge=0)] = 0
     device: Text = ""
+    micro_batch_max: Counter = 0
 
 
 class DataRefused(Record, frozen=True, tag="refused"):

@@ -100,8 +100,11 @@ class LocalSgdTorchReplica:
         self._is_at_agreed, self._trajectory, self._steps = False, None, 0
 
     def observe(self, evaluation: HeldOutLoss | None) -> None:
-        """Record the newest held-out loss."""
-        self.trainer.optimizer.observe(evaluation)
+        """Pass the newest held-out loss on at once, because this machine may take no step."""
+        optimizer = self.trainer.optimizer
+        optimizer.observe(evaluation)
+        if isinstance(optimizer, OwnOptimizer):
+            optimizer.pass_evaluation()
 
     def begin_share(self, samples: int, step_done: Callable[[], None], *, extends: bool) -> None:
         """Start a trajectory at the agreed parameters, or continue the previous one."""

@@ -103,7 +103,7 @@ class OwnOptimizer:
 
         self.reset, self.clear = self._parts.reset, self._parts.clear
         self.observe, self.snapshot = self._parts.observe, self._parts.snapshot
-        self.load = self._parts.load
+        self.load, self.pass_evaluation = self._parts.load, self._parts.pass_evaluation
 
     @property
     def identity(self) -> bytes:
@@ -112,7 +112,9 @@ class OwnOptimizer:
 
     def arithmetic(self) -> int:
         """Run a trial, and return the signature of the rounding."""
-        return self._backend.optimizer_trial(self._parts).arithmetic
+        trial = self._backend.optimizer_trial(self._parts)
+        self._parts.placements = trial.placements
+        return trial.arithmetic
 
     def step(self, gradients: list[Tensor | None], position: StepPosition) -> None:
         """Step all of the program's objects."""

@@ -9,7 +9,7 @@ given order, as in a plain loop, with these exceptions:
 """
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -21,18 +21,21 @@ from greedw_p2p.programs.errors import ProgramError, UnsupportedError
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.model_state import ModelState
 from greedw_p2p.programs.pytorch.state_tree import decode_tree, encode_tree
-from greedw_p2p.programs.pytorch.tensor_io import array_of, pieces_of, read_tensor
+from greedw_p2p.programs.pytorch.tensor_io import Placement, array_of, pieces_of, read_tensor
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
 from greedw_p2p.programs.seeding import seed_of
-from greedw_p2p.programs.type_guards import is_list_or_tuple
+from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 from greedw_p2p.reduction.parts import HeldOutLoss
 from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
 
 OPTIMIZER: Final = "optimizer"
 """The header entry with the parts' state as JSON, and the prefix of the names of its tensors."""
 
-_MACHINE_OPTIONS: Final = ("fused", "foreach", "capturable")
+_MACHINE_OPTIONS: Final = frozenset({"fused", "foreach", "capturable"})
 """Options of an optimizer that belong to a machine, and are not taken from a snapshot."""
+
+_SCHEDULED_OPTIONS: Final = frozenset({"lr", "momentum", "betas"})
+"""Options of an optimizer that schedulers change."""
 
 _SEED_STREAM: Final = -2
 """Separates the seeds of optimizer steps from those of rounds (from 0) and evaluations (-1)."""
@@ -46,10 +49,12 @@ rows of a matrix differ."""
 
 @dataclass(frozen=True, slots=True)
 class OptimizerTrial:
-    """The size of the parts' state after some steps, and the signature of their rounding."""
+    """The parts' state after some steps: its size, its rounding and its placement."""
 
     state_bytes: int
     arithmetic: int
+    placements: Mapping[str, Placement]
+    """The placement of each tensor on this machine, by its name in a snapshot."""
 
 
 class ProgramOptimizer:
@@ -64,6 +69,9 @@ class ProgramOptimizer:
         self._parts: list[Any] = []
         self.steps = 0
         """The number of steps taken. With local SGD, those that the schedulers have seen."""
+
+        self.placements: Mapping[str, Placement] = {}
+        """Where ``load`` puts each tensor (``OptimizerTrial.placements``)."""
 
         self._last_evaluation = 0
         self._pending_evaluation: HeldOutLoss | None = None
@@ -94,6 +102,14 @@ class ProgramOptimizer:
         """Record the newest held-out loss, which the next step passes to the schedulers."""
         self._pending_evaluation = evaluation
 
+    def pass_evaluation(self) -> None:
+        """Step the schedulers that depend on the held-out loss, if they lack the newest one."""
+        evaluation = self._pending_evaluation
+        if evaluation is not None and evaluation.rounds_done > self._last_evaluation:
+            self._last_evaluation = evaluation.rounds_done
+            for part in filter(_depends_on_loss, self._parts):
+                part.step(evaluation.loss)
+
     def step(
         self, gradients: list[Tensor | None], clip_norm: float, job_step: int | None = None
     ) -> None:
@@ -108,7 +124,7 @@ class ProgramOptimizer:
         self._program.seed(seed_of(self._seed, _SEED_STREAM, job_step or self.steps))
         try:
             with self._program.wrap_errors("a step of optimizer()"):
-                self._pass_evaluation()
+                self.pass_evaluation()
                 self._advance_schedulers(job_step or 0)
                 self._step_parts(with_schedulers=job_step is None)
         except ProgramError as error:
@@ -123,42 +139,61 @@ class ProgramOptimizer:
 
     def snapshot(self, *, with_moments: bool = True) -> SnapshotContent:
         """Describe the parts' state; raises ProgramError."""
+        text, tensors = self._encode(with_moments=with_moments)
+        return SnapshotContent([array_of(*pair) for pair in tensors.items()], {OPTIMIZER: text})
+
+    def _encode(self, *, with_moments: bool = True) -> tuple[str, dict[str, Tensor]]:
         with self._program.wrap_errors("state_dict() of optimizer()"):
             states = [part.state_dict() for part in self._parts]
         for part, state in zip(self._parts, states, strict=True):
             if not with_moments and isinstance(part, torch.optim.Optimizer):
                 state["state"] = {}
-        counters = {"steps": self.steps, "last_evaluation": self._last_evaluation}
-        text, tensors = encode_tree(counters | dict(enumerate(states)), OPTIMIZER)
-        return SnapshotContent([array_of(*pair) for pair in tensors.items()], {OPTIMIZER: text})
+        counters = {
+            "steps": self.steps,
+            "total_steps": self._total_steps,
+            "last_evaluation": self._last_evaluation,
+        }
+        return encode_tree(counters | dict(enumerate(states)), OPTIMIZER)
 
     def load(self, snapshot: Snapshot, on_piece: OnPiece) -> None:
-        """Replace the parts' state with a snapshot's; raises CheckpointError or ProgramError."""
+        """Replace the parts' state with a snapshot's; raises CheckpointError or ProgramError.
+
+        If the snapshot is from a job of another length, new schedulers are advanced to its step,
+        because the stored ones may contain the old length. That is not possible with a
+        ``ReduceLROnPlateau``, whose reductions exist only in the stored rates.
+        """
         if OPTIMIZER not in snapshot.metadata:
             raise CheckpointError("the state file lacks the state of optimizer()")
-        if not self._parts:
-            self.reset()
         self.clear()  # two sets of moments may not fit on the device
 
         def read(name: str) -> Tensor:
-            # Optimizers keep their step counters on the host, and move them if they need to.
-            device = self._state.device if snapshot.arrays[name].shape else "cpu"
-            return read_tensor(snapshot, name, on_piece, device)
+            # Optimizers usually keep scalars, such as their step counters, on the host.
+            default = Placement(self._state.device if snapshot.arrays[name].shape else "cpu")
+            placement = self.placements.get(name, default)
+            return placement.arrange(read_tensor(snapshot, name, on_piece, placement.device))
 
         states = decode_tree(snapshot.metadata[OPTIMIZER], read)
-        self.steps, self._last_evaluation = states.pop("steps"), states.pop("last_evaluation")
-        self._pending_evaluation = None
+        steps, is_resized = states.pop("steps"), states.pop("total_steps") != self._total_steps
+        if is_resized or not self._parts:
+            self.reset()
+        self._last_evaluation, self._pending_evaluation = states.pop("last_evaluation"), None
         if len(states) != len(self._parts):
             raise CheckpointError(
                 f"optimizer() returns {len(self._parts)} objects on this machine, but the job's "
                 f"state has {len(states)}"
             )
+        schedulers = list(filter(_is_scheduler, self._parts))
+        replayed = schedulers if is_resized and not any(map(_depends_on_loss, schedulers)) else []
         with self._program.wrap_errors("load_state_dict() of optimizer()"):
             for part, state in zip(self._parts, states.values(), strict=True):
                 if isinstance(part, torch.optim.Optimizer):
-                    groups = zip(part.param_groups, state["param_groups"], strict=True)
-                    state["param_groups"] = [_merged_group(*pair) for pair in groups]
-                part.load_state_dict(state)
+                    is_replayed = any(scheduler.optimizer is part for scheduler in replayed)
+                    _load_optimizer(part, state, keeps_rates=is_replayed)
+                elif part not in replayed:
+                    part.load_state_dict(state)
+            if replayed:
+                self._advance_schedulers(steps)
+        self.steps = steps
 
     # -- the trial ------------------------------------------------------------------------------
 
@@ -189,7 +224,8 @@ class ProgramOptimizer:
         for optimizer in self._optimizers:
             for tensor in encode_tree(optimizer.state_dict(), OPTIMIZER)[1].values():
                 signature.update(next(pieces_of(tensor), b""))
-        trial = OptimizerTrial(self.snapshot().nbytes, signature.intdigest() >> 2 | 1)
+        placements = {name: Placement.of(tensor) for name, tensor in self._encode()[1].items()}
+        trial = OptimizerTrial(self.snapshot().nbytes, signature.intdigest() >> 2 | 1, placements)
         self.clear()
         self._parts = []
         state.restore_initial()
@@ -241,17 +277,10 @@ class ProgramOptimizer:
                 for parameter in (p for p in _parameters_of(optimizer) if p.grad is not None):
                     parameter.grad = parameter.grad.to_sparse(1)
 
-    def _pass_evaluation(self) -> None:
-        evaluation = self._pending_evaluation
-        if evaluation is not None and evaluation.rounds_done > self._last_evaluation:
-            self._last_evaluation = evaluation.rounds_done
-            for part in filter(_depends_on_loss, self._parts):
-                part.step(evaluation.loss)
-
     def _advance_schedulers(self, job_step: int) -> None:
         for _ in range(self.steps, job_step):
             self.steps += 1
-            with warnings.catch_warnings():  # a joining machine has taken no optimizer step yet
+            with warnings.catch_warnings():  # the optimizer may have taken no step yet
                 warnings.simplefilter("ignore")
                 for part in self._parts:
                     if _is_scheduler(part) and not _depends_on_loss(part):
@@ -308,6 +337,28 @@ def _parameters_of(optimizer: Any) -> Sequence[Tensor]:  # noqa: ANN401
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def _merged_group(own: dict[str, Any], stored: dict[str, Any]) -> dict[str, Any]:
-    """Return a stored parameter group with this machine's options and functions."""
-    return own | stored | {name: own[name] for name in _MACHINE_OPTIONS if name in own}
+def _load_optimizer(optimizer: Any, state: dict[str, Any], *, keeps_rates: bool) -> None:  # noqa: ANN401
+    """Load a stored state. This machine's options and functions stay, and optionally its rates."""
+    groups: list[dict[str, Any]] = []
+    for own, stored in zip(optimizer.param_groups, state["param_groups"], strict=True):
+        kept = own.keys() & (_MACHINE_OPTIONS | (_SCHEDULED_OPTIONS if keeps_rates else set()))
+        groups.append(own | stored | {name: own[name] for name in kept})
+    numbers = [number for group in groups for number in group["params"]]
+    optimizer.load_state_dict(state | {"param_groups": groups})
+    for number, parameter in zip(numbers, _parameters_of(optimizer), strict=True):
+        if number in state["state"]:
+            _undo_casts(optimizer.state[parameter], state["state"][number])
+
+
+def _undo_casts(loaded: object, stored: object) -> object:
+    """Return a loaded value with the stored tensors; dicts are changed in place.
+
+    ``load_state_dict`` casts each tensor to its parameter's dtype, which would round the float32
+    state of a bfloat16 model.
+    """
+    if is_mapping(loaded) and is_mapping(stored):
+        target: Any = loaded
+        for key in loaded.keys() & stored.keys():
+            target[key] = _undo_casts(loaded[key], stored[key])
+        return loaded
+    return stored if type(loaded) is type(stored) else loaded

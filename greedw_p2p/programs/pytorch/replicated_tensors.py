@@ -96,10 +96,10 @@ class ReplicatedTensors:
         if not self._slots:
             return self.stored
         values = self._read()
-        change = values - self._decoded
         for slot in self._halves:  # the rounding in ``reset`` is not a change
-            span = self._spans[slot]
-            change[span].masked_fill_(values[span] == self._decoded[span].to(slot.tensor.dtype), 0)
+            found, agreed = values[self._spans[slot]], self._decoded[self._spans[slot]]
+            found.copy_(torch.where(found == agreed.to(slot.tensor.dtype), agreed, found))
+        change = values - self._decoded
         if self._has_huge is not None:
             change = torch.where(self._has_huge, _change_of_huge(self.stored, values), change)
         if self._is_watched is not None:

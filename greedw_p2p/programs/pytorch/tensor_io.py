@@ -1,6 +1,7 @@
 """Streaming of tensors to and from snapshots, with constant host memory on any device."""
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -16,6 +17,30 @@ DTYPE_NAMES: Final = {
 """The safetensors name of each PyTorch dtype."""
 
 _TORCH_NAMES: Final = {stored: name for name, stored in DTYPE_NAMES.items()}
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """A tensor's device and memory format, which a snapshot does not store.
+
+    Fused optimizers need their moments in the format of the parameter, such as ``channels_last``.
+    """
+
+    device: object
+    shape: tuple[int, ...] = ()
+    strides: tuple[int, ...] = ()
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> "Placement":
+        """Return the placement of a tensor, without gaps between its elements."""
+        strides = torch.empty_like(tensor, device="meta").stride()
+        return cls(tensor.device, tuple(tensor.shape), strides)
+
+    def arrange(self, tensor: Tensor) -> Tensor:
+        """Return a tensor's values in this memory format, if it has this shape."""
+        if tuple(tensor.shape) != self.shape or tensor.stride() == self.strides:
+            return tensor
+        return tensor.new_empty_strided(self.shape, self.strides).copy_(tensor)
 
 
 def dtype_name(tensor: Tensor) -> str:

@@ -319,6 +319,7 @@ class Worker:
         self.memory.fixed_cost = FixedCost(opened.fixed_units, opened.apply_units)
         self.memory.can_speculate = opened.can_speculate
         self.memory.round_us = opened.round_us
+        self.memory.micro_batch_max = opened.micro_batch_max
         self.warning = opened.warning
         return opened.state if initialise else None
 
@@ -334,7 +335,8 @@ class Worker:
             WorkerError: if the worker fails or is stopped in the meantime.
         """
         losses = tuple(device_losses[-LOSSES_MAX:])
-        await self._open(ReopenJob(spec, os.fsencode(directory or ""), losses))
+        limit = self.memory.micro_batch_max
+        await self._open(ReopenJob(spec, os.fsencode(directory or ""), losses, limit))
 
     async def _open(self, request: OpenJob | ReopenJob) -> JobOpened:
         opened = await self._call(request, JobOpened)

@@ -38,6 +38,9 @@ class JobMemory:
         self.can_speculate = False
         """Whether the job can start a round speculatively on a part of the previous result."""
 
+        self.micro_batch_max = 0
+        """The first worker's ``JobOpened.micro_batch_max``, for a restarted worker."""
+
         self.round_us = 0
         """Time of a whole round on this machine, measured when the job was loaded."""
 
