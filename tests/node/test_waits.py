@@ -91,6 +91,7 @@ def test_simulator_detects_job_that_stalls_although_a_quorum_could_continue() ->
     watch(2 * STALL_US_MAX)  # no quorum can continue
     for one, other in ((0, 1), (1, 2), (2, 0)):
         cluster.unblock(one, other)
+    watch(2 * SECOND_US)
     cluster.loses = lambda _host, send: isinstance(send.message, Accept)
     with pytest.raises(JobStalledError, match="although a quorum could continue"):
         watch(2 * STALL_US_MAX)

@@ -63,7 +63,8 @@ def test_members_reincarnate_and_continue_when_state_is_lost_with_oldest_member(
     cluster.restart(0)
     cluster.run_until(lambda: cluster.oracle.recovery.count == 1, within_us=20 * SECOND_US)
     train(cluster, 3)
-    assert [n for n in range(3) if "votes given up" in events_of(cluster, n)] == [1, 2]
+    # Hosts 0 and 1 are a quorum, so host 2 keeps its incarnation.
+    assert [n for n in range(3) if "votes given up" in events_of(cluster, n)] == [1]
     assert cluster.oracle.recovery.count == 1
 
 
