@@ -302,13 +302,17 @@ class SimWorker:
         while self._events and not self._is_closed:
             self._track_commit(self._events[0])
             for effect in self.executor.handle(self._events[0]):
-                if not self._is_closed and (
-                    not self._is_unloaded or isinstance(effect, Request | work.SnapshotSettled)
-                ):
+                if self._may_perform(effect):
                     self._perform(effect)
             self._events.popleft()
         if self.snapshots:
             self.snapshots &= self.executor.snapshots_in_use
+
+    def _may_perform(self, effect: work.Effect) -> bool:
+        """Return whether an effect is performed; an unloaded job only finishes its snapshots."""
+        if self._is_unloaded:
+            return not self._is_closed and isinstance(effect, Request | work.SnapshotSettled)
+        return True
 
     def _perform(self, effect: work.Effect) -> None:
         bulk, host = self._data_plane, self._host
@@ -368,6 +372,7 @@ class SimWorker:
             case BeginSpeculation(ticket=ticket) if not ticket % CONTENDED_ROUND_INTERVAL:
                 self.post(work.SpeculationSkipped(ticket))
             case _:
+                assert isinstance(effect, Request), "all other effects are handled above"
                 assert self._process is not None, "a worker request requires a process"
                 if isinstance(effect, Adopt):
                     assert effect.state in self.snapshots, "a worker adopts a dropped snapshot"

@@ -31,6 +31,13 @@ crashing_workers: Final = patch_attribute(SimWorker, "_perform", _crashes_after_
 """Patch that crashes workers often. It is not a bug: with this patch alone, all runs pass."""
 
 
+def _crashes_after_saving(self: SimWorker, effect: events.Effect) -> None:
+    """Crash a worker during the share after a snapshot, so that the state survives."""
+    _original_perform(self, effect)
+    if isinstance(effect, events.SnapshotSettled) and not effect.error:
+        self._host.call_later(10_000, lambda: self.crash("worker died: signal 9", 20_000))
+
+
 def _fetches_into_active_region(self: AttemptExecutor, request: FetchResult) -> None:
     """Fetch a result into the region that the running attempt writes, if there is one."""
     running = self._running
@@ -108,9 +115,10 @@ EXECUTOR: Final = (
         "half-a-share-kept",
         "the unfinished share of a crashed worker is treated as still being computed",
         combine_patches(
-            crashing_workers,
+            patch_attribute(SimWorker, "_perform", _crashes_after_saving),
             patch_attribute(AttemptExecutor, "abort_share", _keeps_unfinished_share),
         ),
+        profiles=("one", "two"),
     ),
     Mutant(
         "ceded-units-told",

@@ -8,7 +8,7 @@ from greedw_p2p.executor.attempt_executor import AttemptExecutor
 from greedw_p2p.executor.committed_state import CommittedState, PendingSave
 from greedw_p2p.executor.reports import SnapshotSaved
 from greedw_p2p.executor.request_queue import WorkerQueue, _QueuedRequest
-from greedw_p2p.executor.requests import SaveSnapshot, TrainSegment
+from greedw_p2p.executor.requests import Request, SaveSnapshot, TrainSegment
 from greedw_p2p.executor.solo_training import SoloTraining
 from greedw_p2p.ids import EntryId, StateDigest
 from greedw_p2p.node.consensus import voting
@@ -26,7 +26,7 @@ from greedw_p2p.testing.process import ProcessCoroutine, SimProcess
 _original_accept: Final = AttemptExecutor.accept
 _original_commit: Final = AttemptExecutor.commit
 _original_on_applied: Final = CommittedState.on_applied
-_original_train_segment: Final = SimProcess._train_segment
+_original_execute: Final = SimProcess._execute
 _original_on_saved: Final = CommittedState.on_saved
 _original_apply: Final = CommittedState.apply
 _original_must_wait: Final = WorkerQueue._must_wait
@@ -82,10 +82,12 @@ def _applies_before_saving(
             self._queue.submit(SaveSnapshot(effect.round_number), save, 0)
 
 
-def _never_rolls_back(self: SimProcess, request: TrainSegment) -> ProcessCoroutine:
-    """Treat the state that a solo segment has left as the committed one."""
-    yield from _original_train_segment(self, request)
-    self._is_stale = False
+def _never_rolls_back(self: SimProcess, request: Request) -> ProcessCoroutine:
+    """Treat the state that solo training has left as the committed one."""
+    has_trained = self._solo is not None
+    yield from _original_execute(self, request)
+    if has_trained or isinstance(request, TrainSegment):
+        self._is_stale = False
 
 
 def _trusts_any_snapshot(self: CommittedState, save: object, report: SnapshotSaved) -> bool:
@@ -159,7 +161,7 @@ STATES: Final = (
     Mutant(
         "segment-not-rolled-back",
         "a worker continues from a solo segment that was not committed",
-        patch_attribute(SimProcess, "_train_segment", _never_rolls_back),
+        patch_attribute(SimProcess, "_execute", _never_rolls_back),
         profiles=("alone",),
     ),
     Mutant(
