@@ -22,6 +22,7 @@ from greedw_p2p.testing.arithmetic import (
     digest_of,
     gradient,
     next_state,
+    value_of,
 )
 from greedw_p2p.testing.memory import SimMemory
 from greedw_p2p.testing.process import SimProcess
@@ -187,7 +188,7 @@ class OneNode(RuleBasedStateMachine):
     @rule(number=st.integers(0, 255))
     def install_state(self, number: int) -> None:
         """Install another node's state, as after falling behind."""
-        self.state = StateDigest(bytes([number]) * 16)
+        self.state = value_of(StateDigest(bytes([number]) * 16))
         self.applied = self.joined = None
         self.held.clear()
         self.knows_state, self.is_lost = True, False
