@@ -455,7 +455,7 @@ class Node:
                 pass
             case m.GetSnapshot():
                 self._catch_up.on_get_snapshot(sender)
-            case m.Snapshot():
+            case m.SnapshotOffer():
                 self._catch_up.on_snapshot(sender, message)
             case m.Ping() | m.Pong() | m.IndirectPing() | m.IndirectPong():
                 self._prober.on_message(sender, message)

@@ -95,7 +95,7 @@ class Oracle:
             m.Entries: self._check_entries_message,
             m.Heartbeat: self._check_heartbeat,
             m.Propose: self._check_propose,
-            m.Snapshot: self._check_snapshot,
+            m.SnapshotOffer: self._check_snapshot,
             m.RecoveryPromise: self.recovery.check_promise,
             m.RecoveryAccept: self.recovery.check_accept,
             m.RecoveryAck: self.recovery.check_ack,
@@ -434,7 +434,9 @@ class Oracle:
         workers = (host.workers[job] for host in self._hosts if job in host.workers)
         return any(not worker.digest for worker in workers)
 
-    def _check_snapshot(self, host: SimHost, history: LineageHistory, message: m.Snapshot) -> None:
+    def _check_snapshot(
+        self, host: SimHost, history: LineageHistory, message: m.SnapshotOffer
+    ) -> None:
         self._check_committed_state(host, history, message.checkpoint, "a snapshot")
 
     def _check_checkpoint(

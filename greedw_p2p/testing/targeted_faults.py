@@ -22,7 +22,7 @@ _MESSAGE_STEPS: Final[dict[type, str]] = {
     m.Accept: "accept",
     m.Ack: "accepted",
     m.Commit: "commit",
-    m.Snapshot: "snapshot",
+    m.SnapshotOffer: "snapshot",
     m.RecoveryPrepare: "recovery-prepare",
     m.RecoveryPromise: "recovery-promise",
     m.RecoveryAccept: "recovery-accept",

@@ -9,7 +9,7 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.node import effects
 from greedw_p2p.record import DIGEST_BYTES
-from greedw_p2p.wire.messages import Accept, Commit, ControlMessage, Entries, Gossip, Snapshot
+from greedw_p2p.wire.messages import Accept, Commit, ControlMessage, Entries, Gossip, SnapshotOffer
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -62,7 +62,7 @@ def _summarize_message(message: ControlMessage) -> bytes:
         case Entries(entries, view):
             ids = b"".join(entry.id() for entry in entries)
             return ids if view is None else ids + view.digest()
-        case Snapshot(checkpoint):
+        case SnapshotOffer(checkpoint):
             return _summarize_checkpoint(checkpoint)
         case Accept(ballot, entry):
             return _encode(ballot) + entry.id()

@@ -77,7 +77,7 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.NewLineage: 33,
     messages.AttemptFailureReport: 34,
     messages.GetSnapshot: 35,
-    messages.Snapshot: 36,
+    messages.SnapshotOffer: 36,
     messages.FlowLimited: 37,
     messages.FlowAttributed: 38,
     messages.ProbeResult: 39,

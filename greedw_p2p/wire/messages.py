@@ -493,7 +493,7 @@ class GetSnapshot(Record, frozen=True):
     """Request for the newest committed state, from a node that cannot catch up by entries."""
 
 
-class Snapshot(Record, frozen=True):
+class SnapshotOffer(Record, frozen=True):
     """A committed state; the sender retains its bytes temporarily, to be fetched by digest."""
 
     checkpoint: Checkpoint
@@ -857,7 +857,7 @@ ControlMessage = (
     | CatchUp
     | Entries
     | GetSnapshot
-    | Snapshot
+    | SnapshotOffer
     | RecoveryPrepare
     | RecoveryPromise
     | RecoveryAccept

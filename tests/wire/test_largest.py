@@ -49,7 +49,7 @@ from greedw_p2p.wire.messages import (
     Entries,
     RecoveryAccept,
     RecoveryPromise,
-    Snapshot,
+    SnapshotOffer,
 )
 
 LINEAGE = LineageId("a" * 32)
@@ -116,7 +116,7 @@ def largest() -> list[ControlMessage]:
     return [
         Entries((entry,), view),
         Entries((entry,) * ENTRIES_KEPT, None),
-        Snapshot(checkpoint),
+        SnapshotOffer(checkpoint),
         RecoveryPromise(BALLOT, durable, checkpoint),
         RecoveryAccept(BALLOT, Succession(LINEAGE, checkpoint, forced=False)),
     ]

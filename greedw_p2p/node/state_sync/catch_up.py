@@ -42,7 +42,7 @@ from greedw_p2p.node.events import JobLoaded, StateInstalled, StateNotInstalled
 from greedw_p2p.node.peers.reachability import nearest_first
 from greedw_p2p.node.state_sync.final_state import FinalStateTransfer
 from greedw_p2p.plan.costs.snapshots import is_large, snapshot_interval_us
-from greedw_p2p.wire.messages import CatchUp, Entries, GetSnapshot, Snapshot
+from greedw_p2p.wire.messages import CatchUp, Entries, GetSnapshot, SnapshotOffer
 
 SNAPSHOT_TIMEOUT_TICKS = 8
 """Timeout for a peer to announce its snapshot. It does not run while the peer reports that it is
@@ -170,7 +170,7 @@ class StateCatchUp:
         checkpoint = Checkpoint(ledger.entry, ledger.view, context.state, ledger.trail)
         context.out.emit(KeepState(context.state))
         for requester in requesters:
-            context.out.send(requester, Snapshot(checkpoint))
+            context.out.send(requester, SnapshotOffer(checkpoint))
 
     # -- events ---------------------------------------------------------------------------------
 
@@ -220,7 +220,7 @@ class StateCatchUp:
         if self._load is not None and self._load.job == event.spec.id:
             self._load.is_ready = True
 
-    def on_snapshot(self, sender: MemberId, message: Snapshot) -> None:
+    def on_snapshot(self, sender: MemberId, message: SnapshotOffer) -> None:
         """Adopt a snapshot of committed state, unless this node's log is further ahead."""
         self._final_state.on_snapshot(sender, message)
         context, request, checkpoint = self._context, self._request, message.checkpoint

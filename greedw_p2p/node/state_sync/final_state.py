@@ -30,7 +30,7 @@ from greedw_p2p.node.jobs.job_logging import log_missing_final_state
 from greedw_p2p.node.peers.reachability import nearest_first
 from greedw_p2p.node.state_sync.checkpointing import CheckpointScheduler, saves_final_state
 from greedw_p2p.plan.costs.snapshots import slow_disk_us
-from greedw_p2p.wire.messages import Entries, GetSnapshot, Snapshot
+from greedw_p2p.wire.messages import Entries, GetSnapshot, SnapshotOffer
 
 SNAPSHOT_TIMEOUT_TICKS = 20
 """Timeout for a peer to announce its snapshot, beyond the time to write it to a slow disk."""
@@ -98,7 +98,7 @@ class FinalStateTransfer:
                 context.out.send(requester, Entries((ledger.entry,), ledger.view))
             return []
         context.out.emit(KeepState(state))
-        snapshot = Snapshot(Checkpoint(ledger.entry, ledger.view, state, ledger.trail))
+        snapshot = SnapshotOffer(Checkpoint(ledger.entry, ledger.view, state, ledger.trail))
         for requester in requesters:
             context.out.send(requester, snapshot)
         return []
@@ -159,7 +159,7 @@ class FinalStateTransfer:
             self._search = _Search(job, context.now_us + period_us)
             self._request_state(self._search)
 
-    def on_snapshot(self, sender: MemberId, message: Snapshot) -> None:
+    def on_snapshot(self, sender: MemberId, message: SnapshotOffer) -> None:
         """Start the transfer if the snapshot holds the requested state."""
         context, search, checkpoint = self._context, self._search, message.checkpoint
         ledger = context.ledger

@@ -19,7 +19,7 @@ from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt, SimStri
 from greedw_p2p.testing.data_plane import SimDataPlane
 from greedw_p2p.testing.mutants.mutant import Mutant, combine_patches, patch_attribute
 from greedw_p2p.view import Speed
-from greedw_p2p.wire.messages import Ack, Snapshot
+from greedw_p2p.wire.messages import Ack, SnapshotOffer
 
 # pyright: reportPrivateUsage=false
 # ruff: noqa: SLF001 - mutants patch private members
@@ -76,7 +76,7 @@ def _serves_accepted_segment(self: StateCatchUp, ledger: Ledger) -> None:
         return
     for requester in self._requesters:
         checkpoint = Checkpoint(ledger.entry, ledger.view, StateDigest(kept.result), ledger.trail)
-        self._context.out.send(requester, Snapshot(checkpoint))
+        self._context.out.send(requester, SnapshotOffer(checkpoint))
     self._requesters = []
 
 

@@ -17,7 +17,7 @@ from greedw_p2p.wire.messages import (
     Entries,
     GetSnapshot,
     Heartbeat,
-    Snapshot,
+    SnapshotOffer,
 )
 from tests.node.stats.test_health_warnings import set_sample_time
 
@@ -292,7 +292,7 @@ def test_snapshot_is_of_the_state_after_a_committed_entry() -> None:
     cluster.join(3)
     cluster.run_until(lambda: is_member(cluster, 3), within_us=5 * SECOND_US)
     messages = [message for host in cluster.hosts for _, message in recorder.of(host)]
-    served = [message.checkpoint for message in messages if isinstance(message, Snapshot)]
+    served = [message.checkpoint for message in messages if isinstance(message, SnapshotOffer)]
     chosen = {m.entry.previous: m.entry for m in messages if isinstance(m, Commit)}
     assert served
     assert all(chosen[found.entry.id()].state == found.state for found in served)
@@ -309,7 +309,7 @@ def test_member_without_the_state_serves_no_snapshot() -> None:
     cluster.hosts[1].deliver(events.MessageReceived(requester, node.lineage, GetSnapshot()))
     cluster.run_for(SECOND_US)
     messages = [message for _, message in recorder.of(cluster.hosts[1])]
-    assert not any(isinstance(message, Snapshot) for message in messages)
+    assert not any(isinstance(message, SnapshotOffer) for message in messages)
     assert any(isinstance(message, Entries) for message in messages)
 
 

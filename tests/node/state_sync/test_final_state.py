@@ -11,7 +11,7 @@ from greedw_p2p.node import effects
 from greedw_p2p.node.state_sync.final_state import RETRY_PERIOD_US
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.host import SimHost
-from greedw_p2p.wire.messages import GetSnapshot, Snapshot
+from greedw_p2p.wire.messages import GetSnapshot, SnapshotOffer
 
 SECOND_US = 1_000_000
 HOSTS = 3
@@ -187,7 +187,7 @@ def test_next_job_does_not_wait_for_missing_final_state_which_is_logged_once() -
 
 def test_unavailable_final_state_is_logged_once_and_fetched_from_returning_member() -> None:
     cluster, job = training(rounds=20)
-    cluster.loses = lambda _host, send: isinstance(send.message, Snapshot)
+    cluster.loses = lambda _host, send: isinstance(send.message, SnapshotOffer)
     stall_until_job_ends(cluster)
     cluster.run_for(RETRY_PERIOD_US + 20 * SECOND_US)
     (note,) = notes(cluster.hosts[LAST], "last state missing")

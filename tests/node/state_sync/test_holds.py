@@ -9,7 +9,7 @@ from greedw_p2p.node import effects, events
 from greedw_p2p.node.consensus.holds import LIMIT_US_MIN, SEGMENTS_ENDED_MAX, STALL_US
 from greedw_p2p.testing.cluster import FaultHooks, SimCluster
 from greedw_p2p.testing.host import SimHost
-from greedw_p2p.wire.messages import GetSnapshot, Heartbeat, Prepare, Snapshot
+from greedw_p2p.wire.messages import GetSnapshot, Heartbeat, Prepare, SnapshotOffer
 
 from .large_jobs import large_job, report_slow_links
 from .test_catching_up import (
@@ -193,7 +193,7 @@ def test_job_that_is_about_to_end_is_not_held_for_a_longer_transfer() -> None:
     cluster.run_for(SECOND_US)
     report_slow_links(cluster, 3)
     cluster.run_until(lambda: cluster.job_state(0) == "finished", within_us=30 * SECOND_US)
-    assert any(isinstance(send.message, Snapshot) for _, send in recorder.sent)
+    assert any(isinstance(send.message, SnapshotOffer) for _, send in recorder.sent)
     assert max(recorder.gaps_us(started_us, cluster.agenda.now_us)) < SECOND_US // 5
     cluster.run_until(lambda: is_member(cluster, 3), within_us=10 * SECOND_US)
 
