@@ -17,10 +17,12 @@ Rules:
 7. For a large state, periodic checkpoints and those after epochs are spaced by their cost
    (``plan.costs.snapshots``); a job's first checkpoint is not delayed. Each solo segment of such a
    state becomes a checkpoint, because its snapshot is already a file.
+8. A sole member also writes a checkpoint after a program's first round. Its worker has the only
+   state, and a bad sample on a GPU ends that worker.
 """
 
 from greedw_p2p.ids import NO_STATE, EntryIndex, StateDigest
-from greedw_p2p.jobs.kinds import is_benchmark
+from greedw_p2p.jobs.kinds import PROGRAM, is_benchmark
 from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import Entry, EntryKind
@@ -72,7 +74,7 @@ class CheckpointScheduler:
         job = entry.job
         if job is None or job.next_round == job.spec.first_round:
             self._is_pending, self._spaced_until_us = False, 0
-        elif entry.kind is EntryKind.SEGMENT and is_large(state_bytes_of(job.spec)):
+        elif _is_large_segment(entry, job) or self._is_sole_members_first_round(entry, job):
             self._is_pending = True
         elif _has_evaluation(entry) or _ends_epoch_unevaluated(entry, job):
             self._is_pending |= self._context.now_us >= self._spaced_until_us
@@ -160,6 +162,11 @@ class CheckpointScheduler:
         age_ms = (self._context.now_us - written_us) // 1000
         return CheckpointStatus(job.spec.id, job.next_round, age_ms, self._error)
 
+    def _is_sole_members_first_round(self, entry: Entry, job: JobState) -> bool:
+        config, spec = self._context.config, job.spec
+        is_first = entry.kind is EntryKind.ROUND and job.next_round == spec.first_round + 1
+        return is_first and spec.kind == PROGRAM and config is not None and len(config.ids) == 1
+
     def _write(self, ledger: Ledger, state: StateDigest) -> None:
         if self._last_requested_index == ledger.index:
             return
@@ -176,6 +183,10 @@ class CheckpointScheduler:
 def saves_final_state(job: JobState) -> bool:
     """Return whether members write a checkpoint of this job's final state."""
     return not is_benchmark(job.spec.kind) and not _may_be_corrupt(job)
+
+
+def _is_large_segment(entry: Entry, job: JobState) -> bool:
+    return entry.kind is EntryKind.SEGMENT and is_large(state_bytes_of(job.spec))
 
 
 def _is_large_and_untrained(job: JobState) -> bool:
