@@ -19,6 +19,7 @@ from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import AcceptedConfig, DurableState
 from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.membership.heartbeat import DEVICE_CHARS_MAX, LiveProgress
 from greedw_p2p.membership.peers import Peers
 from greedw_p2p.membership.roster import Roster
@@ -70,6 +71,9 @@ class Context:
     durable: DurableState
     now_us: int
     leaving: bool = False
+    restart_after: EntryIndex | None = None
+    """The entry after which this node restarts for an upgrade, if one was requested."""
+
     follows_upgrade: bool = False
     """Whether this incarnation started with an upgrade and has not been a member yet."""
 
@@ -173,6 +177,12 @@ class Context:
     def is_member(self) -> bool:
         """Whether this incarnation is in the committed config."""
         return self.ledger is not None and self.id in self.ledger.config
+
+    @property
+    def state_bytes(self) -> int:
+        """The size of the newest job's state, even if that job has ended; 0 without a job."""
+        job = None if self.ledger is None else self.ledger.job
+        return 0 if job is None else state_bytes_of(job.spec)
 
     @property
     def is_log_only(self) -> bool:

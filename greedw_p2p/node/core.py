@@ -48,6 +48,7 @@ from greedw_p2p.node.state_sync.final_state import FinalStateTransfer, SaveStatu
 from greedw_p2p.node.state_sync.replicas import ReplicaChecker
 from greedw_p2p.node.stats.measurements import RoundMeasurement
 from greedw_p2p.node.status import JobStatus, NodeStatus
+from greedw_p2p.plan.costs.snapshots import transfer_allowance_us
 from greedw_p2p.wire import messages as m
 
 WorkerEvent = (
@@ -163,6 +164,16 @@ class Node:
     def ledger(self) -> Ledger | None:
         """This node's copy of the log (read-only), or None before it has received any."""
         return self._context.ledger
+
+    @property
+    def state_bytes(self) -> int:
+        """The size of the newest job's state; 0 without a job."""
+        return self._context.state_bytes
+
+    @property
+    def transfer_allowance_s(self) -> float:
+        """The time to add to a timeout during which the newest job's state may be transferred."""
+        return transfer_allowance_us(self.state_bytes) / 1e6
 
     def handle(self, event: events.Event, now_us: int) -> list[Effect]:
         """Apply one event and return the effects that the caller must perform, in order."""

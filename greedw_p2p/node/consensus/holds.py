@@ -27,13 +27,11 @@ from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.membership.heartbeat import Heartbeat
 from greedw_p2p.node.context import Context
-from greedw_p2p.plan.costs.snapshots import slow_disk_us
+from greedw_p2p.plan.costs.snapshots import slow_disk_us, slow_link_us
 from greedw_p2p.plan.mode import solo_times
 from greedw_p2p.plan.shares.allocation import compute_ns
 
 LIMIT_US_MIN: Final = 60_000_000
-SLOW_LINK_MBIT: Final = 10
-"""The slowest link over which a state of any size can be fetched within one hold."""
 
 STALL_US: Final = 15_000_000
 """Time without progress that ends a hold, beyond the time that a slow disk needs for the state: no
@@ -51,7 +49,7 @@ EXPLAINED_AFTER_US: Final = 2_000_000
 
 def hold_limit_us(spec: JobSpec) -> int:
     """Return the maximum time for which a job waits for one node."""
-    return max(LIMIT_US_MIN, 8 * state_bytes_of(spec) // SLOW_LINK_MBIT)
+    return max(LIMIT_US_MIN, slow_link_us(state_bytes_of(spec)))
 
 
 @dataclass(slots=True)

@@ -330,7 +330,8 @@ class Leading:
         if job is None or self._segment_allowed_percent is None:
             return
         change = self._proposals.pending_change() or Change()
-        is_requested = change != Change() or context.leaving or self._holds.awaited()
+        is_stopping = context.leaving or context.restart_after is not None
+        is_requested = change != Change() or is_stopping or self._holds.awaited()
         if is_requested or context.allowed_percent != self._segment_allowed_percent:
             self._holds.segment_ended()
             self._segment_allowed_percent = None

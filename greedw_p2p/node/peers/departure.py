@@ -19,6 +19,7 @@ from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Reply, Severity, Stopped
 from greedw_p2p.node.lineage_state import is_quorum_visible, known_record
 from greedw_p2p.node.open_entry import OpenEntry
+from greedw_p2p.plan.costs.snapshots import transfer_allowance_us
 from greedw_p2p.wire.messages import RequestFault
 
 LEAVE_TIMEOUT_US = 15_000_000
@@ -55,12 +56,18 @@ class Departure:
         context.out.log(Severity.INFO, "leaving")
 
     def stuck_us(self, now_us: int) -> int:
-        """Return the time that the leave has waited, excluding the wait for the current round."""
+        """Return the time that the leave has waited, excluding the wait for the current round.
+
+        The time to apply the round to a large state, and to transfer that state, is excluded too,
+        while the remaining members are reachable.
+        """
         ledger = self._context.ledger
-        if ledger is None or ledger.running_job is None:
+        allowance_us = transfer_allowance_us(self._context.state_bytes)
+        if ledger is None or (ledger.running_job is None and not allowance_us):
             return now_us - self._started_us
         last_progress_us = self._deadline_us - LEAVE_TIMEOUT_US
-        return now_us - min(last_progress_us, self._round_ended_us or last_progress_us)
+        expected_us = (self._round_ended_us or last_progress_us) + allowance_us
+        return now_us - min(last_progress_us, expected_us)
 
     def tick(self) -> None:
         """Stop the node if that is safe, or abort a leave request that has timed out."""

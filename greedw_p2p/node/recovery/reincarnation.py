@@ -28,7 +28,7 @@ Rules:
 7. For an upgrade, all members end their incarnations after the same entry, on an operator's
    request. They take part in no later entry, so their checkpoints hold the newest state. A member
    that times out waiting for that entry ends at its current entry, since other members have the
-   requested one.
+   requested one. A solo segment ends early for the restart.
 """
 
 from greedw_p2p.config import Config
@@ -43,24 +43,29 @@ from greedw_p2p.node.events import CheckpointEnded
 from greedw_p2p.node.lineage_state import is_quorum_visible, known_incarnations, state_in_memory
 from greedw_p2p.node.peers.reachability import peers_reaching
 from greedw_p2p.node.recovery.lost_state import LostStateMonitor, lacks_state
+from greedw_p2p.plan.costs.snapshots import disk_allowance_us, transfer_allowance_us
 
 CONFIG_DEAD_TICKS = 10
 """Time for which a config must appear dead, because this node may not yet know a later config with
 a live quorum."""
 
 MISSING_MEMBERS_WAIT_US = 60_000_000
-"""Time to wait for missing members (rules 2, 4 and 5)."""
+"""Time to wait for missing members (rules 2, 4 and 5). Rules 4 and 5 add the time to load a large
+checkpoint, because a member reports lacking the state until it has loaded it."""
 
 WRITE_RETRY_US = 30_000_000
 """Delay before retrying a failed checkpoint write."""
 
 WRITE_TIMEOUT_US = 60_000_000
+"""Time after which a checkpoint is requested again, beyond the time to write a large state."""
 
 RESTART_TIMEOUT_US = 600_000_000
-"""Timeout for reaching the entry of a coordinated restart; a round may take minutes."""
+"""Timeout for reaching the entry of a coordinated restart, beyond the time to transfer a large
+state. A round may take minutes."""
 
 LINGER_US = 5_000_000
-"""Maximum time that a restart waits for members still receiving the last result from this node."""
+"""Maximum time that a restart waits for members still receiving the last result from this node.
+It does not grow with the state: they can fetch it from the next incarnation."""
 
 
 class Reincarnation:
@@ -74,7 +79,6 @@ class Reincarnation:
         self._stuck_since_us: int | None = None
         self._blocked_since_us: int | None = None
         self._writing_index: EntryIndex | None = None
-        self._restart_after: EntryIndex | None = None
         self._restart_by_us = 0
         self._restarting_since_us: int | None = None
         self._retry_us = 0
@@ -99,8 +103,10 @@ class Reincarnation:
             self._blocked_since_us = None
         elif self._blocked_since_us is None:
             self._blocked_since_us = now_us
-        elif now_us - self._blocked_since_us >= MISSING_MEMBERS_WAIT_US:
-            self._stop()
+        else:
+            loading_us = disk_allowance_us(self._context.state_bytes)
+            if now_us - self._blocked_since_us >= MISSING_MEMBERS_WAIT_US + loading_us:
+                self._stop()
 
     def restart(self, after: EntryIndex) -> None:
         """Schedule the end of this incarnation and its process after an entry (rule 7).
@@ -108,9 +114,11 @@ class Reincarnation:
         The lowest requested index wins: a node that has missed that entry, and with it the others'
         restart, can only follow them.
         """
-        if self._restart_after is None or after < self._restart_after:
-            self._restart_after = after
-            self._restart_by_us = self._context.now_us + RESTART_TIMEOUT_US
+        context = self._context
+        if context.restart_after is None or after < context.restart_after:
+            context.restart_after = after
+            timeout_us = RESTART_TIMEOUT_US + transfer_allowance_us(context.state_bytes)
+            self._restart_by_us = context.now_us + timeout_us
 
     def advance(self) -> None:
         """End this incarnation if the coordinated restart is reached and no member needs it."""
@@ -133,7 +141,7 @@ class Reincarnation:
     @property
     def is_restarting(self) -> bool:
         """Whether this node takes part in no further entry, because it is about to restart."""
-        after, ledger = self._restart_after, self._context.ledger
+        after, ledger = self._context.restart_after, self._context.ledger
         if after is None:
             return False
         if ledger is None or ledger.running_job is None:
@@ -163,7 +171,7 @@ class Reincarnation:
             not self._context.is_member
             or self.config_has_ended
             or self.has_wait_expired
-            or self._restart_after is not None
+            or self._context.restart_after is not None
         )
 
     def end(self) -> None:
@@ -178,7 +186,7 @@ class Reincarnation:
             self._stop()
             return
         self._writing_index = checkpoint.index
-        self._retry_us = context.now_us + WRITE_TIMEOUT_US
+        self._retry_us = context.now_us + WRITE_TIMEOUT_US + disk_allowance_us(context.state_bytes)
         context.out.emit(WriteCheckpoint(checkpoint))
 
     def checkpoint_ended(self, event: CheckpointEnded) -> None:
@@ -195,17 +203,16 @@ class Reincarnation:
                 reason=f"the state cannot be written: {event.error}",
             )
             if is_quorum_visible(context):
-                self._restart_after = (
-                    None  # cancel the restart, so that a failing disk does not block the job
-                )
+                # Cancel the restart, so that a failing disk does not block the job.
+                context.restart_after = None
         elif self.may_end:
             self._stop()
 
     def _stop(self) -> None:
         self._has_stopped = True
-        severity = Severity.WARNING if self._restart_after is None else Severity.INFO
+        severity = Severity.WARNING if self._context.restart_after is None else Severity.INFO
         self._context.out.log(severity, "votes given up", life=self._context.me.incarnation)
-        if self._restart_after is None:
+        if self._context.restart_after is None:
             self._context.out.emit(Stopped("its lineage needs a successor", reincarnates=True))
         else:
             self._context.out.emit(Stopped("coordinated restart", reincarnates=True, restarts=True))

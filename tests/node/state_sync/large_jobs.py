@@ -45,6 +45,7 @@ def large_job(
     alone: bool = False,
     unit_us: int = SECOND_US // 10,
     slow: int | None = None,
+    state_bytes: int = STATE_BYTES,
 ) -> SimCluster:
     """Return a cluster with a large job of four rounds per epoch.
 
@@ -72,7 +73,7 @@ def large_job(
         learning_rate=0.1,
         momentum=0.9,
         seed=5,
-        payload_bytes=STATE_BYTES // 2,
+        payload_bytes=state_bytes // 2,
         solo_enabled=alone,
     )
     origin = cluster.hosts[0]
