@@ -120,6 +120,17 @@ def test_rounds_of_a_solo_segment_are_spread_over_the_time_since_the_previous_en
     assert records[5]["time"] >= 8000 - SEGMENT_US_MAX / 1e6
 
 
+def test_rounds_of_a_large_state_are_spread_over_a_segment_of_40_minutes(tmp_path: Path) -> None:
+    segment = entry(14, EntryKind.SEGMENT)
+    spec = msgspec.structs.replace(segment.job.spec, kind="program", payload_bytes=6 * 10**9)
+    job = msgspec.structs.replace(segment.job, spec=spec)
+    segment = msgspec.structs.replace(segment, job=job, losses=struct.pack("<2f", 2, 1))
+    clock = iter((100.0, 2500.0))
+    write(tmp_path, entry(12), segment, wall_s=lambda: next(clock))
+    records = lines(tmp_path / DIRECTORY / "job-1.jsonl")
+    assert [line["time"] for line in records] == [100, 1300, 2500]
+
+
 def test_pagerank_line_records_the_change_in_ranks(tmp_path: Path) -> None:
     ranks = entry(12)
     assert ranks.job is not None

@@ -30,6 +30,8 @@ from greedw_p2p.jobs.kinds import is_benchmark, is_pagerank
 from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.limits import MIB
 from greedw_p2p.log.entry import Entry, EntryKind, unpack_floats
+from greedw_p2p.log.workload import state_bytes_of
+from greedw_p2p.plan.costs.snapshots import snapshot_interval_us
 from greedw_p2p.plan.followers import SEGMENT_US_MAX
 from greedw_p2p.reduction.parts import Evaluation
 
@@ -252,7 +254,8 @@ def _segment_lines(
     evaluations = {evaluation.rounds_done: evaluation for evaluation in segment.evaluations}
     lines: list[_Line] = []
     rounds = len(losses)
-    start_s = min(end_s, max(start_s, end_s - SEGMENT_US_MAX / 1e6))  # exclude earlier idle time
+    longest_us = SEGMENT_US_MAX + snapshot_interval_us(state_bytes_of(spec))
+    start_s = min(end_s, max(start_s, end_s - longest_us / 1e6))  # exclude earlier idle time
     for position, loss in enumerate(losses, 1):
         number = job.next_round - rounds + position - 1
         time_s = start_s + (end_s - start_s) * position / rounds
