@@ -34,9 +34,12 @@ from greedw_p2p.executor.results import ResultRing
 from greedw_p2p.executor.shares import Runs, Share, ShareKey, missing_runs
 from greedw_p2p.executor.solo_training import SoloSegment, SoloTraining
 from greedw_p2p.ids import ContentDigest, EntryId, NodeId, StateDigest
+from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, FetchResult
 from greedw_p2p.node.events import AttemptFinished, ResultFetched, ResultNotFetched, StateApplied
+from greedw_p2p.plan.costs.snapshots import is_large
 from greedw_p2p.plan.shares.stealable_blocks import split_into_blocks
 from greedw_p2p.reduction.parts import UnitRun
 
@@ -366,6 +369,7 @@ class AttemptExecutor:
         self._accepted = None
         self._queue.cancel(self._share)
         if effect.is_state:
+            self._release_results(effect.spec)
             self._state.adopt(StateDigest(effect.digest))
             self._queue.out.append(StateApplied(entry_id, StateDigest(effect.digest)))
         elif self._queue.state is WorkerState.FAILED:
@@ -376,6 +380,13 @@ class AttemptExecutor:
             self._state.apply(effect, region, *self._speculation_for(effect.digest))
         self._solo.on_committed(effect.digest, self._state.version)
         self.results.commit()
+
+    def _release_results(self, spec: JobSpec) -> None:
+        """Free the round results of a large job, unless the worker is still applying one."""
+        if self._state.is_pending or not is_large(state_bytes_of(spec)):
+            return
+        if regions := self.results.evict_all():
+            self._queue.out.append(ev.ReleaseResults(regions))
 
     def fetch(self, request: FetchResult) -> None:
         """Fetch a result that no local attempt will produce, replacing any fetch in progress."""

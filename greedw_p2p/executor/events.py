@@ -225,6 +225,12 @@ class FetchParameters(msgspec.Struct, frozen=True):
     holder: NodeId
 
 
+class ReleaseResults(msgspec.Struct, frozen=True):
+    """Give back the memory of these result regions."""
+
+    regions: tuple[int, ...]
+
+
 class SnapshotSettled(msgspec.Struct, frozen=True):
     """The caller now holds the snapshot that it wanted, or ``error`` says why there is none."""
 
@@ -253,6 +259,7 @@ Effect = (
     | SegmentEnded
     | FetchInto
     | FetchParameters
+    | ReleaseResults
     | SnapshotSettled
     | StartWorker
     | EndWorker

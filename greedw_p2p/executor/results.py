@@ -11,6 +11,8 @@ Rules:
 3. Of the results that are neither accepted nor committed, the newest is evicted last, because the
    node may be about to accept it.
 4. A region has no digest while it is being written, so a partial result is never served.
+5. A job with a large state evicts its results when a solo segment is committed, to free their
+   memory. A peer that still lacks one of them fetches the state instead.
 """
 
 from dataclasses import dataclass
@@ -40,7 +42,7 @@ class ResultRing:
     def __init__(self, count: int) -> None:
         self._regions = [_Region() for _ in range(count)]
         self._unused = set(range(count))
-        """The regions that have never been reserved."""
+        """The regions that use no memory, because they have not been reserved yet."""
 
         self._accepted: ContentDigest | None = None
         self._clock = 0
@@ -106,6 +108,19 @@ class ResultRing:
         if number is not None:
             self._regions[number].committed_at = self._tick()
         self._accepted = None
+
+    def evict_all(self) -> tuple[int, ...]:
+        """Evict all results; return the regions that use memory and are not being written."""
+        assert self._accepted is None, "an accepted result is never evicted"
+        evicted = tuple(
+            number
+            for number, region in enumerate(self._regions)
+            if not region.is_reserved and number not in self._unused
+        )
+        for number in evicted:
+            self._regions[number] = _Region()
+        self._unused.update(evicted)
+        return evicted
 
     def _tick(self) -> int:
         self._clock += 1

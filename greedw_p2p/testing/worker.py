@@ -336,6 +336,10 @@ class SimWorker:
                 host.fetch(request)
             case work.FetchParameters():
                 host.fetch_parameters(effect)
+            case work.ReleaseResults(regions):
+                for region in regions:
+                    result = self.memory.results[region]
+                    result[:] = [0] * len(result)
             case work.SnapshotSettled():
                 self._on_snapshot_settled(effect)
             case _:

@@ -3,6 +3,7 @@
 import math
 
 import msgspec
+import pytest
 
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor
@@ -15,6 +16,7 @@ from greedw_p2p.executor.requests import (
     TrainSegment,
 )
 from greedw_p2p.ids import NO_CONTENT, ContentDigest, EntryIndex, StateDigest
+from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import ApplyResult, FetchResult, FlipState
 from greedw_p2p.node.events import ResultFetched, StateApplied, WorkerFailed
@@ -195,3 +197,21 @@ def test_segment_that_follows_a_canceled_one_can_be_canceled_too() -> None:
     effects = executor.handle(attempt_started((0, 3), ballot=2))
     assert CancelComputation in kinds(effects)
     assert kinds(executor.handle(trained())) == [Compute]
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_segment_of_a_large_job_releases_round_results_unless_one_is_being_applied(
+    is_applied: bool,
+) -> None:
+    executor = loaded()
+    finish_round(executor, B)
+    region = executor.region_of(B)
+    commit(executor, apply(1, B))
+    if is_applied:
+        executor.handle(Applied(entry(1), AFTER))
+    executor.handle(FetchResult(EntryIndex(2), A, OTHER.node, is_state=True))
+    executor.handle(ResultFetched(EntryIndex(2), A))
+    large = msgspec.structs.replace(SPEC, kind=PROGRAM, payload_bytes=100_000_000)
+    effects = commit(executor, msgspec.structs.replace(apply_state(2, A), spec=large))
+    assert (ev.ReleaseResults((region,)) in effects) is is_applied
+    assert executor.region_of(B) == (None if is_applied else region)

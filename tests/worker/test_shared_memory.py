@@ -76,6 +76,15 @@ def test_large_job_has_only_the_pages_that_it_uses(descriptor: int) -> None:
     assert memory.control.all()
 
 
+def test_released_result_leaves_the_other_regions_intact(descriptor: int) -> None:
+    memory = SharedMemory.allocate(descriptor, JobLayout(BucketLayout((6 * MIB,)), 72 * MIB))
+    memory.results[-2][:] = memory.results[-1][:] = memory.control[:] = 1
+    memory.release_result(len(memory.results) - 1)
+    assert resident_mib(descriptor) == 24
+    assert memory.results[-2].all()
+    assert memory.control.all()
+
+
 def test_small_job_keeps_its_sums_prefaulted(descriptor: int) -> None:
     memory = SharedMemory.allocate(descriptor, JobLayout(BucketLayout((MIB // 4,)), MIB))
     memory.release_sums()

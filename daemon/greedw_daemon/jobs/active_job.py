@@ -38,12 +38,13 @@ from greedw_p2p.errors import DataSetError, PeerError, WorkerError
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
 from greedw_p2p.executor.reports import Report, StageReached
-from greedw_p2p.executor.requests import BeginSpeculation
+from greedw_p2p.executor.requests import BeginSpeculation, Request
 from greedw_p2p.ids import NO_STATE, ContentDigest, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, InstallState, LoadJob
 from greedw_p2p.node.events import (
     AttemptFinished,
@@ -244,7 +245,7 @@ class ActiveJob:
 
     async def finish_snapshots(self) -> None:
         """Wait, with a timeout, until the worker has written the requested snapshots."""
-        await self._snapshots.finish_requests()
+        await self._snapshots.finish_requests(0 if self.spec is None else state_bytes_of(self.spec))
 
     async def stop(self) -> None:
         """Stop the worker once it has written the requested snapshots, and release the memory."""
@@ -380,6 +381,9 @@ class ActiveJob:
             case ev.FetchParameters():
                 work = self._fetch_parameters(effect)
                 self._repair_task = self._replace_task(self._repair_task, work)
+            case ev.ReleaseResults(regions):
+                plane.abort_running()  # an earlier round may still be sending its result
+                self._require_memory().release_results(regions)
             case ev.SnapshotSettled(state, error):
                 self._snapshots.settle(state, error)
             case ev.StartWorker():
@@ -401,14 +405,18 @@ class ActiveJob:
             case ResultFetched() | ResultNotFetched() | WorkerLost():
                 self._context.post(effect)
             case _:
-                if worker is None:
-                    return  # the job is being stopped
-                if isinstance(effect, BeginSpeculation) and worker.is_contended():
-                    self.dispatch(ev.SpeculationSkipped(effect.ticket))
-                    return
-                if self._recorder.is_recording:
-                    self._tracer.on_request(effect)
-                worker.send(effect, self._snapshots.attachment_of(effect))
+                self._send_request(effect)
+
+    def _send_request(self, request: Request) -> None:
+        worker = self._worker
+        if worker is None:
+            return  # the job is being stopped
+        if isinstance(request, BeginSpeculation) and worker.is_contended():
+            self.dispatch(ev.SpeculationSkipped(request.ticket))
+            return
+        if self._recorder.is_recording:
+            self._tracer.on_request(request)
+        worker.send(request, self._snapshots.attachment_of(request))
 
     def _join_all_reduce(self, effect: ev.JoinAttempt) -> None:
         """Join the all-reduce, using this job's shared memory as its buffers."""

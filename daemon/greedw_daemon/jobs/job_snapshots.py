@@ -10,6 +10,7 @@ from greedw_daemon.network.content import Pending
 from greedw_p2p.executor.reports import Applied, Report
 from greedw_p2p.executor.requests import Adopt, Apply, Request
 from greedw_p2p.ids import EntryId, StateDigest
+from greedw_p2p.plan.costs.snapshots import disk_allowance_us
 from greedw_p2p.snapshot import Snapshot
 
 SAVE_SILENCE_S: Final = 30.0
@@ -17,7 +18,8 @@ SAVE_SILENCE_S: Final = 30.0
 writes one reports twice a second."""
 
 SAVE_TIMEOUT_S: Final = 600.0
-"""Total time that a stopping job waits for its requested snapshots."""
+"""Total time that a stopping job waits for its requested snapshots, beyond the time to write a
+large state."""
 
 
 class JobSnapshots:
@@ -63,10 +65,10 @@ class JobSnapshots:
         if future is not None:
             future.set_result(self._held.get(state) or error or "the snapshot was discarded")
 
-    async def finish_requests(self) -> None:
+    async def finish_requests(self, state_bytes: int) -> None:
         """Wait for the requested snapshots while the worker makes progress; fail the others."""
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + SAVE_TIMEOUT_S
+        deadline_s = loop.time() + SAVE_TIMEOUT_S + disk_allowance_us(state_bytes) / 1e6
         while self._requested and loop.time() < deadline_s:
             reports = self._reports
             await asyncio.wait(tuple(self._requested.values()), timeout=SAVE_SILENCE_S)

@@ -129,17 +129,23 @@ class SharedMemory:
     def release_sums(self) -> None:
         """Give back the pages of a large job's sums, which must have no reader or writer."""
         if is_large(self.layout):
-            self._release(self._regions.results[0])
+            self._release(0, self._regions.results[0])
+
+    def release_result(self, number: int) -> None:
+        """Give back the pages of a large job's result, which must have no reader or writer."""
+        if is_large(self.layout):
+            starts = *self._regions.results, self._regions.control
+            self._release(starts[number], starts[number + 1])
 
     def release_vectors(self) -> None:
         """Give back the pages of all sums and results, even if arrays still refer to them."""
-        self._release(self._regions.control)
+        self._release(0, self._regions.control)
 
-    def _release(self, stop: int) -> None:
-        """Punch a hole into the memory from its start. The hole reads as zeros."""
-        if stop:
+    def _release(self, start: int, stop: int) -> None:
+        """Punch a hole into the memory. The hole reads as zeros."""
+        if start < stop:
             with suppress(OSError):  # a sandbox may lack the call; the pages then stay allocated
-                self._mapping.madvise(mmap.MADV_REMOVE, 0, stop)
+                self._mapping.madvise(mmap.MADV_REMOVE, start, stop - start)
 
     @classmethod
     def allocate(cls, descriptor: int, layout: JobLayout, model_labels: str = "") -> Self:

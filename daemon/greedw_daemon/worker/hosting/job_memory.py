@@ -88,6 +88,11 @@ class JobMemory:
         """The control block, which tracks the samples that are being computed."""
         return self._mapped().control
 
+    def release_results(self, numbers: tuple[int, ...]) -> None:
+        """Give back the pages of idle result regions."""
+        for number in numbers:
+            self._mapped().release_result(number)
+
     def close(self) -> None:
         """Release the memory. Idempotent.
 
