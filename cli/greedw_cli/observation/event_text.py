@@ -90,6 +90,7 @@ _FORMATS: Final = {
     "recovery begun": "cluster recovery started ({reason})",
     "recovery given up": "cluster recovery aborted: {reason}",
     "replica diverged": "the replica on this machine diverged: {reason}",
+    "replica rounded differently": "this machine's optimizer rounds differently: {reason}",
     "replicas differ": "the replica on {peer} differs at entry {entry}",
     "result not fetched": "could not fetch the result of entry {entry} from {peer}: {reason}",
     "round passed over": "{reason}",
@@ -105,6 +106,7 @@ _FORMATS: Final = {
         "recovery continues from a state that this machine could not write to disk: {reason}"
     ),
     "state installed": "installed the state at entry {entry} from {source} in {seconds:.1f} s",
+    "state lost": "this machine lost the state of job {job}: {reason}",
     "state not fetched": "could not fetch the state from {peer}: {reason}",
     "tree changed": "plan changed to {plan}, first tree {tree}: {reason}",
     "version differs": "{peer} is up, but {reason} than this machine",
