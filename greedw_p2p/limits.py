@@ -127,8 +127,7 @@ CHECKPOINTS_KEPT: Final = 3
 STATE_TRANSFER_TIMEOUT_S: Final = 120
 """Time that a command waits for the other members to receive a locally finished job's result.
 
-The sum of this timeout and the job preparation timeout is below the time that a command waits for
-the daemon.
+The time to transfer a large state is added to it.
 """
 
 ENTRIES_KEPT: Final = 8

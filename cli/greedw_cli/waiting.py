@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from importlib.metadata import version
 from typing import Any, Final
@@ -11,6 +11,7 @@ from greedw_cli.console import print_stderr
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.plan.costs.snapshots import transfer_allowance_us
 
 REPORT_AFTER_S: Final = 3.0
 REPORT_INTERVAL_S: Final = 10.0
@@ -62,6 +63,11 @@ def version_mismatch_text(daemon_version: str) -> str:
     return (
         f"greedwd runs greedw {daemon_version}, but this command is version {version('greedw-p2p')}"
     )
+
+
+def transfer_allowance_s(status: Mapping[str, Any]) -> float:
+    """Return the time to add to a timeout for the state of a status's newest job."""
+    return transfer_allowance_us(status.get("state_bytes", 0)) / 1e6
 
 
 @contextmanager

@@ -39,7 +39,7 @@ from greedw_daemon.process.previous_run import (
     previous_run,
 )
 from greedw_daemon.process.reloading import reload
-from greedw_daemon.process.shutdown import Shutdown
+from greedw_daemon.process.shutdown import Shutdown, wait_extending_timeout
 from greedw_daemon.process.state_keeper import StateKeeper
 from greedw_daemon.process.tick_loop import TickLoop
 from greedw_daemon.process.unprepared import unprepared_error, unprepared_status
@@ -261,7 +261,9 @@ class Daemon:
         await self._listener.close()
         await self._metrics.close()
         if self._runtime is not None:
-            await self._runtime.close()
+            # Closing waits for the last checkpoint, which takes minutes for a large state.
+            limit_s = self._runtime.transfer_allowance_s
+            await wait_extending_timeout(self._runtime.close(), self._notifier, limit_s)
             self._runtime = None
         await self._tasks.close()
         if self._loaded_history is not None:

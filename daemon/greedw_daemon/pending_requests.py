@@ -26,24 +26,31 @@ _EXIT_CODES: Final = {
 class Requests:
     """Pending requests that await the node's reply."""
 
-    def __init__(self, post: Callable[[Event], None]) -> None:
+    def __init__(
+        self, post: Callable[[Event], None], allowance_s: Callable[[], float] = lambda: 0.0
+    ) -> None:
+        """``allowance_s`` returns the additional time that a large state needs to end a round."""
         self._post = post
+        self._allowance_s = allowance_s
         self._pending_replies: dict[int, asyncio.Future[Reply]] = {}
         self._last_number = 0
 
     async def make(
         self,
         event: Callable[[int], Event],
-        timeout_s: float = REQUEST_S,
+        timeout_s: float | None = None,
         is_progressing: Callable[[], bool] = lambda: False,
     ) -> Reply:
         """Post the event built from a new request number, and return the node's reply.
 
-        The timeout ``timeout_s`` is extended as long as ``is_progressing`` reports progress.
+        The timeout ``timeout_s`` is extended as long as ``is_progressing`` reports progress. Its
+        default is ``REQUEST_S`` plus the allowance.
 
         Raises:
             DaemonError: the reply is an error or does not arrive in time.
         """
+        if timeout_s is None:
+            timeout_s = REQUEST_S + self._allowance_s()
         self._last_number += 1
         number = self._last_number
         pending_reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()

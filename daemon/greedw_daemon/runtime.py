@@ -195,7 +195,7 @@ class NodeRuntime:
         self._jobs = JobTable(self)
         self._jobs.baselines.update(self._checkpoints.baselines())
         self._checkpoint_writer = CheckpointWriter(self._checkpoints, self.post)
-        requests = self._requests = Requests(self.post)
+        requests = self._requests = Requests(self.post, lambda: self.transfer_allowance_s)
         self.removals = Removals(self._node, self._evictor, requests, self._alarm, self.ended)
         self.submissions = JobSubmitter(
             self._node,
@@ -272,6 +272,7 @@ class NodeRuntime:
         status["phase"] = self.data_plane.phase()
         status["totals"] = msgspec.to_builtins(self._totals.snapshot())
         status["identity_conflict"] = self._alarm.text
+        status["state_bytes"] = self._node.state_bytes
         listed = {job["id"] for job in status["jobs"]}
         past_jobs, preparing = (
             self._history.status_entries(listed),
@@ -312,11 +313,11 @@ class NodeRuntime:
 
         Args:
             stuck_s: time limit for waiting on anything other than the current round.
-            timeout_s: total time limit.
+            timeout_s: total time limit, beyond the time to transfer a large state.
             on_wait: called about once a second.
         """
         self.post(events.Leave(None))
-        until_us = monotonic_us() + int(timeout_s * 1e6)
+        until_us = monotonic_us() + int((timeout_s + self.transfer_allowance_s) * 1e6)
         while not self.ended.done() and monotonic_us() < until_us:
             await asyncio.wait((self.ended,), timeout=1)
             if self._node.leave_stuck_us(monotonic_us()) > stuck_s * 1e6:
@@ -372,6 +373,11 @@ class NodeRuntime:
         await self.mesh.close()
         if not self.ended.done():
             self.ended.set_result(fx.Stopped("stopped"))
+
+    @property
+    def transfer_allowance_s(self) -> float:
+        """See ``Node.transfer_allowance_s``."""
+        return self._node.transfer_allowance_s
 
     @property
     def backlog(self) -> int:

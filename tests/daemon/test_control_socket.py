@@ -376,7 +376,8 @@ def test_long_running_call_sends_keepalives(
         server = ControlServer(tmp_path, take_long, cancel_on_disconnect={"train"})
         await server.open()
         assert await call(tmp_path, "train", timeout_s=wait_s) == {"called": "train"}
-        silent = await raises(call(tmp_path, "leave", timeout_s=wait_s))
+        assert await call(tmp_path, "stop", timeout_s=wait_s) == {"called": "stop"}
+        silent = await raises(call(tmp_path, "init", timeout_s=wait_s))
         assert "did not answer" in str(silent)
         await server.close()
 

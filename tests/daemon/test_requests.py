@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from greedw_daemon.pending_requests import Requests
+from greedw_daemon.pending_requests import REQUEST_S, Requests
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.effects import Reply
 from greedw_p2p.node.events import Event, Leave
@@ -29,3 +29,9 @@ def test_request_may_exceed_its_time_limit_while_it_makes_progress() -> None:
         assert late.value.exit_code == Exit.UNREACHABLE
 
     asyncio.run(main())
+
+
+def test_default_time_limit_includes_the_allowance_for_a_large_state() -> None:
+    requests = Requests(lambda _event: None, lambda: -REQUEST_S)
+    with pytest.raises(DaemonError, match="within 0 s"):
+        asyncio.run(requests.make(Leave))

@@ -20,7 +20,7 @@ from greedw_cli.daemon import (
     fetch_status,
 )
 from greedw_cli.status_details import NodeDetails, newest_job
-from greedw_cli.waiting import WaitingClient
+from greedw_cli.waiting import WaitingClient, transfer_allowance_s
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.command import MemberBuild, Readiness, UpgradeStatus, check_trials
 from greedw_p2p.errors import DaemonError, Exit
@@ -35,7 +35,8 @@ Each test start recompiles all kernels while using only a small fraction of the 
 """
 
 REJOIN_S: Final = 90.0
-"""Timeout from the restart until this machine is a member again and the job has resumed."""
+"""Timeout from the restart until this machine is a member again and the job has resumed, beyond
+the time to transfer a large state."""
 
 ROUND_S: Final = 600.0
 """Additional time allowed for the current round, which daemons finish before restarting."""
@@ -123,7 +124,8 @@ def upgrade(
         print_stderr(f"All machines restart after entry {response.after:,} ...")
     started_s = time.monotonic()
     ready = {m.node for m in response.machines if m.readiness is Readiness.READY}
-    node = _wait_for_rejoin(directory, int(prior_status["incarnation"]), ready)
+    allowance_s = transfer_allowance_s(prior_status)
+    node = _wait_for_rejoin(directory, int(prior_status["incarnation"]), ready, allowance_s)
     elapsed_s = time.monotonic() - started_s
     if as_json:
         print_json(_as_json(response, elapsed_s))
@@ -178,18 +180,20 @@ def _as_json(response: _UpgradeResponse, elapsed_s: float | None) -> dict[str, A
 
 
 def _wait_for_rejoin(
-    directory: Path, old_incarnation: int, ready: AbstractSet[NodeId]
+    directory: Path, old_incarnation: int, ready: AbstractSet[NodeId], allowance_s: float
 ) -> NodeDetails:
     """Wait until this machine and the other restarted ones are members and work resumes.
 
-    ``old_incarnation`` is this node's incarnation number before the restart.
+    ``old_incarnation`` is this node's incarnation number before the restart. ``allowance_s`` is the
+    time that a large state adds, both before and after the restart.
 
     Raises:
         DaemonError: the wait timed out.
     """
     client = ControlClient(directory, CALL_TIMEOUT_S)
-    deadline_s = time.monotonic() + REJOIN_S
-    latest_s = deadline_s + ROUND_S
+    rejoin_s = REJOIN_S + allowance_s
+    deadline_s = time.monotonic() + rejoin_s
+    latest_s = deadline_s + ROUND_S + allowance_s
     while time.monotonic() < deadline_s:
         time.sleep(_POLL_S)
         try:
@@ -199,7 +203,7 @@ def _wait_for_rejoin(
         if not response.get("prepared"):
             continue
         if response["incarnation"] <= old_incarnation:  # still finishing the current round
-            deadline_s = min(time.monotonic() + REJOIN_S, latest_s)
+            deadline_s = min(time.monotonic() + rejoin_s, latest_s)
             continue
         node = convert(response, NodeDetails)
         job = newest_job(node)
@@ -210,7 +214,7 @@ def _wait_for_rejoin(
         if is_active_member and is_working and ready <= {member.id for member in node.members}:
             return node
     raise DaemonError(
-        f"the machines have not all rejoined and resumed the job after {REJOIN_S:.0f} s",
+        f"the machines have not all rejoined and resumed the job after {rejoin_s:.0f} s",
         hint="greedw status shows what it is waiting for; nothing is lost",
         exit_code=Exit.UNREACHABLE,
     )

@@ -9,14 +9,15 @@ import typer
 
 from greedw_cli.console import print_line, print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
-from greedw_cli.waiting import WaitingClient, reporting_wait
+from greedw_cli.waiting import WaitingClient, reporting_wait, transfer_allowance_s
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.starting import is_starting
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import NodeState
 
 SHUTDOWN_S: Final = 660.0
-"""Shutdown timeout: 10 minutes for the current round, plus 60 s for consensus."""
+"""Shutdown timeout: 10 minutes for the current round, plus 60 s for consensus. A large state adds
+the time to transfer it, and to write the last checkpoint."""
 
 _POLL_S: Final = 0.2
 _STATUS_S: Final = 2.0
@@ -34,7 +35,7 @@ def shutdown(context: typer.Context, *, state_dir: StateDir = None) -> None:
     prior_status = _request_shutdown(directory)
     try:
         with reporting_wait(lambda: _WAIT_REASON):
-            _wait_for_exit(directory)
+            _wait_for_exit(directory, SHUTDOWN_S + 2 * transfer_allowance_s(prior_status))
     except KeyboardInterrupt:
         print_stderr("greedwd continues to shut down; greedw status shows when it has stopped.")
         raise typer.Exit(Exit.INTERRUPTED) from None
@@ -99,17 +100,17 @@ def _request_shutdown(directory: Path) -> dict[str, Any]:
     return prior_status
 
 
-def _wait_for_exit(directory: Path) -> None:
+def _wait_for_exit(directory: Path, timeout_s: float) -> None:
     """Wait until no process is using the directory.
 
     Raises:
-        DaemonError: the daemon did not exit within ``SHUTDOWN_S``.
+        DaemonError: the daemon did not exit in time.
     """
-    deadline_s = time.monotonic() + SHUTDOWN_S
+    deadline_s = time.monotonic() + timeout_s
     while is_starting(directory):
         if time.monotonic() > deadline_s:
             raise DaemonError(
-                f"the daemon of {directory} has not stopped after {SHUTDOWN_S:.0f} s",
+                f"the daemon of {directory} has not stopped after {timeout_s:.0f} s",
                 hint=(
                     "greedw logs shows what it is waiting for; a second SIGTERM stops it "
                     "immediately"

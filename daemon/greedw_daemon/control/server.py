@@ -26,12 +26,16 @@ IDLE_S: Final = 60.0
 """Idle time after which a connection is closed."""
 
 WRITE_S: Final = 10.0
-KEEPALIVE_S: Final = 100.0
+KEEPALIVE_S: Final = 30.0
 """Keepalive interval of calls that may take hours, such as waiting for a job's data.
 
 Until the response is ready, the server sends a space character at this interval. A command's read
 timeout must be longer.
 """
+
+_TRANSFER_CALLS: Final = frozenset({"stop", "leave", "evict", "audit"})
+"""Calls that get keepalives although a disconnect does not cancel them. They may wait for a state
+transfer, and the daemon derives their timeout from the state's size."""
 
 _PEER_CREDENTIALS: Final = struct.Struct("3i")  # pid, uid, gid: struct ucred
 
@@ -160,6 +164,10 @@ class ControlServer:
                 if not call.done() and _is_closed(next_line):
                     log.info("call abandoned", call=name)
                     raise ConnectionAbortedError
+            elif name in _TRANSFER_CALLS:
+                while not (await asyncio.wait((call,), timeout=KEEPALIVE_S))[0]:
+                    if not writer.is_closing():
+                        writer.write(b" ")
             return await call
         finally:
             call.cancel()

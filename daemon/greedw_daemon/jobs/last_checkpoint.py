@@ -16,7 +16,7 @@ from greedw_p2p.node.core import Node
 from greedw_p2p.node.state_sync.final_state import SaveStatus
 
 SAVE_TIMEOUT_S: Final = 55.0
-"""Timeout for calls that wait for the last checkpoint. ``greedw stop`` waits 60 s for the reply."""
+"""Timeout for calls that wait for the last checkpoint, beyond the transfer of a large state."""
 
 _DELAYED_STATES: Final = frozenset({JobPhase.FINISHED.value, JobPhase.STOPPED.value})
 
@@ -42,16 +42,17 @@ class LastCheckpoint:
         return SaveStatus() if self._provisional.is_on_disk(job) else self._node.save_status(job)
 
     async def wait(self, job: JobId, started_us: int) -> SaveStatus:
-        """Wait for the checkpoint or its failure, until ``SAVE_TIMEOUT_S`` after ``started_us``.
+        """Wait for the checkpoint or its failure; the timeout counts from ``started_us``.
 
         Raises:
             DaemonError: the timeout expired.
         """
+        timeout_s = SAVE_TIMEOUT_S + self._node.transfer_allowance_s
         while (status := self.status(job)).pending:
-            if monotonic_us() >= started_us + SAVE_TIMEOUT_S * 1e6:
+            if monotonic_us() >= started_us + timeout_s * 1e6:
                 raise DaemonError(
                     f"job {job} has ended, but its last checkpoint is not on this machine after "
-                    f"{SAVE_TIMEOUT_S:.0f} s: {status.pending}",
+                    f"{timeout_s:.0f} s: {status.pending}",
                     hint=f"to wait for it: greedw jobs {job} --follow",
                     exit_code=Exit.UNREACHABLE,
                 )

@@ -137,15 +137,16 @@ class ProvisionalResults:
     async def wait_for_commit(self) -> None:
         """Wait until the log ends the provisionally finished job, if there is one.
 
-        The wait also ends after ``STATE_TRANSFER_TIMEOUT_S`` seconds, or when the cluster cannot
-        make progress.
+        The wait also ends after ``STATE_TRANSFER_TIMEOUT_S`` seconds plus the time to transfer a
+        large state, or when the cluster cannot make progress.
         """
 
         def is_settled() -> bool:
             is_busy = any(self._state_of(job) in BUSY_STATES for job in self._published_results)
             return not is_busy or bool(self._node.submission_blocker(monotonic_us()))
 
-        await _wait_until(is_settled, monotonic_us() + STATE_TRANSFER_TIMEOUT_S * 1_000_000)
+        timeout_s = STATE_TRANSFER_TIMEOUT_S + self._node.transfer_allowance_s
+        await _wait_until(is_settled, monotonic_us() + int(timeout_s * 1e6))
 
     async def require_committed(self, job: JobId) -> None:
         """Wait for the log to commit the end of a provisionally finished job.

@@ -2,7 +2,7 @@
 
 import asyncio
 import signal
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 from greedw_daemon.process.reloading import has_terminal
@@ -103,3 +103,14 @@ class Shutdown:
             event = "stopping after the round in progress" if self._runs_rounds else "stopping"
             log.info(event, signal=number.name)
             self.requested.set()
+
+
+async def wait_extending_timeout(work: Awaitable[None], notifier: Notifier, limit_s: float) -> None:
+    """Wait for a shutdown step; for up to ``limit_s``, keep the service manager from killing it."""
+    loop, step = asyncio.get_running_loop(), asyncio.ensure_future(work)
+    until_s = loop.time() + limit_s
+    while not step.done() and loop.time() < until_s:
+        notifier.extend_timeout(STOP_TIMEOUT_S)
+        notifier.feed_watchdog()
+        await asyncio.wait((step,), timeout=1)
+    await step

@@ -39,6 +39,7 @@ def unprepared_status(identity: Identity, address: str, history: JobHistoryStore
         "why_apart": "",
         "concerns": [],
         "checkpoint": None,
+        "state_bytes": 0,
         "members": [],
         "newcomers": [],
         "jobs": history.status_entries(set()),

@@ -1,6 +1,12 @@
+import asyncio
 import signal
+import socket
+from pathlib import Path
 
-from greedw_daemon.process.shutdown import Shutdown
+import pytest
+
+from greedw_daemon.process.shutdown import Shutdown, wait_extending_timeout
+from greedw_daemon.system.notify import Notifier
 
 
 def test_signal_cancels_a_restart_and_a_second_signal_forces_shutdown() -> None:
@@ -14,3 +20,22 @@ def test_signal_cancels_a_restart_and_a_second_signal_forces_shutdown() -> None:
     )
     shutdown._handle_signal(signal.SIGTERM)
     assert shutdown.forced.is_set()
+
+
+@pytest.mark.parametrize(
+    ("limit_s", "expected"), [(60, [b"EXTEND_TIMEOUT_USEC=40000000"]), (0, [])]
+)
+def test_stop_timeout_is_extended_only_within_the_limit(
+    tmp_path: Path, limit_s: float, expected: list[bytes]
+) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(str(tmp_path / "notify"))
+        manager.settimeout(5)
+        notifier = Notifier({"NOTIFY_SOCKET": str(tmp_path / "notify")})
+
+        async def step() -> None:
+            notifier.stopping()
+
+        asyncio.run(wait_extending_timeout(step(), notifier, limit_s))
+        notifier.close()
+        assert list(iter(lambda: manager.recv(4096), b"STOPPING=1")) == expected
