@@ -67,7 +67,7 @@ def seen_by(daemon: DaemonProcess, name: str) -> tuple[str, bool]:
 
 
 def check_joining(three: FaultScenario, others: list[DaemonProcess]) -> None:
-    """Join d, and check that the others pause no longer than a round that includes d."""
+    """Join d, and check that the others pause no longer than d needs for one state transfer."""
     round_time_s = round_s(commits_of(others[0]))
     begin_s = time.time()
     three.cluster.join("d", by="a")
@@ -83,7 +83,8 @@ def check_joining(three: FaultScenario, others: list[DaemonProcess]) -> None:
             f"{admitted_s - begin_s:.1f} s; {daemon.name} paused for {pause_s:.3f} s at most"
         )
         sys.stdout.write(summary + "\n")
-        assert pause_s <= 1.5 * with_joiner_s, summary  # one round, plus a margin for a busy host
+        # The state is twice as large as a round's result, and d also fetches up to two results.
+        assert pause_s <= 4 * with_joiner_s, summary
 
 
 def test_killed_worker_is_replaced_and_no_member_is_lost(three: FaultScenario) -> None:

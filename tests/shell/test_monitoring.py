@@ -106,7 +106,13 @@ def test_named_job_is_followed_on_a_terminal_and_listed_in_a_script(
             followed.send_signal(signal.SIGINT)
             assert followed.wait(30) == 130
         listed = greedw("jobs", job, *where)
-        (reported,) = greedw("jobs", job, "--json", *where).json()["jobs"]
+        (reported,) = pair.wait_for(
+            lambda: [
+                j for j in greedw("jobs", job, "--json", *where).json()["jobs"] if j["smoothed"]
+            ],
+            30,
+            "the first metrics to be written",
+        )
     finally:
         greedw("stop", *where)
         os.close(ours)

@@ -78,8 +78,13 @@ def test_metrics_of_a_program_reach_the_commands_and_files(
     for command in ("jobs", "status", "events"):
         assert "positives 0.25" in greedw(command, *where).out
 
-    log = (state_dir / "metrics" / f"{job['id']}.jsonl").read_text().splitlines()
-    evaluations = [line for line in map(json.loads, log) if line["event"] == "evaluation"]
+    def logged_evaluations() -> list[dict[str, Any]]:
+        file = state_dir / "metrics" / f"{job['id']}.jsonl"
+        log = file.read_text().split("\n")[:-1] if file.exists() else []
+        return [line for line in map(json.loads, log) if line["event"] == "evaluation"]
+
+    pair.wait_for(lambda: len(logged_evaluations()) >= 3, 30, "the metrics to be written")
+    evaluations = logged_evaluations()
     assert [line["round"] for line in evaluations] == [5, 10, 12]
     assert evaluations[-1]["metrics"] == job["metrics"]
     manifests = (state_dir / "checkpoints" / job["id"]).glob("*/manifest.json")

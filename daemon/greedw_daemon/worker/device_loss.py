@@ -3,7 +3,7 @@
 A failed assertion in a GPU kernel, such as for a label out of range, is such a loss. Rules:
 
 1. The round's remaining pieces report the fault without computing, so that the round is skipped.
-   The worker then exits, and the daemon starts another one.
+   The worker exits at the next entry, and the daemon starts another one.
 2. The state is lost with the device, so the job may go back to an earlier round. Every later worker
    therefore reports the same fault for that round without computing it, and a rollback cannot loop.
 3. A loss outside a training round cannot be skipped. It counts as a crash, and the limit on worker
@@ -27,7 +27,7 @@ class DeviceGuard:
 
     def __init__(self, replica: Replica, earlier_losses: Iterable[DeviceLost]) -> None:
         self.loss: DeviceLost | None = None
-        """The loss of this process's device. The worker exits after the current request."""
+        """The loss of this process's device. The worker computes nothing more."""
 
         self._replica: Final = replica
         self._faults = {loss.round_number: loss.fault for loss in earlier_losses}

@@ -181,6 +181,7 @@ def _serve(runner: "JobRunner") -> None:
             runner.step_solo()
         else:
             return
+    runner.wait_for_skipped_round()
 
 
 def _exit_after(report: Callable[[], None]) -> NoReturn:
@@ -226,6 +227,17 @@ class JobRunner:
     def device_loss(self) -> DeviceLost | None:
         """The loss of the job's device, after which the worker must exit."""
         return None if self._share_computer is None else self._share_computer.opened.guard.loss
+
+    def wait_for_skipped_round(self) -> None:
+        """After losing the device in a data-parallel round, wait for the next entry's request.
+
+        An earlier exit would abort the attempt, and the retry would give the same sample to another
+        member, whose device would be lost too.
+        """
+        loss = self.device_loss
+        if self._solo is None and loss is not None and loss.round_number is not None:
+            while isinstance(self.inbox.next(), BucketArrived | CancelComputation):
+                pass
 
     def report_failure(self, error: Exception) -> None:
         """Report an exception that ends the worker, with the committed state if it is intact."""

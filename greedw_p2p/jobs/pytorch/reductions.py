@@ -3,6 +3,7 @@
 Each bucket crosses between host and device in one copy. On the CPU, there is no copy.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -14,17 +15,24 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.jobs.wrappers.exact_sums import RANGE, fraction_bits, mean_divisor
 from greedw_p2p.kernels import fixed_point
 from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.programs.pytorch.devices import start_copy_to_host
 from greedw_p2p.programs.pytorch.model_state import ModelState
 from greedw_p2p.programs.pytorch.tensors import Tensor, torch
 
 
 class VectorSink:
-    """A ``BucketSink`` that writes into a float32 vector on the host."""
+    """A ``BucketSink`` that writes into a float32 vector on the host.
+
+    A bucket's copy from a device is awaited only when the next bucket is complete, so that the
+    device has work queued in the meantime.
+    """
 
     def __init__(self, state: ModelState, vector: Floats, ready: Callable[[int], None]) -> None:
         self.next_bucket = 0
         self._state, self._vector, self._ready = state, torch.from_numpy(vector), ready
         self._is_on_host = state.device.type == "cpu"
+        self._copies: deque[Callable[[], Tensor]] = deque()
+        """The copies of the newest buckets, which have not been reported."""
 
     def target(self) -> Tensor:
         """Return the tensor for the next bucket."""
@@ -32,15 +40,23 @@ class VectorSink:
         return part if self._is_on_host else torch.empty_like(part, device=self._state.device)
 
     def put(self, values: Tensor) -> None:
-        """Copy a bucket to the host, and report it."""
-        if not self._is_on_host:
-            self._vector[self._state.flat.slice_of(self.next_bucket)].copy_(values)
+        """Start copying a bucket to the host, and report the buckets that have arrived."""
+        if self._is_on_host:
+            self.next_bucket += 1
+            self._ready(self.next_bucket - 1)
+            return
+        self._copies.append(start_copy_to_host(values))
         self.next_bucket += 1
-        self._ready(self.next_bucket - 1)
+        is_last = self.next_bucket == len(self._state.flat.buckets)
+        while len(self._copies) > (0 if is_last else 1):
+            bucket = self.next_bucket - len(self._copies)
+            self._vector[self._state.flat.slice_of(bucket)].copy_(self._copies[0]())
+            self._copies.popleft()
+            self._ready(bucket)
 
     def abort(self) -> None:
-        """Write zeros for the remaining buckets."""
-        for bucket in range(self.next_bucket, len(self._state.flat.buckets)):
+        """Write zeros for the buckets that have not been reported."""
+        for bucket in range(self.next_bucket - len(self._copies), len(self._state.flat.buckets)):
             self._vector[self._state.flat.slice_of(bucket)].zero_()
             self._ready(bucket)
 

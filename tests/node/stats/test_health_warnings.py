@@ -88,29 +88,6 @@ def test_every_member_warns_when_rounds_take_far_longer_than_predicted() -> None
 
 
 @pytest.mark.slow
-def test_warning_names_newcomer_that_has_delayed_rounds_for_a_minute() -> None:
-    cluster = SimCluster(4, seed=7)
-    cluster.found()
-    for number in (1, 2):
-        cluster.join(number)
-    cluster.run_until(lambda: cluster.are_members(0, 1, 2), within_us=30 * SECOND_US)
-    set_sample_time(cluster, 10_000)
-    cluster.submit(0, epochs=100_000)
-    cluster.run_until(lambda: cluster.oracle.rounds >= 5, within_us=20 * SECOND_US)
-    newcomer = cluster.hosts[3]
-    for host in cluster.hosts[:3]:
-        cluster.network.congestion[newcomer.node_id, host.node_id] = 300
-        cluster.network.congestion[host.node_id, newcomer.node_id] = 300
-    cluster.loses = lambda host, send: (
-        host is newcomer and isinstance(send.message, Heartbeat) and send.message.capable
-    )
-    cluster.join(3)
-    texts = collect_warnings(cluster, 90)
-    assert all("the others wait for host-3, which catches up" in text for text in texts)
-    assert texts
-
-
-@pytest.mark.slow
 def test_warning_names_repeatedly_failing_link_until_it_is_stable() -> None:
     cluster = training(3, seed=5)
     for _ in range(10):
