@@ -10,7 +10,7 @@ HEIGHT: Final = 100
 
 TICKS_MAX: Final = 3
 LOG_RATIO_MIN: Final = 4.0
-"""Ratio of highest to lowest value from which the axis is logarithmic. On a linear axis the tail of
+"""Minimum ratio of highest to lowest value for a logarithmic axis. On a linear axis the tail of
 such a loss curve would be a flat line."""
 
 

@@ -142,7 +142,7 @@ class Daemon:
             {
                 "checking the state directory": self._state_keeper.periodic_check,
                 "checking the control socket": self._check_directory,
-                "checking for a new address": self._follow_address,
+                "checking for a new address": self._check_address,
                 "checking for a newer greedw": self._follow_upgrade,
                 "checking for bottleneck members": self._sample_bottleneck,
             },
@@ -285,7 +285,7 @@ class Daemon:
 
     async def _start_incarnation(self) -> None:
         """Start a new incarnation of the node for the state directory's cluster."""
-        # See Kernels.load.
+        # Imported lazily: these modules need numba, which ``Kernels.load`` loads in a thread.
         from greedw_daemon.cluster.boot import newest_checkpoint  # noqa: PLC0415
         from greedw_daemon.runtime import NodeRuntime  # noqa: PLC0415
 
@@ -391,7 +391,7 @@ class Daemon:
         if self._runtime is not None and not self._shutdown_state.is_requested:
             self._runtime.follow_upgrade()
 
-    def _follow_address(self) -> None:
+    def _check_address(self) -> None:
         """Start a new incarnation at the new address if this machine's address has changed."""
         assert self._bound_address is not None
         assert self._address is not None

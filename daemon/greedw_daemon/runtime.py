@@ -313,7 +313,7 @@ class NodeRuntime:
 
         Args:
             stuck_s: time limit for waiting on anything other than the current round.
-            timeout_s: total time limit, beyond the time to transfer a large state.
+            timeout_s: total time limit. The time to transfer a large state is added.
             on_wait: called about once a second.
         """
         self.post(events.Leave(None))
@@ -435,7 +435,7 @@ class NodeRuntime:
                 self._committed(effect)
             case fx.Stopped():
                 # A node that left still sends its final messages. A failed node must send nothing
-                # more, and one that gave up its votes must not vote again.
+                # more, and an incarnation that is being replaced must not vote again.
                 if effect.failed or effect.reincarnates:
                     self._driver.halt()
                 self.end(effect)

@@ -77,7 +77,7 @@ def evaluate_device(report: DeviceReport, *, is_hidden: bool) -> Finding:
 def _probe(
     resources: WorkerResources, environment: dict[str, str] | None, timeout_s: float
 ) -> DeviceReport | Finding:
-    """Run the probe, and return its report, or a finding if it gives none."""
+    """Run the probe and return its report, or a finding if the probe fails."""
     try:
         process = subprocess.Popen(  # noqa: S603 - interpreter from the local settings
             [resources.interpreter, "-P", "-m", __name__, resources.device],

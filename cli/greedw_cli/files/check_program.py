@@ -45,7 +45,7 @@ class TrialResult(msgspec.Struct, frozen=True):
     error: str = ""
     hint: str = ""
     device: str = ""
-    """The device of a PyTorch model, with the reason if ``auto`` selected the CPU."""
+    """The device of a PyTorch model, and the reason if ``auto`` selected the CPU."""
 
 
 def _run_trial(

@@ -24,7 +24,7 @@ from greedw_p2p.limits import KIB
 from greedw_p2p.programs.machine import PROGRAM_HOST
 
 _MEASURE_S_MAX: Final = 2.0
-"""The time of a batch that would take longer is extrapolated instead of measured."""
+"""Longest batch time that is measured. The time of a slower batch is extrapolated."""
 
 
 def main(request: bytes) -> TrialResult:

@@ -78,7 +78,7 @@ def _other_member_hint(job: str) -> str:
 
 
 def audit_lines(report: AuditReport, terms: JobTerms = TRAINING) -> Iterator[str]:
-    """Yield the verdict, then the details. ``terms`` holds the terms for the job's kind."""
+    """Yield the verdict, then the details. ``terms`` names the job's work units and passes."""
     yield f"audit       {_verdict(report, terms.unit)}"
     yield f"job         {report.job}, {report.state}, round {report.round:,} of {report.rounds:,}"
     if report.resumed_from is not None:

@@ -175,8 +175,8 @@ def _throughput(
 ) -> float | None:
     """Return rounds per second since ``since_s``, or since the first line if later.
 
-    If ``since_s`` falls in a stall that lasted longer than the job has run after the stall, the
-    stall is excluded.
+    If ``since_s`` falls in a stall that is longer than the run time since that stall, the
+    measurement starts at the end of the stall.
     """
     neighbors = [_lines_around(data, max(since_s, first_s)) for data in logs]
     start_line = next((before for before, _ in neighbors if before), None)

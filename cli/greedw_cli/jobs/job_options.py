@@ -229,7 +229,7 @@ def _keyword_or_number(keyword: tuple[str, int], value: object) -> object:
     number = int(str(value)) if is_number else value
     return (
         -1 if number == keyword[1] else number
-    )  # reject the number that only the keyword may select
+    )  # -1 fails validation: the keyword's number cannot be given directly
 
 
 def _path(given: str, base_dir: Path, param_hint: str, *, may_be_file: bool) -> str:

@@ -41,7 +41,7 @@ def job_lines(jobs: Sequence[JobDetails]) -> list[str]:
 
 
 def replica(job: JobDetails) -> str:
-    """Return the digest that all replicas share, "differ!", or a dash if none is known."""
+    """Return the replicas' common digest, "differ!" if they differ, or "-" if none is known."""
     digests = {digest for digest in job.digests.values() if digest}
     if len(digests) > 1:
         return "differ!"

@@ -389,7 +389,7 @@ def _failure_hint(job: JobDetails) -> str:
 
 
 def steps_note(job: JobDetails, requested: int | None) -> str:
-    """Explain why a job has another number of steps than ``--steps`` requested; else empty."""
+    """Explain why a job's step count differs from ``--steps``; return "" if it does not."""
     if requested is None or job.steps in {0, requested}:
         return ""
     if job.steps > requested:

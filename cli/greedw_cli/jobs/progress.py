@@ -289,14 +289,14 @@ def record_progress(meter: ThroughputMeter, job: JobDetails, now_s: float) -> No
 
 
 def _progress_reason(job: JobDetails) -> str:
-    """Return the job's reason, unless a warning or the command's error prints it."""
+    """Return ``job.reason``, or "" if a warning or the command's final message prints it."""
     is_error = job.state in {"failed", "paused"}
     is_skip = any(skip.cause in job.reason for skip in job.skips)
     return "" if job.handing_over or is_error or is_skip else job.reason
 
 
 def _metrics_row(job: JobDetails) -> list[RenderableType]:
-    """Return a row with a program's metrics, which would leave no room for the bar."""
+    """Return a separate row for a program's metrics, which do not fit next to the bar."""
     texts = metric_texts(job)
     return [Text(f"  {', '.join(texts)}")] if texts else []
 

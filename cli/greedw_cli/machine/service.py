@@ -132,7 +132,7 @@ def uninstall(*, user: ForUser = False, dry_run: DryRun = False) -> None:
         return
     _require_privileges(user=user)
     failure = _try_run(stop)
-    # Without a bus, systemctl does not remove the links that start the service at boot or login.
+    # Without D-Bus, systemctl does not remove the links that start the service at boot or login.
     links = (link for path in units for link in unit.parent.glob(f"*.wants/{path.name}"))
     for path in (*installed_files, *links):
         path.unlink()
@@ -304,7 +304,7 @@ def _systemctl(*arguments: str, user: bool) -> tuple[str, ...]:
 
 
 def _no_bus_hint() -> str:
-    """Return the hint for when systemctl --user finds no bus, as in cron or after su or sudo."""
+    """Return the hint for when systemctl --user finds no D-Bus, as in cron or after su or sudo."""
     return (
         "your systemd user instance runs only while you are logged in. To keep it running and "
         "reach it from this shell: loginctl enable-linger, then export "

@@ -24,8 +24,8 @@ class LoadedCheckpoint:
     """A checkpoint in memory; a running job may remove its directory at any time.
 
     ``model_labels`` holds a built-in model's labels and vocabulary; it is None for other jobs and
-    for older checkpoints. ``snapshot`` is the open state file if it has the state of a program's
-    ``optimizer()``, which is not part of ``state``.
+    for older checkpoints. ``snapshot`` is the open state file if the job's program defines
+    ``optimizer()``, because ``state`` lacks that optimizer's state.
     """
 
     stored: StoredCheckpoint
@@ -36,7 +36,7 @@ class LoadedCheckpoint:
 
 
 def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
-    """Load the newest intact checkpoint of ``job``, or of any job if that is None.
+    """Load the newest intact checkpoint of ``job``, or of any job if ``job`` is None.
 
     Raises:
         DaemonError: there is no checkpoint, or the job id is ambiguous.
@@ -86,7 +86,7 @@ def _open_snapshot(path: Path) -> Snapshot:
 
 
 def running_jobs(directory: Path) -> dict[str, str]:
-    """Return the active jobs' kinds by id; empty without a daemon, which is optional here."""
+    """Return the active jobs' kinds by id, or an empty dict if no daemon responds."""
     try:
         jobs = ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).call("jobs")["jobs"]
     except DaemonError:

@@ -23,8 +23,8 @@ from greedw_p2p.programs.errors import format_names
 from greedw_p2p.snapshot import Snapshot, no_progress
 
 _OPTIMIZER: Final = "optimizer"
-"""In a snapshot, the prefix of the arrays of a program's ``optimizer()``, and the header entry with
-their structure and the state's other values."""
+"""Name under which a snapshot stores the state of a program's ``optimizer()``. It is the prefix of
+the tensors' names, and the header key for the state's structure and non-tensor values."""
 
 
 class _ExportRequest(ProgramRequest, frozen=True, kw_only=True):

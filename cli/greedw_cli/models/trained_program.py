@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _CALL_TIMEOUT_S: Final = 2.0
 
 _HIDDEN_GPUS: Final = {"CUDA_VISIBLE_DEVICES": ""}
-"""Also keeps a program that selects its own device off the GPU."""
+"""Environment that hides CUDA GPUs, even from a program that selects its own device."""
 
 DeviceOption = Annotated[
     str | None,
@@ -113,7 +113,7 @@ def run_request(
     """Run a module on a request, passing it file descriptors, and return its response.
 
     If the command runs as root, a stored program runs as the owner of the state directory. A
-    program that root named on the command line runs as root.
+    program file that is given on the command line runs as root.
 
     While a job trains a program, a request without a device runs on the CPU, because a second model
     on the GPU could make the job run out of memory.

@@ -291,8 +291,8 @@ def _missing_members(node: NodeDetails) -> list[MemberStatus]:
 def _quorum_condition(members: Sequence[MemberStatus], needed: int) -> str:
     """Describe which members must return to restore a quorum.
 
-    Any ``needed`` members suffice, or fewer if they include the oldest member, which breaks the
-    tie.
+    Any ``needed`` of the missing members suffice. Fewer may suffice if they include the oldest
+    member, because exactly half of the members are a quorum with it.
     """
     missing = unavailable_members(members)
     oldest = members[0] if members else None

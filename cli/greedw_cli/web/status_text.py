@@ -118,7 +118,7 @@ def _split_reason(job: JobDetails) -> tuple[str, NextStep]:
     If the reason names no ``greedw resume`` command, the step resumes from the latest checkpoint.
     """
     before, found, after = job.reason.rpartition("greedw resume ")
-    # A failed job's reason is a program's error, which must not supply a command.
+    # A failed job's reason may be a program's error text, so never suggest a command from it.
     if not found or job.state == "failed":
         return job.reason, NextStep("Resume from the latest checkpoint", f"greedw resume {job.id}")
     clauses = _LAST_CLAUSE.fullmatch(before.rstrip(": "))

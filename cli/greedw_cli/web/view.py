@@ -28,11 +28,13 @@ from greedw_p2p.errors import DaemonError, Exit, GreedwError
 from greedw_p2p.explain.responses import BottleneckStatus, ExplanationStatus
 from greedw_p2p.log.audit_report import AuditReport
 
-_LOSS_EVENTS: Final = frozenset({"frozen", "job waits", "member removed", "peer left", "peer lost"})
+_DISRUPTION_EVENTS: Final = frozenset(
+    {"frozen", "job waits", "member removed", "peer left", "peer lost"}
+)
 _RECOVERY_EVENTS: Final = frozenset(
     {"job goes on", "member admitted", "member replaced", "peer heard again", "quorum back"}
 )
-"""Events that affect the curves and are marked on the charts."""
+"""Disruptions and recoveries affect the curves, so both are marked on the charts."""
 
 _THIS_MACHINE: Final = re.compile(r"\bthis (?:machine|node)\b")
 
@@ -149,10 +151,10 @@ class DashboardView:
         axis = Axis(pieces)
         timeline = [
             TimelineEvent(
-                _time_of(event), _event_text(event, node.name), event.event in _LOSS_EVENTS
+                _time_of(event), _event_text(event, node.name), event.event in _DISRUPTION_EVENTS
             )
             for event in self._events
-            if event.event in _LOSS_EVENTS | _RECOVERY_EVENTS
+            if event.event in _DISRUPTION_EVENTS | _RECOVERY_EVENTS
         ]
         return context | {
             "axis": axis,

@@ -108,7 +108,7 @@ def flat_state_digest(
 
 
 def check_arrays(file: Snapshot, arrays: Sequence[StateArray], state_bytes: int) -> None:
-    """Raise CheckpointError unless a file has these arrays, and otherwise only an optimizer's."""
+    """Raise CheckpointError unless a file has exactly ``arrays``, ignoring optimizer arrays."""
     expected = {array.name for array in arrays}
     names = {n for n in file.arrays if n in expected or not n.startswith(_OPTIMIZER_PREFIX)}
     if names != expected:

@@ -113,7 +113,7 @@ def make_parents(path: Path) -> None:
 
 
 def _link(path: Path, snapshot: Snapshot, on_step: OnStep) -> bool:
-    """Give a large snapshot's file a name and sync it; return False if it must be copied.
+    """Hard-link a large snapshot at ``path`` and sync it; return False if it must be copied.
 
     A small file is always copied, so that damage to one checkpoint leaves the others intact.
     """
@@ -124,7 +124,7 @@ def _link(path: Path, snapshot: Snapshot, on_step: OnStep) -> bool:
         # With a directory descriptor, Python calls linkat, which can follow the link in /proc.
         source = f"/proc/self/fd/{snapshot.descriptor}"
         os.link(source, path, src_dir_fd=snapshot.descriptor, follow_symlinks=True)
-    except OSError:  # it is in memory or was deleted, or the file system has no hard links
+    except OSError:  # the file is in memory or deleted, or the file system has no hard links
         return False
     on_step(DiskStep.SYNC, path)
     os.fsync(snapshot.descriptor)

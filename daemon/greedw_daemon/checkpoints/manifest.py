@@ -27,7 +27,7 @@ write time orders the jobs.
 
 
 class FileHashes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Size and SHA-256 of the state file, and size and XXH3-128 of the state in memory."""
+    """Size and SHA-256 of the state file, size of the flat state, and the state's digest."""
 
     name: str
     bytes: int

@@ -240,7 +240,7 @@ class CheckpointStore:
         return None
 
     def open(self, stored: StoredCheckpoint) -> Snapshot:
-        """Verify a checkpoint's state file and return it. An older version's has no checksum.
+        """Verify and return a checkpoint's state file. Older versions' files lack a checksum.
 
         Raises:
             CheckpointError: the checkpoint is damaged.
@@ -271,8 +271,8 @@ class CheckpointStore:
     def load(self, stored: StoredCheckpoint) -> bytearray:
         """Return a checkpoint's flat state, as ``state_arrays`` describes it.
 
-        It lacks the state of a program's own optimizer. An optimizer's vectors that the file omits,
-        as before the first step, are zeros.
+        The result excludes the state of a program's own optimizer. Built-in optimizer state that
+        the file omits, as it does before the first step, is filled with zeros.
 
         Raises:
             CheckpointError: the checkpoint is damaged.
@@ -399,7 +399,7 @@ class CheckpointStore:
         )
         written_s = int(time.time())
         manifest = describe(checkpoint, hashes, number=self._next_number(), written_s=written_s)
-        if target.exists():  # damaged, or it would not be rewritten
+        if target.exists():  # an existing copy is damaged: ``_add`` skips intact ones
             self._remove(target)
         publish_directory(
             target,

@@ -48,7 +48,9 @@ class CheckpointWriter:
     def __init__(self, store: CheckpointStore, notify: Callable[[CheckpointEnded], None]) -> None:
         self._store = store
         self._notify = notify
-        self._unsaved: deque[tuple[asyncio.Future[Snapshot | str], Checkpoint, int]] = deque()
+        self._awaiting_snapshot: deque[tuple[asyncio.Future[Snapshot | str], Checkpoint, int]] = (
+            deque()
+        )
         self._queue: deque[_WriteRequest] = deque()
         self._failed_request: _WriteRequest | None = None
         """The most recent final checkpoint whose write failed."""
@@ -76,14 +78,14 @@ class CheckpointWriter:
     def write_when_saved(
         self, checkpoint: Checkpoint, saving: "asyncio.Future[Snapshot | str]", keep: int
     ) -> None:
-        """Write a checkpoint as soon as its snapshot exists, or report why there is none."""
-        self._unsaved.append((saving, checkpoint, keep))
-        saving.add_done_callback(lambda _: self._write_saved())
+        """Write a checkpoint once ``saving`` yields its snapshot, or report the error instead."""
+        self._awaiting_snapshot.append((saving, checkpoint, keep))
+        saving.add_done_callback(lambda _: self._queue_ready_snapshots())
 
     async def finish(self) -> None:
         """Wait until every write has succeeded or failed; the thread cannot be canceled."""
-        if self._unsaved:
-            await asyncio.wait([saving for saving, *_ in self._unsaved])
+        if self._awaiting_snapshot:
+            await asyncio.wait([saving for saving, *_ in self._awaiting_snapshot])
         await self._idle.wait()
         self._retry()
         await self._idle.wait()
@@ -94,10 +96,10 @@ class CheckpointWriter:
         if self._retry_timer is not None:
             self._retry_timer.cancel()
 
-    def _write_saved(self) -> None:
+    def _queue_ready_snapshots(self) -> None:
         """Queue snapshots in request order: the checkpoint written last counts as newest."""
-        while self._unsaved and self._unsaved[0][0].done():
-            saving, checkpoint, keep = self._unsaved.popleft()
+        while self._awaiting_snapshot and self._awaiting_snapshot[0][0].done():
+            saving, checkpoint, keep = self._awaiting_snapshot.popleft()
             outcome = saving.result()
             if isinstance(outcome, str):
                 self._notify(CheckpointEnded(checkpoint.index, outcome))

@@ -468,7 +468,7 @@ def read_settings(raw_settings: Mapping[str, RawSetting | None]) -> Settings:
 
 
 def host_to_advertise(settings: Settings) -> str:
-    """Return the host to advertise; an unspecified address means any non-loopback one."""
+    """Return the host to advertise. A wildcard address stands for any non-loopback address."""
     if settings.advertise is None:
         return settings.listen[0]
     return parse_listen(settings.advertise, "--advertise")[0]

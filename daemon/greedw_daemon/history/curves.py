@@ -22,7 +22,7 @@ POINTS_MAX: Final = 500
 
 DOWNSAMPLING_FACTOR: Final = 3
 """Downsampling merges points into intervals of ``DOWNSAMPLING_FACTOR / POINTS_MAX`` of the job's
-duration. At most twice as many points as intervals remain, which leaves room for new ones."""
+duration. About two points per interval remain at most, which leaves room for new points."""
 
 
 class Point(msgspec.Struct, gc=False):

@@ -112,7 +112,7 @@ class MetricsLog:
         """Wall-clock time at which the newest entry was committed."""
 
         self.complete_jobs: Final = set[JobId]()
-        """Jobs whose lines were all written before their last rounds were committed."""
+        """Jobs whose last lines came from a provisional result. Their commits add no lines."""
 
         self._buffer: deque[tuple[JobId, bytes]] = deque(maxlen=BUFFERED_LINES_MAX)
         self._write_task: asyncio.Task[None] | None = None

@@ -87,10 +87,10 @@ class ActiveJob:
         of the last one. None while this node is not the solo trainer."""
 
         self.device = ""
-        """The device that the model is on, for the user; empty unless it is a PyTorch model."""
+        """Human-readable device of a PyTorch model; empty for other models."""
 
         self.arithmetic = 0
-        """The signature of the optimizer's rounding (``Replica.arithmetic``)."""
+        """Signature of the optimizer's floating-point rounding (``Replica.arithmetic``)."""
 
         self._load_request: LoadJob | None = None
         self._machine_warning = ""
@@ -149,7 +149,7 @@ class ActiveJob:
         return self._worker
 
     def preload(self, kind: str) -> None:
-        """Start the worker before the spec is known. Errors are ignored and recur in ``load``."""
+        """Start the worker before the spec is known. Errors are left for ``load`` to report."""
 
         async def start_worker() -> None:
             with suppress(DataSetError, WorkerError):
@@ -298,7 +298,7 @@ class ActiveJob:
         self.dispatch(report)
 
     def on_snapshot(self, report: Report, snapshot: Snapshot) -> None:
-        """Store the snapshot that accompanies the next report."""
+        """Store the snapshot that accompanies ``report``. ``on_report`` is called next."""
         self._snapshots.take(report, snapshot)
 
     def on_final_state(self, report: SoloJobFinished, snapshot: Snapshot) -> None:
@@ -431,7 +431,7 @@ class ActiveJob:
         self.dispatch(ev.ResultBucket(bucket))
 
     def _close_share(self) -> None:
-        """Stop giving away units of the share. Steal requests are still answered."""
+        """Stop peers from stealing units of the share. Their requests are still answered."""
         if self._stealing is not None:
             self._stealing.end()
             self.dispatch(ev.ShareClosed(self._stealing.runs))
@@ -474,7 +474,7 @@ class ActiveJob:
     async def _fetch_parameters(self, effect: ev.FetchParameters) -> None:
         try:
             snapshot = await fetch_snapshot(self._context, effect.holder, effect.entry_id, None)
-        except PeerError as error:  # the comparison of digests detects a difference
+        except PeerError as error:  # if this replica diverges, the digest check detects it
             log.info("parameters not fetched", job=self.id, reason=str(error))
         else:
             self._snapshots.set_fetched_parameters(effect.entry_id, snapshot)
@@ -495,10 +495,12 @@ class ActiveJob:
         return future
 
     def content(self, digest: bytes) -> Content | None:
-        """Return the job's state, result or published parameters with this name, or None.
+        """Return the state or result with this digest, or None.
 
-        A result may be overwritten later, so a caller that serves pieces must call this for each
-        piece. The committed state is cached, so that it stays available while it is being fetched.
+        ``digest`` may also be an entry id, which selects the parameters published after that entry.
+        A result may be overwritten later, so a caller that serves pieces must call this method for
+        each piece. The committed state is cached, so that it stays available while it is being
+        fetched.
         """
         if not self.is_mapped or not digest:
             return None

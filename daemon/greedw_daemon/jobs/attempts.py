@@ -25,7 +25,7 @@ NO_BUCKETS: Final = BucketLayout(())
 
 
 def contributions_of(me: MemberId, finished: AddOwnMetrics) -> tuple[Contribution, ...]:
-    """Return this node's contributions to the sum, or one empty run if it had no samples."""
+    """Return the sample ranges that this node computed, or one empty range if it had none."""
     first = finished.attempt.start
     contributions = tuple(Contribution(me, run.start - first, run.units) for run in finished.runs)
     return contributions or (Contribution(me, 0, 0),)

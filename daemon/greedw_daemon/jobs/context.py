@@ -31,7 +31,7 @@ class JobContext(Protocol):
     """The resources of this machine that workers of programs may use."""
 
     device_losses: dict[JobId, list[DeviceLost]]
-    """The rounds in which this process's workers lost their device, in any incarnation."""
+    """Rounds in which a worker's device became unusable, across this process's incarnations."""
 
     programs: ProgramDistributor
     data_sets: DataSetResolver

@@ -152,7 +152,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 exit_code=Exit.WRONG_USAGE,
             )
         check_one_length(request.epochs, request.steps)
-        if request.kind != PROGRAM:  # only its inspection shows whether a program has optimizer()
+        if request.kind != PROGRAM:  # a program is checked after analysis: it may have optimizer()
             request.check_optimizer(None)
         if request.kind != TEXT_CNN and (request.embeddings or request.static):
             raise DaemonError(
@@ -373,10 +373,11 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return _or_default(self.epochs, defaults_of(self.kind).epochs)
 
     def _text_settings(self, spec: JobSpec) -> TextSettings | None:
-        """Return text settings whose ``touched`` covers every round of a job with ``steps``.
+        """Return the text settings, adjusted for a job whose length is given in ``steps``.
 
-        The words were counted before the job's epochs were known, for the default number of epochs.
-        A longer job uses an upper bound.
+        ``touched`` is the maximum number of embedding rows that one round uses. It was counted over
+        the default number of epochs, before the job's length was known, so a longer job uses an
+        upper bound instead.
         """
         text = spec.text
         if text is None or not text.touched or spec.epochs <= self._epochs:

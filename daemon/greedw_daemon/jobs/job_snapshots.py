@@ -1,4 +1,9 @@
-"""The snapshots of one active job: its states, and the parameters that repair unlike devices."""
+"""The snapshots of one active job: its states, and the parameters that members exchange.
+
+A program's optimizer may round differently on each device. One member then publishes its parameters
+after each round, and the members whose rounding differs fetch them
+(``greedw_p2p.node.consensus.parameter_repair``).
+"""
 
 import asyncio
 from collections import deque
@@ -14,12 +19,12 @@ from greedw_p2p.plan.costs.snapshots import disk_allowance_us
 from greedw_p2p.snapshot import Snapshot
 
 SAVE_SILENCE_S: Final = 30.0
-"""Time without a report after which a stopping job gives up on a requested snapshot. A worker that
-writes one reports twice a second."""
+"""Time without a worker report after which a stopping job fails its snapshot requests. A worker
+sends two reports per second while it writes a snapshot."""
 
 SAVE_TIMEOUT_S: Final = 600.0
-"""Total time that a stopping job waits for its requested snapshots, beyond the time to write a
-large state."""
+"""Total time that a stopping job waits for its requested snapshots. The time to write a large state
+is added."""
 
 
 class JobSnapshots:
@@ -41,11 +46,11 @@ class JobSnapshots:
     # -- states ---------------------------------------------------------------------------------
 
     def hold(self, snapshot: Snapshot) -> None:
-        """Hold a state's snapshot. An earlier one with this digest stays, as peers may read it."""
+        """Hold a snapshot, unless one with its digest is held, which peers may be reading."""
         self._held.setdefault(snapshot.state, snapshot)
 
     def retain(self, in_use: Collection[StateDigest]) -> None:
-        """Drop the snapshots of all other states."""
+        """Drop the snapshots of the states that are not in ``in_use``."""
         for state in [state for state in self._held if state not in in_use]:
             del self._held[state]
 
@@ -66,7 +71,7 @@ class JobSnapshots:
             future.set_result(self._held.get(state) or error or "the snapshot was discarded")
 
     async def finish_requests(self, state_bytes: int) -> None:
-        """Wait for the requested snapshots while the worker makes progress; fail the others."""
+        """Wait for requested snapshots while the worker makes progress, then fail the rest."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + SAVE_TIMEOUT_S + disk_allowance_us(state_bytes) / 1e6
         while self._requested and loop.time() < deadline_s:
@@ -122,7 +127,7 @@ class JobSnapshots:
             self._unpublished.append(entry_id)
 
     def cancel_publications(self) -> None:
-        """Stop promising parameters to peers, because the worker may never compute them."""
+        """Stop reporting parameters as pending to peers; the worker may never compute them."""
         self._unpublished.clear()
 
     def set_fetched_parameters(self, entry_id: EntryId, snapshot: Snapshot) -> None:

@@ -1,4 +1,4 @@
-"""This node's job table: the running job, one that may be starting, and any ending."""
+"""This node's job table: the running job, and the jobs that are starting or ending."""
 
 import asyncio
 import contextlib
@@ -148,7 +148,8 @@ class JobTable:
         """Prepare a job that resumes from a checkpoint: its worker, data and code.
 
         Returns:
-            The spec, adjusted for the remaining rounds, which in a text job may touch more words.
+            The spec. For a text job, the number of embedding rows per round is counted again,
+            because the remaining rounds may use more.
 
         Raises:
             DaemonError: preparation failed; the job has been discarded.
@@ -400,7 +401,7 @@ class JobTable:
     def preparing_entries(self, listed: set[str]) -> list[dict[str, Any]]:
         """Return status entries for the jobs that are being prepared and not in ``listed``."""
         return [
-            _preparing(active_job, self._kinds[active_job.id])
+            _preparing_status(active_job, self._kinds[active_job.id])
             for active_job in self._jobs.values()
             if active_job.id not in listed and active_job.id in self._kinds
         ]
@@ -523,7 +524,7 @@ class JobTable:
         return active_job
 
 
-def _preparing(active_job: ActiveJob, kind: str) -> dict[str, Any]:
+def _preparing_status(active_job: ActiveJob, kind: str) -> dict[str, Any]:
     spec = active_job.spec
     status = JobStatus(
         id=active_job.id,

@@ -69,7 +69,7 @@ class JobTracer:
         if isinstance(request, Compute | Evaluate):
             self._requested_us = monotonic_us()
         elif isinstance(request, Apply):
-            # An incremental apply is part of the speculative round's spans.
+            # A result that was applied bucket by bucket is in the speculative round's spans.
             self._apply_started_us = None if request.speculation_ticket else monotonic_us()
 
     def on_applied(self) -> None:

@@ -16,7 +16,7 @@ from greedw_p2p.node.core import Node
 from greedw_p2p.node.state_sync.final_state import SaveStatus
 
 SAVE_TIMEOUT_S: Final = 55.0
-"""Timeout for calls that wait for the last checkpoint, beyond the transfer of a large state."""
+"""Timeout of a wait for the last checkpoint. The time to transfer a large state is added."""
 
 _DELAYED_STATES: Final = frozenset({JobPhase.FINISHED.value, JobPhase.STOPPED.value})
 

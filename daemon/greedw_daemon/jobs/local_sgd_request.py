@@ -166,7 +166,7 @@ def compare_modes(
 ) -> ModeChoice:
     """Compare local SGD with the other execution modes, by the time for the samples of one step.
 
-    The other modes learn slightly more from the same samples, so local SGD must beat the best of
+    The other modes converge slightly faster per sample, so local SGD must beat the best of
     them by the switching margin in ``greedw_p2p.plan.mode``.
 
     Args:

@@ -82,8 +82,8 @@ class ProvisionalResults:
                 self._published_results[job.spec.id] = job, stored.checkpoint.state
                 metrics.complete_jobs.add(job.spec.id)
         self._accepted_jobs = set(self._published_results)
-        """Jobs with an accepted result. If this node trains a job's last rounds more than once,
-        only the first result counts."""
+        """Jobs whose provisional result is saved or being saved. If this node trains a job's last
+        rounds more than once, only the first result counts."""
 
         self._jobs_on_disk = set(self._published_results)
         """Jobs with a provisional checkpoint, which stays on disk until the committed one is

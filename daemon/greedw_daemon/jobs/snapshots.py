@@ -1,8 +1,8 @@
 """Snapshots in the daemon: a cache for peers, and transfers from peers and checkpoints.
 
-A snapshot never changes, so holding one costs a descriptor and no copy. The daemon never has a
-whole state in its own memory: it serves and receives a snapshot in parts, and reads, writes and
-verifies the file in threads, so that heartbeats are not delayed.
+A snapshot never changes, so holding one needs only a file descriptor, not a copy. The daemon never
+has a whole state in its own memory: it serves and receives a snapshot in parts, and reads, writes
+and verifies the file in threads, so that heartbeats are not delayed.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ PART_BYTES: Final = 2 * WINDOW_BYTES_MAX
 """Size of a transfer's buffer. Each part boundary costs one idle round trip."""
 
 SnapshotFuture = asyncio.Future[Snapshot | str]
-"""A snapshot that may still be written or read, or the reason why there is none."""
+"""Future of a snapshot that is being written or verified. On failure it yields the error text."""
 
 
 def completed(outcome: Snapshot | str) -> SnapshotFuture:
@@ -71,7 +71,10 @@ class SnapshotCache:
         return len(self._entries)
 
     def add(self, digest: StateDigest, future: SnapshotFuture) -> None:
-        """Cache a snapshot. An earlier one with this digest stays, as its bytes may differ."""
+        """Cache a snapshot, unless one with this digest is cached.
+
+        Two files of one state may differ in their bytes, and a peer may be fetching the cached one.
+        """
         if self.future_of(digest) is not None:
             return
         entry = _CacheEntry(future, time.monotonic())
@@ -142,21 +145,21 @@ def open_checkpoint(store: CheckpointStore, stored: StoredCheckpoint) -> Snapsho
         CheckpointError: the checkpoint is damaged, or is of an older version and there is no room
             to convert it.
     """
-    return _self_contained(store, store.open(stored), stored.checkpoint.state)
+    return _in_current_format(store, store.open(stored), stored.checkpoint.state)
 
 
 def find_checkpoint(store: CheckpointStore, digest: StateDigest) -> Snapshot | None:
     """Return the verified snapshot of a state from any checkpoint. Blocks while reading it."""
     file = store.open_state(digest)
     try:
-        return None if file is None else _self_contained(store, file, digest)
+        return None if file is None else _in_current_format(store, file, digest)
     except CheckpointError as error:
         log.warning("state not kept", state=digest.hex(), reason=str(error))
         return None
 
 
-def _self_contained(store: CheckpointStore, file: Snapshot, digest: StateDigest) -> Snapshot:
-    """Convert the state file of an older version, which names neither its state nor a checksum."""
+def _in_current_format(store: CheckpointStore, file: Snapshot, digest: StateDigest) -> Snapshot:
+    """Return the file, converted if an older version wrote it without digest and checksum."""
     return file if file.has_checksum else store_snapshot(store.root.parent, file.content(), digest)
 
 

@@ -24,7 +24,7 @@ LOCK_TRIES: Final = 200
 class SharedMemoryShare:
     """Implementation of ``greedw_p2p.node.jobs.stealing.StealableShare`` for one computation.
 
-    ``runs`` are the share's current units, counted from the round's first unit.
+    ``runs`` holds the share's current ranges of work units, relative to the round's first unit.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class SharedMemoryShare:
         self._micro_batch_size = micro_batch_size
 
     def progress(self) -> ShareProgress | None:
-        """Return the worker's progress; None before its first block and once its last has begun."""
+        """Return the worker's progress; None before its first block and from its last block on."""
         with self._locked_control() as is_open:
             control = self._control
             if not is_open or not control[ControlField.BLOCK]:

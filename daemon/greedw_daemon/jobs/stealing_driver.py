@@ -41,7 +41,7 @@ class StealingDriver:
 
     @property
     def runs(self) -> tuple[UnitRun, ...]:
-        """The runs of samples that the share currently consists of."""
+        """The ranges of samples that the share currently consists of."""
         return tuple(
             UnitRun(self._first + run.start, run.units) for run in self._share.runs if run.units
         )

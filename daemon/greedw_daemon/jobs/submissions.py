@@ -168,7 +168,7 @@ class JobSubmitter:
         except CheckpointError as error:
             raise DaemonError(str(error)) from error
         spec = await self._jobs.resume(spec, snapshot)
-        del snapshot  # the job holds it for as long as it needs it
+        del snapshot  # the job keeps its own reference; this one would keep the file open
         await self._submit(spec, digest)
         return resume_reply(spec, stored, warnings)
 

@@ -55,14 +55,15 @@ yet. There is no retry if the holder had the content and discarded it."""
 
 PENDING_RETRY_S_MIN: Final = 0.005
 PENDING_RETRY_S_MAX: Final = 0.2
-"""Bounds of the pause after a pending reply. It starts short, as a round may wait for the content.
+"""Bounds of the backoff after a pending reply. It starts short, because a round may be blocked on
+the content.
 """
 
 FILE_REQUESTS_MAX: Final = 2 * WINDOW_BYTES_MAX // PIECE_BYTES_MAX
 """Maximum number of a peer's queued requests for snapshots. Further ones are dropped."""
 
 PIECES_PER_READ: Final = 32
-"""Maximum number of pieces that one call in a thread reads."""
+"""Maximum number of adjacent pieces that are read from a snapshot in one system call."""
 
 
 @dataclass(frozen=True, slots=True)

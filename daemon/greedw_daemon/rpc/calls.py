@@ -127,7 +127,7 @@ class NodeCalls:
         ]
         answers = await runtime.exchange.link_checker.check_links(peers)
         bandwidths = {}
-        with contextlib.suppress(DaemonError):  # not a member yet: no view to plan from
+        with contextlib.suppress(DaemonError):  # a node that is not a member yet has no view
             snapshot = runtime.cluster_snapshot()
             bandwidths = await asyncio.to_thread(peer_bandwidths, snapshot, runtime.me.node)
         links: list[PeerLink] = []

@@ -173,7 +173,7 @@ class ClusterUpgrade:
         return compare_builds(config, self._me.node, {**others, self._me.node: local_trial}, names)
 
     async def restart(self, status: UpgradeStatus, *, leave_out: bool) -> EntryIndex:
-        """Schedule a restart of the ready members, and return the entry that it follows.
+        """Schedule a restart of the ready members; return the entry after which they restart.
 
         Raises:
             DaemonError: a member is not ready, so no member restarts.
@@ -210,7 +210,7 @@ class ClusterUpgrade:
             )
 
     async def _entries_ahead(self) -> int:
-        """Return the number of entries that may commit before every member has the message.
+        """Return how many entries may commit before every member has the restart message.
 
         The estimate is the entry in progress plus one second's worth of entries, or 0 if no job is
         running.

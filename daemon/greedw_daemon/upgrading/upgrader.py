@@ -82,7 +82,7 @@ class Upgrader:
         self._passed_builds: set[str] = set()
         """Builds that passed a trial on this machine and need no further one."""
         self._followed_build = ""
-        """The last build that this node tried automatically, to follow an upgraded cluster."""
+        """The last build that this node tried automatically because its peers had upgraded."""
 
         self._tasks = TaskSet()
 

@@ -3,7 +3,7 @@
 Shares that are sized only by the time per sample never converge if much of a round's time is fixed:
 a node with few samples appears slow per sample, and gets even fewer. A worker therefore times
 several batch sizes in several passes, and fits a line. The result is the ratio of fixed time to
-time per sample, which a slower clock or a busy host changes less than either term.
+time per sample, which depends less on the CPU frequency and the host's load than either term does.
 
 Workers on one host load their jobs simultaneously, which distorts the fit in two ways. If some
 computations are delayed, the minimum times across passes are accurate. If the host is briefly
@@ -82,7 +82,8 @@ class FixedCost:
     def fixed_us_of(self, compute_us: int, count: int, computations: int = 1) -> int:
         """Return the fixed part of the time that a share of ``count`` samples took.
 
-        A slowdown affects the whole computation, so the ratio stays constant, not the time.
+        A slowdown scales the whole computation, so the fixed part is a constant number of samples
+        rather than a constant time.
         """
         fixed_units = self.units * computations
         return int(compute_us * fixed_units / (fixed_units + max(count, 1)))
@@ -151,8 +152,8 @@ def calibrate_job(
     """Time a compiled job after ``initialize_for_timing``. This changes its state.
 
     ``now_ns`` is the clock. ``run_queue_ns`` returns this thread's total run-queue wait, which is
-    subtracted. ``gradient`` is scratch memory. For a program with a non-finite loss or gradient the
-    cost is reported as unknown, because the program has not yet shown that it works on this
+    subtracted. ``gradient`` is scratch memory. For a program with a non-finite loss or gradient,
+    the cost is reported as unknown, because the program has not yet shown that it works on this
     machine.
     """
     if is_benchmark(spec.kind):
@@ -181,7 +182,7 @@ def calibrate_job(
         return JobCost()
     if spec.kind == PROGRAM and not (math.isfinite(sum(losses)) and is_finite(gradient)):
         return JobCost()
-    if spec.kind != PROGRAM:  # to a program, zeros would mean that no parameter has a gradient
+    if spec.kind != PROGRAM:  # for a program, all zeros would mark every parameter as unused
         gradient[:] = 0
     # A program's scheduler may refuse more steps than the job has.
     passes = min(APPLY_PASSES, spec.rounds)

@@ -49,9 +49,9 @@ def default_threads(
 ) -> int:
     """Return the default number of compute threads, which the machine's owner may override.
 
-    The default is one thread per usable physical core, because a second thread on a core finds the
-    FMA units busy. With more threads than the CPU quota allows, all would be throttled for a part
-    of every 100 ms.
+    The default is one thread per usable physical core, because two threads on one core compete for
+    its FMA units. With more threads than the CPU quota allows, all threads would be throttled for a
+    part of every 100 ms.
     """
     cores = {_core_of(processor, topology) for processor in os.sched_getaffinity(0)}
     threads = min(len(cores), processors(cgroup_root, own_cgroups_file))

@@ -1,13 +1,13 @@
 """Handling of computations that make a device unusable for the rest of the process.
 
-A failed assertion in a GPU kernel, such as for a label out of range, is such a loss. Rules:
+One cause of such a *device loss* is a GPU kernel's assertion, as for a label out of range. Rules:
 
 1. The round's remaining pieces report the fault without computing, so that the round is skipped.
    The worker then exits, and the daemon starts another one.
 2. The state is lost with the device, so the job may go back to an earlier round. Every later worker
    therefore reports the same fault for that round without computing it, and a rollback cannot loop.
-3. A loss outside a training round cannot be skipped. It counts as a crash, and the limit on worker
-   restarts ends a loop.
+3. A device loss outside a training round cannot be skipped. It counts as a crash, and the limit on
+   worker restarts prevents an endless loop.
 """
 
 import math
@@ -27,7 +27,7 @@ class DeviceGuard:
 
     def __init__(self, replica: Replica, earlier_losses: Iterable[DeviceLost]) -> None:
         self.loss: DeviceLost | None = None
-        """The loss of this process's device. The worker exits after the current request."""
+        """This process's device loss, if any. The worker then exits after the current request."""
 
         self._replica: Final = replica
         self._faults = {loss.round_number: loss.fault for loss in earlier_losses}
@@ -39,7 +39,7 @@ class DeviceGuard:
         gradient: Gradient | None,
         ready: Callable[[int], None],
     ) -> MetricSums:
-        """Call ``Replica.compute``. After a loss, the gradient's unfinished buckets are zeros."""
+        """Call ``Replica.compute``. After a device loss, unfinished buckets are zeroed."""
         finished: set[int] = set()
 
         def on_ready(bucket: int) -> None:
@@ -66,7 +66,7 @@ class DeviceGuard:
         return self._run(round_number, samples, lambda: self._replica.train(round_number))
 
     def evaluate(self, start: int, count: int) -> MetricSums:
-        """Call ``Replica.evaluate``. An exception is passed on, also after a loss."""
+        """Call ``Replica.evaluate``. Exceptions propagate, even after a device loss."""
         metrics = self._replica.evaluate(start, count).with_truncated_fault()
         if self._has_lost_device(metrics):
             self.loss = DeviceLost(None, metrics.fault or NOT_FINITE)

@@ -1,7 +1,7 @@
 """A worker's pause points: keepalive reports, abort checks and duty-cycle sleep.
 
-A worker pauses before each share, and between the steps of a local SGD share (``TrajectoryJob``),
-which may take minutes.
+A worker pauses before each share, and between the steps of a local SGD share, which may take
+minutes.
 """
 
 import time
@@ -80,8 +80,8 @@ class WorkerThrottle:
 # nodes for the rest of each round. If it is the only node, or all nodes are throttled equally, no
 # node waits. The worker then enforces the limit by sleeping before its next computation.
 PAUSED_PERCENT: Final = 5
-"""Duty cycle, in percent, if all hosts are paused. Rounds must continue, because only rounds inform
-the other nodes that a host is available again."""
+"""Duty cycle, in percent, if all hosts are paused. Rounds must continue, because a host announces
+that it is available again only in its round reports."""
 
 TOLERATED_DEBT_US: Final = 250_000
 """Required sleep time that may accumulate before the worker sleeps. Rounds vary in length, and no
@@ -93,7 +93,7 @@ KEEPALIVE_US: Final = 1_000_000
 
 
 class DutyCycle:
-    """Tracks the sleep time that a throttled host owes for its computations."""
+    """Tracks how long a throttled worker must sleep to stay within its CPU limit."""
 
     def __init__(self) -> None:
         self._sleep_debt_us = 0

@@ -12,21 +12,22 @@ _SNAPSHOTS_IN_USE = 2
 def footprint_bytes(spec: JobSpec) -> int:
     """Return the memory that a job needs on a CPU, without its data and activations.
 
-    That is the live state with its gradients, the shared memory that its cheapest mode uses, and
-    the snapshots that are small enough to be kept in memory. It is a lower bound: a numpy program
-    has further copies, and a job in single-node mode may change to data-parallel mode.
+    The estimate covers the live state with its gradients, the shared memory of the execution mode
+    that needs the least, and the snapshots that are small enough to be kept in memory. It is a
+    lower bound: a numpy program has further copies, and a job in single-node mode may change to
+    data-parallel mode.
     """
     layout, payload_bytes = layout_of(spec), spec.payload_bytes
     live_bytes = layout.state_bytes + payload_bytes
-    if spec.local is not None:  # the state is only the agreed parameters
+    if spec.local is not None:  # local SGD adds local parameters and their optimizer state
         live_bytes += (1 + len(spec.local.optimizer.slots)) * payload_bytes
     if spec.reduction == Reduction.INT8:
         live_bytes += payload_bytes  # the dequantized sum or result
     if not is_large(layout):
         shared_bytes = Regions.of(layout).total
     elif allows_solo(spec):
-        shared_bytes = layout.gradient.nbytes  # the sum that calibration writes
-    else:  # a sum, and all results but the one that only a failed attempt uses
+        shared_bytes = layout.gradient.nbytes  # only calibration writes a gradient
+    else:  # one gradient and all results, minus the result that only a failed attempt uses
         shared_bytes = RESULTS_MIN * layout.gradient.nbytes
     is_in_memory = layout.state_bytes <= SNAPSHOT_IN_MEMORY_BYTES_MAX
     return live_bytes + shared_bytes + is_in_memory * _SNAPSHOTS_IN_USE * layout.state_bytes

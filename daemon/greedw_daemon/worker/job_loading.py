@@ -238,7 +238,7 @@ def _compile(
 def _calibrate(replica: Replica, gradient: Gradient, spec: JobSpec, is_finite: IsFinite) -> JobCost:
     """Time a job. A lab uses CPU time, because its nodes share the cores.
 
-    Lab nodes also take turns, because they all load a job simultaneously.
+    Lab nodes also measure one at a time, because they all load a job simultaneously.
     """
     lab_node = current_lab_node()
     if lab_node is None:

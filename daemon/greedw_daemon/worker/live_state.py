@@ -2,12 +2,12 @@
 
 Rules:
 
-1. An adopted snapshot is loaded only when a request needs the state. A machine that only replicates
-   the segments of a solo trainer therefore never loads one.
+1. A snapshot from the daemon (``Adopt``) is loaded only when a request needs the state. A machine
+   that only replicates the segments of a solo trainer therefore never loads one.
 2. Solo training overwrites the replica's state, so the committed state must have a snapshot before
    it starts. Loading that snapshot is the rollback.
-3. The replica's digest counts as unknown while its state changes, so that an exception never leaves
-   a partial state that passes for the committed one.
+3. The replica's digest counts as unknown while its state changes, so that a partial state after an
+   exception is never mistaken for the committed one.
 """
 
 import time
@@ -28,8 +28,8 @@ from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
 from greedw_p2p.snapshot import HEADER_BYTES_MAX, OnPiece, Snapshot
 
 _LABELS_BYTES_MAX: Final = HEADER_BYTES_MAX * 9 // 10
-"""Largest encoded labels and vocabulary in a header. Two million words fit, unless the text
-contains embedded files."""
+"""Maximum size of the encoded labels and vocabulary in a snapshot's header. Two million words fit,
+unless the texts contain very long tokens, such as embedded files."""
 
 
 class LiveState:
@@ -90,7 +90,7 @@ class LiveState:
     def publish(self) -> Snapshot | None:
         """Return a snapshot of the committed parameters, or None if there is no memory for it."""
         content = self._replica.snapshot(parameters_only=True)
-        with suppress(CheckpointError):  # the members then compare digests, and fetch the state
+        with suppress(CheckpointError):  # a member that diverges then fetches the whole state
             return store_snapshot(None, content, self.digest, self._start_transfer(content.nbytes))
         return None
 
@@ -119,7 +119,10 @@ class LiveState:
         self._replica_digest = snapshot.state
 
     def _start_transfer(self, nbytes: int) -> OnPiece:
-        """Return the keepalive callback. A large file is announced, as a disk may stall at once."""
+        """Return the keepalive callback for reading or writing a snapshot.
+
+        For a large snapshot, a report is sent first, because even the first disk access may stall.
+        """
         self._last_keepalive_ns = time.perf_counter_ns()
         if nbytes > SNAPSHOT_IN_MEMORY_BYTES_MAX:
             self._report(StageReached(Stage.LOADING))

@@ -11,8 +11,8 @@ when the daemon closes it, regardless of what the first thread is computing. If 
 at that time, the kernel kills the process if the daemon has died, and otherwise the daemon sends
 SIGKILL.
 
-A user waits for the worker to start, so it does not import asyncio, and imports numba only when a
-job needs it.
+The worker's startup time delays every job, so the worker does not import asyncio, and imports numba
+only when a job needs it.
 """
 
 import faulthandler
@@ -211,7 +211,7 @@ class JobRunner:
         self._share_computer: ShareComputer | None = None
         self._state: LiveState | None = None
         self._rounds_done = 0
-        """The committed rounds according to the newest request, for a snapshot's header."""
+        """Number of committed rounds, as of the newest request. Stored in snapshot headers."""
 
         self._apply_ns = 0
         self._speculative: SpeculativeRoundRun | None = None
@@ -224,7 +224,7 @@ class JobRunner:
 
     @property
     def device_loss(self) -> DeviceLost | None:
-        """The loss of the job's device, after which the worker must exit."""
+        """The report that the job's device is unusable, if any. The worker must then exit."""
         return None if self._share_computer is None else self._share_computer.opened.guard.loss
 
     def report_failure(self, error: Exception) -> None:
@@ -390,7 +390,7 @@ class JobRunner:
         opened, state = self._require_share_computer().opened, self._require_state()
         self._restore(request.round_number, request.evaluation)
         if opened.spec.local is not None:
-            opened.memory.release_sums()  # they are idle until the next share ends
+            opened.memory.release_sums()  # the gradient buffers are idle until the next share ends
         started_ns = opened.run_queue.begin()
         state.begin_change()
         if self._speculative is not None and self._speculative.has_applied(request):
@@ -408,7 +408,7 @@ class JobRunner:
         self._report(Applied(request.entry_id, state.digest), published)
 
     def _restore(self, rounds_done: int, evaluation: HeldOutLoss | None) -> None:
-        """Make the replica hold the committed state, and then pass on the held-out loss."""
+        """Restore the committed state, then give the held-out loss to the replica's scheduler."""
         self._rounds_done = rounds_done
         self._require_state().restore()
         self._require_share_computer().opened.replica.observe(evaluation)

@@ -128,10 +128,10 @@ class OpenJob(Record, frozen=True, tag="open-job"):
 
 
 class ReopenJob(Record, frozen=True, tag="reopen-job"):
-    """Request to load and compile a dead worker's job in its shared memory, without a state.
+    """Request to load and compile a dead worker's job, reusing its shared memory.
 
-    ``micro_batch_max`` is from the dead worker's ``JobOpened``. The other fields and the reply are
-    as for ``OpenJob``.
+    The new worker has no state until it receives ``Adopt``. ``micro_batch_max`` is from the dead
+    worker's ``JobOpened``. The other fields and the reply are as for ``OpenJob``.
     """
 
     spec: JobSpec
@@ -185,8 +185,8 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
         order: the order of the buckets (``BucketLayout``).
         warning: a warning about this machine for the job's user, shown after the machine's name.
         round_us: the time that this machine alone needs for a whole round.
-        arithmetic: the signature of the optimizer's rounding (``Replica.arithmetic``).
-        device: the device that the model is on, for the user; empty unless it is a PyTorch model.
+        arithmetic: signature of the optimizer's floating-point rounding (``Replica.arithmetic``).
+        device: human-readable device of a PyTorch model; empty for other models.
         micro_batch_max: the most samples whose activations fit in memory; 0 if unlimited.
     """
 
@@ -213,7 +213,7 @@ class DataRefused(Record, frozen=True, tag="refused"):
 
 
 class SoloJobFinished(Record, frozen=True, tag="trained-to-end"):
-    """Report that solo training reached the job's end, even if no segment is requested.
+    """Report that solo training reached the job's end. Sent even if no segment is requested.
 
     ``losses``, ``weights`` and ``evaluations`` have the same format as in a segment. They cover all
     rounds that may be uncommitted, which took ``compute_us``. The accompanying snapshot holds

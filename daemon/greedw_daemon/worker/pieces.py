@@ -1,8 +1,8 @@
 """Division of a share into the pieces that a worker computes one at a time.
 
-A stealable share is stored in the control block in shared memory. The worker takes the next block
-from the control block after each block, without a request. Meanwhile the daemon removes samples
-from the end or adds some, as nodes steal work from each other.
+A stealable share is stored in the control block in shared memory. The worker computes it in blocks
+of samples, and takes each next block without a request from the daemon. Meanwhile the daemon
+removes samples from the end or adds some, as nodes steal work from each other.
 """
 
 import fcntl

@@ -20,7 +20,7 @@ class RunQueueWait:
     """Run-queue wait of the thread that creates this object.
 
     With a thread pool, the value is the mean wait of all threads during their work, because the
-    other threads take over the work of a waiting one.
+    other threads take over the work of a thread that waits.
     """
 
     def __init__(self, pool_waits_ns: Sequence[int] = (0,), *, is_counted: bool = True) -> None:

@@ -48,8 +48,8 @@ class ShareComputer:
     ) -> None:
         """Compute a share piece by piece. If it extends an earlier share, add to that partial sum.
 
-        Each bucket is added as soon as it is final, so the last piece's buckets are sent one by
-        one.
+        Each bucket is added to the sum as soon as the backward pass completes it, so the buckets of
+        the last piece can be sent while the later ones are computed.
 
         Args:
             request: the share.
@@ -100,7 +100,7 @@ class ShareComputer:
         self._throttle.end(time.perf_counter_ns() - started_ns + apply_ns)
 
     def finish_bucket(self, request: Compute, bucket: int) -> bool:
-        """Report a bucket as final, then check during its transfer whether it is finite."""
+        """Report a bucket as ready, then return whether it is finite, checked while it is sent."""
         memory = self.opened.memory
         if self.opened.spec.streams_buckets or bucket == memory.layout.gradient.send_order[-1]:
             self._report(BucketReady(request.index, request.ballot, bucket))

@@ -3,21 +3,22 @@
 The memory is an anonymous memfd that the worker inherits, so no exit or crash leaks it. It has
 these page-aligned regions:
 
-- two ``sums``: one holds this node's gradient sum, and the other an addend or the start of the next
-  round's sum;
+- two ``sums``: one holds the gradient summed over this node's share, and the other a gradient to
+  add to it, or the gradient of a speculative round;
 - several ``results``: the reduced results of the newest rounds, which every node applies;
 - the ``control`` block, which tracks the samples that are being computed.
 
 They are followed by the labels and vocabulary of the job's data (``greedw_p2p.jobs.model_labels``),
 which snapshots include.
 
-The first worker sizes the memory once it knows the job, because a worker may block. It then seals
-the size, so that neither process can truncate pages that the other has mapped. It checks the
-available memory first, because an excessive allocation does not fail: it triggers the OOM killer.
+The first worker sizes the memory once it knows the job, because allocating may block, and the
+daemon must not. The worker then seals the size, so that neither process can truncate pages that the
+other has mapped. It checks the available memory first, because an excessive allocation does not
+fail: it triggers the OOM killer.
 
 The pages of a small job are reserved and prefaulted. Those of a large job (``is_large``) are
-allocated on first use and given back while they are idle, so that a mode pays only for the regions
-that it uses.
+allocated on first use and freed while they are idle, so that each execution mode needs memory only
+for the regions that it uses.
 """
 
 import errno
@@ -83,7 +84,7 @@ def result_count(layout: JobLayout) -> int:
 
 
 def is_large(layout: JobLayout) -> bool:
-    """Return whether a job's memory matters more than the page faults of its first rounds."""
+    """Return whether a job is so large that its pages are allocated lazily, not prefaulted."""
     has_large_state = layout.state_bytes > SNAPSHOT_IN_MEMORY_BYTES_MAX
     return has_large_state and layout.gradient.nbytes > PREFAULTED_VECTOR_BYTES_MAX
 
@@ -127,18 +128,18 @@ class SharedMemory:
                 vector.view(np.uint8)[:: mmap.PAGESIZE].sum()
 
     def release_sums(self) -> None:
-        """Give back the pages of a large job's sums, which must have no reader or writer."""
+        """Free the pages of a large job's ``sums``, which must have no reader or writer."""
         if is_large(self.layout):
             self._release(0, self._regions.results[0])
 
     def release_result(self, number: int) -> None:
-        """Give back the pages of a large job's result, which must have no reader or writer."""
+        """Free the pages of a large job's result, which must have no reader or writer."""
         if is_large(self.layout):
             starts = *self._regions.results, self._regions.control
             self._release(starts[number], starts[number + 1])
 
     def release_vectors(self) -> None:
-        """Give back the pages of all sums and results, even if arrays still refer to them."""
+        """Free the pages of all ``sums`` and ``results``, even if arrays still refer to them."""
         self._release(0, self._regions.control)
 
     def _release(self, start: int, stop: int) -> None:
@@ -209,7 +210,7 @@ def _page_starts(sizes: tuple[int, ...]) -> Iterator[int]:
 # process locks the memory's file to access more than one word. POSIX locks exclude other processes,
 # and the kernel releases them when a process dies.
 RUNS_MAX: Final = 64
-"""Maximum number of unit runs in one share, including stolen runs."""
+"""Maximum number of runs (contiguous ranges of work units) in a share, including stolen ones."""
 
 
 class ControlField(IntEnum):

@@ -29,7 +29,8 @@ from greedw_p2p.snapshot import (
 )
 
 DISK_RESERVE_BYTES: Final = 64 * MIB
-"""Disk space that a snapshot must leave free, because a node that cannot write its votes stops."""
+"""Disk space that a snapshot must leave free, because a node stops if it cannot write its consensus
+state."""
 
 _open_snapshots: Final = weakref.WeakSet[Snapshot]()
 
@@ -79,7 +80,7 @@ class SnapshotFile:
                 return
 
     def finish(self) -> Snapshot:
-        """Hand over the complete file; raises CheckpointError if its header is invalid."""
+        """Return the complete file as a snapshot; raises CheckpointError for an invalid header."""
         self._close.detach()
         return open_snapshot(self._descriptor)
 

@@ -4,14 +4,15 @@ The worker trains round after round, evaluates on the held-out samples when sche
 requests between rounds. Rules:
 
 1. While a segment is requested, any other request except ``FinishSegment`` cancels it. After
-   delivering a segment the worker keeps training, because the next request most likely continues
-   from there.
+   delivering a segment (reporting it to the daemon) the worker keeps training, because the next
+   request most likely continues from the segment's end.
 2. A round that raises an exception, or whose loss or gradient is not finite, is not applied, and
    the segment ends before it. A segment that starts with such a round is empty and reports the
    round's fault.
 3. The worker reports the end of the job, with the final state, as soon as it reaches it. The daemon
    does not have to wait until the last segment is requested and the other members have it.
-4. Each segment ends with a snapshot. The job's end and its last segment share one.
+4. Each non-empty segment ends with a snapshot. The report of the job's end uses the same snapshot
+   as the last segment.
 """
 
 import math
@@ -210,7 +211,7 @@ class SoloTrainer:
         self._report(StageReached(stage, self._round, self._last_loss))
 
     def _observe(self, evaluation: HeldOutLoss | None) -> None:
-        """Pass on the newest held-out loss. This trainer's own may be newer than a request's."""
+        """Give the replica the newest held-out loss, whether from a request or measured locally."""
         newest = self._newest_evaluation
         if newest is None or (evaluation and evaluation.rounds_done > newest.rounds_done):
             self._newest_evaluation = evaluation
@@ -222,8 +223,8 @@ class SoloTrainer:
     def _evaluate(self) -> None:
         """Evaluate on the held-out samples.
 
-        A non-finite loss is not recorded. It ends the segment, so that all nodes run the evaluation
-        and see it.
+        A non-finite loss is not recorded. It ends the segment, so that all nodes repeat the
+        evaluation and get that loss.
         """
         spec = self._opened.spec
         self._report_stage(Stage.SCORING)

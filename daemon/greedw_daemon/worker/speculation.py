@@ -2,7 +2,7 @@
 
 After computing its share, a worker would be idle until the all-reduce has finished and the entry is
 chosen. Instead it applies the result bucket by bucket as it arrives, and computes the next round's
-first samples on those buckets. Rules:
+first samples on those buckets. Only built-in models speculate; users' programs do not. Rules:
 
 1. Correctness does not depend on the speculation. Its work is used only if the later requests match
    it exactly: apply the same result, and compute a share that starts with the same samples. Any

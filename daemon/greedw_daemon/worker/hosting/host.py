@@ -152,13 +152,13 @@ class Worker:
         """Warning about this machine for the job's user, worded to follow the machine's name."""
 
         self.arithmetic = 0
-        """The signature of the optimizer's rounding (``Replica.arithmetic``)."""
+        """Signature of the optimizer's floating-point rounding (``Replica.arithmetic``)."""
 
         self.device = ""
-        """The device that the model is on, for the user; empty unless it is a PyTorch model."""
+        """Human-readable device of a PyTorch model; empty for other models."""
 
         self.device_loss: DeviceLost | None = None
-        """The loss of the device, if that ended the worker."""
+        """The worker's last report, if it exited because its device became unusable."""
 
         self.saved: Snapshot | None = None
         """The committed state, if the worker saved it after an exception."""
@@ -214,7 +214,7 @@ class Worker:
         Args:
             job: the job's id.
             listener: receiver of the worker's reports.
-            memory: new memory, or that of a worker that has died.
+            memory: new shared memory, or the shared memory of a worker that has died.
             threads: number of compute threads; 0 means ``auto``.
             resources: the worker's resources, if it runs a program.
 
@@ -326,7 +326,7 @@ class Worker:
     async def resume(
         self, spec: JobSpec, directory: Path | None = None, device_losses: Sequence[DeviceLost] = ()
     ) -> None:
-        """Load the job's data, compile its code, and continue in a dead worker's memory.
+        """Load the job's data, compile its code, and map a dead worker's shared memory.
 
         The worker has no state until it gets ``Adopt``. The arguments are as for ``prepare``.
 
@@ -401,7 +401,7 @@ class Worker:
         except asyncio.CancelledError:
             self.kill()
             raise
-        self._report_survivor()
+        self._log_unkillable()
 
     def kill(self) -> None:
         """Kill and reap the process without the event loop, as a last resort at exit."""
@@ -410,7 +410,7 @@ class Worker:
         try:
             self._process.wait(REAP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            self._report_survivor()
+            self._log_unkillable()
         else:
             self._reap()
 
@@ -418,7 +418,7 @@ class Worker:
         await asyncio.wait((self._exit_future,), timeout=seconds)
         return self._is_reaped
 
-    def _report_survivor(self) -> None:
+    def _log_unkillable(self) -> None:
         log.error("worker outlived SIGKILL", pid=self.pid, after_s=REAP_TIMEOUT_S)
 
     def _mark_stopping(self) -> None:
@@ -448,7 +448,7 @@ class Worker:
             if packet is None:
                 return
             if not packet:
-                # The worker is exiting, or has lost its socket and is unreachable, so it must exit.
+                # The worker is exiting or has lost its socket. Kill it if it does not exit.
                 self._loop.remove_reader(self._channel.fileno())
                 self._kill_timer = self._loop.call_later(HANG_UP_GRACE_S, self._process.kill)
                 return
@@ -468,10 +468,10 @@ class Worker:
         except ConnectionError:
             return b"", None
         except CheckpointError as error:
-            self._lose_report(str(error))
+            self._kill_for_bad_report(str(error))
             return None, None
 
-    def _lose_report(self, reason: str) -> None:
+    def _kill_for_bad_report(self, reason: str) -> None:
         self._has_lost_report = True
         self.end(reason)
 
@@ -479,7 +479,7 @@ class Worker:
         try:
             report = decode_report(packet)
         except MalformedMessageError as error:
-            self._lose_report(str(error))
+            self._kill_for_bad_report(str(error))
             return
         if self._is_stopping or self._has_lost_report:
             return
@@ -493,7 +493,7 @@ class Worker:
                 if not reply_future.done():
                     reply_future.set_exception(DataSetError(message, hint=hint))
             case SoloJobFinished():
-                if snapshot is not None:  # otherwise the host lacked a descriptor for it
+                if snapshot is not None:  # None if the daemon is out of file descriptors
                     self._listener.on_final_state(report, snapshot)
             case Failed(message=message, detail=detail):
                 self.has_raised, self.saved = True, snapshot
@@ -502,7 +502,7 @@ class Worker:
                 self.device_loss = report
                 self._failure = self._error(f"lost its device: {fault}", "")
             case _ if snapshot is None and _needs_snapshot(report):
-                self._lose_report("the daemon has no descriptor left for its snapshot")
+                self._kill_for_bad_report("the daemon has no descriptor left for its snapshot")
             case _:
                 if snapshot is not None:
                     self._listener.on_snapshot(report, snapshot)

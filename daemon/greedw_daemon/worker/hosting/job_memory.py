@@ -1,7 +1,7 @@
 """The daemon's handle of a job's shared memory, which outlives worker processes.
 
 If a worker dies, its replacement continues with the same memory. ``greedw_p2p.executor`` decides
-how the regions are used.
+how its gradient and result buffers are used.
 """
 
 import os
@@ -89,7 +89,7 @@ class JobMemory:
         return self._mapped().control
 
     def release_results(self, numbers: tuple[int, ...]) -> None:
-        """Give back the pages of idle result regions."""
+        """Free the pages of idle result buffers."""
         for number in numbers:
             self._mapped().release_result(number)
 

@@ -1,4 +1,4 @@
-"""A loader: a fork of the worker that reads a program's micro-batches for it."""
+"""Loader processes: forks of the worker that read a program's micro-batches."""
 
 import fcntl
 import gc

@@ -8,7 +8,7 @@ Rules:
 2. Loaders are started one at a time, as long as the computation waits for samples. A program whose
    samples load quickly has none.
 3. Each loader has at most ``_DEPTH`` pending micro-batches, read or not, which bounds memory.
-4. A loader gets no new request until it has finished its obsolete ones.
+4. A loader gets no new request while it is reading micro-batches that the worker will not use.
 """
 
 import sys

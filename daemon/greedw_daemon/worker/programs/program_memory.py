@@ -1,8 +1,8 @@
 """Checks that a program fits into this machine's memory, before it runs at full size.
 
-The kernel does not refuse allocations; it kills a process that uses too much. The size of a job's
-vectors follows from the model's size. The activation memory of a micro-batch is known only by
-computing one, so it is extrapolated from a few samples.
+The kernel does not refuse allocations; it kills a process that uses too much. The memory for a
+job's parameters, gradients and optimizer state follows from the model's size. The activation memory
+of a micro-batch is known only by computing one, so it is extrapolated from a few samples.
 """
 
 import ctypes
@@ -25,7 +25,7 @@ _TRIAL_SAMPLES: Final = 2
 
 
 _ACTIVATION_MARGIN: Final = 2
-"""The fraction 1 / n of the free memory that activations may use. Samples vary in size."""
+"""Safety factor by which the memory budget for activations is divided, as samples vary in size."""
 
 
 def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> None:
@@ -47,7 +47,7 @@ def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> N
 def check_micro_batch(
     replica: Replica, spec: JobSpec, gradient: Gradient, free: Callable[[], int] = available_bytes
 ) -> None:
-    """Fit the micro-batches to the free memory, or refuse a job whose size is fixed and too large.
+    """Fit the micro-batch size to the free memory; refuse a fixed size that is too large.
 
     Raises:
         ProgramError: a micro-batch is too large. The message has the needed and the free memory.
@@ -65,7 +65,7 @@ def check_micro_batch(
     if spec.is_size_free:
         step_samples = spec.batch if spec.local is None else spec.micro_batch_size
         PROGRAM_HOST.micro_batch_max = trial_samples
-        bytes_used_by(trial_samples)  # later calls do not count the memory that stays in use
+        bytes_used_by(trial_samples)  # warm-up, to exclude one-time allocations from later calls
         budget_bytes = max(free() - footprint_bytes(spec), free() // 2) // _ACTIVATION_MARGIN
         _raise_size_limit(bytes_used_by, step_samples, budget_bytes)
         return
