@@ -58,8 +58,8 @@ CHUNK_BYTES_MAX: Final = 512 * KIB
 """Maximum size of a pipelined slice of a bucket; larger chunks gained nothing on loopback."""
 
 LINK_CELL_BYTES_MAX: Final = 98
-"""Encoded size of a link cell: two node ids, the incarnation, the version, three log-quantized
-measurements and two fields for the measurement method."""
+"""Maximum encoded size of a ``LinkCell``: the ids of both nodes, the incarnation, the version, the
+log-quantized costs and latency, and the fields that describe the measurement method."""
 
 COUNTER_BYTES_MAX: Final = 9
 """Maximum msgpack size of an index or a count."""
@@ -88,7 +88,7 @@ One message must fit several entries, or an entry and a whole view for a node th
 RECEIVE_SLOTS: Final = 8
 """Number of chunks per child that may wait to be summed.
 
-A child whose slots are full is not read from (backpressure).
+While a child's slots are full, the node stops reading from that child (backpressure).
 """
 
 CHILD_SLOTS_BYTES_MAX: Final = 1 * MIB

@@ -32,7 +32,7 @@ PIECE_BYTES: Final = 4 * MIB
 """Bytes that are read, written or copied from a device at a time."""
 
 HEADER_BYTES_MAX: Final = 100_000_000
-"""The limit of the safetensors library, which users read checkpoints with."""
+"""Maximum header size of the safetensors library, with which users read checkpoints."""
 
 ITEM_BYTES: Final = {
     **dict.fromkeys(("BOOL", "U8", "I8", "F8_E4M3", "F8_E5M2"), 1),
@@ -160,7 +160,7 @@ def write_at(descriptor: int, data: memoryview, position: int) -> int:
 
 
 class Snapshot:
-    """A complete snapshot file, which never changes. It is closed with its last reference.
+    """A complete snapshot file, which never changes. It is closed when garbage-collected.
 
     Reads do not use the file position, so threads and processes can share the descriptor.
     """

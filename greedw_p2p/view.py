@@ -173,7 +173,7 @@ class Stripe(Record, frozen=True):
 
 
 class Signature(Record, frozen=True):
-    """The signature of the optimizer's rounding on one node (``Replica.arithmetic``)."""
+    """A hash of the optimizer's rounding behavior on one node (``Replica.arithmetic``)."""
 
     node: NodeIdField
     value: Counter

@@ -2,17 +2,18 @@
 
 Rules:
 
-1. The running attempt uses the share, which is kept for later attempts. The share's vector changes
-   while it is computed, so losing the worker aborts an attempt that may have sent part of it. With
-   a complete share, the attempt continues without a worker.
+1. This node's partial sum (its share) is kept for later attempts at the same entry. The vector that
+   holds it changes while it is computed, so losing the worker aborts an attempt that may have sent
+   part of it. With a complete share, the attempt continues without a worker.
 2. After computing its share, a worker may start the next round speculatively on the incoming
    result, bucket by bucket. It assumes that the attempt's result will be committed and that the
    next share starts with the expected samples. Correctness does not depend on either assumption.
+   Only built-in image models speculate.
 3. A speculative round writes only unused memory: the worker's buffer for the next state, and the
    vector that does not hold the current share, which may be needed again.
-4. The request to apply a result carries the speculative round's ticket only if the round was
-   started on exactly that result.
-5. An accepted result is only kept. It changes the state when its entry is committed.
+4. The request to apply a result carries the speculative round's *ticket* (its sequence number) only
+   if the round was started on exactly that result.
+5. An accepted result is stored, and is applied only once its entry is committed.
 """
 
 import math

@@ -9,8 +9,8 @@ Rules:
 3. A replacement worker adopts the snapshot of the committed state, or that of its predecessor and
    then applies the pending result. Without such a snapshot the state is lost, and nothing is
    computed until another snapshot replaces it.
-4. A result that needs a repair is applied once the fetch of the reference parameters has ended. All
-   later requests wait too.
+4. If this node's optimizer rounds differently (``parameter_repair.py``), a result is applied only
+   once the fetch of the reference member's parameters has ended. All later requests wait too.
 5. A job without state, whose digest is empty, needs no snapshot.
 """
 
@@ -161,7 +161,7 @@ class CommittedState:
     # -- snapshots ------------------------------------------------------------------------------
 
     def save_before_segment(self, round_number: int) -> None:
-        """Make sure that the worker has a snapshot to return to after a discarded segment."""
+        """Ensure that the worker has a snapshot to roll back to if a segment is discarded."""
         if self.is_pending or (self.digest and self.snapshot is None):
             self._save(round_number).precedes_segment = True
 

@@ -1,8 +1,9 @@
 """The input events and output effects of a job's executor.
 
-The executor also accepts the node's effects (``ApplyResult``, ``FlipState``, ``FetchResult``,
-``LoadJob``), the worker's reports and the data plane's completions unchanged. Likewise, its effects
-include requests for the worker and events for the node.
+The *caller* is the daemon or the simulator, which performs the effects. The executor also accepts
+the node's effects (``ApplyResult``, ``FlipState``, ``FetchResult``, ``LoadJob``), the worker's
+reports and the data plane's completions unchanged. Likewise, its effects include requests for the
+worker and events for the node.
 """
 
 import msgspec
@@ -226,13 +227,13 @@ class FetchParameters(msgspec.Struct, frozen=True):
 
 
 class ReleaseResults(msgspec.Struct, frozen=True):
-    """Give back the memory of these result regions."""
+    """Free the memory of these result regions."""
 
     regions: tuple[int, ...]
 
 
 class SnapshotSettled(msgspec.Struct, frozen=True):
-    """The caller now holds the snapshot that it wanted, or ``error`` says why there is none."""
+    """The caller holds the requested snapshot, or ``error`` explains why there is none."""
 
     state: StateDigest
     error: str = ""

@@ -2,11 +2,11 @@
 
 Rules:
 
-1. This package makes every decision about which region of the job's memory is written, read or
-   retained, and which snapshots are held. ``committed_state.py`` manages the state,
-   ``attempt_executor.py`` and ``results.py`` the regions, and ``request_queue.py`` the requests to
-   the worker. The caller (the daemon or the simulator) performs the effects in order, before the
-   next event.
+1. This package makes every decision about which *region* (a gradient or result buffer in the job's
+   shared memory) is written, read or retained, and which snapshots are held. ``committed_state.py``
+   manages the state, ``attempt_executor.py`` and ``results.py`` the regions, and
+   ``request_queue.py`` the requests to the worker. The caller (the daemon or the simulator)
+   performs the effects in order, before the next event.
 2. Unanswered requests that still matter are reissued to a replacement worker. A worker whose job
    code raised an exception is not replaced, because the replacement would raise it too.
 3. A lost or stalled worker is reported to the node immediately, so that the other members can

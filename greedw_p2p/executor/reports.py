@@ -82,12 +82,11 @@ class Applied(Record, frozen=True, tag="applied"):
 class SegmentTrained(Record, frozen=True, tag="trained-alone"):
     """A solo segment has finished; the metrics cover the samples of all its rounds.
 
-    ``result`` is the state digest of the accompanying snapshot, which also names it as the entry's
-    result. With zero rounds there is no snapshot: the
-    segment was canceled, or the first round's loss or gradient was not finite, which the metrics
-    show. ``compute_us`` includes ``run_queue_us``, the time spent waiting for a CPU. Both exclude
-    the scheduled evaluations within the segment. ``last_loss`` is the last of ``losses``,
-    unrounded.
+    ``result`` is the state digest of the accompanying snapshot, and identifies the entry's result.
+    With zero rounds there is no snapshot: the segment was canceled, or the first round's loss or
+    gradient was not finite, which the metrics show. ``compute_us`` includes ``run_queue_us``, the
+    time spent waiting for a CPU. Both exclude the scheduled evaluations within the segment.
+    ``last_loss`` is the last of ``losses``, unrounded.
     """
 
     rounds: Counter

@@ -60,7 +60,7 @@ class _QueuedRequest:
 
 
 class WorkerQueue:
-    """The queue of requests to one worker; ``out`` collects the effects for the I/O shell."""
+    """The queue of requests to one worker; ``out`` collects the effects for the caller."""
 
     def __init__(self) -> None:
         self.state = WorkerState.ABSENT

@@ -80,9 +80,10 @@ class Apply(Record, frozen=True, tag="apply"):
     ``result`` is the region that holds the result. ``speculation_ticket`` is the ticket of the
     speculative round that was started on this result, or 0.
 
-    Optimizers may round differently on unlike devices. With ``publishes``, the reply carries a
-    snapshot of the new parameters for such members. If such a snapshot accompanies the request and
-    the new state has another digest, the worker takes the snapshot's parameters and digest.
+    An optimizer's rounding may depend on the device. With ``publishes``, the reply carries a
+    snapshot of the new parameters, for the members that round differently. If another member's
+    snapshot accompanies the request and the new state's digest differs from it, the worker takes
+    the snapshot's parameters and digest.
     """
 
     entry_id: EntryIdField

@@ -5,9 +5,10 @@ Rules:
 1. An accepted result is never overwritten until it is committed or another result is accepted,
    because this node has acknowledged that it holds these bytes. Neither is a result that the worker
    is applying.
-2. The newest committed results are kept for lagging peers, as far as space allows. A job with only
-   ``RESULTS_MIN`` regions is large, and a region costs memory only once it is written. Such a job
-   overwrites older committed results first, so that steady rounds use two regions.
+2. The newest committed results are kept for lagging peers, as far as space allows. A large job has
+   only ``RESULTS_MIN`` regions. A region costs memory only once it is written, so such a job reuses
+   the region of an older committed result before an unused one. Rounds without failures then use
+   two regions.
 3. Of the results that are neither accepted nor committed, the newest is evicted last, because the
    node may be about to accept it.
 4. A region has no digest while it is being written, so a partial result is never served.

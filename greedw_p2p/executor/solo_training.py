@@ -3,8 +3,8 @@
 Rules:
 
 1. A segment's result is a snapshot, which the caller holds. The snapshot of an accepted segment is
-   kept until the next commit or until another result is accepted. So are the newest snapshots that
-   the node may be about to accept.
+   kept until the next commit or until another result is accepted. The newest unaccepted snapshots
+   are kept too, because the node may be about to accept one.
 2. The worker continues speculatively while the other members fetch the state. The next segment
    continues that work if exactly that state has been committed and nothing else has changed it. The
    worker is stopped as soon as another node's result is committed, because its work is then

@@ -16,8 +16,8 @@ HANG_TIMEOUT_US_MIN: Final = 30_000_000
 and swapping."""
 
 TIMEOUT_FACTOR: Final = 8
-"""Multiple of a request's usual duration after which a worker counts as stalled or hung. It allows
-for slowdowns on a busy host."""
+"""Multiple of a request's typical duration after which a worker counts as stalled or hung. It
+allows for slowdowns on a busy host."""
 
 STALL_TIMEOUT_US_MIN: Final = 2_000_000
 """Minimum silence in microseconds before a worker counts as stalled and peers stop waiting for it.
@@ -36,8 +36,8 @@ EWMA_WEIGHT: Final = 0.3
 in the EWMA of its duration."""
 
 SNAPSHOT_TIMEOUT_US: Final = TIMEOUT_FACTOR * TICK_US_MAX
-"""Minimum timeout in microseconds while a worker saves or loads a snapshot, which it reports about
-once a second."""
+"""Minimum timeout in microseconds while a worker saves or loads a snapshot. The worker reports its
+progress about once a second."""
 
 
 class WorkerWatchdog:

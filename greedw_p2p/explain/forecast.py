@@ -27,8 +27,8 @@ from greedw_p2p.view import View
 
 MBIT_MIN: Final = 0.001
 MBIT_MAX: Final = 1_000_000.0
-"""Accepted bandwidths: 1 kbit/s to 1 Tbit/s. Values outside the narrower cost scale are clamped to
-it."""
+"""Accepted bandwidths: 1 kbit/s to 1 Tbit/s. The planner's cost codes cover a narrower range, and
+values outside that range are clamped."""
 
 SPEED_MIN: Final = 0.001
 SPEED_MAX: Final = 1_000.0
@@ -44,8 +44,8 @@ _OPTIONS: Final = {"drop": "--without", "rate": "--rate", "add": "--add"}
 """The command-line option for each kind of change."""
 
 GAIN_PERCENT: Final = 5
-"""Minimum round time saved by removing a bottleneck member. It must hold both with no overlap and
-with full overlap of computation and all-reduce."""
+"""Minimum percentage of the round time that removing a bottleneck member must save, both with no
+overlap and with full overlap of computation and all-reduce."""
 
 SUSPECTS_MAX: Final = 2
 """Maximum number of nodes at the limiting link or site that are each tried as the bottleneck."""

@@ -65,7 +65,8 @@ class PlanStatus(msgspec.Struct, frozen=True):
 
     ``predicted_ms`` is the all-reduce time. ``compute_ms`` is the compute time before it, based on
     the members' throughput; it is 0 if no job is running or throughput is not measured yet.
-    ``broadcast_ms`` is the parameter broadcast after it; it is 0 unless the devices are unlike.
+    ``broadcast_ms`` is the parameter broadcast after it; it is 0 unless the members' optimizers
+    round differently.
     """
 
     form: TreeShape

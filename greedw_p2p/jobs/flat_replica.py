@@ -62,7 +62,7 @@ class FlatReplica:
         return state_digest(self.state.data)
 
     def snapshot(self, *, parameters_only: bool = False) -> SnapshotContent:
-        """Describe the whole state. These replicas round alike, so none needs a repair."""
+        """Describe the whole state. Flat replicas are bit-identical, so none needs a repair."""
         del parameters_only
         assert not self._has_uncovered_bytes(), "the job's arrays describe its whole state"
         return SnapshotContent(
@@ -87,7 +87,7 @@ class FlatReplica:
         """Do nothing: greedw's own schedules do not depend on the held-out loss."""
 
     def begin_share(self, samples: int, step_done: Callable[[], None], *, extends: bool) -> None:
-        """Start a local SGD trajectory, unless the share extends one that this process has."""
+        """Start a local SGD trajectory, unless the share extends this process's current one."""
         if isinstance(self.job, TrajectoryJob) and not (extends and self._has_trajectory):
             self._has_trajectory = True
             self.job.begin_share(samples, step_done)
@@ -101,7 +101,7 @@ class FlatReplica:
         gradient: Gradient | None,
         ready: Callable[[int], None],
     ) -> MetricSums:
-        """Write the gradient sum of a piece."""
+        """Write the gradient sum over one piece of a share."""
         assert gradient is not None, "the caller adds up the pieces"
         return self.job.compute(
             self.state, round_number, start, count, gradient=gradient, ready=ready

@@ -32,7 +32,7 @@ class Replica(Protocol):
         """A 63-bit signature of the optimizer's rounding on this machine; valid after ``warm``.
 
         Replicas with equal signatures get equal parameters from equal results. The signature of
-        greedw's own update rules is 0, as they round alike on all processors.
+        greedw's own update rules is 0, as they are bit-identical on all processors.
         """
         ...
 
@@ -51,7 +51,7 @@ class Replica(Protocol):
         ...
 
     def snapshot(self, *, parameters_only: bool = False) -> SnapshotContent:
-        """Describe the state for ``write_snapshot``. No other call may precede the writing."""
+        """Describe the state for ``write_snapshot``. Write it before any other call."""
         ...
 
     def load(self, snapshot: Snapshot, on_piece: OnPiece, *, parameters_only: bool = False) -> None:

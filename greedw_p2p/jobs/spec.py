@@ -46,8 +46,8 @@ STEPS_MAX: Final = 1_000_000_000
 """Maximum number of optimizer steps that a user may request."""
 
 CONSECUTIVE_SKIPS_MAX = 3
-"""Consecutive skipped rounds after which the job pauses. A bad sample can cause one; several point
-to the model or the program."""
+"""Consecutive skipped rounds after which the job pauses. A bad sample can cause one skipped round;
+several in a row indicate a bug in the model or the program."""
 
 SKIPS_MAX = 4
 """Maximum distinct causes of skipped work in a job's state. Every log entry repeats them."""
@@ -170,7 +170,7 @@ class JobSpec(Record, frozen=True):
     local: LocalSgdSettings | None = None
     undirected: bool = False
     unused_flag: bool = False
-    """Stored specs of version 0.2.0 have a field at this position, which has no effect."""
+    """Unused. It keeps its position because stored specs of version 0.2.0 contain it."""
 
     steps: Counter = 0
     """Optimizer steps after which the job ends, or 0 if it ends after ``epochs`` whole epochs.

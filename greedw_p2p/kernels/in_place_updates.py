@@ -1,7 +1,7 @@
-"""The optimizer updates in place, on separate vectors, for a PyTorch model's own tensors.
+"""In-place optimizer kernels for a PyTorch model, with parameters and moments in separate vectors.
 
-They are bit-identical to the kernels in ``adam.py`` and ``sgd_update.py``. Those cannot be called
-with one state as both input and output, because LLVM then falls back to a scalar loop.
+They are bit-identical to the kernels in ``adam.py`` and ``sgd_update.py``. Those kernels cannot be
+called with one state as both input and output, because LLVM then falls back to a scalar loop.
 """
 
 from typing import Final

@@ -4,8 +4,9 @@ In a small cluster, every peer receives a heartbeat each tick. In a larger one, 
 one every few ticks, so that a node's heartbeat rate does not grow with the cluster. There are two
 exceptions:
 
-1. All peers receive the heartbeat if the sender's condition changed, or while it is joining, or
-   requests or announces a hold.
+1. All peers receive the heartbeat if the sender's ``capable``, ``reaches_quorum`` or ``leaving``
+   flag changed, while the sender is joining, and while it requests or announces a *hold* (a pause
+   of the rounds for a state transfer) or has just ended one.
 2. The leader receives one every tick, because it plans the next round from the heartbeats.
 """
 

@@ -109,7 +109,7 @@ class Context:
     """A node that this node, as the leader, is waiting for with no attempt running."""
 
     lost_job: JobId | None = None
-    """The newest job whose state this node does not compute, because its worker has failed or the
+    """The newest job whose state this node does not maintain, because its worker has failed or the
     job excludes this node."""
 
     lost_job_reason: str = ""
@@ -125,11 +125,12 @@ class Context:
     """The job whose worker died and is being restarted."""
 
     lost_states: dict[JobId, LineageId] = field(default_factory=dict[JobId, LineageId])
-    """The jobs whose state has died with this node's worker, and the lineage at that time."""
+    """The jobs whose state was lost with this node's worker, and the lineage at that time."""
 
     has_minority_state: bool = False
-    """Whether a quorum of the others has a different state while this node is bound by its vote for
-    its own. The node then neither proposes, computes nor promises."""
+    """Whether a quorum of the other members has a different state, but this node has accepted an
+    entry that starts from its own state and cannot withdraw that vote. The node then neither
+    proposes, computes nor promises."""
 
     is_behind: bool = False
     """Whether this node is catching up and has not seen the newest entry yet."""

@@ -88,7 +88,7 @@ class FetchData(msgspec.Struct, frozen=True):
 
 
 class KeepState(msgspec.Struct, frozen=True):
-    """Copy the committed state now, and serve the copy by digest while it is being fetched.
+    """Take a snapshot of the committed state, and serve it by digest while peers fetch it.
 
     The final state of a finished job is served from a local checkpoint.
     """
@@ -97,11 +97,11 @@ class KeepState(msgspec.Struct, frozen=True):
 
 
 class InstallState(msgspec.Struct, frozen=True):
-    """Fetch a state from ``holder``, or from a local checkpoint, into the committed copy.
+    """Fetch a snapshot from ``holder`` or a local checkpoint, and make it the committed state.
 
     Answered by StateInstalled or StateNotInstalled. A later request replaces an earlier one.
-    ``is_last`` means that the job has ended and has no worker: the state is fetched into separate
-    memory, for the WriteCheckpoint that follows.
+    ``is_last`` means that the job has ended and has no worker: the snapshot is only cached, for the
+    WriteCheckpoint that follows.
     """
 
     spec: JobSpec
@@ -111,7 +111,7 @@ class InstallState(msgspec.Struct, frozen=True):
 
 
 class WriteCheckpoint(msgspec.Struct, frozen=True):
-    """Copy the committed state now and write it to disk in the background.
+    """Take a snapshot of the committed state, and write it as a checkpoint in the background.
 
     Answered by CheckpointEnded. The retention of older checkpoints is a local setting.
     """
@@ -208,7 +208,7 @@ class ApplyResult(msgspec.Struct, frozen=True):
 
 
 class FlipState(msgspec.Struct, frozen=True):
-    """Apply the kept result, because its entry is chosen; answered by StateApplied."""
+    """Apply the result of ``ApplyResult``, as its entry is chosen; answered by StateApplied."""
 
     entry_id: EntryId
 

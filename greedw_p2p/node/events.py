@@ -68,7 +68,7 @@ class DialFailed(msgspec.Struct, frozen=True):
 class VersionDiffers(msgspec.Struct, frozen=True):
     """A running node of this cluster uses a different protocol version.
 
-    ``name`` is empty if only this node has dialed.
+    ``name`` is empty if that node has never dialed this one.
     """
 
     node: NodeId
@@ -240,21 +240,21 @@ DataEvent = DataMissing | DataProgress | DataNotFetched | DataWaitEnded
 
 
 class WorkerFailed(msgspec.Struct, frozen=True):
-    """The worker process raised an exception or died; ``reason`` includes its last output."""
+    """The worker failed and will not be restarted; ``reason`` includes its last output."""
 
     job: JobId
     reason: str
 
 
 class StateApplied(msgspec.Struct, frozen=True):
-    """The second state copy holds the state after ``entry_id``, with the digest ``state``."""
+    """The state after ``entry_id`` is the committed state, and its digest is ``state``."""
 
     entry_id: EntryId
     state: StateDigest
 
 
 class StateInstalled(msgspec.Struct, frozen=True):
-    """The worker has installed the requested state as its committed copy.
+    """The requested snapshot has arrived and is the job's committed state.
 
     ``elapsed_us`` is the duration of the state transfer, 0 if the bytes were local.
     """

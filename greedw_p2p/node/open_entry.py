@@ -133,7 +133,7 @@ class OpenEntry:
         self.state_refusal = since_us, max(newest, ballot)
 
     def should_drop_state(self, now_us: int, after_us: int) -> bool:
-        """Return whether refusals have lasted ``after_us`` and no accepted value binds this node.
+        """Return whether refusals have lasted ``after_us`` and no accepted value can be chosen.
 
         A value accepted below the highest refused ballot cannot have been chosen, because that
         ballot would have proposed it again.

@@ -30,7 +30,7 @@ GAP_PERCENT: Final = 25
 """Members with link costs or latencies within this percentage are put on standby together."""
 
 SEARCH_WORK_MAX: Final = 25_000
-"""Limit on candidates times members squared: about 16 candidates for 40 members."""
+"""Upper bound on (candidate sets) * (members)^2, which allows 15 candidates for 40 members."""
 
 _T = TypeVar("_T")
 
@@ -77,7 +77,7 @@ class ActiveSet:
     stripes: tuple[Stripe, ...]
     all_reduce_ns: int
     broadcast_ns: int
-    """The time of the parameter broadcast after each round; 0 if the members round alike."""
+    """The time of the parameter broadcast after each round; 0 if no rounding differs."""
 
     @classmethod
     def with_stripes(
@@ -185,7 +185,7 @@ def active_view(view: View) -> View:
 
 
 def _like_devices(nodes: Sequence[NodeId], arithmetic: Arithmetic | None) -> list[tuple[int, ...]]:
-    """Return the ranks of each group with one signature, if it has at least half of the nodes."""
+    """Return the ranks of each group of at least half the nodes with equal rounding signatures."""
     signatures = {} if arithmetic is None else arithmetic.by_node()
     groups = (
         tuple(rank for rank, node in enumerate(nodes) if signatures.get(node) == value)

@@ -35,9 +35,9 @@ of the gain. Such differences come from the noise of the first rounds."""
 IMMEDIATE_GAIN_PERCENT: Final = 25
 """Minimum gain for which new shares apply in the next round instead of the one after it.
 
-When an entry is chosen, nodes have already started the next round speculatively with their expected
-samples. Discarding that work was measured at 25 % to 100 % of a round. With one round of notice
-nothing is discarded.
+When an entry is chosen, nodes that train a built-in image model have already started the next round
+speculatively with their expected samples. Discarding that work was measured at 25 % to 100 % of a
+round. If the change is delayed by one round, no work is discarded.
 """
 
 

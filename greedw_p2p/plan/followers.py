@@ -32,9 +32,9 @@ TRAINING_US_PER_MIB: Final = 50_000
 about 2 % of this time, to write the snapshot."""
 
 SERVING_US_PER_MIB: Final = 200_000
-"""Additional segment duration per MiB for each member that fetches the state. Serving it costs the
-daemon up to 2.5 % of this time. With seven followers and 2 s segments, serving took 15 % of a core,
-often from the node's own worker."""
+"""Additional segment duration per MiB for each member that fetches the state. Serving one member
+costs the daemon up to 2.5 % of this time. With seven followers and 2 s segments, serving took 15 %
+of a core, often at the expense of the node's own worker."""
 
 AMORTIZED_US_MAX: Final = 60_000_000
 """Maximum duration to which a segment is extended to amortize the copying and serving overhead,
@@ -46,8 +46,8 @@ def first_followers(
 ) -> tuple[NodeId, ...]:
     """Return the members that get this node's state first: those that fetch it fastest.
 
-    They are the fewest that form a quorum with this node. If the available members, ``available``,
-    are too few, all of them are returned.
+    They are the fewest that form a quorum with this node. If the members in ``available`` are too
+    few, all of them are returned.
     """
     return _fastest_quorum(network_of(view), config.nodes[0], me, available)[1]
 

@@ -4,10 +4,10 @@ In single-node mode one member trains solo segments of many rounds, and the othe
 resulting state. Every node derives the same choice from the log, so all costs are integers and all
 ties break by node id.
 
-**Cost.** The cost of a mode is its time per round, including the parameter broadcast between unlike
-devices. The cost of any mode but the current one also includes the state transfers that a switch
-causes, spread over the job's remaining rounds: one from the current solo trainer and one from the
-new one.
+**Cost.** The cost of a mode is its time per round, including the parameter broadcast between
+devices that round differently. The cost of any mode but the current one also includes the state
+transfers that a switch causes, spread over the job's remaining rounds: one from the current solo
+trainer and one from the new one.
 
 **Hysteresis.** The cheapest mode replaces the current one when both conditions hold:
 
@@ -139,8 +139,9 @@ def select(
     Args:
         current: the current mode. If it has no cost, it cannot continue and no margin applies.
         costs: the cost of each candidate.
-        send_costs: each member's state transfer cost and upload cost. Of solo trainers within
-            ``MARGIN_PERCENT`` of the cheapest, the best sender wins: the others fetch its state.
+        send_costs: each member's state transfer cost and upload cost. Among solo trainers within
+            ``MARGIN_PERCENT`` of the cheapest, the one with the lowest send cost wins, because the
+            other members must fetch its state.
         is_measured: whether the cost of data-parallel mode comes from measured rounds.
     """
 
@@ -240,7 +241,7 @@ def next_mode(
     if len(all_members.nodes) == 1:
         return replace(state, solo=all_members.nodes[0] if workload.solo_units else None)
 
-    # The best active set represents data-parallel mode against the solo trainers.
+    # Compare the solo trainers with data-parallel mode on the best active set.
     current, network = Mode(solo=solo), all_members.network
     round_ns = {Mode(solo=n): ns for n, ns in solo_times(network.nodes, speeds, workload).items()}
     round_ns[Mode()] = active.round_ns(speeds, workload, prediction_error_ns)
@@ -269,7 +270,7 @@ def next_mode(
             select(current, costs | {current: latest_ns}, is_measured=is_measured) != current
         )
         progress_percent = (
-            progress_percent + _loss_percent(latest_ns - alternative_ns, switch_ns)
+            progress_percent + _lost_time_percent(latest_ns - alternative_ns, switch_ns)
             if is_slower
             else 0
         )
@@ -278,7 +279,7 @@ def next_mode(
     return replace(state, switch_progress_percent=min(progress_percent, 100))
 
 
-def _loss_percent(loss_ns: int, switch_ns: int) -> int:
+def _lost_time_percent(loss_ns: int, switch_ns: int) -> int:
     """Return an entry's lost time in percent of the switch cost, rounded up; at most 50."""
     return min(max(-(-100 * loss_ns // switch_ns), -(-100 // LOSING_ENTRIES_MAX)), 100 // 2)
 
@@ -295,7 +296,7 @@ def _next_active_set(
     """Return the active set for data-parallel rounds. It is always a quorum."""
     candidates = [all_members]
     current_ns = active.round_ns(speeds, workload, prediction_error_ns)
-    # Fewer members compute no faster, so they can save the transfers at most.
+    # Fewer members compute no faster, so a subset can save at most the transfer time.
     if speeds and _is_faster(current_ns - active.all_reduce_ns - active.broadcast_ns, current_ns):
         candidates += (
             s for s in all_members.subsets(links, workload) if is_quorum(config, s.nodes)

@@ -1,4 +1,4 @@
-"""The encoding of buffers, the values that a program writes itself.
+"""The encoding of buffers: tensors that a program updates itself, outside the optimizer.
 
 Every micro-batch starts from the state's values, and only its changes are summed. Unchanged
 elements therefore keep their bits, and all machines apply the same mean change.

@@ -39,7 +39,7 @@ class GroupSettings:
 
 
 def _hashed_text(settings: GroupSettings | None) -> str:
-    """Return the settings as the layout checksum has hashed them since version 0.2."""
+    """Return the settings as text for the layout checksum; the format is fixed since 0.2."""
     if settings is None:
         return "None"
     rate, decay = settings.learning_rate, settings.weight_decay

@@ -13,8 +13,8 @@ from greedw_p2p.programs.settings import LossKind
 from greedw_p2p.programs.splitting import LossCall, Observation
 
 FROZEN_TOLERANCE: Final = 1e-4
-"""Tolerance for ``ModelBackend.frozen_projection``. Weights of another revision differ by more, and
-weights initialized on another kind of processor by far less."""
+"""Tolerance for ``ModelBackend.frozen_projection``. Weights of another model revision differ by
+more than this value. Weights initialized on another kind of processor differ by far less."""
 
 NOT_REPEATABLE_NOTE: Final = (
     "the same samples gave another loss when they were computed again. State that loss() keeps"
@@ -71,7 +71,7 @@ class ModelBackend(Protocol):
 
     @property
     def has_global_state(self) -> bool:
-        """Whether training changes global variables, so that another model needs a new import."""
+        """Whether training changes global variables, so a new model needs a fresh import."""
         ...
 
     @property

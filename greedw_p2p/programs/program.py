@@ -98,8 +98,8 @@ class Program:
         self.collate: Final = self.function("collate")
         self.gradient: Final = self.function("gradient")
         self.param_groups: Final = self.function("param_groups")
-        self.optimizer: Final = self._function_of_model("optimizer")
-        self.metrics = self._function_of_model("metrics")
+        self.optimizer: Final = self._function_by_signature("optimizer")
+        self.metrics = self._function_by_signature("metrics")
         self.train: Sequence[Any] = ()
         self.held_out: Sequence[Any] = ()
 
@@ -107,7 +107,7 @@ class Program:
         """Return an optional function of the program, or None if it is not defined."""
         return getattr(self._module, name, None)
 
-    def _function_of_model(self, name: str) -> Callable[..., Any] | None:
+    def _function_by_signature(self, name: str) -> Callable[..., Any] | None:
         """Return a function if its second parameter has the name in ``SECOND_PARAMETERS``."""
         function = self.function(name)
         with suppress(TypeError, ValueError):  # not a function, or one without a signature

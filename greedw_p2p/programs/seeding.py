@@ -20,7 +20,8 @@ import numpy as np
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
 
 _ITEMS_MAX: Final = 64
-"""Maximum items of one list or dict that are searched for generators. Longer ones hold samples."""
+"""Maximum items of one list or dict that are searched for generators. Longer containers are assumed
+to hold samples."""
 
 _OBJECTS_MAX: Final = 20_000
 """Maximum objects that one search visits, which takes about 20 ms."""
@@ -34,7 +35,7 @@ class _SeedState:
     unseeded_generators: int = 0
     seed_device: Callable[[int], object] | None = None
     device_process: int = 0
-    """The id of the process that uses the device. Its forked loaders cannot."""
+    """The id of the process that uses the device. Forked loader processes cannot use it."""
 
 
 _SEED_STATE: Final = _SeedState()

@@ -13,7 +13,7 @@ MODELS_DIRECTORY: Final = "models"
 """Name of the directory with one ``ModelFile`` per job, a sibling of the program's directory."""
 
 SKETCH_BYTES_MAX: Final = 64
-"""Every log entry carries the spec, so the fingerprint of the data must be small."""
+"""Maximum size of ``Fingerprint.sketch``. It is small because every log entry carries the spec."""
 
 
 METRIC_NAME_CHARS_MAX: Final = 32

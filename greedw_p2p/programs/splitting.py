@@ -32,7 +32,8 @@ _BUDGET_S: Final = 2.0
 """Seconds after which no further group is started, once ``_GROUPS_MIN`` groups have been tested."""
 
 _NOISE_FACTOR: Final = 5
-"""If draws cannot be fixed, a deviation counts only above this multiple of their noise."""
+"""If random draws cannot be held fixed, a deviation counts only if it exceeds this multiple of the
+deviation between two seeds."""
 
 _NOISY_LOSS_NOTE: Final = "loss() has state or random numbers that greedw cannot hold fixed"
 

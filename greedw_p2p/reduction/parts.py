@@ -58,7 +58,7 @@ class MetricSums(Record, frozen=True):
     loss, if the job knows it.
 
     ``named`` has a finite (sum, weight) for each of a program's named metrics, in the order of
-    ``ProgramFindings.metric_names``. It is empty for training samples, and for no samples.
+    ``ProgramFindings.metric_names``. It is empty unless held-out samples were evaluated.
     """
 
     samples: Counter

@@ -4,8 +4,8 @@ A sample's gradient is a short integer vector that depends only on the sample an
 was computed on. The sum over any split of a batch can therefore be checked exactly, and a gradient
 of the wrong state is detected. A state is the digest of the previous state and the applied result.
 
-The low four bits of a digest's last byte do not affect any sum. They hold a flag for a flipped bit,
-and the rounding of the device that computed the state.
+The low four bits of a digest's last byte do not affect any sum. One bit marks a corrupted state.
+The other three identify the rounding behavior of the simulated device that computed the state.
 """
 
 import hashlib

@@ -77,7 +77,7 @@ class SimHost:
         self.workers: dict[JobId, SimWorker] = {}
         self.states = SimStates(name, self.workers, self.disk)
         self.failed_jobs: set[JobId] = set()
-        """Jobs that this host has abandoned, or has cause to abandon, in this incarnation."""
+        """Jobs that this host has abandoned, or is allowed to abandon, in this incarnation."""
 
         self.signatures: dict[MemberId, int] = {}
         """The arithmetic signature in the newest heartbeat from each peer."""

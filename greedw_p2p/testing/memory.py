@@ -1,4 +1,4 @@
-"""A simulated job's memory on one host: regions of integers that can be overwritten.
+"""A simulated job's shared memory on one host: partial sums and results, as lists of integers.
 
 Like the real shared memory, it outlives the worker process. A region holds garbage while it is
 being written, so reading it too early or overwriting a region that is still needed produces wrong

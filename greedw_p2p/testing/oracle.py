@@ -50,7 +50,7 @@ _ALLOWED_BEFORE_COMMIT: Final = (
     effects.WriteCheckpoint,
     effects.UnloadJob,
 )
-"""Effects that are allowed between switching to a new state and reporting its commit. If the entry
+"""Effects that are allowed between ``FlipState`` and ``Committed`` for one entry. If the entry
 ends the job, the node writes the final checkpoint and unloads the worker."""
 
 
@@ -160,8 +160,9 @@ class Oracle:
     ) -> None:
         """Check that a host has exactly the reference member's parameters after a chosen entry.
 
-        The rounding may differ only if the host could not fetch these parameters, or could not know
-        that it needs them. It then cannot vote on the next round (``_check_memory``).
+        The rounding may differ only if the host could not fetch these parameters, or had not yet
+        received the reference member's signature. It then cannot vote on the next round
+        (``_check_memory``).
         """
         entry_id = event.entry_id
         history = next((h for h in self._histories.values() if entry_id in h.states), None)
@@ -430,7 +431,7 @@ class Oracle:
         host.failed_jobs.add(message.job)
 
     def _has_lost_state(self, job: JobId) -> bool:
-        """Return whether the state of a job has died with a worker on any running host."""
+        """Return whether the state of a job was lost with a worker on any running host."""
         workers = (host.workers[job] for host in self._hosts if job in host.workers)
         return any(not worker.digest for worker in workers)
 

@@ -1,10 +1,10 @@
 """A simulated worker process that executes requests in order, in virtual time.
 
 It mirrors ``greedw_daemon.worker``, with integers in place of tensors. It has one live state,
-which dies with it and which solo training overwrites. It loads an adopted snapshot only when it
-needs the state. It starts a speculative round on a result that is still arriving, serves the
-requests that match that round, and discards the round on any other request. It can slow down,
-stall, raise an exception or die between any two work units.
+which is lost when the process exits and which solo training overwrites. It loads an adopted
+snapshot only when it needs the state. It starts a speculative round on a result that is still
+arriving, serves the requests that match that round, and discards the round on any other request. It
+can slow down, stall, raise an exception or die between any two work units.
 """
 
 import math
@@ -189,7 +189,8 @@ class SimProcess:
         """The snapshot of the committed state, if the process has one."""
 
         self._is_stale = False
-        """Whether the live state is not the committed one, which must be loaded before its use."""
+        """Whether the live state is outdated or uncommitted, so the snapshot must be loaded
+        first."""
 
         self._report = report
         self._program = program or SimProgram()

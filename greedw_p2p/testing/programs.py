@@ -1,6 +1,6 @@
 """Injected failures of a simulated job's program on one host.
 
-A simulated worker handles them as a real one does (``greedw_p2p.jobs.programs.program``). A round
+A simulated worker handles them as a real one does (``greedw_p2p.jobs.programs.runner``). A round
 in which a sample raises has non-finite gradients, and ``CONSECUTIVE_SKIPS_MAX`` such rounds in a
 row end the process permanently. A process that crashes or hangs is restarted a limited number of
 times.
@@ -52,7 +52,7 @@ class SimProgram:
         """Maximum number of worker restarts."""
 
         self.rounding = 0
-        """The rounding of the optimizer on this host, and its signature; 0 for exact steps."""
+        """The id of this host's optimizer rounding, also used as its signature; 0 means exact."""
 
     def failure_for(self, run: UnitRun) -> ProgramFailureMode | None:
         """Return the failure that a range of samples causes, or None."""

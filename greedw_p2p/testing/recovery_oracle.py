@@ -1,4 +1,4 @@
-"""The oracle's checks of recovery: a lineage has at most one successor, and none too early.
+"""The oracle's checks of recovery: at most one successor per lineage, chosen by qualified nodes.
 
 A set of nodes qualifies to choose a successor if the members that they prove dead are a quorum of
 every config that may be the newest. These configs are:

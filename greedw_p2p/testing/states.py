@@ -1,4 +1,4 @@
-"""The model states on a simulated host: in workers, in snapshots, or in checkpoints."""
+"""The job states on a simulated host: in workers, in snapshots, or in checkpoints."""
 
 from collections import deque
 from collections.abc import Callable

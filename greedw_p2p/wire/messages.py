@@ -135,9 +135,9 @@ class JoinChallenge(Record, frozen=True):
 class JoinRequest(Record, frozen=True):
     """Request to redeem an invitation; ``proof`` shows knowledge of the secret.
 
-    The proof does not reveal the secret. It is an HMAC over both nonces, the inviter, the public
-    key and the cluster, so it cannot be replayed on another connection. ``public_key`` is the P-256
-    point for which a certificate is requested.
+    The proof does not reveal the invitation's secret. It is an HMAC over both nonces, the inviter,
+    the public key and the cluster, so it cannot be replayed on another connection. ``public_key``
+    is the P-256 point for which a certificate is requested.
     """
 
     token_id: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
@@ -551,8 +551,8 @@ class NewLineage(Record, frozen=True):
 
     ``config`` is the newest committed config of ``new`` that the sender knows, as of entry
     ``index``. ``ancestors`` lists all lineages that ``new`` replaced, including ``old``.
-    ``succession`` is the start of the new lineage; it is set only if the sender has not advanced
-    past it.
+    ``succession`` is the first entry of the new lineage; it is set only if the sender has committed
+    no later entry.
     """
 
     old: LineageIdField

@@ -42,7 +42,7 @@ _HELD_OUT_NOTE_THRESHOLD: Final = 10_000_000
 
 DIGEST_LAYOUT: Final = struct.Struct("<IId")
 """Layout of a program's data digest: the checksum of the model's array layout, the checksum of some
-samples, and the projection of the frozen tensors."""
+samples, and a scalar summary of the frozen tensors (``ModelBackend.frozen_projection``)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,7 +67,7 @@ class ProgramUpdate:
                 new_state[1, counters] = state[1, counters] + 1
 
     def _clipped(self, result: Gradient) -> Gradient:
-        """Return the mean gradient, clipped by its norm without the usage counts."""
+        """Return the mean gradient, clipped by a norm that excludes the usage counts."""
         gradient = result.copy()
         for metadata in self._flat.metadata_indices:
             gradient[metadata] = 0

@@ -132,7 +132,7 @@ class ProgramRunner:
         return results
 
     def halve_micro_batches(self) -> bool:
-        """Halve the size that did not fit into memory; return False if that is not possible."""
+        """Halve the micro-batch size after running out of memory; return False if impossible."""
         if not self._spec.is_size_free or self._largest_size <= 1:
             return False
         self._size_limit = -(-self._largest_size // 2)
@@ -142,7 +142,7 @@ class ProgramRunner:
         """Return the metrics of samples that failed, which make the cluster skip their round.
 
         Raises:
-            ProgramError: see ``_record_fault``.
+            ProgramError: this machine cannot continue the job (``_record_fault``).
         """
         self._record_fault(round_number, fault)
         return MetricSums(samples, math.nan, 0, fault=_summarize_error(fault))
@@ -200,7 +200,7 @@ class ProgramRunner:
         return scored
 
     def _named_sums(self, score: BatchScore) -> tuple[tuple[float, float], ...]:
-        """Return a batch's metrics in the job's order. One that the batch lacks has no weight."""
+        """Return a batch's metrics in the job's order. A missing metric gets weight 0."""
         names = self._spec.metric_names
         if names and (unknown := sorted(score.named.keys() - set(names))):
             raise ProgramError(

@@ -1,7 +1,7 @@
 """Prediction of the micro-batches that this machine will compute next, for prefetching.
 
-A worker does not know its next share until the round starts. Shares rarely move, so it prefetches
-the same range of the following rounds.
+A worker does not know its next share until the round starts. Shares rarely change, so the worker
+prefetches the same range of the following rounds.
 """
 
 from collections.abc import Iterator
@@ -12,7 +12,8 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.reading import MicroBatch
 
 _ROUNDS_AHEAD_MAX: Final = 64
-"""Rounds to look ahead. A share may be a single micro-batch, and each loader needs some to read."""
+"""Maximum number of future rounds to prefetch. A share may be a single micro-batch, so it can take
+many rounds to keep all loader processes busy."""
 
 
 def split(spec: JobSpec, round_number: int, positions: range, size: int) -> list[MicroBatch]:

@@ -96,8 +96,8 @@ class TrainedProgram:
     ) -> None:
         """Read the job's model file. If there is none, run the program to rebuild it.
 
-        ``prepare`` is called before the program runs. It checks the program permission and unpacks
-        the program.
+        ``prepare`` is called before the program runs. It checks that this machine permits the
+        program, and unpacks it.
 
         Raises:
             DataSetError: there is no model file, and the program does not reproduce the job's

@@ -1,10 +1,11 @@
 """Local SGD for a PyTorch program, by the rules of ``wrappers/local_sgd.py``.
 
 The steps of a round change the model in place, on its device. The agreed parameters are a vector on
-the host: the device receives them at the start of a round, and returns its own at the end.
+the host: they are copied to the device at the start of a round, and the trained parameters are
+copied back at the end.
 
-A program's own optimizer is not scaled by the number of machines (rule 4), and its schedulers
-follow the steps of all machines together.
+The step scaling of rule 4 does not apply to a program's own optimizer. Its schedulers advance by
+the total number of steps of all machines.
 """
 
 import math
@@ -37,7 +38,7 @@ class LocalSgdTorchReplica:
 
     accumulates: Final = True
     arithmetic: Final = 0
-    """A round ends with one subtraction on the host, which rounds alike everywhere."""
+    """A round ends with one subtraction on the host, which is bit-identical on all machines."""
 
     def __init__(self, spec: JobSpec, trainer: Trainer) -> None:
         self.trainer: Final = trainer
@@ -50,14 +51,14 @@ class LocalSgdTorchReplica:
 
         self._trajectory: Trajectory | None = None
         self._earlier_sum: Floats | None = None
-        """The sum that was written before the share was extended, if it was."""
+        """The sum that was written before the share was extended; None if it was not extended."""
 
         self._steps = 0
         """Number of steps accumulated in the optimizer state."""
 
         self._step_done: Callable[[], None] = lambda: None
         self._device_fault = ""
-        """The fault that made the device unusable, and with it the whole trajectory."""
+        """The error that made the device unusable, which invalidates the whole trajectory."""
 
     def warm(self) -> None:
         """Run trials of the optimizer, of short micro-batches and of held-out samples."""
@@ -100,7 +101,7 @@ class LocalSgdTorchReplica:
         self._is_at_agreed, self._trajectory, self._steps = False, None, 0
 
     def observe(self, evaluation: HeldOutLoss | None) -> None:
-        """Pass the newest held-out loss on at once, because this machine may take no step."""
+        """Pass the held-out loss to the schedulers immediately, as no local step may follow."""
         optimizer = self.trainer.optimizer
         optimizer.observe(evaluation)
         if isinstance(optimizer, OwnOptimizer):

@@ -1,4 +1,4 @@
-"""Creation of the replica that a PyTorch program's job needs."""
+"""Creation of the replica for a PyTorch program's job."""
 
 from greedw_p2p.jobs.programs.inspection import cache_model
 from greedw_p2p.jobs.pytorch.local_sgd import LocalSgdTorchReplica

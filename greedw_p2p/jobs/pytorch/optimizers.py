@@ -28,7 +28,7 @@ _TRIAL_STEPS: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class StepPosition:
-    """The place of an optimizer step in its job.
+    """The position of an optimizer step within its job.
 
     ``number`` counts the earlier steps, and ``rate`` is the learning rate of the job's options.
     ``job_step`` is set for a local SGD step, and counts the earlier steps of all machines.
@@ -99,7 +99,7 @@ class OwnOptimizer:
         self._parts: Final[ProgramOptimizer] = backend.program_optimizer(steps, spec.seed)
         program = None if spec.program is None else spec.program.digest
         self.job_identity: Final = msgspec.msgpack.encode((program, spec.seed, spec.batch, steps))
-        """The program and the options that the objects may depend on."""
+        """The program digest and the job options that ``optimizer()`` may depend on."""
 
         self.reset, self.clear = self._parts.reset, self._parts.clear
         self.observe, self.snapshot = self._parts.observe, self._parts.snapshot
@@ -107,7 +107,7 @@ class OwnOptimizer:
 
     @property
     def identity(self) -> bytes:
-        """The job and its step count: steps at a rate of 0 change only the optimizer's state."""
+        """The job and its step count, as a step at learning rate 0 leaves the parameters equal."""
         return self.job_identity + self._parts.steps.to_bytes(8)
 
     def arithmetic(self) -> int:
@@ -117,7 +117,7 @@ class OwnOptimizer:
         return trial.arithmetic
 
     def step(self, gradients: list[Tensor | None], position: StepPosition) -> None:
-        """Step all of the program's objects."""
+        """Step the program's optimizers, schedulers and weight averages."""
         self._parts.step(gradients, self._clip_norm, position.job_step)
 
 
@@ -182,7 +182,7 @@ class BuiltInOptimizer:
         state.publish()
 
     def snapshot(self, *, with_moments: bool = True) -> SnapshotContent:
-        """Describe the moments. Each array's step count follows its first moment."""
+        """Describe the moments. Each array's step count is stored after its first moment."""
         if not self._moments or not with_moments:
             return SnapshotContent(())
         if self._counts_steps:

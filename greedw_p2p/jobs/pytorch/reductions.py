@@ -1,4 +1,4 @@
-"""The path of a PyTorch replica's sums to the reduced vector, and of a result to the device.
+"""Copying of a PyTorch replica's sums to the reduced vector, and of a result to the device.
 
 Each bucket crosses between host and device in one copy. On the CPU, there is no copy.
 """
@@ -65,7 +65,7 @@ class FixedPointSink:
         self._fits = []
 
     def begin(self, gradient: Gradient | None, ready: Callable[[int], None]) -> None:
-        """Start a micro-batch. With ``gradient``, it is the last one, and the sums go there."""
+        """Start a micro-batch. The last one passes ``gradient``, which receives the sums."""
         self.next_bucket, self._output = 0, None
         if gradient is not None:
             self._output = torch.from_numpy(gradient.view(np.int64)), ready

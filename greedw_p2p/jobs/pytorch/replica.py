@@ -105,7 +105,7 @@ class TorchReplica:
         self.trainer.optimizer.observe(evaluation)
 
     def begin_share(self, samples: int, step_done: Callable[[], None], *, extends: bool) -> None:
-        """Discard the sums. The caller adds an extension to the earlier share's vector."""
+        """Discard the sums. If the share is extended, the caller adds the new sums to the old."""
         del samples, step_done, extends
         self.trainer.begin()
 
@@ -209,7 +209,7 @@ class ExactTorchReplica(TorchReplica):
         self._apply(round_number, self._buckets_of(self._mean))
 
     def train(self, round_number: int) -> MetricSums:
-        """Compute and apply a whole round, with the bits of a data-parallel one."""
+        """Compute and apply a whole round, bit-identically to a data-parallel round."""
         start, stop = self._spec.batch_range(round_number)
         self._sink.clear()
         metrics = self.compute(round_number, start, stop - start, gradient=None, ready=_ignore)

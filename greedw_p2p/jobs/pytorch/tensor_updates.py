@@ -1,4 +1,4 @@
-"""greedw's update rules on a PyTorch tensor, with the same bits on the CPU and on other devices.
+"""greedw's update rules on a PyTorch tensor, bit-identical on the CPU and on other devices.
 
 The CPU runs a kernel. Other devices run the kernel's operations one by one, with three precautions:
 no fused multiply-add; no division by a host scalar, which CUDA replaces with a multiplication; and

@@ -49,7 +49,7 @@ class Trainer:
     def accumulate(
         self, round_number: int, positions: range, sink: BucketSink | None
     ) -> MetricSums:
-        """Add a piece of a share to the sums. With a sink, write all of them to it.
+        """Add a piece of a share to the sums. If ``sink`` is given, write the sums to it.
 
         If a sample cannot be computed, the loss is NaN, and the sums are meaningless.
 
@@ -80,7 +80,7 @@ class Trainer:
         return metrics
 
     def apply(self, buckets: Iterator[Tensor], position: StepPosition) -> None:
-        """Take one step with the buckets of a mean, which do not change."""
+        """Take one step with the buckets of a mean gradient, without modifying them."""
         self.begin()
         must_copy = self.optimizer.modifies_gradients
         self._step(*split_result(self.state, buckets, must_copy=must_copy), position)
@@ -98,7 +98,7 @@ class Trainer:
     def _step(
         self, change: Tensor | None, gradients: list[Tensor | None], position: StepPosition
     ) -> None:
-        """Update the buffers, then the parameters. No ``change`` means the last micro-batch's."""
+        """Update the buffers (None keeps the last micro-batch's values), then the parameters."""
         self.is_intact = False
         if change is None:
             self.state.buffers.keep_last()
@@ -108,7 +108,7 @@ class Trainer:
         self.is_intact = True
 
     def _compute_within_memory(self, round_number: int, sink: BucketSink | None) -> MetricSums:
-        """Compute the newest piece. After an out-of-memory error, repeat the share in halves.
+        """Compute the newest piece. If memory runs out, redo the share in smaller passes.
 
         The failed backward pass has already changed some sums. Buckets that the sink has received
         are complete, and are not written again.
@@ -122,7 +122,7 @@ class Trainer:
             except ProgramError as error:
                 if not is_out_of_memory(error) or not self.runner.halve_micro_batches():
                     raise
-            # The exception's frames hold the activations, which are free from here on.
+            # Retry outside the ``except`` block, where the traceback cannot keep activations alive.
             self.backend.sums.clear()
             pieces = self._pieces
 

@@ -5,9 +5,9 @@ depend only on the round. A micro-batch's gradient is computed in float32, ident
 node, and rounded to multiples of 2^-b. These are added as int64, so the sum is the same in any
 order: for any number of nodes, any reduction tree and any node failure.
 
-b is derived from the batch size (``fraction_bits``) and is the same for all buckets. It leaves room
-for a magnitude of ``RANGE`` in each element of every micro-batch of a round, so no sum can
-overflow. A value outside that range stops the worker with an error.
+The number of fraction bits, b, is derived from the batch size (``fraction_bits``) and is the same
+for all buckets. It leaves room for a magnitude of ``RANGE`` in each element of every micro-batch of
+a round, so no sum can overflow. A value outside that range stops the worker with an error.
 """
 
 import math

@@ -91,7 +91,7 @@ class Trajectory:
     samples_done: int = 0
 
     def step_factor(self, round_number: int) -> float:
-        """Return the factor of the next step's learning rate (rules 4 and 6)."""
+        """Return the multiplier of the next step's learning rate (rules 4 and 6)."""
         spec, (step, steps) = self.spec, self._progress
         assert spec.local is not None, "the job does not use local SGD"
         by_steps = msgspec.structs.replace(
@@ -103,7 +103,7 @@ class Trajectory:
         return _step_scale_of(spec.local) * factor
 
     def job_step(self, round_number: int) -> int:
-        """Return the number of steps that all nodes together have taken, if they keep pace."""
+        """Estimate the total steps of all nodes, assuming that all are equally far in a round."""
         first, (step, steps) = self.spec.steps_before(round_number), self._progress
         return first + step * (self.spec.steps_before(round_number + 1) - first) // steps
 

@@ -21,7 +21,8 @@ IDLE_LAG = 4
 """Maximum lag, in entries, of a joining node at its admission while no job is running."""
 
 RUNNING_LAG = 1
-"""Maximum lag, in entries, while a job is running whose rounds are not held for the node."""
+"""Maximum lag, in entries, while a job is running and the leader does not pause rounds for the node
+(``holds.py``)."""
 
 STANDBY_LAG = 32
 """Maximum lag, in entries, of a standby member's new incarnation, which will also be on standby and

@@ -6,9 +6,10 @@ requests a hold in its heartbeats (``StateCatchUp``). Rules:
 1. The attempt in progress finishes, and config entries continue. The hold lasts until the node is a
    capable member with the newest entry, withdraws its request, or becomes unreachable.
 2. Only the time in which the leader could have started an attempt counts against a node. The holds
-   of a node, over all its incarnations, share one budget. It is used up after ``hold_limit_us``,
-   after ``STALL_US`` without progress, or after more than ``SEGMENTS_ENDED_MAX`` shortened
-   segments. The node's requests are then ignored during a cooldown, so it cannot stall the job.
+   of a node, over all its incarnations, share one budget. The budget is used up after
+   ``hold_limit_us``, after ``STALL_US`` without progress, or after more than ``SEGMENTS_ENDED_MAX``
+   shortened segments. The node's requests are then ignored during a cooldown, so it cannot stall
+   the job.
 3. There is no hold for a transfer that would outlast the job, and no hold lasts longer than the
    job's remaining rounds would. The node then gets the final state instead.
 4. The leader announces a hold in its heartbeats. The other members may not reach the node, and
@@ -34,8 +35,8 @@ from greedw_p2p.plan.shares.allocation import compute_ns
 LIMIT_US_MIN: Final = 60_000_000
 
 STALL_US: Final = 15_000_000
-"""Time without progress that ends a hold, beyond the time that a slow disk needs for the state: no
-bytes arrive while the holder writes its snapshot, or while the receiver loads it."""
+"""Time without progress that ends a hold. The time that a slow disk needs for the state is added,
+because no bytes arrive while the holder writes its snapshot, or while the receiver loads it."""
 
 SEGMENTS_ENDED_MAX: Final = 4
 """Number of solo segments that may end early for one node's holds; each costs a snapshot."""
@@ -54,7 +55,7 @@ def hold_limit_us(spec: JobSpec) -> int:
 
 @dataclass(slots=True)
 class _Budget:
-    """The cost that one node's holds have caused."""
+    """The accumulated cost of one node's holds."""
 
     transfer_us: int
     """The predicted duration of the node's state transfer; 0 if its links are not measured."""
@@ -131,7 +132,7 @@ class Holds:
         return budget is not None and self._waits_for(node, budget)
 
     def segment_ended(self) -> None:
-        """Count a segment that ends early against each node that it ends for."""
+        """Charge a shortened solo segment to the budget of each node with a hold."""
         for node in self.awaited():
             self._budgets[node].segments_ended += 1
 

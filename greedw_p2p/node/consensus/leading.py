@@ -4,8 +4,9 @@ Rules:
 
 1. The leader starts ballot 0 as soon as there is something to decide. Any member starts a higher
    ballot when ``LeaderTakeover`` calls for one, and then waits for promises from a quorum.
-2. A ballot that finds an accepted entry proposes it unchanged. Any other ballot executes one plan:
-   the pending change, else an attempt at the next round, else an entry that only names the leader.
+2. A ballot that finds an accepted entry proposes it unchanged. Any other ballot does the first of
+   these that is possible: propose the pending change, start an attempt at the next round, or
+   propose an entry that only names the leader.
 3. An attempt that has lost a participant or an edge is immediately replaced by a higher ballot
    without it. If a participant only reports a failure, the leader backs off first, so that the
    failure detector can find the cause.
@@ -16,8 +17,8 @@ Rules:
    waiting: for the job to stop, for a member to join or leave, or for a new CPU throttle. Requests
    go to the leader, so a node that takes over from a failed leader commits an entry that names
    itself before it starts a segment.
-6. Silent peers are not sent every entry: a resumed machine would find thousands of stale messages
-   in its sockets. They learn the commit index from heartbeats.
+6. Suspected peers are not sent every entry: a resumed machine would find thousands of stale
+   messages in its sockets. They learn the commit index from heartbeats.
 7. No attempt starts during a hold for a node that is catching up (``Holds``).
 """
 
@@ -283,7 +284,7 @@ class Leading:
         return running and not self._participant_selection.select(entry).fault
 
     def _run_plan(self, entry: OpenEntry) -> None:
-        """Execute the ballot's plan: a config entry, a solo segment, a round or an evaluation."""
+        """Propose a config entry, or start a solo segment, a round or an evaluation."""
         change = self._proposals.pending_change()
         if change is not None:
             self._propose(entry, self._proposals.config_entry(entry, change))
@@ -386,7 +387,7 @@ class Leading:
         entry.proposer.propose(value)
         self._resend_later(entry.leader_state)
         accept = Accept(ballot, value, entry.proposer.holder)
-        # If a silent member's vote is needed, ``tick`` retransmits the request.
+        # If a suspected member's vote is needed, ``tick`` retransmits the request.
         self._send_to_responsive(self._first_voters.select(entry), accept)
 
     # -- replacing a failed ballot --------------------------------------------------------------
@@ -423,7 +424,7 @@ class Leading:
         leader_state.resend_us = self._context.now_us + RESEND_TICKS * TICK_US
 
     def _send_to_responsive(self, members: tuple[MemberId, ...], message: Accept | Commit) -> None:
-        """Send an ``Accept`` or a ``Commit`` to the members, except for silent peers."""
+        """Send an ``Accept`` or a ``Commit`` to the members, except suspected ones."""
         silent = {peer.member.id for peer in self._context.peers.all() if peer.is_suspected}
         recipients = tuple(m for m in members if m not in silent) if silent else members
         self._context.out.send_all(recipients, message)

@@ -4,8 +4,9 @@ Rules:
 
 1. Each round has one reference member, which every node derives from the entry: the entry's leader
    if it took part in the round, otherwise the first participant in the config.
-2. The reference member publishes its parameters if a peer that follows the rounds reports another
-   signature (``Context.arithmetic``). Such a peer takes these parameters after its own step.
+2. The reference member publishes its parameters if a peer that follows the rounds reports a
+   different *signature*, a hash of its optimizer's rounding behavior (``Context.arithmetic``). Such
+   a peer takes these parameters after its own step.
 3. Signatures come from heartbeats, which may be stale, and a fetch may fail. The comparison of
    state digests (``replicas.py``) detects the resulting differences.
 """

@@ -117,7 +117,7 @@ class ParticipantSelection:
         return reports_state or self.is_capable(member)
 
     def new_arithmetic(self) -> Arithmetic | None:
-        """Return the signatures that the next entry should publish; None if the view has them.
+        """Return the rounding signatures for the next entry; None if the view has them already.
 
         Only a capable member's heartbeat is known to describe the running job.
         """
@@ -321,7 +321,7 @@ class ParticipantSelection:
 
 
 def needs_trial_round(job: JobState, view: View) -> bool:
-    """Return whether a user's program has yet to show that it runs on every machine.
+    """Return whether a user's program has yet to run successfully on every machine.
 
     Until then all members take part, so that errors surface immediately and any member can replace
     a failed trainer. A reported speed counts as proof, because a data-parallel round may take

@@ -13,8 +13,9 @@ Rules:
    a change to propose.
 5. A leader that cannot compute, or cannot reach a joining node, proposes an entry that hands the
    leadership to a member that can.
-6. In single-node mode, a separate entry publishes changes among the followers: a new member's
-   speed, or a CPU limit. If the solo trainer cannot lead, the next best member does.
+6. In single-node mode, a separate entry publishes changes among the *followers* (the other
+   members): a new member's speed, or a CPU limit. If the solo trainer cannot lead, the next best
+   member does.
 """
 
 import math
@@ -331,9 +332,9 @@ class Proposals:
     def _can_remove(self, leaving: tuple[MemberId, ...]) -> bool:
         """Return whether the remaining members are a reachable quorum and do not need the leavers.
 
-        A leaving member takes its replica with it. It waits for members that are about to have the
-        job's state, but not for those whose worker has failed permanently, and not if no member has
-        the state.
+        A leaving member's replica is lost to the cluster. The member therefore waits for members
+        that are about to have the job's state, but not for those whose worker has failed
+        permanently, and not if no member has the state.
         """
         config = self._ledger().config
         if len(leaving) == len(config.members):

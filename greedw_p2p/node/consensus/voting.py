@@ -2,8 +2,8 @@
 
 Rules:
 
-1. Nothing derived from an accepted entry leaves this node before the entry is committed. Its
-   result is only kept, and the worker applies it after the commit.
+1. Nothing derived from an accepted entry leaves this node before the entry is committed. Its result
+   is stored, and the worker applies it only after the commit.
 2. A round is acknowledged only if the previous state and the round's result are in memory, and its
    contributions cover exactly its samples. Any entry is acknowledged only after its config change,
    if any, is persisted. If the entry names a state while this node is still computing its own, the
@@ -16,7 +16,7 @@ Rules:
    entries that need no state, so that membership changes and the end of the job can be committed.
    It acknowledges a round only while it still has the previous state. That state survives a worker
    failure only as a snapshot, and only until the next round is committed.
-5. A node whose state died with its worker catches up like a joining node.
+5. A node whose state was lost with its worker catches up like a joining node.
 """
 
 from collections.abc import Callable
@@ -217,7 +217,7 @@ class Voting:
             self._process_pending()
 
     def on_state_lost(self, job: JobId) -> None:
-        """Continue without a state that died with its worker."""
+        """Continue without a state that was lost with its worker."""
         context = self._context
         context.lost_states[job] = context.lineage
         running = None if context.ledger is None else context.ledger.running_job

@@ -7,9 +7,10 @@ Rules:
 2. Heartbeats go to the connected peers on the schedule of ``membership.heartbeat``. They echo the
    peer's timestamp to measure the round-trip time.
 3. On a new connection, each side sends all its membership updates but only its own link
-   measurements. A fully connected node then knows everything, and forming a cluster of n nodes
-   takes n³ values rather than n⁴. Later updates are retransmitted a bounded number of times, to a
-   few peers per tick. A full exchange every ``FULL_EXCHANGE_TICKS`` repairs losses.
+   measurements. A node that is connected to all others then has all measurements, and forming a
+   cluster of n nodes transfers O(n³) link measurements rather than O(n⁴). Later updates are
+   retransmitted a bounded number of times, to a few peers per tick. A full exchange every
+   ``FULL_EXCHANGE_TICKS`` repairs losses.
 4. Nodes that were known at startup, or were dropped from this node's lineage, are dialed
    indefinitely, at least once a minute, so that two lineages of one cluster discover each other.
 5. Incomplete measurements of a peer are discarded when it disconnects, and all its measurements

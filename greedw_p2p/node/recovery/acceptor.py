@@ -1,9 +1,10 @@
 """The recovery acceptor: this node's durable votes on the successor of its lineage.
 
 Every promise and acceptance is synced to disk before it is sent. If this node is to hold the new
-lineage's state and has it only in memory, it writes a checkpoint before it accepts: a vote for a
-state binds the other nodes to that state, so the vote must not outlive it. If the write fails or
-times out, the node accepts anyway, because a full disk must not block the cluster.
+lineage's state and has it only in memory, it writes a checkpoint before it accepts: later ballots
+must propose an accepted value again, so the state must survive any crash that the vote survives. If
+the write fails or times out, the node accepts anyway, because a full disk must not block the
+cluster.
 """
 
 from dataclasses import dataclass

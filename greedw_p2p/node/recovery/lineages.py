@@ -2,8 +2,8 @@
 
 Rules:
 
-1. A message from another lineage is never processed. A message from an older lineage is answered
-   with the lineage that replaced it.
+1. A message from another lineage never reaches consensus. A message from an older lineage is
+   answered with the lineage that replaced it.
 2. A node that learns of a successor of its lineage follows it. Its votes become void, and it
    discards all that it computed after the successor's starting point. It keeps its in-memory state
    if the successor starts from exactly that state.
@@ -195,7 +195,7 @@ class LineageTracker:
         self._quorum_seen_us = context.now_us
 
     def _announce_switch(self, durable: DurableState, event: str) -> None:
-        """Announce and log the new lineage; peers count only nodes known to be in it."""
+        """Announce and log the new lineage; peers ignore nodes of other lineages."""
         config = durable.config
         forced = bool(durable.ancestors) and durable.ancestors[-1].forced
         reason = recovery_reason(self._context, forced=forced)

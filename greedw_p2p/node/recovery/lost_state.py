@@ -1,21 +1,21 @@
-"""The response to a job's state that no node has any more, because it died with the workers.
+"""Rollback to a checkpoint after every copy of a job's state was lost with its worker.
 
 Rules:
 
 1. The state counts as lost if this member lacks it, every other member is proven dead or reports
-   lacking it, and so does every connected non-member. It does not while this node is loading the
-   job and has a checkpoint of that state, or while it is writing a checkpoint.
-2. The job returns to a checkpoint when the members end their incarnations (``reincarnation.py``).
-   A member does so after ``CONFIRMATION_US`` if every member's machine is reachable and the job
-   has run in this lineage. Otherwise a missing node may have the state, or a peer may still be
-   loading it after a recovery, and the member waits longer.
-3. A member without a usable checkpoint waits twice as long, and follows the members that have one.
-   If no peer has started a new incarnation by then, it reports that it cannot compute the job,
-   which then fails with that reason.
+   lacking it, and so does every connected non-member. The state does not count as lost while this
+   node is loading the job and has a checkpoint of that state, or while it is writing a checkpoint.
+2. The job rolls back to a checkpoint when the members end their incarnations
+   (``reincarnation.py``). A member does so after ``CONFIRMATION_US`` if every member's machine is
+   reachable and the job has run in this lineage. Otherwise a missing node may have the state, or a
+   peer may still be loading it after a recovery, and the member waits longer.
+3. A member without a usable checkpoint waits twice as long, and ends its incarnation only after a
+   peer has started a new one. If no peer has done so by then, the member reports that it
+   cannot compute the job, which then fails with that reason.
 4. A checkpoint is not usable if ``ROLLBACKS_MAX`` lineages have started since it was written.
    Otherwise a worker that always dies in the same round would repeat the rounds before it forever.
-5. If an ended job's state died before its last checkpoint was written, that checkpoint is written
-   again once the state has been fetched from a peer.
+5. If an ended job's state was lost before its last checkpoint was written, that checkpoint is
+   written again once the state has been fetched from a peer.
 """
 
 from collections.abc import Callable
@@ -34,7 +34,7 @@ CONFIRMATION_US: Final = 3_000_000
 """Time for which all members must report lacking the state, because heartbeats may be stale."""
 
 ROLLBACKS_MAX: Final = 3
-"""Maximum number of consecutive returns to the same checkpoint."""
+"""Maximum number of consecutive rollbacks to the same checkpoint."""
 
 
 class LostStateMonitor:
@@ -69,7 +69,7 @@ class LostStateMonitor:
         failed, ledger = self._failed_checkpoint, self._context.ledger
         if failed is None or ledger is None or ledger.running_job is not None:
             return
-        # After a later entry, the scheduler writes a checkpoint of that entry by itself.
+        # After a later entry, the scheduler writes a checkpoint of that entry anyway.
         if failed.index == ledger.index and failed.state == event.state:
             self._context.out.emit(WriteCheckpoint(failed))
 
@@ -107,8 +107,10 @@ class LostStateMonitor:
             self._confirming_since_us = context.now_us
         waited_us = context.now_us - self._confirming_since_us
         obstacle, before = self._rollback_obstacle(job.spec.id), self._incarnations
-        is_led = any(before.get(n, i) < i for n, i in known_incarnations(context).items())
-        if not obstacle or is_led:
+        has_peer_restarted = any(
+            before.get(n, i) < i for n, i in known_incarnations(context).items()
+        )
+        if not obstacle or has_peer_restarted:
             return waited_us >= CONFIRMATION_US
         if waited_us >= 2 * CONFIRMATION_US:
             self._fail_job(job.spec.id, obstacle)
@@ -130,7 +132,7 @@ class LostStateMonitor:
         return not is_loaded and checkpoint.state == ledger.logged_state_digest
 
     def _rollback_obstacle(self, job: JobId) -> str:
-        """Return why this node cannot take the job back to a checkpoint; empty if it can."""
+        """Return why this node cannot roll the job back to a checkpoint; empty if it can."""
         checkpoint = self._newest_checkpoint
         saved = None if checkpoint is None else checkpoint.entry.job
         if checkpoint is None or saved is None or saved.spec.id != job:

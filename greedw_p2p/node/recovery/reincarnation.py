@@ -1,4 +1,4 @@
-"""Reincarnation: a running node gives up its votes so that its lineage can be succeeded.
+"""Reincarnation: a running node gives up its votes so that recovery can replace its lineage.
 
 Rules:
 
@@ -11,15 +11,15 @@ Rules:
    entries that only they know. Ending an incarnation is safe at any time, like any restart. Without
    this rule, four of five machines could stall forever.
 3. Under rules 1 and 2, a node gives up its votes only if a recovery needs this incarnation to end.
-   It ends like any other: the state is written as a checkpoint, and the next incarnation's higher
-   number proves to all nodes that the old one is dead.
-4. A member whose worker has failed and that has no state to lose ends its incarnation unasked if a
-   proposed round can never be chosen. That is the case if it cannot vote on the round, and such
-   members together with the proven-dead ones are a quorum. The round binds the members that
-   accepted it, so no other value can be chosen either, however many members are connected. The
-   member also waits ``MISSING_MEMBERS_WAIT_US``, because others may still obtain the state. The
-   same applies if the round lacks the votes of missing members, and rule 2 lets the others recover
-   without them once this incarnation has ended.
+   The incarnation ends as in a restart: the state is written as a checkpoint, and the next
+   incarnation's higher number proves to all nodes that the old one is dead.
+4. A member whose worker has failed and that has no state to lose ends its incarnation without a
+   request if a proposed round can never be chosen. That is the case if it cannot vote on the round,
+   and such members together with the proven-dead ones are a quorum. Every later ballot must propose
+   the accepted round again, so no other value can be chosen either, however many members are
+   connected. The member also waits ``MISSING_MEMBERS_WAIT_US``, because others may still obtain the
+   state. The same applies if the round lacks the votes of missing members, and rule 2 lets the
+   others recover without them once this incarnation has ended.
 5. A member that lacks the job's state also ends its incarnation if no node can have that state
    (``lost_state.py``). This happens if the workers of all its holders died, or if half of the
    members, including the oldest, chose a round and then all failed. The job then resumes from a
@@ -127,10 +127,10 @@ class Reincarnation:
         if self._restarting_since_us is None:
             self._restarting_since_us = self._context.now_us
         has_lingered = self._context.now_us - self._restarting_since_us >= LINGER_US
-        if has_lingered or not self._is_needed():
+        if has_lingered or not self._has_lagging_member():
             self.end()
 
-    def _is_needed(self) -> bool:
+    def _has_lagging_member(self) -> bool:
         """Return whether a reachable member has yet to receive the newest entry's result."""
         context, ledger = self._context, self._context.ledger
         if ledger is None or ledger.running_job is None:

@@ -9,16 +9,18 @@ starts from a checkpoint. Rules:
 2. It then requests a snapshot from the nearest peer that has the state, or uses its own checkpoint
    if that holds exactly this state. It adopts the snapshot's entry, but never an older entry than
    its own. After the request, it commits no round until the transfer has succeeded or failed.
-3. From the request on, it asks the leader for a hold (``Holds``), so that one transfer suffices. It
-   then follows the log entry by entry, which normally means the result of the round that was in
-   progress. If the results are no longer retained, the node needs a new state.
+3. From the request on, it asks the leader to pause the rounds (a *hold*, see ``Holds``), so that
+   one transfer suffices. It then follows the log entry by entry, which normally means the result of
+   the round that was in progress. If the results are no longer retained, the node needs a new
+   state.
 4. In single-node mode, the segment in progress would make the snapshot stale. A joining node
    therefore asks for the hold first, and for the snapshot when that segment has ended. A member
    needs no hold in this mode, because it has no attempt to join.
 5. A following node reports each entry to the leader immediately, so that it is admitted or takes
    part again as soon as it holds the newest state.
 6. A node that falls behind again, because it got no hold, backs off exponentially. The backoff ends
-   as soon as the log stalls: the cluster may be waiting for this node, and is not outrunning it.
+   as soon as the log stalls: the node cannot fall further behind, and the cluster may be waiting
+   for it.
 7. A standby member follows no rounds and requests no hold. It periodically fetches the state, and
    writes it as a checkpoint. It fetches immediately if the log stalls.
 8. Only committed state is served, by any node that has it. This includes a node with a failed
@@ -359,7 +361,7 @@ class StateCatchUp:
         return not (has_ended and is_current) and context.now_us < wait.deadline_us
 
     def _has_timed_out(self, request: _SnapshotRequest) -> bool:
-        """Return whether a holder has not answered, although it has had the state to announce."""
+        """Return whether a holder has timed out. Computing the state extends its deadline."""
         context = self._context
         peer = context.peers.get(request.holder)
         heartbeat = None if peer is None else peer.heartbeat
@@ -415,7 +417,7 @@ class StateCatchUp:
         context = self._context
         capable: list[MemberId] = []
         holding: list[MemberId] = []
-        # Heartbeats trail fast rounds, but a follower that trails a segment is still fetching it.
+        # Heartbeats lag behind fast rounds, but a peer one segment behind lacks the new state.
         lag = 1 if self._segment_wait is None else 0
         for peer in context.peers.all():
             heartbeat, member = peer.heartbeat, peer.member.id

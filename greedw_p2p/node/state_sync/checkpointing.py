@@ -14,11 +14,11 @@ Rules:
    the job. If the state causes the non-finite gradients, it must not replace a good checkpoint.
 6. A failing disk does not delay the job. The node logs the first failure, and the first successful
    write after it. The final state of an ended job may still be written once the disk works again.
-7. For a large state, periodic checkpoints and those after epochs are spaced by their cost
-   (``plan.costs.snapshots``); a job's first checkpoint is not delayed. Each solo segment of such a
-   state becomes a checkpoint, because its snapshot is already a file.
+7. For a large state, periodic checkpoints and those after epochs keep a minimum interval that grows
+   with the state's size (``plan.costs.snapshots``); a job's first checkpoint is not delayed. Each
+   solo segment of such a state becomes a checkpoint, because its snapshot is already a file.
 8. A sole member also writes a checkpoint after a program's first round. Its worker has the only
-   state, and a bad sample on a GPU ends that worker.
+   copy of the state, and a bad sample can make that worker lose its GPU and exit.
 """
 
 from greedw_p2p.ids import NO_STATE, EntryIndex, StateDigest
@@ -47,7 +47,7 @@ class CheckpointScheduler:
         self._is_pending = False
         self._last_requested_index: EntryIndex | None = None
         self._requested_us = context.now_us
-        self._spaced_until_us = 0
+        self._earliest_write_us = 0
         """The time before which no periodic or epoch checkpoint is written (rule 7)."""
 
         self._writes_in_progress: dict[EntryIndex, Checkpoint] = {}
@@ -62,9 +62,9 @@ class CheckpointScheduler:
         context = self._context
         job = None if context.ledger is None else context.ledger.running_job
         if job is None or _is_large_and_untrained(job):
-            self._requested_us, self._spaced_until_us = context.now_us, 0
+            self._requested_us, self._earliest_write_us = context.now_us, 0
         elif context.now_us >= max(
-            self._requested_us + CHECKPOINT_INTERVAL_US, self._spaced_until_us
+            self._requested_us + CHECKPOINT_INTERVAL_US, self._earliest_write_us
         ):
             self._is_pending = True
         self.advance()
@@ -73,11 +73,11 @@ class CheckpointScheduler:
         """Write a checkpoint after an epoch or an evaluation, but not before the first round."""
         job = entry.job
         if job is None or job.next_round == job.spec.first_round:
-            self._is_pending, self._spaced_until_us = False, 0
+            self._is_pending, self._earliest_write_us = False, 0
         elif _is_large_segment(entry, job) or self._is_sole_members_first_round(entry, job):
             self._is_pending = True
         elif _has_evaluation(entry) or _ends_epoch_unevaluated(entry, job):
-            self._is_pending |= self._context.now_us >= self._spaced_until_us
+            self._is_pending |= self._context.now_us >= self._earliest_write_us
         self.advance()
 
     def leaving(self) -> None:
@@ -101,7 +101,7 @@ class CheckpointScheduler:
             return
         self._is_pending = False
         self._requested_us = context.now_us
-        self._spaced_until_us = context.now_us + snapshot_interval_us(state_bytes_of(job.spec))
+        self._earliest_write_us = context.now_us + snapshot_interval_us(state_bytes_of(job.spec))
         if not is_benchmark(job.spec.kind):
             self._write(ledger, state)
 

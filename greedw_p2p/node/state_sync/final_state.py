@@ -6,7 +6,8 @@ Rules:
    the state is copied as plain bytes from a peer's checkpoint to a local one.
 2. A node needs the final state if the job ended during its current incarnation, if it has an older
    checkpoint of the job, or if an earlier incarnation was a member and was down when the job ended.
-   It does not if it was excluded, if its worker had failed, or if the job saves no final state.
+   It does not need the state if it was excluded, if its worker had failed, or if the job saves no
+   final state.
 3. Of the peers that announce the state in their heartbeats, the nearest is asked first. That peer
    has no worker either, so it replies once it has written its own checkpoint.
 4. Failed peers are retried after a pause, for up to ``RETRY_PERIOD_US``. After that, or when

@@ -13,10 +13,11 @@ differs has suffered a compute or memory error. Rules:
    rejected it for ``MISMATCH_TIMEOUT_US`` discards its own.
 5. A node that has discarded its state fetches it from another member and rejoins, once per job.
    After a second mismatch the job ends on this node, and the daemon keeps running.
-6. A mismatch is no hardware fault if the program has its own optimizer or a member's arithmetic
-   signature is not 0, because such optimizers round differently on unlike devices. The node fetches
-   the state again, however often that happens. It also takes a signature of its own, so that it is
-   repaired after every later round (``parameter_repair.py``).
+6. A mismatch does not count as a hardware fault if the program has its own optimizer or a member's
+   arithmetic signature is not 0, because such optimizers round differently on different devices.
+   The node fetches the state again, however often that happens. It also switches to a unique
+   signature, derived from its node id, so that it fetches the reference member's parameters after
+   every later round (``parameter_repair.py``).
 """
 
 from collections.abc import Callable
@@ -36,7 +37,8 @@ MISMATCH_TIMEOUT_US: Final = 24 * TICK_US
 frequent heartbeats arrive within it."""
 
 SIGNATURE_DIGITS: Final = 15
-"""Number of hexadecimal digits of the node id that form a node's own signature, below 2**63."""
+"""Number of hexadecimal digits of the node id in a node's unique signature (rule 6), which must be
+below 2**63."""
 
 
 class ReplicaChecker:
@@ -63,14 +65,14 @@ class ReplicaChecker:
         """The newest job whose state was discarded, the number of discards, and the round of the
         last one."""
 
-        self._always_repaired: JobId | None = None
-        """The newest job in which this node has a signature of its own."""
+        self._unique_signature_job: JobId | None = None
+        """The newest job in which this node uses a unique signature (rule 6)."""
 
     def record_arithmetic(self, job: JobId, arithmetic: int) -> None:
         """Record a loaded job's signature, unless another job runs or rule 6 has replaced it."""
         ledger = self._context.ledger
         running = None if ledger is None else ledger.running_job
-        if job == self._always_repaired or (running is not None and running.spec.id != job):
+        if job == self._unique_signature_job or (running is not None and running.spec.id != job):
             return
         if arithmetic != self._context.arithmetic:
             self._context.arithmetic = arithmetic
@@ -149,7 +151,7 @@ class ReplicaChecker:
         assert job is not None, "comparing states requires a running job"
         times = 0
         if self._may_round_differently(ledger):
-            self._always_repaired = job.spec.id
+            self._unique_signature_job = job.spec.id
             context.arithmetic = int(context.me.node[:SIGNATURE_DIGITS], 16) or 1
         else:
             known = self._last_discard

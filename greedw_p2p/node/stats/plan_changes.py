@@ -98,7 +98,7 @@ def _describe_lost_link(before: View, after: View, name_of: NameOf) -> str:
 
 
 def _cell_changes(old: LinkCell | None, new: LinkCell) -> tuple[int, ...]:
-    """Return the change in each of a cell's values, in steps of the cost scale.
+    """Return the change in each of a cell's values, as a distance between cost codes.
 
     A node cell has two values, downlink and uplink. A link cell has one: the larger of its cost and
     latency changes.

@@ -1,7 +1,7 @@
 """Detection of slow rounds and repeatedly failing attempts. Diagnostic only.
 
-The protocol tolerates both, so without these warnings a cluster could look healthy while training
-at a fraction of its speed. The rules are:
+The protocol tolerates both problems, so without these warnings a cluster could look healthy while
+training at a fraction of its speed. The rules are:
 
 1. A round's expected time is the slowest member's reported busy time, including duty-cycle sleep,
    plus the plan's predicted all-reduce time.

@@ -1,4 +1,4 @@
-"""The cost of the parameter broadcast between unlike devices.
+"""The cost of the parameter broadcast between devices whose optimizers round differently.
 
 After a data-parallel round, each participant whose optimizer rounds differently from the leader's
 fetches the float32 parameters from the leader. It cannot compute before they arrive, so the
@@ -24,10 +24,10 @@ def arithmetic_of(
 
 
 def broadcast_ns(network: Network, leader: NodeId, arithmetic: Arithmetic | None) -> int:
-    """Return the time until the nodes with another signature have the leader's parameters.
+    """Return the time until the nodes that round differently have the leader's parameters.
 
-    The receivers share the leader's uplink, and those of one site share the cut to it. A node with
-    an unknown signature is assumed to round like the others.
+    The receivers share the leader's uplink, and the receivers in one site share the links from the
+    leader's site. A node with an unknown signature is assumed to round like the others.
     """
     signatures = {} if arithmetic is None else arithmetic.by_node()
     if arithmetic is None or leader not in signatures:

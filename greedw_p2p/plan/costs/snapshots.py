@@ -1,4 +1,4 @@
-"""The cost of a snapshot of a job's state, and the spacing of snapshots that follows from it."""
+"""The cost of a snapshot of a job's state, and the intervals and timeouts derived from it."""
 
 from typing import Final
 
@@ -6,7 +6,7 @@ from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
 
 WRITE_BYTES_PER_US: Final = 5
 """Mean rate of disk writes that snapshots may cause: 5 MB/s. A worker writes a snapshot at about
-500 MB/s, and at half of that rate it still pauses for only 2 % of the time."""
+500 MB/s, so snapshots pause training for 1 % of the time, or 2 % on a disk half as fast."""
 
 SLOW_DISK_BYTES_PER_US: Final = 20
 """Rate at which a slow disk writes or reads a snapshot: 20 MB/s. Timeouts allow for it."""
@@ -38,8 +38,8 @@ def slow_link_us(state_bytes: int) -> int:
 def disk_allowance_us(state_bytes: int) -> int:
     """Return the time to add to a timeout during which a checkpoint is written or loaded.
 
-    Either takes two passes over the file, one of them for its SHA-256. The allowance is 0 unless
-    the state is large.
+    Each of these operations takes two passes over the file, one of them for its SHA-256. The
+    allowance is 0 unless the state is large.
     """
     return 2 * slow_disk_us(state_bytes) if is_large(state_bytes) else 0
 

@@ -112,11 +112,11 @@ def _activate(name: str) -> Device:
         PROGRAM_HOST.device_description = "cpu"
         return torch.device("cpu")
     module = torch.get_device_module(device)
-    # Before the first tensor, or CUDA would also allocate a context on GPU 0.
+    # Set the device before creating a tensor, or CUDA would also allocate a context on GPU 0.
     if device.index is not None and hasattr(module, "set_device"):
         module.set_device(device.index)
     device = _run_kernel(device)
-    if device.type != "cuda":  # always seeded
+    if device.type != "cuda":  # ``seeding.py`` always seeds CUDA
         add_device_generator(getattr(module, "manual_seed_all", None) or module.manual_seed)
     PROGRAM_HOST.device_description = _describe(device, module)
     return device

@@ -79,7 +79,7 @@ class ModelState:
     # -- changing the state ---------------------------------------------------------------------
 
     def publish(self) -> None:
-        """Bring the model up to date after a change of ``values`` or of the buffers."""
+        """Update the model from the master copies, after ``values`` or the buffers changed."""
         for slot, master in zip(self.slots, self._masters, strict=True):
             if master is not None:
                 slot.set(master.view(slot.storage.shape))
@@ -87,7 +87,7 @@ class ModelState:
         self.guard.accept()
 
     def capture(self) -> None:
-        """Adopt the changes that an optimizer has made to the model's own tensors."""
+        """Update the master copies after an optimizer has changed the model's own tensors."""
         for slot, master in zip(self.slots, self._masters, strict=True):
             if not slot.is_original:  # the optimizer has assigned to ``data``
                 slot.set(slot.tensor.detach())

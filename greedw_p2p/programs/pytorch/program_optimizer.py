@@ -5,7 +5,7 @@ given order, as in a plain loop, with these exceptions:
 
 - ``ReduceLROnPlateau`` is stepped with each agreed held-out loss instead.
 - ``AveragedModel`` has no ``step``, and is updated from the model.
-- With local SGD, schedulers follow the steps of all machines together.
+- With local SGD, schedulers advance by the total number of steps of all machines.
 """
 
 import warnings
@@ -68,7 +68,7 @@ class ProgramOptimizer:
         self._total_steps, self._seed = steps, seed
         self._parts: list[Any] = []
         self.steps = 0
-        """The number of steps taken. With local SGD, those that the schedulers have seen."""
+        """The number of steps taken. With local SGD, the number of scheduler steps."""
 
         self.placements: Mapping[str, Placement] = {}
         """Where ``load`` puts each tensor (``OptimizerTrial.placements``)."""
@@ -103,7 +103,7 @@ class ProgramOptimizer:
         self._pending_evaluation = evaluation
 
     def pass_evaluation(self) -> None:
-        """Step the schedulers that depend on the held-out loss, if they lack the newest one."""
+        """Step the schedulers that depend on the held-out loss, once for each evaluation."""
         evaluation = self._pending_evaluation
         if evaluation is not None and evaluation.rounds_done > self._last_evaluation:
             self._last_evaluation = evaluation.rounds_done
@@ -160,7 +160,7 @@ class ProgramOptimizer:
 
         If the snapshot is from a job of another length, new schedulers are advanced to its step,
         because the stored ones may contain the old length. That is not possible with a
-        ``ReduceLROnPlateau``, whose reductions exist only in the stored rates.
+        ``ReduceLROnPlateau``, whose past reductions are recorded only in the stored learning rates.
         """
         if OPTIMIZER not in snapshot.metadata:
             raise CheckpointError("the state file lacks the state of optimizer()")
@@ -338,7 +338,7 @@ def _parameters_of(optimizer: Any) -> Sequence[Tensor]:  # noqa: ANN401
 
 
 def _load_optimizer(optimizer: Any, state: dict[str, Any], *, keeps_rates: bool) -> None:  # noqa: ANN401
-    """Load a stored state. This machine's options and functions stay, and optionally its rates."""
+    """Load a state, keeping this machine's options, callables and optionally learning rates."""
     groups: list[dict[str, Any]] = []
     for own, stored in zip(optimizer.param_groups, state["param_groups"], strict=True):
         kept = own.keys() & (_MACHINE_OPTIONS | (_SCHEDULED_OPTIONS if keeps_rates else set()))

@@ -20,9 +20,9 @@ _UNWRITTEN_ELEMENTS_MAX: Final = 2**14
 """Budget, in elements, for buffers that the trial run did not write but that are sent in every
 round.
 
-A model that counts its steps may update a target network only periodically. Such a model's frozen
-parameters are therefore sent too, unless they exceed both this budget and the size of the trained
-parameters.
+A model with a step counter may update a target network only periodically, so the trial run can miss
+that write. Such a model's frozen parameters are therefore sent too, unless they exceed both this
+budget and the size of the trained parameters.
 """
 
 

@@ -65,7 +65,7 @@ class ReplicatedTensors:
         return self.stored[self._spans[slot]] if slot in self._parameters else None
 
     def without_parameters(self) -> Tensor:
-        """Return the values as a snapshot has them, which stores trained parameters elsewhere."""
+        """Return the values for a snapshot, with zeros for the trained parameters among them."""
         values = self.stored.clone() if self._parameters else self.stored
         for slot in self._parameters:
             values[self._spans[slot]].zero_()
@@ -102,10 +102,10 @@ class ReplicatedTensors:
         change = values - self._decoded
         if self._has_huge is not None:
             change = torch.where(self._has_huge, _change_of_huge(self.stored, values), change)
-        if self._is_watched is not None:
-            self._needs_warning |= self._is_watched & (change != 0)
-        if self._is_counted is not None:
-            self._needs_warning |= self._is_counted & (values.abs() > _EXACT_INTEGER_MAX)
+        if self._unexpected_mask is not None:
+            self._needs_warning |= self._unexpected_mask & (change != 0)
+        if self._overflow_mask is not None:
+            self._needs_warning |= self._overflow_mask & (values.abs() > _EXACT_INTEGER_MAX)
         return change
 
     def written(self) -> list[TensorSlot]:
@@ -114,7 +114,7 @@ class ReplicatedTensors:
         return [slot for slot, span in self._spans.items() if is_changed[span].any()]
 
     def add(self, mean_change: Tensor) -> None:
-        """Apply a round's mean change to ``stored``. A single addition rounds alike everywhere."""
+        """Apply a round's mean change to ``stored``. The addition is exactly reproducible."""
         if not self._slots:
             return
         is_replaced = (self.stored.abs() >= HUGE_MIN) & (mean_change != 0)
@@ -122,13 +122,13 @@ class ReplicatedTensors:
         self.stored.copy_(torch.where(is_replaced, replacement, self.stored + mean_change))
 
     def keep_last(self) -> None:
-        """Store the values that the last ``change`` saw, exactly as a plain loop keeps them."""
+        """Store the values that the last ``change`` read, bit for bit as in a plain loop."""
         if self._slots:
             self.stored.copy_(_encoded(self._current))
 
     def warn(self) -> None:
         """Warn once about each tensor with an unexpected write or with too large integers."""
-        is_relevant = self._is_watched is not None or self._is_counted is not None
+        is_relevant = self._unexpected_mask is not None or self._overflow_mask is not None
         if not is_relevant or not self._needs_warning.any():
             return
         needs_warning = self._needs_warning.cpu()
@@ -140,8 +140,8 @@ class ReplicatedTensors:
         self._set_warning_masks()
 
     def _set_warning_masks(self) -> None:
-        self._is_watched = self._mask(lambda slot: slot not in self._expected | self._warned)
-        self._is_counted = self._mask(
+        self._unexpected_mask = self._mask(lambda slot: slot not in self._expected | self._warned)
+        self._overflow_mask = self._mask(
             lambda slot: not slot.tensor.is_floating_point() and slot not in self._warned
         )
         self._needs_warning = torch.zeros_like(self.stored, dtype=torch.bool)

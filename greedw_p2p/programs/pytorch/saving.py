@@ -72,8 +72,8 @@ def describe_model(
 def describe_model_0_2(program: Program, model: Module, checksum: int) -> ModelFile | None:
     """Describe a model in the layout of version 0.2.0, without calling it on any samples.
 
-    Only a call would show which buffers change, so the usual sets of buffers are tried against the
-    checksum.
+    Only a call would show which buffers change. Instead, two candidates are compared with the
+    checksum: the batch normalization statistics, and all float buffers.
     """
     slots, settings = slots_of(program, model), listed_parameters(program, model)[1] or {}
     own = [slot for slot in slots if slot.is_in_model]

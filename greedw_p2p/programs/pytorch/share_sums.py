@@ -54,7 +54,7 @@ class ShareSums:
         self._weight += weight * WEIGHT_UNIT
 
     def add_changes(self, samples: int, sink: BucketSink | None) -> None:
-        """Add a micro-batch's changes to the buffers. With a sink, they are final."""
+        """Accumulate a micro-batch's buffer changes; a sink marks the last micro-batch."""
         if not self._flat.buffer_elements:
             return
         change = self._state.buffers.change() * samples
@@ -83,7 +83,8 @@ class ShareSums:
     def pop_means(self) -> list[Tensor | None]:
         """Release and return each parameter's mean gradient; None if no sample used it.
 
-        The gradient of a single micro-batch is not scaled, so it has a plain loop's bits.
+        The gradient of a single micro-batch is not scaled, so it is bit-identical to a plain
+        loop's.
         """
         divisor, means = self._weight or self.samples, list[Tensor | None]()
         for number in range(len(self._state.slots)):

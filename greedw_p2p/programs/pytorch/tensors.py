@@ -1,4 +1,4 @@
-"""A program's tensors by name: those of its model, of other modules, and in globals."""
+"""A program's tensors by name: in its model, in other modules, and in global variables."""
 
 import math
 from collections.abc import Iterable, Iterator

@@ -236,8 +236,8 @@ class TorchBackend:
     def scoring(self, *, is_trial: bool = False) -> Generator[None]:
         """Return a context for calls of ``score``, which discards the program's writes.
 
-        Only the trained parameters that a trial has written are backed up. A trial restores the
-        initial state.
+        Only the trained parameters that a trial evaluation (``is_trial``) has written are backed
+        up. If the trial itself writes any, the initial state is restored.
 
         Raises:
             UnsupportedError: the program has written another trained parameter.

@@ -82,7 +82,7 @@ class ModelTrial:
         with program.wrap_errors("collate()"):
             collate = program.collate or torch.utils.data.default_collate
             self.batch = to_device(collate(samples), self.device)
-        is_own_lazy = self._materialise()
+        is_own_lazy = self._materialize()
         listed, self._settings = listed_parameters(program, self.model)
         for tensor in listed:  # the loss's own parameters are not in the model
             tensor.data = tensor.data.to(self.device)
@@ -114,7 +114,7 @@ class ModelTrial:
         self.has_global_state: Final = is_global or any(outside) or self.writes.initialises
         self.notes: Final = self._notes()
 
-    def _materialise(self) -> bool:
+    def _materialize(self) -> bool:
         """Materialize lazy modules, and return whether the program defines one itself."""
         is_lazy = torch.nn.parameter.is_lazy
         lazy = [m for m in self.model.modules() if any(map(is_lazy, m.parameters(recurse=False)))]

@@ -16,7 +16,8 @@ class WriteGuard:
     def __init__(self, slots: Iterable[TensorSlot]) -> None:
         self._slots: Final = tuple(slots)
         self._groups: Final[dict[object, dict[TensorSlot, Tensor]]] = {}
-        """Views of the samples, by device and dtype. Each group takes one wait for its device."""
+        """Views of the sampled elements, grouped by device and dtype, so that a comparison needs
+        one device synchronization per group."""
 
         for slot in self._slots:
             if slot.is_dense and slot.storage.numel():
@@ -34,7 +35,7 @@ class WriteGuard:
         """Return the tensors that were written since the reference was recorded."""
         pairs = zip(self._slots, self._stamps, strict=True)
         stamped = (slot for slot, stamp in pairs if slot.version_stamp() != stamp)
-        return list(dict.fromkeys((*stamped, *self._with_other_samples())))
+        return list(dict.fromkeys((*stamped, *self._slots_with_changed_elements())))
 
     def check(self) -> None:
         """Check that ``loss()`` has written no tensor since the reference was recorded.
@@ -56,7 +57,7 @@ class WriteGuard:
                     " trained",
                 )
 
-    def _with_other_samples(self) -> Iterator[TensorSlot]:
+    def _slots_with_changed_elements(self) -> Iterator[TensorSlot]:
         for group, reference in zip(self._groups.values(), self._samples, strict=True):
             if not are_same(_joined(group), reference):
                 parts = reference.split([sample.numel() for sample in group.values()])

@@ -66,7 +66,7 @@ def _keeps_outdated_snapshot(self: CommittedState, pending: object, state: State
 
 
 def _saves_after_next_apply(self: CommittedState, round_number: int) -> PendingSave:
-    """Leave a save unrequested until a later result has been submitted."""
+    """Delay the request for a snapshot until a later result has been submitted."""
     del round_number
     self._saves.append(PendingSave(-1))
     return self._saves[-1]
