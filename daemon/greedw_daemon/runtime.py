@@ -460,7 +460,7 @@ class NodeRuntime:
         """Request a snapshot of the committed state, and queue it for writing."""
         checkpoint = effect.checkpoint
         self._history.update(self._node.records())
-        self.provisional_results.on_checkpoint_written(checkpoint)
+        self.provisional_results.on_checkpoint_requested(checkpoint)
         if checkpoint.state:
             saving = self._jobs.snapshot_of(checkpoint.state)
             self._checkpoint_writer.write_when_saved(checkpoint, saving, self.checkpoints_kept)

@@ -30,5 +30,5 @@ def test_user_is_warned_once_if_the_committed_result_differs(
         None, store, None, MetricsLog(tmp_path), feed
     )  # neither None argument is used
     for checkpoint in (checkpoint_at(7), finished_at(agreed), finished_at(agreed)):
-        results.on_checkpoint_written(checkpoint)
+        results.on_checkpoint_requested(checkpoint)
     assert [(event.event, event.fields["job"]) for event in feed.newest_first()] == expected_events

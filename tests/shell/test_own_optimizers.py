@@ -40,12 +40,19 @@ def _fork_with_pytorch(_fork: None) -> Generator[None]:
         yield
 
 
-@pytest.mark.parametrize("name", ["one cycle", "muon", "fused with warm-up and average"])
-def test_job_has_the_plain_loops_bits_after_a_kill_and_a_resume(
-    form: Form, greedw: Run, tmp_path: Path, name: str
+THREE_OPTIMIZERS = """
+    sgd = optim.SGD(parameters[:2], 0.1, momentum=0.9)
+    adamw = optim.AdamW(parameters[3:], 0.01, fused=True)
+    one_cycle = schedules.OneCycleLR(sgd, 0.1, total_steps=steps)
+    warm_up = schedules.LambdaLR(adamw, lambda step: min(step / 4, 1))
+    return sgd, optim.Muon(parameters[2:3]), adamw, one_cycle, warm_up, Average(model)"""
+
+
+def test_three_optimizers_have_the_plain_loops_bits_after_a_kill_and_a_resume(
+    form: Form, greedw: Run, tmp_path: Path
 ) -> None:
     path, flag, output = tmp_path / "own.py", tmp_path / "slow", tmp_path / "model.safetensors"
-    source = source_of(OPTIMIZERS[name], has_batch_norm=False)
+    source = source_of(THREE_OPTIMIZERS, has_batch_norm=False)
     path.write_text(source + SLOW_WHILE_FLAG_EXISTS.format(flag=str(flag)))
     flag.touch()
     cluster = form("a", "b", "c", **dict.fromkeys("abc", ENVIRONMENT))
@@ -78,6 +85,9 @@ def test_job_has_the_plain_loops_bits_after_a_kill_and_a_resume(
     assert moments
     spec, _ = examine_program(path, batch=8, micro_batch=8, steps=400)
     assert_same_bits(found, plain_loop(path, spec)[0])
+
+    extended = greedw("resume", "--steps", 420, "--json", *state, limit_s=WAIT_S)
+    assert (extended.code, extended.json()["job"]["round"]) == (0, 420), extended
 
 
 ROUNDS_UNLIKE_THE_CPU = """

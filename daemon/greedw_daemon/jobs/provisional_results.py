@@ -106,7 +106,7 @@ class ProvisionalResults:
         """Return whether a provisional checkpoint was written for a job."""
         return job in self._jobs_on_disk
 
-    def on_checkpoint_written(self, checkpoint: Checkpoint) -> None:
+    def on_checkpoint_requested(self, checkpoint: Checkpoint) -> None:
         """Record a committed checkpoint; warn if it replaces a different provisional result."""
         job = checkpoint.entry.job
         if job is None:

@@ -20,7 +20,7 @@ does not depend on the node's share, so a slow machine must get fewer samples to
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from statistics import median
 from typing import Final
 
@@ -48,21 +48,6 @@ STEP_PASSES: Final = 9
 APPLY_PASSES: Final = 5
 APPLY_BUDGET_NS: Final = 100_000_000
 """Time budget for timing the application of a result."""
-
-
-@dataclass(frozen=True, slots=True)
-class ShareCost:
-    """Timing of one share.
-
-    ``fixed_us`` is the part of ``compute_us`` that does not depend on the number of samples, and
-    ``apply_us`` is the time to apply the previous round's result. ``waited_us`` is the run-queue
-    wait, which is included in ``compute_us`` but not in the other two.
-    """
-
-    compute_us: int
-    fixed_us: int
-    apply_us: int
-    waited_us: int = 0
 
 
 class FixedCost:

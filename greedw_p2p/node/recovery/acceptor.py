@@ -22,6 +22,7 @@ from greedw_p2p.node.lineage_state import (
     state_in_memory,
 )
 from greedw_p2p.node.recovery.reincarnation import Reincarnation
+from greedw_p2p.plan.costs.snapshots import disk_allowance_us
 from greedw_p2p.wire.messages import (
     RecoveryAccept,
     RecoveryAck,
@@ -148,7 +149,9 @@ class RecoveryAcceptor:
         context = self._context
         base = state_in_memory(context)
         assert base is not None, "the state to checkpoint is in memory"
-        deadline_us = context.now_us + CHECKPOINT_TIMEOUT_US
+        deadline_us = (
+            context.now_us + CHECKPOINT_TIMEOUT_US + disk_allowance_us(context.state_bytes)
+        )
         self._pending = _PendingAccept(sender, message, base.index, deadline_us)
         context.out.emit(WriteCheckpoint(base))
 

@@ -22,6 +22,7 @@ from greedw_p2p.node.effects import Reply, Severity
 from greedw_p2p.node.lineage_state import lineage_peers
 from greedw_p2p.node.recovery.lineages import recovery_reason
 from greedw_p2p.node.recovery.reincarnation import Reincarnation
+from greedw_p2p.plan.costs.snapshots import disk_allowance_us
 from greedw_p2p.wire.messages import (
     RecoveryAccept,
     RecoveryAck,
@@ -216,7 +217,8 @@ class RecoveryProposer:
 
     def _choose(self, run: _Run) -> None:
         run.succession.choose()
-        run.deadline_us = self._context.now_us + ACK_TIMEOUT_TICKS * TICK_US
+        timeout_us = ACK_TIMEOUT_TICKS * TICK_US + disk_allowance_us(self._context.state_bytes)
+        run.deadline_us = self._context.now_us + timeout_us
         self._send_requests(run)
 
     def _choose_forced(self, run: _Run) -> None:

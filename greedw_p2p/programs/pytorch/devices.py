@@ -11,7 +11,7 @@ from greedw_p2p.errors import DataSetError
 from greedw_p2p.programs.errors import ProgramError, is_out_of_memory
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.pytorch.variables import Tensor, torch
+from greedw_p2p.programs.pytorch.tensors import Tensor, torch
 from greedw_p2p.programs.seeding import add_device_generator
 from greedw_p2p.sizes import format_size
 

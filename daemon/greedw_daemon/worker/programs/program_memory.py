@@ -37,7 +37,6 @@ def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> N
     needed_bytes = footprint_bytes(spec)
     if needed_bytes > (available := free()):
         raise _too_large(
-            spec,
             needed_bytes,
             available,
             "train with --optimizer sgd, which keeps no optimizer state",
@@ -86,7 +85,7 @@ def check_micro_batch(
         hint = f"use a smaller micro-batch: --micro-batch {trial_samples}"
         if spec.program and spec.program.findings and not spec.program.findings.is_splittable:
             hint = "its loss needs whole batches, so choose a smaller --batch"
-        raise _too_large(spec, needed_bytes, available, hint)
+        raise _too_large(needed_bytes, available, hint)
 
 
 def _raise_size_limit(bytes_used_by: Callable[[int], int], samples: int, budget_bytes: int) -> None:
@@ -106,7 +105,7 @@ def memory_headroom(work: Callable[[], object]) -> float:
     return available_bytes() / max(_peak_growth(work), 1)
 
 
-def _too_large(spec: JobSpec, needed_bytes: int, available: int, hint: str) -> ProgramError:
+def _too_large(needed_bytes: int, available: int, hint: str) -> ProgramError:
     free = f"{available / MIB:,.0f} MiB are free"
     return ProgramError(
         f"it needs about {needed_bytes / MIB:,.0f} MiB of memory, and {free}", hint=hint
