@@ -184,11 +184,12 @@ def peaks(width: int, *, is_own: bool, modes: Sequence[str]) -> dict[str, int]:
 
 def memory(options: argparse.Namespace) -> bool:
     """Print the peak bytes per parameter, above those of the same program without a model."""
-    empty = peaks(EMPTY_WIDTH, is_own=True, modes=(PLAIN, SOLO))
+    peaks(EMPTY_WIDTH, is_own=False, modes=(SOLO,))  # compiling kernels would inflate the baseline
+    baselines = {own: peaks(EMPTY_WIDTH, is_own=own, modes=(PLAIN, SOLO)) for own in (True, False)}
     parameters, found = LAYERS * WIDTH * (WIDTH + 1), defaultdict[object, list[float]](list)
     for _ in range(options.turns):
         for is_own in (True, False):
-            modes = [PLAIN] * is_own + options.modes
+            modes, empty = [PLAIN] * is_own + options.modes, baselines[is_own]
             for mode, peak in peaks(WIDTH, is_own=is_own, modes=modes).items():
                 found[mode, is_own].append((peak - empty.get(mode, empty[SOLO])) / parameters)
     rows = [
