@@ -32,8 +32,8 @@ def flat_replica(spec: JobSpec, job: Job, arrays: Sequence[StateArray]) -> "Flat
 class FlatReplica:
     """Implements :class:`greedw_p2p.jobs.replica.Replica` for a ``Job``."""
 
-    accumulates: Final = False
-    arithmetic: Final = 0
+    accumulates = False
+    arithmetic = 0
 
     def __init__(self, spec: JobSpec, job: Job, arrays: Sequence[StateArray]) -> None:
         """Start with a state of zeros."""

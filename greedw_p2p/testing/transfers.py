@@ -128,7 +128,8 @@ class Transfers:
 
         def on_request() -> None:
             if isinstance(request, effects.InstallState):
-                holder.call_later(0, lambda: holder.states.after_saving(request.state, respond))
+                state = request.state
+                holder.call_later(0, lambda: holder.states.after_saving(state, respond))
             else:
                 holder.call_later(0, respond)
 

@@ -125,7 +125,7 @@ class ShareComputer:
 
         stays_in_replica = opened.replica.accumulates and not piece.is_last
         gradient = None if stays_in_replica else addend if adds else own
-        on_ready = (lambda _bucket: None) if stays_in_replica else ready
+        on_ready: Callable[[int], None] = (lambda _bucket: None) if stays_in_replica else ready
         metrics = opened.guard.compute(request.round_number, piece.samples, gradient, on_ready)
         return _mark_non_finite(metrics, is_finite=is_finite)
 

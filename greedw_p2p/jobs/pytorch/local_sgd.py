@@ -36,8 +36,8 @@ from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotArray, SnapshotConten
 class LocalSgdTorchReplica:
     """Implements :class:`greedw_p2p.jobs.replica.Replica`. ``trainer`` runs the ``inner_spec``."""
 
-    accumulates: Final = True
-    arithmetic: Final = 0
+    accumulates = True
+    arithmetic = 0
     """A round ends with one subtraction on the host, which is bit-identical on all machines."""
 
     def __init__(self, spec: JobSpec, trainer: Trainer) -> None:

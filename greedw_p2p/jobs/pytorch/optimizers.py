@@ -92,7 +92,7 @@ def optimizer_of(spec: JobSpec, backend: TorchBackend, steps: int) -> ReplicaOpt
 class OwnOptimizer:
     """The objects that the program's ``optimizer()`` returns."""
 
-    modifies_gradients: Final = True
+    modifies_gradients = True
 
     def __init__(self, spec: JobSpec, backend: TorchBackend, steps: int) -> None:
         self._backend, self._clip_norm = backend, spec.optimizer.clip_norm
@@ -128,7 +128,7 @@ class BuiltInOptimizer:
     Jobs of version 0.2.0 use the round number.
     """
 
-    modifies_gradients: Final = False
+    modifies_gradients = False
 
     def __init__(self, spec: JobSpec, state: ModelState, *, counts_steps: bool) -> None:
         self._spec, self._state = spec, state

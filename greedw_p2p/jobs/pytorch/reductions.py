@@ -119,7 +119,7 @@ class FixedPointSink:
         fits, self._fits = self._fits, []
         if fits and not isinstance(fits[0], bool):
             stacked = torch.stack(fits)
-            fits = [] if stacked.all() else stacked.tolist()
+            fits = list[Tensor]() if stacked.all() else stacked.tolist()
         return fits.index(False) % len(self._state.flat.buckets) if False in fits else None
 
     def means(self, round_number: int) -> Iterator[Tensor]:

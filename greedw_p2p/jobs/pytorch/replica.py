@@ -60,7 +60,7 @@ class FloatSums:
 class TorchReplica:
     """Implements :class:`greedw_p2p.jobs.replica.Replica` with float32 or int8 sums."""
 
-    accumulates: Final = True
+    accumulates = True
 
     def __init__(self, spec: JobSpec, trainer: Trainer) -> None:
         self.trainer: Final = trainer

@@ -6,7 +6,7 @@ Unlike ``pickle``, reading this format cannot run code.
 import json
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
@@ -15,7 +15,7 @@ from greedw_p2p.programs.pytorch.tensor_io import DTYPE_NAMES, dtype_name
 from greedw_p2p.programs.pytorch.tensors import Tensor, torch
 from greedw_p2p.programs.type_guards import is_mapping
 
-_SEQUENCES: Final = {"list": list, "tuple": tuple, "set": set}
+_SEQUENCES: Final[dict[str, Any]] = {"list": list, "tuple": tuple, "set": set}
 
 
 def encode_tree(value: object, prefix: str) -> tuple[str, dict[str, Tensor]]:
@@ -36,10 +36,8 @@ def decode_tree(text: str, read: Callable[[str], Tensor]) -> Any:  # noqa: ANN40
 
 
 def _encode(value: Any, path: str, tensors: dict[str, Tensor]) -> object:  # noqa: ANN401
-    if isinstance(value, np.generic):
-        value = value.item()
-    if value is None or isinstance(value, int | float | str):
-        return value
+    if value is None or isinstance(value, int | float | str | np.generic):
+        return cast("Any", value).item() if isinstance(value, np.generic) else value
     if isinstance(value, torch.dtype):
         return {"dtype": str(value).removeprefix("torch.")}
     if isinstance(value, np.ndarray):
@@ -55,7 +53,7 @@ def _encode(value: Any, path: str, tensors: dict[str, Tensor]) -> object:  # noq
         return {"counter" if isinstance(value, Counter) else "dict": pairs}
     for name, kind in _SEQUENCES.items():
         if isinstance(value, kind):
-            items: list[Any] = list(value)  # pyright: ignore[reportUnknownArgumentType]
+            items: list[Any] = list(value)
             return {name: [_encode(item, f"{path}.{n}", tensors) for n, item in enumerate(items)]}
     raise _unsupported(path, type(value).__name__)
 

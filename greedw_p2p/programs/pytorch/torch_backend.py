@@ -186,7 +186,8 @@ class TorchBackend:
 
     def total_of(self, losses: Sequence[MicroBatchLoss]) -> BatchScore:
         """Return the sum of the losses, which takes one copy from the device."""
-        values = torch.stack([one.value.reshape(()) for one in losses]).tolist() if losses else []
+        scalars = [one.value.reshape(()) for one in losses]
+        values: list[float] = torch.stack(scalars).tolist() if scalars else []
         kind, total, weight = self._loss.kind, 0.0, 0.0
         for value, one in zip(values, losses, strict=True):
             total += value * one.samples if kind is LossKind.MEAN else value
