@@ -79,7 +79,7 @@ def chunk_bytes_of(network: Network, gradient_bytes: int) -> int:
     size, max_bytes = CHUNK_BYTES[_size_class(gradient_bytes)]
     if network.is_cpu_bound:
         return max_bytes
-    # Plans avoid a slow pair within a site, but must cross the cuts between sites.
+    # Plans avoid a slow link within a site, but must cross the cuts between sites.
     slowest = max(*network.cost, *map(max, network.cuts.costs), 1)
     target = CHUNK_NS[_size_class(gradient_bytes)] * MIB // slowest
     while size < min(target, max_bytes):

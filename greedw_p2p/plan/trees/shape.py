@@ -37,7 +37,7 @@ def describe_shape(shape: TreeShape, stripes: int) -> str:
     if shape is TreeShape.RING:
         return f"{stripes} ring stripes"
     if shape is TreeShape.MIXED:
-        return f"{stripes} trees" if stripes > 1 else "one tree up, another down"
+        return f"{stripes} trees" if stripes > 1 else "different reduce and broadcast trees"
     return f"{stripes} {shape}s" if stripes > 1 else f"one {shape}"
 
 

@@ -51,4 +51,4 @@ def test_shape_description_includes_the_stripe_count() -> None:
     assert describe_shape(TreeShape.RING, 8) == "8 ring stripes"
     assert describe_shape(TreeShape.STAR, 4) == "4 stars"
     assert describe_shape(TreeShape.MIXED, 4) == "4 trees"
-    assert describe_shape(TreeShape.MIXED, 1) == "one tree up, another down"
+    assert describe_shape(TreeShape.MIXED, 1) == "different reduce and broadcast trees"
