@@ -37,6 +37,9 @@ class ProgramHost:
     measure_headroom: Callable[[Callable[[], object]], float] = _unlimited
     """Runs a callable, and returns the free memory divided by the memory that it used."""
 
+    trim_heap: Callable[[], None] = lambda: None
+    """Returns the allocator's free memory to the system."""
+
     warn: Callable[[str], None] = _print_warning
     """Reports a non-fatal warning to the user."""
 

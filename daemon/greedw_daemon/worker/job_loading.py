@@ -35,6 +35,7 @@ from greedw_daemon.worker.programs.program_memory import (
     check_micro_batch,
     check_vectors,
     memory_headroom,
+    trim_heap,
 )
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_daemon.worker.shared_memory import SharedMemory, read_model_labels
@@ -212,6 +213,7 @@ def _load(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> Repl
     threadpoolctl.threadpool_limits(threads if spec.kind == kinds.PROGRAM else 1)
     if PROCESS_DEFAULTS.thread_pool.threads != threads:
         PROCESS_DEFAULTS.thread_pool = ThreadPool(threads, lambda: RunQueueWait().total_ns)
+    PROGRAM_HOST.trim_heap = trim_heap
     report(StageReached(Stage.LOADING))
     return registry.open_replica(spec)
 

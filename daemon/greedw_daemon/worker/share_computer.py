@@ -70,6 +70,8 @@ class ShareComputer:
             partials.append(_mark_non_finite(speculative.metrics, is_finite=speculative.is_finite))
         self._throttle.begin(request.allowed_percent)
         units, replica = sum(run.units for run in request.ranges), opened.replica
+        if opened.spec.local is not None and replica.accumulates and not request.extends:
+            opened.memory.release_sum(request.own_vector)  # written only after the last step
         replica.begin_share(units, self._throttle.step_done, extends=request.extends)
         started_ns = opened.run_queue.begin() - worked_ns
         share: WorkerShare | None = None

@@ -132,6 +132,12 @@ class SharedMemory:
         if is_large(self.layout):
             self._release(0, self._regions.results[0])
 
+    def release_sum(self, number: int) -> None:
+        """Free the pages of one of a large job's ``sums``, which must have no reader or writer."""
+        if is_large(self.layout):
+            starts = *self._regions.sums, self._regions.results[0]
+            self._release(starts[number], starts[number + 1])
+
     def release_result(self, number: int) -> None:
         """Free the pages of a large job's result, which must have no reader or writer."""
         if is_large(self.layout):

@@ -25,8 +25,10 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.jobs.wrappers.local_sgd import Trajectory, inner_round
 from greedw_p2p.kernels import finite
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
 from greedw_p2p.programs.errors import explain_device_assertion
 from greedw_p2p.programs.flat_layout import PARAMETERS
+from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.pytorch.tensors import torch
 from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
@@ -140,6 +142,8 @@ class LocalSgdTorchReplica:
         if self._device_fault:
             total = MetricSums(count, math.nan, 0, fault=self._device_fault)
         if gradient is not None:
+            if self._agreed.nbytes > SNAPSHOT_IN_MEMORY_BYTES_MAX:
+                PROGRAM_HOST.trim_heap()  # the vector then takes the place of the gradients
             vector, ready = self._sums.output(gradient, ready)
             self._write_sum(vector, trajectory)
             if self._earlier_sum is not None:

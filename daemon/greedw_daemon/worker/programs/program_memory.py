@@ -105,6 +105,12 @@ def memory_headroom(work: Callable[[], object]) -> float:
     return available_bytes() / max(_peak_growth(work), 1)
 
 
+def trim_heap() -> None:
+    """Return the allocator's free memory to the system, if the C library is glibc."""
+    with suppress(AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 def _too_large(needed_bytes: int, available: int, hint: str) -> ProgramError:
     free = f"{available / MIB:,.0f} MiB are free"
     return ProgramError(
@@ -114,8 +120,7 @@ def _too_large(needed_bytes: int, available: int, hint: str) -> ProgramError:
 
 def _peak_growth(work: Callable[[], object]) -> int:
     """Return the peak memory growth during ``work``, or 0 if the kernel does not report it."""
-    with suppress(AttributeError):  # glibc only; reuse of freed memory would hide the growth
-        ctypes.CDLL(None).malloc_trim(0)
+    trim_heap()  # reuse of freed memory would hide the growth
     with suppress(OSError):
         Path("/proc/self/clear_refs").write_text("5", encoding="ascii")  # reset the peak RSS
     before = _peak_rss_bytes()
