@@ -81,7 +81,7 @@ class Case:
 
 CASES: Final = {
     "digits": Case(MODELS / "digits_cnn.py", steps=40, rounds=8, local_rounds=4, goal=5.0),
-    "wide": Case(MODELS / "wide.py", steps=20, rounds=1, local_rounds=2, goal=10.0),
+    "wide": Case(MODELS / "wide.py", steps=20, rounds=3, local_rounds=3, goal=10.0),
 }
 
 
@@ -119,7 +119,6 @@ def measure(case: Case, peer_python: str) -> list[MethodTime]:
         order = {
             "steps": 1 + case.rounds,
             "batch": NODES * STEP,
-            "micro_batch": 0,
             "learning_rate": 0.01,
             "momentum": 0.9,
             "seed": 1,

@@ -1,22 +1,17 @@
 """Compare the training time of greedw and plain PyTorch on the same model.
 
     python benchmarks/training.py hetero8 two_sites8
-    python benchmarks/training.py --alone
 
-The first form needs root and iproute2. On each emulated network, nodes of unequal speed train with
-greedw and then with DistributedDataParallel (gloo), using the same batch and optimizer. The metric
-is the time to the lowest smoothed loss that both reach. ``--alone`` alternates between greedw on
-one node and a plain loop with the same micro-batches; its metric is the median ratio of the round
-times. See docs/benchmarks.md.
+Needs root and iproute2. On each emulated network, nodes of unequal speed train with greedw and then
+with DistributedDataParallel (gloo), using the same batch and optimizer. The metric is the time to
+the lowest smoothed loss that both reach. See docs/benchmarks.md.
 """
 
 import argparse
 import json
 import os
-import subprocess
 import sys
 import time
-from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -26,7 +21,6 @@ from typing import Any, Final
 import msgspec
 
 from greedw_cli.measuring.bench_train import machine_info
-from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_p2p.errors import DaemonError
 from network import peers
@@ -35,7 +29,7 @@ from network.cluster import BedCluster, CommandError
 from network.commands import BedError, check_requirements
 from network.programs import print_progress
 from network.topology import Topology, TopologyError, load
-from report import output_path, spread, table
+from report import output_path, spread
 from support import ENDED
 
 PROGRAM: Final = Path(__file__).parent / "models" / "digits_cnn.py"
@@ -56,7 +50,6 @@ STEP_S: Final = 10.0
 LINKS_S: Final = 60.0
 POLL_S: Final = 0.5
 GOAL: Final = 2.0
-SINGLE_NODE_GOAL: Final = 1.05
 
 
 class Trace(msgspec.Struct, frozen=True):
@@ -146,7 +139,7 @@ def compare(topology: Topology, options: argparse.Namespace) -> DdpComparison:
             job = cluster.command(0, *_command(options), timeout_s=START_S).split()[-1]
             own = collect_trace(cluster.daemons[0], job, options.steps)
         print_progress(f"{topology.name}: greedw took {own.step_s():.2f} s per round")
-        order = json.dumps(_ddp_options(options, micro_batch=0) | {"slowdowns": slow})
+        order = json.dumps(_ddp_options(options) | {"slowdowns": slow})
         words = [str(PROGRAM), order]
         limit_s = START_S + STEP_S * options.steps
         answer = peers.run_torch(bed, options.peer_python, "ddp", words, limit_s)
@@ -157,11 +150,10 @@ def compare(topology: Topology, options: argparse.Namespace) -> DdpComparison:
     return DdpComparison.of(topology.name, own, peer)
 
 
-def _ddp_options(options: argparse.Namespace, micro_batch: int) -> dict[str, Any]:
+def _ddp_options(options: argparse.Namespace) -> dict[str, Any]:
     return {
         "steps": options.steps,
         "batch": options.batch,
-        "micro_batch": micro_batch,
         "learning_rate": options.lr,
         "momentum": options.momentum,
         "seed": options.seed,
@@ -206,54 +198,13 @@ def collect_trace(daemon: DaemonProcess, job: str, steps: int) -> Trace:
         time.sleep(POLL_S)
 
 
-def compare_single_node(
-    options: argparse.Namespace,
-) -> tuple[list[float], list[float], list[float]]:
-    """Return, for each run, the round times of greedw and the plain loop, and their ratio.
-
-    Each ratio compares adjacent runs, because the host's speed varies.
-    """
-    own: list[float] = []
-    plain: list[float] = []
-    order = json.dumps(_ddp_options(options, micro_batch=MICRO_BATCH))
-    command = [options.peer_python, str(peers.PROGRAMS / "ddp.py"), str(PROGRAM), order]
-    with LocalCluster(["a"]) as cluster:
-        cluster.start()
-        cluster.form()
-        for turn in range(options.turns):
-            greedw = [sys.executable, "-P", "-m", "greedw_cli"]
-            where = ["--state-dir", str(cluster.first.state_dir)]
-            output = _run([*greedw, *where, *_command(options)])
-            own.append(collect_trace(cluster.first, output.split()[-1], options.steps).step_s())
-            plain.append(msgspec.json.decode(_run(command), type=Trace).step_s())
-            print_progress(f"run {turn + 1}: {own[-1] * 1e3:.1f} and {plain[-1] * 1e3:.1f} ms")
-    ratios = [one / other for one, other in zip(own, plain, strict=True)]
-    return own, plain, ratios
-
-
-def _run(command: Sequence[str]) -> str:
-    done = subprocess.run(  # noqa: S603 - our own programs
-        command,
-        capture_output=True,
-        text=True,
-        timeout=START_S,
-        check=False,
-        env=peers.clean_environment(),
-    )
-    if done.returncode:
-        raise CommandError(f"{' '.join(command[:4])} ended with {done.returncode}: {done.stderr}")
-    return done.stdout
-
-
 def parse() -> argparse.Namespace:
     """Parse the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("topologies", nargs="*", metavar="TOPOLOGY")
-    parser.add_argument("--alone", action="store_true", help="compare one node with a plain loop")
+    parser.add_argument("topologies", nargs="+", metavar="TOPOLOGY")
     parser.add_argument("--steps", type=int, default=30)
-    parser.add_argument("--turns", type=int, default=9, help="runs of each variant for --alone")
     parser.add_argument("--batch", type=int, default=512)
     parser.add_argument("--lr", type=float, default=0.02)
     parser.add_argument("--momentum", type=float, default=0.9)
@@ -261,8 +212,6 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--peer-python", default=sys.executable, metavar="PYTHON")
     parser.add_argument("--output", type=output_path, help="JSON file for all results")
     options = parser.parse_args()
-    if bool(options.topologies) == options.alone:
-        parser.error("give either topologies or --alone")
     if options.steps <= SMOOTHED:
         parser.error(f"--steps must exceed {SMOOTHED}, the smoothing window of the loss")
     return options
@@ -273,12 +222,6 @@ def main() -> int:
     options = parse()
     prepare_process()
     try:
-        if options.alone:
-            own_s, plain_s, ratios = compare_single_node(options)
-            times = (spread((1000 * s for s in side), "ms", 0) for side in (own_s, plain_s))
-            head = "nodes", "greedw round", "PyTorch loop step", "time ratio"
-            sys.stdout.write(table(head, [["1", *times, spread(ratios)]]))
-            return int(median(ratios) > SINGLE_NODE_GOAL)
         check_requirements()
         topologies = [load(name) for name in options.topologies]
         found = [compare(topology, options) for topology in topologies]

@@ -61,7 +61,8 @@ def main() -> int:
                 if cells is None:
                     return 1
                 rows.append([model, *VARIANTS[name], *cells])
-    sys.stdout.write(table(HEAD, rows))
+    columns = len(HEAD) - all(row[-1] == "-" for row in rows)  # no run has reached the target
+    sys.stdout.write(table(HEAD[:columns], [row[:columns] for row in rows]))
     return 0
 
 

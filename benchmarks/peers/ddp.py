@@ -2,8 +2,7 @@
 
     RANK=0 WORLD_SIZE=8 ... python benchmarks/peers/ddp.py PROGRAM '{"steps": 100, ...}'
 
-Several ranks use DistributedDataParallel with gloo, and split each batch equally. Without
-WORLD_SIZE, it runs a plain loop, optionally in micro-batches.
+The ranks use DistributedDataParallel with gloo, and split each batch equally.
 """
 
 import json
@@ -27,20 +26,17 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.manual_seed(order["seed"])
     program = _program(path)
-    size = int(os.environ.get("WORLD_SIZE", "1"))
-    if size > 1:
-        dist.init_process_group("gloo")
+    dist.init_process_group("gloo")
+    size = dist.get_world_size()
     ends_s, losses = _train(program, order, size)
     total = torch.tensor(losses)
-    if size > 1:
-        dist.all_reduce(total)
-    if size == 1 or dist.get_rank() == 0:
+    dist.all_reduce(total)
+    if dist.get_rank() == 0:
         answer = {"ends_s": ends_s, "losses": (total / size).tolist()}
         sys.stdout.write(json.dumps(answer) + "\n")
         sys.stdout.flush()
-    if size > 1:
-        dist.barrier()
-        dist.destroy_process_group()
+    dist.barrier()
+    dist.destroy_process_group()
 
 
 class ThreadSlowdown:
@@ -76,36 +72,26 @@ def _train(
     slowdown = ThreadSlowdown(order["slowdowns"][dist.get_rank()] if "slowdowns" in order else 1.0)
     for parameter in model.parameters():  # slow down per layer, to keep the overlap realistic
         parameter.register_post_accumulate_grad_hook(slowdown.sleep)
-    if size > 1:
-        # The seed gives all ranks the same parameters, so no initial broadcast is needed.
-        model = DistributedDataParallel(model, init_sync=False)
+    # The seed gives all ranks the same parameters, so no initial broadcast is needed.
+    model = DistributedDataParallel(model, init_sync=False)
     rate, momentum = order["learning_rate"], order["momentum"]
     optimizer = torch.optim.SGD(model.parameters(), lr=rate, momentum=momentum)
-    sampler = DistributedSampler(train, seed=order["seed"]) if size > 1 else None
-    part = order["batch"] // size
-    micro = order["micro_batch"] or part
-    loader = DataLoader(train, micro, shuffle=sampler is None, sampler=sampler, drop_last=True)
+    sampler = DistributedSampler(train, seed=order["seed"])
+    loader = DataLoader(train, order["batch"] // size, sampler=sampler, drop_last=True)
     ends_s: list[float] = []
-    losses = [0.0]
-    done = 0
+    losses: list[float] = []
     for epoch in count():
-        if sampler is not None:
-            sampler.set_epoch(epoch)
+        sampler.set_epoch(epoch)
         for batch in loader:
-            loss = program.loss(model, batch) * (micro / part)
+            loss = program.loss(model, batch)
             loss.backward()
-            losses[-1] += float(loss.detach())
-            done += micro
-            if done < part:
-                continue
+            losses.append(float(loss.detach()))
             optimizer.step()
             optimizer.zero_grad()
             slowdown.sleep()
             ends_s.append(time.time())
             if len(ends_s) == order["steps"]:
                 return ends_s, losses
-            losses.append(0.0)
-            done = 0
     raise AssertionError("the epoch loop is infinite")
 
 

@@ -80,7 +80,7 @@ class SimHost:
         """Jobs that this host has abandoned, or is allowed to abandon, in this incarnation."""
 
         self.signatures: dict[MemberId, int] = {}
-        """The arithmetic signature in the newest heartbeat from each peer."""
+        """The rounding signature in the newest heartbeat from each peer."""
 
         self.is_powered_off = False
         self.refusal_reason = ""

@@ -14,7 +14,7 @@ differs has suffered a compute or memory error. Rules:
 5. A node that has discarded its state fetches it from another member and rejoins, once per job.
    After a second mismatch the job ends on this node, and the daemon keeps running.
 6. A mismatch does not count as a hardware fault if the program has its own optimizer or a member's
-   arithmetic signature is not 0, because such optimizers round differently on different devices.
+   rounding signature is not 0, because such optimizers round differently on different devices.
    The node fetches the state again, however often that happens. It also switches to a unique
    signature, derived from its node id, so that it fetches the reference member's parameters after
    every later round (``parameter_repair.py``).
