@@ -143,7 +143,7 @@ class LostStateMonitor:
         replaced = [ancestor.lineage for ancestor in self._context.durable.ancestors]
         if checkpoint.lineage in replaced[: max(0, len(replaced) - ROLLBACKS_MAX + 1)]:
             return (
-                "the job's state was lost with its worker again, after repeated returns to the "
+                "the job's state was lost with its worker again, after repeated rollbacks to the "
                 f"checkpoint of round {saved.next_round}; find the cause in the log, then continue "
                 "with greedw resume"
             )

@@ -1,4 +1,4 @@
-"""States that die with their workers: catching up, returning to a checkpoint, or failing."""
+"""States that die with their workers: catching up, rolling back to a checkpoint, or failing."""
 
 import pytest
 
