@@ -260,9 +260,16 @@ class Snapshot:
     def _read_into(self, target: memoryview, position: int) -> None:
         while target:
             try:
-                count = os.preadv(self.descriptor, [target], position)
+                count = self._read_some(target, position)
             except OSError as error:
                 raise CheckpointError(f"the state file cannot be read: {error.strerror}") from error
             if not count:
                 raise CheckpointError("the state file cannot be read: it is truncated")
             target, position = target[count:], position + count
+
+    def _read_some(self, target: memoryview, position: int) -> int:
+        if hasattr(os, "preadv"):  # a Python that was built against an old glibc lacks it
+            return os.preadv(self.descriptor, [target], position)
+        data = os.pread(self.descriptor, min(len(target), PIECE_BYTES), position)
+        target[: len(data)] = data
+        return len(data)

@@ -18,6 +18,7 @@ from greedw_cli.models.trained_program import (
     trained_program_of,
 )
 from greedw_daemon.checkpoints.export import atomic_write
+from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.data.paths import absolute_text, path_of
 from greedw_p2p.errors import DataSetError
 
@@ -73,7 +74,7 @@ def predict_with_program(
         request = _PredictRequest(
             **common,
             program="" if program is None else absolute_text(str(program)),
-            files=os.memfd_create("files"),
+            files=memfd_create("files", MFD_CLOEXEC),
         )
         return _run_on_files(request, files, output)
 
