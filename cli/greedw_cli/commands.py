@@ -53,6 +53,7 @@ _COMMANDS: Final = {
     "evict": LazyCommand("cluster.members:evict", _CLUSTER),
     "recover": LazyCommand("cluster.recover:recover", _CLUSTER),
     "upgrade": LazyCommand("cluster.upgrade:upgrade", _CLUSTER),
+    "run": LazyCommand("scripts.run:run", _JOBS),
     "train": LazyCommand("jobs.train:train", _JOBS),
     "check": LazyCommand("files.check:check", _JOBS),
     "pagerank": LazyCommand("jobs.pagerank:pagerank", _JOBS),

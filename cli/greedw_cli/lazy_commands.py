@@ -43,6 +43,7 @@ class LazyCommand:
             help=_unwrapped_help(attribute_value),
             hidden=self.is_hidden,
             rich_help_panel=self.panel,
+            context_settings=getattr(attribute_value, "context_settings", None),
         )(attribute_value)
         return typer.main.get_command(single)
 

@@ -31,6 +31,7 @@ from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.programs import ProgramDistributor
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
+from greedw_daemon.jobs.script_results import ScriptResults
 from greedw_daemon.jobs.snapshots import find_checkpoint
 from greedw_daemon.jobs.submissions import JobSubmitter
 from greedw_daemon.network.authenticator import TlsAuthenticator
@@ -67,6 +68,7 @@ from greedw_p2p.wire.messages import (
     GetBytes,
     JobExpected,
     ProbeTiming,
+    StatesReleased,
     StealingMessage,
 )
 
@@ -123,7 +125,8 @@ class NodeRuntime:
         self.throttle = throttle
         self.worker_threads, self.worker_resources = worker_threads, worker_resources
         self.device_losses = device_losses
-        self._metrics_log = MetricsLog(directory.path)
+        self.script_results = ScriptResults(self, lambda: [m.node for m in self.mesh.members()])
+        self._metrics_log = MetricsLog(directory.path, on_rounds=self.script_results.record_rounds)
         self._totals = RoundTotals()
         self.record = record
         identity = directory.identity
@@ -194,7 +197,9 @@ class NodeRuntime:
         self._last_checkpoint = LastCheckpoint(self._node, self.provisional_results)
         self._jobs = JobTable(self)
         self._jobs.baselines.update(self._checkpoints.baselines())
-        self._checkpoint_writer = CheckpointWriter(self._checkpoints, self.post)
+        self._checkpoint_writer = CheckpointWriter(
+            self._checkpoints, self.post, self.script_results.keep_checkpoint
+        )
         requests = self._requests = Requests(self.post, lambda: self.transfer_allowance_s)
         self.removals = Removals(self._node, self._evictor, requests, self._alarm, self.ended)
         self.submissions = JobSubmitter(
@@ -364,6 +369,7 @@ class NodeRuntime:
         await self._jobs.finish_snapshots()
         await self._checkpoint_writer.close()
         await self._metrics_log.flush()
+        await self.script_results.flush()
         await self.exchange.link_checker.close()
         await self.exchange.upgrader.close()
         await self.exchange.server.close()
@@ -514,6 +520,8 @@ class NodeRuntime:
         """Route a content message to its component, bypassing the state machine."""
         if isinstance(message, StealingMessage):
             self._jobs.handle_stealing_message(sender, message)
+        elif isinstance(message, StatesReleased):
+            self.script_results.release(message.job, message.step)
         elif isinstance(message, JobExpected):
             if message.kind != PROGRAM or self._allows_programs():
                 self._jobs.prestart(message)
@@ -543,6 +551,12 @@ class NodeRuntime:
             if member.node not in without:
                 self._send_content(member.id, message)
 
+    def release_states(self, message: StatesReleased) -> None:
+        """Delete the states that a script has read, on this node and on its peers."""
+        self.script_results.release(message.job, message.step)
+        for member in self.mesh.members():
+            self._send_content(member.id, message)
+
     async def load_state(self, digest: StateDigest) -> Snapshot | None:
         """Open and verify the state with this digest in a local checkpoint, in a thread."""
         return await asyncio.to_thread(find_checkpoint, self._checkpoints, digest)
@@ -551,7 +565,8 @@ class NodeRuntime:
         self.mesh.send(to, self._node.lineage, message, body)
 
     def _find_content(self, digest: bytes) -> Content | None:
-        return self.programs.content(digest) or self._jobs.content(digest)
+        found = self.programs.content(digest) or self._jobs.content(digest)
+        return found or self.script_results.content(digest)
 
     def _is_busy(self) -> bool:
         ledger = self._node.ledger

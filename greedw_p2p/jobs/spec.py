@@ -12,7 +12,7 @@ from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.models.text_settings import TextSettings
 from greedw_p2p.optim.schedule import rate_factor
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings, ScheduleSettings
-from greedw_p2p.programs.settings import ProgramSettings
+from greedw_p2p.programs.settings import LossKind, ProgramSettings, ScriptSettings
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.faults import Fault, group_by_cause
 from greedw_p2p.reduction.parts import METRICS_MAX, Evaluation, HeldOutLoss, MetricSums
@@ -236,6 +236,26 @@ class JobSpec(Record, frozen=True):
         """Whether each machine chooses the size of a program's forward passes itself."""
         findings = None if self.program is None else self.program.findings
         return findings is not None and findings.is_size_free and self.reduction != Reduction.EXACT
+
+    @property
+    def loss_kind(self) -> LossKind:
+        """How the losses of a program's micro-batches combine."""
+        findings = None if self.program is None else self.program.findings
+        return LossKind.MEAN if findings is None else findings.loss
+
+    @property
+    def script(self) -> ScriptSettings | None:
+        """The settings of a job from ``greedw run``."""
+        findings = None if self.program is None else self.program.findings
+        return None if findings is None else findings.script
+
+    def keeps_state_after(self, rounds_done: int) -> bool:
+        """Return whether a script needs the state after this many rounds.
+
+        No script follows a job from ``greedw resume``.
+        """
+        script = self.script if self.resumed_from is None else None
+        return script is not None and rounds_done > self.first_round and script.keeps(rounds_done)
 
     @property
     def metric_names(self) -> tuple[str, ...]:

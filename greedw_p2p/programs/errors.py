@@ -20,6 +20,21 @@ _CHARS_MAX: Final = 1000
 
 _LISTED_MAX: Final = 3
 
+CONVERSION_HINT: Final = """\
+greedw run takes a script that uses transformers.Trainer or Lightning unchanged. In any other, \
+replace the loops over epochs and batches, with their backward() and step(), by these lines:
+
+    import greedw
+
+    def loss_fn(model, batch):  # the loop's forward pass
+        inputs, targets = batch
+        return criterion(model(inputs), targets)
+
+    for step in greedw.train(model, loader, optimizer, loss_fn, epochs=10):
+        if step.ends_epoch:
+            ...  # evaluate and save as before
+"""
+
 _USAGE_ERROR: Final = 2
 """The exit code of argparse and click."""
 

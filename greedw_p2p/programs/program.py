@@ -24,9 +24,10 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cached_property, lru_cache
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
-from greedw_p2p.programs.errors import ProgramError, wrap_user_errors
+from greedw_p2p.data.permutation import EpochOrders
+from greedw_p2p.programs.errors import CONVERSION_HINT, ProgramError, wrap_user_errors
 from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.missing_files import MissingFiles
 from greedw_p2p.programs.seeding import (
@@ -36,6 +37,7 @@ from greedw_p2p.programs.seeding import (
     seed_libraries,
     seed_of,
 )
+from greedw_p2p.programs.settings import LossKind, ScriptSettings
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
 Batch = Any
@@ -61,6 +63,14 @@ _last_imported: Final[list["Program"]] = []
 """The last program that this process imported. Its modules are unloaded before the next import."""
 
 
+class SampleOrders(Protocol):
+    """The order in which each epoch visits the training samples."""
+
+    def at(self, epoch: int, positions: range) -> list[int]:
+        """Return the samples at the given positions of an epoch."""
+        ...
+
+
 class Program:
     """An imported program and its data. A process can run only one program at a time."""
 
@@ -75,7 +85,10 @@ class Program:
         Raises:
             ProgramError: the import failed, or a required function is missing.
         """
-        self.name: Final = path.name
+        self.name = path.name
+        self.script: ScriptSettings | None = None
+        """Set if the functions come from a script of ``greedw run``."""
+
         self.directory: Final = path.parent
         self.launch: Final = launch or LaunchSettings.read(self.directory)
         self.files: Final = MissingFiles(self.directory, os.fsdecode(self.launch.origin))
@@ -89,10 +102,12 @@ class Program:
             module = self._module = self._import_main(path)
         for name in REQUIRED_FUNCTIONS:
             if not callable(getattr(module, name, None)):
-                raise ProgramError(
-                    f"{self.name} defines no function {name}()",
-                    hint=f"a program has the functions {', '.join(REQUIRED_FUNCTIONS)}",
-                )
+                hint = f"a program has the functions {', '.join(REQUIRED_FUNCTIONS)}"
+                if name == "model":
+                    hint += (
+                        f". For an ordinary script, use greedw run {self.name}. {CONVERSION_HINT}"
+                    )
+                raise ProgramError(f"{self.name} defines no function {name}()", hint=hint)
         self.loss: Final[Callable[[Any, Batch], Any]] = module.loss
         self.correct: Final = self.function("correct")
         self.collate: Final = self.function("collate")
@@ -141,6 +156,24 @@ class Program:
             model = self._module.model()
         self.generators.search([model])
         return model
+
+    @property
+    def epoch_samples(self) -> int:
+        """The number of training samples per epoch."""
+        return len(self.train)
+
+    def orders(self, seed: int) -> SampleOrders:
+        """Return the sample orders of a job with this seed."""
+        return _shuffled(seed, len(self.train))
+
+    def locate(self, step: int, positions: range, start: int, kind: LossKind) -> None:
+        """Note that the next loss is of the samples from ``start`` on, in a step's ``positions``.
+
+        Only a script's loss depends on that.
+        """
+
+    def verify(self) -> None:
+        """Run the checks that only the submitting machine needs; raises ProgramError."""
 
     def seed(self, seed: int) -> None:
         """Seed all random number generators, before a call of the program's code."""
@@ -302,11 +335,8 @@ class Program:
 
 
 @lru_cache(maxsize=1)
-def load(path: str) -> Program:
-    """Return the program in a file with its data loaded. The last result is cached."""
-    program = Program(Path(os.path.abspath(path)))
-    program.read_data()
-    return program
+def _shuffled(seed: int, samples: int) -> EpochOrders:
+    return EpochOrders.of_program(seed, samples)
 
 
 def format_samples(numbers: Sequence[int]) -> str:

@@ -1,8 +1,6 @@
 """Seeds the random number generators of a program, so that all machines draw the same numbers."""
 
 import hashlib
-import importlib.machinery
-import importlib.util
 import itertools
 import os
 import random
@@ -17,6 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from greedw_p2p.programs.import_hooks import after_import
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
 
 _ITEMS_MAX: Final = 64
@@ -70,9 +69,8 @@ def seed_future_generators() -> None:
     """Also seed PyTorch when it is imported later, and numpy generators created without a seed."""
     bit_generator: Any = np.random.bit_generator
     bit_generator.randbits = _entropy  # the source of SeedSequence(None), so of default_rng()
-    is_watched = any(isinstance(finder, _TorchImportHook) for finder in sys.meta_path)
-    if "torch" not in sys.modules and not is_watched:
-        sys.meta_path.insert(0, _TorchImportHook())
+    if "torch" not in sys.modules:  # a numpy program need not load it
+        after_import("torch", _seed_imported_torch)
 
 
 def _entropy(_bits: int) -> int:
@@ -92,35 +90,8 @@ def _seed_torch() -> None:
             _SEED_STATE.seed_device(_SEED_STATE.seed)
 
 
-class _TorchImportHook:
-    """An import hook that seeds PyTorch on import, so that numpy programs need not load it."""
-
-    def __init__(self) -> None:
-        self._is_searching = False
-
-    def find_spec(
-        self, fullname: str, path: object = None, target: object = None
-    ) -> importlib.machinery.ModuleSpec | None:
-        """Return PyTorch's normal module spec, with a loader that seeds it after import."""
-        del path, target
-        if fullname != "torch" or self._is_searching:
-            return None
-        self._is_searching = True
-        try:
-            spec = importlib.util.find_spec(fullname)
-        finally:
-            self._is_searching = False
-        loader: Any = None if spec is None else spec.loader
-        if loader is not None:
-            execute = loader.exec_module
-
-            def execute_and_seed(module: ModuleType) -> None:
-                del loader.exec_module  # an archive's loader is shared with other modules
-                execute(module)
-                module.manual_seed(_SEED_STATE.seed)  # includes GPUs that are initialized later
-
-            loader.exec_module = execute_and_seed
-        return spec
+def _seed_imported_torch(torch: Any) -> None:  # noqa: ANN401
+    torch.manual_seed(_SEED_STATE.seed)  # includes GPUs that are initialized later
 
 
 class ProgramGenerators:

@@ -12,6 +12,9 @@ from greedw_p2p.reduction.parts import METRICS_MAX
 MODELS_DIRECTORY: Final = "models"
 """Name of the directory with one ``ModelFile`` per job, a sibling of the program's directory."""
 
+SCRIPT_FILE: Final = ".script"
+"""Name of the main file of a job from ``greedw run``, which describes the script."""
+
 SKETCH_BYTES_MAX: Final = 64
 """Maximum size of ``Fingerprint.sketch``. It is small because every log entry carries the spec."""
 
@@ -53,6 +56,51 @@ class Fingerprint(Record, frozen=True):
     sketch: Annotated[bytes, msgspec.Meta(max_length=SKETCH_BYTES_MAX)] = b""
 
 
+Positive = Annotated[int, msgspec.Meta(ge=1, lt=2**62)]
+
+
+class ScriptSettings(Record, frozen=True):
+    """The length and the batches of a script's training, and the steps whose states it needs.
+
+    An epoch has ``batches`` batches, and a step ``accumulate`` of them. The script needs the state
+    at each multiple of the steps in ``keep_every``, and within each epoch after every
+    ``keep_every_batches`` batches. ``batch_size`` is 0 until a worker has loaded the script.
+    """
+
+    steps: Positive
+    batches: Positive
+    accumulate: Positive = 1
+    first_step: Counter = 0
+    keep_every: Annotated[tuple[Positive, ...], msgspec.Meta(max_length=16)] = ()
+    keep_every_batches: Counter = 0
+    clip_norm: float = 0.0
+    precision: Precision = Precision.FLOAT32
+    batch_size: Counter = 0
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """The optimizer steps of an epoch. The last may have fewer batches."""
+        return -(-self.batches // self.accumulate)
+
+    @property
+    def batches_read(self) -> int:
+        """The batches of an epoch, or those of the whole training if it is shorter."""
+        return min(self.batches, self.steps * self.accumulate)
+
+    def batches_in(self, step: int) -> int:
+        """Return the number of batches in the step that follows ``step`` earlier ones."""
+        return min(self.accumulate, self.batches - step % self.steps_per_epoch * self.accumulate)
+
+    def keeps(self, steps_done: int) -> bool:
+        """Return whether the script needs the state after this number of steps."""
+        if steps_done == self.steps or any(steps_done % one == 0 for one in self.keep_every):
+            return True
+        # The state stays current until the last batch of the next step has been computed.
+        batches_done = ((steps_done - 1) % self.steps_per_epoch + 1) * self.accumulate
+        interval = self.keep_every_batches
+        return interval > 0 and -batches_done % interval < self.accumulate
+
+
 class ProgramFindings(Record, frozen=True):
     """The result of inspecting a program on the machine that starts its job.
 
@@ -77,6 +125,8 @@ class ProgramFindings(Record, frozen=True):
 
     metric_names: Annotated[tuple[MetricName, ...], msgspec.Meta(max_length=METRICS_MAX)] = ()
     """The names of the values that ``metrics()`` returns."""
+
+    script: ScriptSettings | None = None
 
 
 class ProgramSettings(Record, frozen=True):

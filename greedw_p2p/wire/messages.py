@@ -653,6 +653,13 @@ class JobExpected(Record, frozen=True):
     kind: Text
 
 
+class StatesReleased(Record, frozen=True):
+    """Notification that a job's script no longer needs the states before ``step``."""
+
+    job: JobIdField
+    step: Counter
+
+
 # -- work stealing ----------------------------------------------------------------------------
 
 # These messages travel on control connections between any two participants and change no agreed
@@ -884,6 +891,7 @@ ContentMessage = (
     | StealingMessage
     | Evicted
     | JobExpected
+    | StatesReleased
     | UpgradeMessage
 )
 """Messages that the daemon handles without the node's state machine."""

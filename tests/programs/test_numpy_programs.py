@@ -8,7 +8,7 @@ import pytest
 
 from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.program import load
+from greedw_p2p.programs.loading import load
 from greedw_p2p.reduction.content import state_digest
 
 from .conftest import MakeProgram, unload_program

@@ -20,8 +20,8 @@ from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.programs.bundle import collect, digest_of, pack
 from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.loading import load
 from greedw_p2p.programs.outputs import to_json_value
-from greedw_p2p.programs.program import load
 from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 

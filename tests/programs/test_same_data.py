@@ -12,8 +12,8 @@ from greedw_p2p.data.permutation import epoch_permutation
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.jobs.registry import open_replica
 from greedw_p2p.programs import fingerprint
+from greedw_p2p.programs.loading import load
 from greedw_p2p.programs.machine import PROGRAM_HOST
-from greedw_p2p.programs.program import load
 from greedw_p2p.programs.reading import MicroBatch
 
 from .conftest import MakeProgram, unload_program
@@ -130,7 +130,7 @@ def test_random_numbers_drawn_at_import_are_reproducible(
 def test_pytorch_is_seeded_although_the_program_imports_it_first(make_program: MakeProgram) -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     path = make_program(f"{TINY}\nimport torch\nprint(torch.rand(1).item())")
-    code = f"from greedw_p2p.programs.program import load; load({str(path)!r})"
+    code = f"from greedw_p2p.programs.loading import load; load({str(path)!r})"
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, check=True, timeout=120
     )

@@ -7,7 +7,7 @@ import pytest
 
 from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
-from greedw_p2p.programs.program import load
+from greedw_p2p.programs.loading import load
 from greedw_p2p.programs.reading import MicroBatch
 from greedw_p2p.programs.seeding import seed_global_generators, seed_of
 from greedw_p2p.programs.settings import Precision, ProgramSettings

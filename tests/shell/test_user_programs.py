@@ -22,7 +22,7 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data
-from greedw_p2p.programs.program import load
+from greedw_p2p.programs.loading import load
 from tests.conftest import forking
 from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
 from tests.programs.rounds import Rounds

@@ -9,6 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from greedw_daemon.checkpoints.store import CheckpointStore
@@ -41,12 +42,24 @@ class _WriteRequest:
         job = self.checkpoint.entry.job
         return job is not None and job.phase is not JobPhase.RUNNING
 
+    @property
+    def is_required(self) -> bool:
+        """Whether this checkpoint is final, or has a state that a script needs."""
+        job = self.checkpoint.entry.job
+        return self.is_final or (job is not None and job.spec.keeps_state_after(job.next_round))
+
 
 class CheckpointWriter:
     """Writes checkpoints from snapshots and reports the outcome of each."""
 
-    def __init__(self, store: CheckpointStore, notify: Callable[[CheckpointEnded], None]) -> None:
-        self._store = store
+    def __init__(
+        self,
+        store: CheckpointStore,
+        notify: Callable[[CheckpointEnded], None],
+        after_write: Callable[[Checkpoint, Path], None] = lambda *_: None,
+    ) -> None:
+        """``after_write`` is called in the writing thread, with the checkpoint's directory."""
+        self._store, self._after_write = store, after_write
         self._notify = notify
         self._awaiting_snapshot: deque[tuple[asyncio.Future[Snapshot | str], Checkpoint, int]] = (
             deque()
@@ -63,11 +76,11 @@ class CheckpointWriter:
     def write(self, checkpoint: Checkpoint, snapshot: Snapshot | None, keep: int) -> None:
         """Start writing a checkpoint, or queue it behind the write in progress.
 
-        The checkpoint supersedes the last queued one, unless the queued one is a job's final
-        checkpoint. ``snapshot`` is None if there is no state.
+        The checkpoint supersedes the last queued one, unless the queued one ``is_required``.
+        ``snapshot`` is None if there is no state.
         """
         replaces: tuple[EntryIndex, ...] = ()
-        if self._queue and not self._queue[-1].is_final:
+        if self._queue and not self._queue[-1].is_required:
             replaced = self._queue.pop()
             replaces = (*replaced.replaces, replaced.checkpoint.index)
         self._queue.append(_WriteRequest(checkpoint, snapshot, keep, replaces))
@@ -112,10 +125,12 @@ class CheckpointWriter:
         if request is None:
             self._idle.set()
             return
-        writing = asyncio.get_running_loop().run_in_executor(
-            None, self._store.write, request.checkpoint, request.snapshot, request.keep
-        )
+        writing = asyncio.get_running_loop().run_in_executor(None, self._write, request)
         writing.add_done_callback(lambda done: self._on_written(request, done.exception()))
+
+    def _write(self, request: _WriteRequest) -> None:
+        path = self._store.write(request.checkpoint, request.snapshot, request.keep)
+        self._after_write(request.checkpoint, path)
 
     def _on_written(self, request: _WriteRequest, error: BaseException | None) -> None:
         reason = ""

@@ -105,7 +105,15 @@ _Line = RoundMetrics | RankingMetrics | EvaluationMetrics
 class MetricsLog:
     """Writes a node's metrics in a thread, so that a slow disk never delays a round."""
 
-    def __init__(self, state_dir: Path, *, wall_s: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self,
+        state_dir: Path,
+        *,
+        wall_s: Callable[[], float] = time.time,
+        on_rounds: Callable[[JobSpec, Sequence[RoundMetrics]], None] = lambda *_: None,
+    ) -> None:
+        """``on_rounds`` is called with training rounds as soon as they are known."""
+        self._on_rounds = on_rounds
         self._directory = state_dir / DIRECTORY
         self._wall_s = wall_s
         self._last_commit_s: float | None = None
@@ -144,6 +152,8 @@ class MetricsLog:
         await self.flush()
 
     def _add(self, job: JobState, lines: Iterable[_Line]) -> None:
+        lines = list(lines)
+        self._on_rounds(job.spec, [line for line in lines if isinstance(line, RoundMetrics)])
         self._buffer.extend((job.spec.id, msgspec.json.encode(line)) for line in lines)
         if self._write_task is None:
             self._write_task = self._tasks.start(self._write(), "write metrics")

@@ -60,6 +60,10 @@ DEFAULT_SCHEDULE_STEPS: Final = 3
 WHOLE_BATCH_MAX: Final = 65_536
 """Maximum size of a batch that cannot be split; the upper bound of ``MicroBatchSize``."""
 
+SCRIPT_UNITS_MIN: Final = 16
+"""Number of work units in a script's step, if it has enough samples. Scripts often have small
+batches, and shares can follow the machines' speeds only in whole units."""
+
 ExcludedMembers = Annotated[tuple[str, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 Steps = Annotated[int, msgspec.Meta(ge=1, le=STEPS_MAX)]
 Fields = tuple[str, ...]
@@ -360,6 +364,8 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if self.steps is not None:
             spec = with_total_steps(spec, self.steps)
             spec = msgspec.structs.replace(spec, text=self._text_settings(spec))
+        if spec.script is not None:
+            spec = msgspec.structs.replace(spec, first_round=spec.script.first_step)
         if self.warmup_rounds is not None and self.warmup_rounds >= spec.rounds:
             raise DaemonError(
                 f"a warm-up of {self.warmup_rounds:,} rounds is too long: the job has only "
@@ -391,6 +397,8 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def _micro_batch_size(self, batch: int, findings: ProgramFindings | None) -> int:
         """Return the micro-batch size: the whole batch if the program's samples interact."""
+        if findings is not None and findings.script is not None:
+            return self._script_micro_batch_size(batch, findings.script.batch_size, findings)
         if findings is not None and not findings.is_splittable and self.micro_batch is None:
             if batch > WHOLE_BATCH_MAX or (self.max_share < 1 and self.local_steps is None):
                 raise DaemonError(
@@ -402,6 +410,19 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return batch
         uses_micro_batches = self.kind == PROGRAM or self.reduction is Reduction.EXACT
         return _or_default(self.micro_batch, MICRO_BATCH) if uses_micro_batches else 1
+
+    def _script_micro_batch_size(self, step: int, batch: int, findings: ProgramFindings) -> int:
+        """Return the unit of a script's shares, for steps and batches of these sizes."""
+        if self.micro_batch is None:
+            unit = min(max(step // SCRIPT_UNITS_MIN, 2), MICRO_BATCH, batch)
+            return unit if findings.is_size_free else batch
+        if batch % self.micro_batch:
+            raise DaemonError(
+                f"--micro-batch {self.micro_batch} does not divide the script's batches of {batch}",
+                hint="choose a divisor, or omit the option",
+                exit_code=Exit.WRONG_USAGE,
+            )
+        return self.micro_batch
 
     def _program_settings(self, findings: ProgramFindings | None) -> ProgramSettings | None:
         if self.kind != PROGRAM:

@@ -13,6 +13,7 @@ requests between rounds. Rules:
    does not have to wait until the last segment is requested and the other members have it.
 4. Each non-empty segment ends with a snapshot. The report of the job's end uses the same snapshot
    as the last segment.
+5. A segment ends at each step whose state a script needs.
 """
 
 import math
@@ -141,7 +142,9 @@ class SoloTrainer:
     @property
     def _is_paused(self) -> bool:
         is_full = len(self._evaluations) == EVALUATIONS_MAX or len(self._losses) == ROUNDS_MAX
-        return self._must_pause or is_full or self._round >= self._opened.spec.rounds
+        spec = self._opened.spec
+        is_kept = self._round > self._first_round and spec.keeps_state_after(self._round)
+        return self._must_pause or is_full or is_kept or self._round >= spec.rounds
 
     def _should_deliver(self, request: TrainSegment) -> bool:
         rounds, rounds_left = (

@@ -7,10 +7,11 @@ import os
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, Final
 
-from greedw_p2p.data.permutation import EpochOrders
+import msgspec
+
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.job import DataSetInfo
@@ -19,15 +20,17 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs import fingerprint
 from greedw_p2p.programs.errors import LossError, ProgramError, format_names, is_out_of_memory
 from greedw_p2p.programs.flat_layout import FlatLayout
+from greedw_p2p.programs.loading import load
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.model_backend import FROZEN_TOLERANCE, ModelBackend
-from greedw_p2p.programs.program import SECOND_PARAMETERS, Batch, Program, load
+from greedw_p2p.programs.program import SECOND_PARAMETERS, Batch, Program
 from greedw_p2p.programs.settings import (
     LossKind,
     Precision,
     ProgramFindings,
     ProgramOptions,
     ProgramSettings,
+    ScriptSettings,
 )
 from greedw_p2p.programs.splitting import LossCall, Observation, SplitAnalysis, analyze_splitting
 from greedw_p2p.programs.type_guards import is_mapping
@@ -85,7 +88,7 @@ def build_model(recipe: ModelRecipe) -> tuple[Program, ModelBackend]:
     model = program.model(recipe.seed)
     with program.watch_files():
         backend = _create_backend(program, model, recipe)
-    if backend.has_global_state:
+    if backend.has_global_state and program.script is None:  # a script cannot be run again
         load.cache_clear()
     return program, backend
 
@@ -99,7 +102,7 @@ def trial_samples(program: Program, recipe: ModelRecipe) -> list[Any]:
     """Return the samples of the model's trial run."""
     numbers: Sequence[int] = range(min(TRIAL_SAMPLES, len(program.train)))
     if recipe.first_batch_size:
-        numbers = _orders(recipe.seed, len(program.train)).at(0, range(recipe.first_batch_size))
+        numbers = program.orders(recipe.seed).at(0, range(recipe.first_batch_size))
     return program.samples(program.train, numbers, recipe.seed, 0, "training")
 
 
@@ -127,11 +130,6 @@ def _create_backend(program: Program, model: Any, recipe: ModelRecipe) -> ModelB
     )
 
 
-@lru_cache(maxsize=1)
-def _orders(seed: int, samples: int) -> EpochOrders:
-    return EpochOrders.of_program(seed, samples)
-
-
 # -- on the machine that starts the job ----------------------------------------------------------
 
 
@@ -148,13 +146,16 @@ def inspect_program(path: str, options: ProgramOptions | None) -> DataSetInfo:
         recipe = ModelRecipe(path, is_from_0_2=True)
         _cached_models[recipe] = build_model(recipe)
         return program_info(*_cached_models[recipe])
+    load(path).verify()
+    if (script := load(path).script) is not None:  # only the samples of one batch can interact
+        options = msgspec.structs.replace(options, batch=script.batch_size)
     recipe, notes = (
         _find_working_recipe(ModelRecipe(path, options.seed, options.precision), options),
         list[str](),
     )
     program, backend = build_model(recipe)
-    batch = min(options.batch, len(program.train))
-    if backend.initialises:
+    batch = min(options.batch, program.epoch_samples)
+    if backend.initialises and script is None:
         trial_batch = _read_batch(
             program,
             backend,
@@ -181,7 +182,7 @@ def inspect_program(path: str, options: ProgramOptions | None) -> DataSetInfo:
     with program.watch_files():
         splitting = _detect_splitting(program, backend, options.seed, batch)
         train, held_out = (fingerprint.fingerprint_of(*one) for one in _readers(program))
-        steps = options.steps or options.epochs * -(-len(program.train) // batch)
+        steps = options.steps or options.epochs * -(-program.epoch_samples // batch)
         findings = ProgramFindings(
             splitting.kind,
             not splitting.obstacle,
@@ -196,9 +197,15 @@ def inspect_program(path: str, options: ProgramOptions | None) -> DataSetInfo:
             ),
             is_size_free=options.micro_batch is None and _is_size_free(splitting, backend),
             metric_names=_metric_names(program, backend, recipe),
+            script=script,
         )
-    notes += (*backend.notes, *_batch_notes(splitting, options, batch), *_function_notes(program))
-    notes += (*_option_notes(program, backend, options), *_launch_notes(program))
+    notes += backend.notes
+    if script is None:
+        notes += (*_batch_notes(splitting, options, batch), *_function_notes(program))
+        notes += _option_notes(program, backend, options)
+    elif not findings.is_size_free:
+        notes += _script_notes(splitting, options, script)
+    notes += _launch_notes(program)
     if not (train.sketch and held_out.sketch):
         notes.append(
             "a sample differs each time that it is read, so the machines' data cannot be compared"
@@ -220,7 +227,7 @@ def _find_working_recipe(recipe: ModelRecipe, options: ProgramOptions) -> ModelR
         _cached_models[recipe] = build_model(recipe)
     except LossError as error:
         samples = min(
-            options.batch, options.micro_batch or MICRO_BATCH, len(load(recipe.path).train)
+            options.batch, options.micro_batch or MICRO_BATCH, load(recipe.path).epoch_samples
         )
         if samples <= TRIAL_SAMPLES:
             raise
@@ -244,7 +251,7 @@ def program_info(program: Program, backend: ModelBackend) -> DataSetInfo:
         ContentDigest(
             DIGEST_LAYOUT.pack(flat.checksum, program.checksum, backend.frozen_projection)
         ),
-        len(program.train),
+        program.epoch_samples,
         len(program.held_out),
         ELEMENT_BYTES * flat.elements,
         parameters=flat.parameter_count,
@@ -252,7 +259,7 @@ def program_info(program: Program, backend: ModelBackend) -> DataSetInfo:
 
 
 def _read_batch(program: Program, backend: ModelBackend, seed: int, positions: range) -> Batch:
-    numbers = _orders(seed, len(program.train)).at(0, positions)
+    numbers = program.orders(seed).at(0, positions)
     samples = program.samples(program.train, numbers, seed, 0, "training")
     with program.wrap_errors("collate()"):
         return (program.collate or backend.collate)(samples)
@@ -266,7 +273,11 @@ def _detect_splitting(
         def observe(positions: range, call: LossCall) -> Observation:
             return observer(_read_batch(program, backend, seed, positions), len(positions), call)
 
-        analysis = analyze_splitting(observe, len(program.train), batch, program.name)
+        analysis = analyze_splitting(observe, program.epoch_samples, batch, program.name)
+    is_weighted = program.script is not None and backend.declared_kind is LossKind.WEIGHTED
+    if is_weighted and analysis is not None and analysis.kind is not LossKind.WEIGHTED:
+        obstacle = analysis.obstacle or "the loss is not a sum that its weight divides"
+        analysis = replace(analysis, kind=LossKind.WEIGHTED, obstacle=obstacle)
     uncertainty = "loss() failed or was not finite on the samples that were tried"
     return analysis or SplitAnalysis(backend.declared_kind, uncertainty=uncertainty)
 
@@ -369,6 +380,30 @@ def _batch_notes(splitting: SplitAnalysis, options: ProgramOptions, batch: int) 
         )
 
 
+def _script_notes(
+    splitting: SplitAnalysis, options: ProgramOptions, script: ScriptSettings
+) -> Iterator[str]:
+    """Yield a note on a script whose result depends on the size of its forward passes."""
+    cause = splitting.obstacle or splitting.uncertainty
+    cause = cause or ("the model has batch normalization" if splitting.has_batch_norm else "")
+    if options.micro_batch is None:
+        machines = (
+            "one machine computes"
+            if script.accumulate == 1
+            else f"at most {script.accumulate} machines compute"
+        )
+        yield (
+            f"{cause or 'the loss changes buffers or variables'}, so batches of {script.batch_size} "
+            f"stay whole, and {machines} each step. --micro-batch N splits them anyway, which "
+            "changes the result"
+        )
+    elif cause and options.micro_batch < script.batch_size:
+        yield (
+            f"{cause}, so parts of {options.micro_batch} samples train differently from the "
+            f"script's batches of {script.batch_size}"
+        )
+
+
 def _option_notes(
     program: Program, backend: ModelBackend, options: ProgramOptions
 ) -> Iterator[str]:
@@ -453,7 +488,7 @@ def check_data(spec: JobSpec, program: Program, *, reads_samples: bool = True) -
         DataSetError: the data differs.
     """
     local_sizes, job_sizes = (
-        (len(program.train), len(program.held_out)),
+        (program.epoch_samples, len(program.held_out)),
         (spec.samples, spec.held_out),
     )
     if local_sizes != job_sizes:

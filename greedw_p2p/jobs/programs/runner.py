@@ -45,9 +45,9 @@ class ProgramRunner:
     def __init__(self, spec: JobSpec, program: Program, backend: ModelBackend) -> None:
         """Use a model that has passed its trial run."""
         self._spec, self._program, self._backend = spec, program, backend
-        self._size_limit = spec.batch
-        orders = EpochOrders if ModelRecipe.from_spec(spec).is_from_0_2 else EpochOrders.of_program
-        self._orders = orders(spec.seed, spec.samples)
+        self._size_limit = spec.batch if spec.script is None else spec.script.batch_size
+        is_old = ModelRecipe.from_spec(spec).is_from_0_2
+        self._orders = EpochOrders(spec.seed, spec.samples) if is_old else program.orders(spec.seed)
         self._share_tracker = ShareTracker(spec)
         self._reader = PROGRAM_HOST.make_reader(self._read)
         self._largest_size = 0
@@ -115,10 +115,12 @@ class ProgramRunner:
         self._share_tracker.record(round_number, positions)
         self._largest_size = min(len(positions), self.size_limit)
         batches = self._reader.batches(micro_batches, self._upcoming())
-        round_samples, results = len(range(*self._spec.batch_range(round_number))), list[ResultT]()
+        whole_round, results = range(*self._spec.batch_range(round_number)), list[ResultT]()
+        round_samples = len(whole_round)
         for micro_batch, content in zip(micro_batches, batches, strict=True):
             seed = self._seed(round_number, micro_batch.start)
             count, is_last = micro_batch.stop - micro_batch.start, micro_batch is micro_batches[-1]
+            self._program.locate(round_number, whole_round, micro_batch.start, self._spec.loss_kind)
             try:
                 results.append(compute(SampleBatch(content, count, seed, round_samples, is_last)))
             except UnsupportedError:

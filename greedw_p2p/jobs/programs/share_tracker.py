@@ -17,10 +17,19 @@ many rounds to keep all loader processes busy."""
 
 
 def split(spec: JobSpec, round_number: int, positions: range, size: int) -> list[MicroBatch]:
-    """Split a range of positions in a round into micro-batches of at most ``size`` samples."""
-    epoch = spec.epoch_of(round_number)
+    """Split a range of positions in a round into micro-batches of at most ``size`` samples.
+
+    A script's micro-batch has the samples of only one of its batches.
+    """
+    epoch, parts = spec.epoch_of(round_number), [positions]
+    if spec.script is not None:
+        length = spec.script.batch_size
+        starts = range(positions.start - positions.start % length, positions.stop, length)
+        parts = [range(max(at, positions.start), min(at + length, positions.stop)) for at in starts]
     return [
-        MicroBatch(epoch, first, min(first + size, positions.stop)) for first in positions[::size]
+        MicroBatch(epoch, first, min(first + size, part.stop))
+        for part in parts
+        for first in part[::size]
     ]
 
 

@@ -23,11 +23,12 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.launch import LaunchSettings
+from greedw_p2p.programs.loading import load, open_program
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.numpy_backend import numpy_model_file, trained_arrays
-from greedw_p2p.programs.program import Program, load
+from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.settings import MODELS_DIRECTORY
 from greedw_p2p.programs.type_guards import is_mapping
 from greedw_p2p.record import pack, unpack
@@ -47,7 +48,7 @@ def model_file_of(program: Program, backend: ModelBackend) -> ModelFile:
 def save_model_file(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
     """Write a job's model file if its program is stored in a state directory."""
     path = _path_of(spec)
-    if path is None or _read(path) is not None:
+    if path is None or read_model_file(path) is not None:
         return
     content = pack(model_file_of(program, backend))
     try:
@@ -66,7 +67,8 @@ def _path_of(spec: JobSpec) -> Path | None:
     return directory / MODELS_DIRECTORY / spec.id if is_stored else None
 
 
-def _read(path: Path | None) -> ModelFile | None:
+def read_model_file(path: Path | None) -> ModelFile | None:
+    """Return a stored model file; None if it is missing or damaged."""
     with suppress(OSError, MalformedMessageError):
         content = memoryview(b"" if path is None else path.read_bytes())
         if int.from_bytes(content[:_CHECKSUM_BYTES]) == zlib.crc32(content[_CHECKSUM_BYTES:]):
@@ -111,7 +113,7 @@ class TrainedProgram:
 
         self._prepare = prepare
         self._variables: dict[str, bytes] = {}
-        self.file: Final = _read(_path_of(spec)) or self._rebuild_model_file()
+        self.file: Final = read_model_file(_path_of(spec)) or self._rebuild_model_file()
         self._variables = self.file.variables
 
     def _rebuild_model_file(self) -> ModelFile:
@@ -153,7 +155,7 @@ class TrainedProgram:
         for name in launch.referenced_variables:
             os.environ.pop(name, None)
         launch = msgspec.structs.replace(launch, variables=self._variables | launch.variables)
-        program = Program(Path(path or self.spec.data_dir), launch, seed)
+        program = open_program(Path(path or self.spec.data_dir), launch, seed)
         try:
             program.read_data()
         except DataSetError as error:

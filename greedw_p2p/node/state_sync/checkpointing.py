@@ -19,6 +19,8 @@ Rules:
    solo segment of such a state becomes a checkpoint, because its snapshot is already a file.
 8. A sole member also writes a checkpoint after a program's first round. Its worker has the only
    copy of the state, and a bad sample can make that worker lose its GPU and exit.
+9. A script's job writes a checkpoint after each step whose state the script needs. A solo segment
+   ends at such a step.
 """
 
 from greedw_p2p.ids import NO_STATE, EntryIndex, StateDigest
@@ -74,7 +76,11 @@ class CheckpointScheduler:
         job = entry.job
         if job is None or job.next_round == job.spec.first_round:
             self._is_pending, self._earliest_write_us = False, 0
-        elif _is_large_segment(entry, job) or self._is_sole_members_first_round(entry, job):
+        elif (
+            _is_large_segment(entry, job)
+            or self._is_sole_members_first_round(entry, job)
+            or (entry.kind.trains and job.spec.keeps_state_after(job.next_round))
+        ):
             self._is_pending = True
         elif _has_evaluation(entry) or _ends_epoch_unevaluated(entry, job):
             self._is_pending |= self._context.now_us >= self._earliest_write_us

@@ -188,7 +188,7 @@ class ProgramOptimizer:
             for part, state in zip(self._parts, states.values(), strict=True):
                 if isinstance(part, torch.optim.Optimizer):
                     is_replayed = any(scheduler.optimizer is part for scheduler in replayed)
-                    _load_optimizer(part, state, keeps_rates=is_replayed)
+                    load_optimizer(part, state, keeps_rates=is_replayed)
                 elif part not in replayed:
                     part.load_state_dict(state)
             if replayed:
@@ -337,7 +337,7 @@ def _parameters_of(optimizer: Any) -> Sequence[Tensor]:  # noqa: ANN401
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
-def _load_optimizer(optimizer: Any, state: dict[str, Any], *, keeps_rates: bool) -> None:  # noqa: ANN401
+def load_optimizer(optimizer: Any, state: dict[str, Any], *, keeps_rates: bool) -> None:  # noqa: ANN401
     """Load a state, keeping this machine's options, callables and optionally learning rates."""
     groups: list[dict[str, Any]] = []
     for own, stored in zip(optimizer.param_groups, state["param_groups"], strict=True):

@@ -31,7 +31,7 @@ _PASSIVE_WAIT: Final = {"OMP_WAIT_POLICY": "PASSIVE"}
 spin. On a busy machine, which is common for greedw, spinning made a small PyTorch network take four
 times the wall time and four times the CPU time."""
 
-_PYTHON: Final = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1"}
+PYTHON_VARIABLES: Final = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1"}
 
 _SERVICE_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
 """Variables of the daemon's systemd protocol, which workers must not inherit."""
@@ -78,7 +78,7 @@ def worker_environment(
         )
     if threads > 1:
         environment = _PASSIVE_WAIT | environment
-    return environment | dict.fromkeys(_THREAD_CAPS, str(threads)) | _PYTHON
+    return environment | dict.fromkeys(_THREAD_CAPS, str(threads)) | PYTHON_VARIABLES
 
 
 def spawn(

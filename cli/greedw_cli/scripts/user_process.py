@@ -1,0 +1,88 @@
+"""The process in which the user's script runs, and the submission of its job."""
+
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from greedw_cli.console import print_stderr, report_error
+from greedw_cli.scripts.remote_job import RemoteJob
+from greedw_cli.scripts.run_directory import RunDirectory
+from greedw_cli.scripts.submission import submit_script
+from greedw_p2p.errors import GreedwError
+from greedw_p2p.programs.scripts.following import Following
+from greedw_p2p.programs.scripts.outline import Outline, with_kept_steps
+from greedw_p2p.programs.scripts.recipe import Recipe
+from greedw_p2p.programs.scripts.running import run_script
+from greedw_p2p.programs.scripts.session import ResumePoint, ScriptSession
+from greedw_p2p.record import pack, unpack
+
+
+class _UserRun:
+    """One execution of the script: the first, or a restart for a job that exists."""
+
+    def __init__(self, directory: RunDirectory) -> None:
+        self._directory, self._record = directory, directory.read()
+        self._script = Path(os.path.abspath(os.fsdecode(self._record.command[0])))
+        self._job: RemoteJob | None = None
+        if self._record.job:
+            self._follow(self._record.job, unpack(self._record.outline, Outline))
+
+    def run(self) -> int:
+        """Run the script, end its job, and return its exit code."""
+        record = self._record
+        point = ResumePoint(record.resume_step, os.fsdecode(record.resume_path))
+        session = ScriptSession(False, self._begin, resume_point=point if point.step else None)
+        sys.argv = list(map(os.fsdecode, record.command))
+        code = _exit_code_of(lambda: run_script(session, self._script, record.seed), self._script)
+        if self._job is not None:
+            self._job.close()
+        elif not code:
+            print_stderr(f"warning: {self._script.name} has ended without starting a job")
+        return code
+
+    def _begin(self, recipe: Recipe) -> Following:
+        if self._job is not None:
+            self._job.outline.check_structure(recipe)
+            return Following(recipe, self._job)
+        outline = Outline.of(recipe)
+        settings = with_kept_steps(outline.settings, self._record.keep_every)
+        outline = msgspec.structs.replace(outline, settings=settings)
+        job = submit_script(self._directory, self._script, recipe, outline)
+        self._directory.update(job=job, outline=pack(outline))
+        return Following(recipe, self._follow(job, outline))
+
+    def _follow(self, job: str, outline: Outline) -> RemoteJob:
+        # From now on the script may outlive its terminal session, and must not read the shell's input.
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        self._job = RemoteJob(self._directory, job, outline)
+        return self._job
+
+
+def _exit_code_of(run: Callable[[], None], script: Path) -> int:
+    """Run a script, and report its end as ``python`` would."""
+    try:
+        run()
+    except SystemExit as error:
+        if error.code is None or isinstance(error.code, int):
+            return error.code or 0
+        print_stderr(str(error.code))
+    except GreedwError as error:
+        report_error(str(error), getattr(error, "hint", ""))
+    except BaseException as error:  # noqa: BLE001 - reported like an uncaught exception
+        frames = error.__traceback__
+        while frames is not None and frames.tb_frame.f_code.co_filename != str(script):
+            frames = frames.tb_next
+        sys.excepthook(type(error), error.with_traceback(frames), frames)
+    else:
+        return 0
+    return 1
+
+
+if __name__ == "__main__":
+    _directory = RunDirectory(Path(sys.argv[1]))
+    _code = _UserRun(_directory).run()
+    _directory.update(exit_code=_code)
+    sys.exit(_code)

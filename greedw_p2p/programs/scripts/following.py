@@ -1,0 +1,137 @@
+"""The script's own loop in the user's process, which computes no gradients.
+
+Each step takes its loss from the job. After a *kept step* (``ScriptSettings.keeps``), the weights
+and the optimizer state are loaded from the job's snapshot of exactly that step. After any other
+step the weights are outdated, and using them raises an error. The job never waits for this process.
+"""
+
+import math
+from typing import Any, Final, Protocol
+
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.programs.buffers import decode_buffer
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.flat_layout import PARAMETERS
+from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.pytorch.program_optimizer import OPTIMIZER, load_optimizer
+from greedw_p2p.programs.pytorch.state_tree import decode_tree
+from greedw_p2p.programs.pytorch.tensor_io import read_into, read_tensor
+from greedw_p2p.programs.pytorch.tensors import torch
+from greedw_p2p.programs.scripts.guards import LossGuard, OutdatedParameters, ScheduleGuard
+from greedw_p2p.programs.scripts.outline import named_tensors
+from greedw_p2p.programs.scripts.recipe import Recipe
+from greedw_p2p.programs.settings import ScriptSettings
+from greedw_p2p.snapshot import Snapshot, no_progress
+
+
+class ScriptJob(Protocol):
+    """The job that trains a script. The methods wait for it, and raise GreedwError if it ends."""
+
+    @property
+    def settings(self) -> ScriptSettings:
+        """The settings with which the job was submitted."""
+        ...
+
+    def loss_of(self, step: int) -> float:
+        """Return the loss of a step, counted from 1."""
+        ...
+
+    def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
+        """Return the verified snapshot of a kept step, and the locations of its tensors."""
+        ...
+
+    def record_resume_point(self, step: int, path: str) -> None:
+        """Record that a restarted script can continue after a step, and release earlier states."""
+        ...
+
+    def end(self) -> None:
+        """Stop the job if it is still running."""
+        ...
+
+
+class Following:
+    """Advances a script's model with its job."""
+
+    def __init__(self, recipe: Recipe, job: ScriptJob) -> None:
+        """Follow from the recipe's first step, which may be later than the job's."""
+        self._recipe, self._job = recipe, job
+        self.step = recipe.settings.first_step
+        """The number of optimizer steps that the script has taken."""
+
+        self._outdated: Final = OutdatedParameters(recipe, lambda: self.step)
+        self._schedule: Final = ScheduleGuard(recipe)
+        self._loss_guard: Final = LossGuard(recipe)
+        self._loaded_step = self.step
+        if self.step != job.settings.first_step:
+            self._load()
+        self._hook = recipe.optimizer.register_step_post_hook(self._after_step)
+
+    def loss(self, batch: Batch) -> float:
+        """Wait for the loss of the current step, which is the total over its batches.
+
+        Raises:
+            GreedwError: the job has ended before this step, or the script has diverged from it.
+        """
+        if self.step >= self._job.settings.steps:
+            raise ProgramError(
+                f"the script continues after its {self.step:,} planned steps",
+                hint="set the number of steps or epochs before the training call",
+            )
+        self._loss_guard.set_batch(batch)
+        return self._job.loss_of(self.step + 1)
+
+    def record_resume_point(self, path: str = "") -> None:
+        """Record that the script has saved a checkpoint of the current step, or needs none."""
+        if self._loaded_step == self.step:
+            self._job.record_resume_point(self.step, path)
+
+    def allow_cleanup(self) -> None:
+        """Let a framework move the outdated parameters while it handles an exception."""
+        self._outdated.unlock()
+
+    def finish(self) -> None:
+        """End the training. Outdated parameters stay locked."""
+        self._hook.remove()
+        self._job.end()
+        if self._loaded_step != self.step:
+            self._outdated.lock()
+        else:  # PyTorch moves the moments to their parameters' devices
+            self._recipe.optimizer.load_state_dict(self._recipe.optimizer.state_dict())
+
+    def _after_step(self, *_: object) -> None:
+        self.step += 1
+        self._schedule.check_step(self.step)
+        if not self._job.settings.keeps(self.step):
+            self._outdated.lock()
+            return
+        self._outdated.unlock()
+        self._loss_guard.check(self._loaded_step, self.step)
+        self._load()
+        self._loss_guard.record()
+
+    def _load(self) -> None:
+        snapshot, model_file = self._job.state_after(self.step)
+        tensors = named_tensors(self._recipe.module)
+        for stored in model_file.tensors:
+            if stored.start is not None and stored.name in tensors:
+                values = torch.empty(math.prod(stored.shape), dtype=torch.float32, device="cpu")
+                read_into(snapshot, PARAMETERS, no_progress, stored.start, values)
+                if not stored.is_trained:
+                    values = torch.from_numpy(decode_buffer(values.numpy()))
+                target = tensors[stored.name].detach()
+                values = values if target.is_floating_point() else values.round()
+                target.copy_(values.view(stored.shape))
+        optimizer = self._recipe.optimizer
+        optimizer.state.clear()
+
+        def read(name: str) -> Any:  # noqa: ANN401
+            # The moments stay on the host, because the job's worker may use the same GPU.
+            return read_tensor(snapshot, name, no_progress, "cpu")
+
+        parts = decode_tree(snapshot.metadata[OPTIMIZER], read)
+        if (found := parts[1]["steps_done"]) != self.step:
+            raise CheckpointError(f"the state of step {self.step:,} has {found:,} optimizer steps")
+        self._schedule.check_job(self.step, parts[0]["param_groups"])
+        load_optimizer(optimizer, parts[0], keeps_rates=True)
+        self._loaded_step = self.step

@@ -1,0 +1,201 @@
+"""Checks in the user's process that a script does nothing that the members do not repeat.
+
+Callbacks and the body of a loop run only in the user's process. If they change the training, or use
+weights that this process does not have, the script ends with an error instead of a wrong result.
+"""
+
+import copy
+import math
+import sys
+import warnings
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.pytorch.tensors import Tensor, flatten_arguments, torch
+from greedw_p2p.programs.scripts.outline import are_close, hyperparameters_in, hyperparameters_of
+from greedw_p2p.programs.scripts.recipe import (
+    BatchPosition,
+    Optimizer,
+    PeriodicScheduler,
+    Recipe,
+    Scheduler,
+    step_schedulers,
+)
+from greedw_p2p.programs.scripts.side_effects import preserved, seeded
+from greedw_p2p.programs.seeding import ProgramGenerators
+
+_METADATA: Final = frozenset({
+    "__hash__", "__len__", "device", "dim", "dtype", "element_size", "get_device", "grad",
+    "grad_fn", "is_complex", "is_cpu", "is_cuda", "is_floating_point", "is_leaf", "is_meta",
+    "is_sparse", "layout", "ndim", "nelement", "numel", "requires_grad", "requires_grad_", "shape",
+    "size",
+})  # fmt: skip
+"""The attributes and methods of a parameter that neither read nor write its values."""
+
+_LOSS_TOLERANCE: Final = 1e-4
+
+
+class OutdatedParameters:
+    """Makes every use of the trained parameters' values an error while they are locked."""
+
+    def __init__(self, recipe: Recipe, current_step: Callable[[], int]) -> None:
+        self._recipe, self._current_step = recipe, current_step
+        self._classes: Final[list[type]] = [type(parameter) for parameter in recipe.trained]
+        members = {"__torch_function__": classmethod(lambda _, *call: self._intercept(*call))}
+        self._locked_classes: Final = {
+            kind: type(kind.__name__, (kind,), members) for kind in set(self._classes)
+        }
+        self._is_locked = False
+
+    def lock(self) -> None:
+        """Forbid access to the values."""
+        if not self._is_locked:
+            for parameter, kind in zip(self._recipe.trained, self._classes, strict=True):
+                parameter.__class__ = self._locked_classes[kind]
+        self._is_locked = True
+
+    def unlock(self) -> None:
+        """Allow access to the values."""
+        if self._is_locked:
+            for parameter, kind in zip(self._recipe.trained, self._classes, strict=True):
+                parameter.__class__ = kind
+        self._is_locked = False
+
+    def _intercept(
+        self,
+        function: Any,  # noqa: ANN401
+        types: object,
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> object:
+        is_property = function.__name__ in {"__get__", "__set__"}
+        if (function.__self__ if is_property else function).__name__ in _METADATA:
+            return torch.nn.Parameter.__torch_function__(function, types, args, kwargs or {})
+        used = set(map(id, flatten_arguments((args, kwargs))))
+        name = next(n for n, p in self._recipe.module.named_parameters() if id(p) in used)
+        step = self._current_step()
+        raise ProgramError(
+            f"the script uses {name} after step {step:,}, but the job has not kept the weights of "
+            "that step",
+            hint=f"name the interval at which it needs them: greedw run --keep-every {step}. An "
+            "average of the weights that is updated in every step belongs in the optimizer",
+        )
+
+
+class ScheduleGuard:
+    """Compares the script's optimizer settings with those that its schedulers alone would give."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._recipe = recipe
+        self._planned: Optimizer = torch.optim.SGD([torch.zeros(1)])
+        self._planned.param_groups = [
+            copy.deepcopy({**group, "params": []}) for group in recipe.optimizer.param_groups
+        ]
+        self._planned.defaults = recipe.optimizer.defaults
+        self._schedulers: Final = [
+            PeriodicScheduler(_copy_scheduler(scheduler, self._planned), period)
+            for scheduler, period in recipe.schedulers
+        ]
+        self._trainable = self._trainable_flags()
+
+    def check_step(self, step: int) -> None:
+        """Check the settings with which the script has taken a step, and plan the next one.
+
+        Raises:
+            ProgramError: the script has changed the settings, or frozen or unfrozen a parameter.
+        """
+        optimizer = self._recipe.optimizer
+        if not are_close(hyperparameters_of(optimizer), hyperparameters_of(self._planned)):
+            raise ProgramError(
+                f"in step {step:,} the script has set the learning rate or another optimizer "
+                "setting itself, which the members do not repeat",
+                hint="express the change as a scheduler, such as LambdaLR",
+            )
+        if self._trainable_flags() != self._trainable:
+            raise ProgramError(
+                f"in step {step:,} the script has frozen or unfrozen a parameter, which the "
+                "members do not repeat",
+                hint="run each phase of the training as its own job",
+            )
+        with warnings.catch_warnings(action="ignore"):  # this optimizer never takes a step
+            step_schedulers(self._schedulers, step)
+
+    def check_job(self, step: int, groups: Sequence[dict[str, Any]]) -> None:
+        """Raise ProgramError unless the job's settings after a step are the planned ones."""
+        if not are_close(hyperparameters_in(groups), hyperparameters_of(self._planned)):
+            raise ProgramError(
+                f"after step {step:,} the members have another learning rate than the script",
+                hint="a scheduler must depend only on the number of its own steps",
+            )
+
+    def _trainable_flags(self) -> list[bool]:
+        return [parameter.requires_grad for parameter in self._recipe.optimized]
+
+
+def _copy_scheduler(scheduler: Scheduler, optimizer: Optimizer) -> Scheduler:
+    """Copy a scheduler for another optimizer. A deep copy could include the whole model."""
+    result = copy.copy(scheduler)
+    result.optimizer = optimizer
+    for name, value in vars(scheduler).items():
+        parts: list[Any] = list(value) if isinstance(value, list | tuple) else []  # pyright: ignore[reportUnknownArgumentType]
+        if parts and all(isinstance(part, torch.optim.lr_scheduler.LRScheduler) for part in parts):
+            setattr(result, name, [_copy_scheduler(part, optimizer) for part in parts])
+    return result
+
+
+class LossGuard:
+    """Detects any change to the loss function or the weights between two kept steps.
+
+    The weights in this process stay constant from one kept step to the next. The loss of a fixed
+    batch with a fixed seed must therefore be the same at both ends of that interval.
+    """
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._recipe = recipe
+        self._batch: Batch = None
+        self._recorded = math.nan
+        self._generators = ProgramGenerators()
+        self._generators.search(
+            [recipe.module, recipe.loss, *vars(sys.modules["__main__"]).values()]
+        )
+
+    def set_batch(self, batch: Batch) -> None:
+        """Use the first batch that is given."""
+        if self._batch is None:
+            self._batch = copy_batch(batch)
+            self.record()
+
+    def record(self) -> None:
+        """Record the loss with the current weights."""
+        self._recorded = self._loss()
+
+    def check(self, first: int, last: int) -> None:
+        """Raise ProgramError if the loss has changed between two steps."""
+        found = self._loss()
+        is_undefined = math.isnan(found) and math.isnan(self._recorded)
+        if not is_undefined and not math.isclose(found, self._recorded, rel_tol=_LOSS_TOLERANCE):
+            raise ProgramError(
+                f"between the steps {first:,} and {last:,} the script has changed the weights or a "
+                "variable on which its loss depends, which the members do not repeat",
+                hint="compute such a value inside the loss, from the trainer's step or epoch, or "
+                "from a buffer of the model that counts the steps",
+            )
+
+    def _loss(self) -> float:
+        try:
+            with torch.no_grad():
+                return self._compute()
+        except RuntimeError:  # the loss may differentiate the model itself
+            with torch.enable_grad():
+                return self._compute()
+
+    def _compute(self) -> float:
+        recipe = self._recipe
+        with seeded(0), preserved(recipe.module, recipe.owners):
+            self._generators.seed(0)
+            found = recipe.loss(copy_batch(self._batch), BatchPosition(0, 0))
+        loss: Tensor = found[0] if isinstance(found, tuple) else found
+        return float(loss.detach())

@@ -1,0 +1,264 @@
+"""The adapter for ``transformers.Trainer`` and its subclasses, such as those of TRL.
+
+It wraps ``train``, adds a callback, and replaces ``training_step``. The recipe's loss is the value
+that the trainer's own ``training_step`` passes to ``accelerator.backward``.
+"""
+
+import math
+import os
+from functools import wraps
+from typing import Any, Final
+
+from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.programs.scripts.following import Following
+from greedw_p2p.programs.scripts.recipe import (
+    BatchPosition,
+    Loss,
+    PeriodicScheduler,
+    Recipe,
+    class_names,
+    reinforcement_error,
+)
+from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders, check_loader
+from greedw_p2p.programs.scripts.session import ScriptSession
+from greedw_p2p.programs.scripts.side_effects import assigned, preserved, seeded
+from greedw_p2p.programs.settings import Precision, ScriptSettings
+
+HuggingFaceTrainer = Any
+Package = Any
+
+_ONLINE_TRAINERS: Final = frozenset(
+    {"GKDTrainer", "GRPOTrainer", "OnlineDPOTrainer", "PPOTrainer", "RLOOTrainer"}
+)
+_UNSUPPORTED_ARGUMENTS: Final = ("auto_find_batch_size", "deepspeed", "fsdp", "ignore_data_skip")
+_MEMBER_ARGUMENTS: Final = {
+    "eval_on_start": False,
+    "output_dir": ".trainer-output",
+    "push_to_hub": False,
+    "report_to": "none",
+}
+"""Training arguments with which a member writes and reports nothing outside the job's directory."""
+
+
+def install_arguments(session: ScriptSession, module: Package) -> None:
+    """On a member, override the training arguments that have outside effects."""
+    finish = module.TrainingArguments.__post_init__
+
+    @wraps(finish)
+    def finish_on_member(arguments: object) -> None:
+        vars(arguments).update(_MEMBER_ARGUMENTS)
+        finish(arguments)
+
+    if session.is_member:
+        module.TrainingArguments.__post_init__ = finish_on_member
+
+
+def install(session: ScriptSession, module: Package) -> None:
+    """Make ``Trainer.train`` run as a job."""
+    train = module.Trainer.train
+
+    @wraps(train)
+    def train_as_job(
+        trainer: HuggingFaceTrainer,
+        resume_from_checkpoint: object = None,
+        *args: object,
+        **kwargs: object,
+    ) -> object:
+        session.claim("Trainer.train()")
+        _check_supported(trainer)
+        if session.is_member:  # it gets the checkpoint's state with the job
+            resume_from_checkpoint = None
+        elif session.resume_point is not None:
+            resume_from_checkpoint = session.resume_point.path
+        adapter = _TrainerAdapter(session, trainer, module.TrainerCallback)
+        trainer.add_callback(adapter.callback)
+        try:
+            with assigned(trainer, training_step=adapter.training_step, log=adapter.log):
+                return train(trainer, resume_from_checkpoint, *args, **kwargs)
+        finally:
+            trainer.remove_callback(adapter.callback)
+            if adapter.following is not None:
+                adapter.following.finish()
+
+    module.Trainer.train = train_as_job
+
+
+def _check_supported(trainer: HuggingFaceTrainer) -> None:
+    if online := _ONLINE_TRAINERS & class_names(trainer):
+        raise reinforcement_error(f"the script uses {min(online)}")
+    for name in _UNSUPPORTED_ARGUMENTS:
+        if getattr(trainer.args, name, None):
+            raise ProgramError(f"the training argument {name} is not supported", hint="omit it")
+    if trainer.args.world_size > 1 or trainer.args.n_gpu > 1:
+        raise ProgramError(
+            "the trainer would use several GPUs of this machine, but a daemon uses one",
+            hint="select one GPU with CUDA_VISIBLE_DEVICES, and run a daemon for each GPU",
+        )
+
+
+class _TrainerAdapter:
+    """The replaced methods of one trainer, and its recipe."""
+
+    def __init__(self, session: ScriptSession, trainer: HuggingFaceTrainer, base: type) -> None:
+        self._session, self._trainer = session, trainer
+        self._own_step, self._own_log = trainer.training_step, trainer.log
+        hooks = {
+            "on_train_begin": self._on_train_begin,
+            "on_epoch_begin": self._on_epoch_begin,
+            "on_save": self._on_save,
+        }
+        self.callback: Final = type("GreedwCallback", (base,), hooks)()
+        self.following: Following | None = None
+        self._recipe: Recipe | None = None
+        self._has_begun = False
+        self._divides_by_items = self._divides_by_batches = False
+
+    # -- hooks ------------------------------------------------------------------------------------
+
+    def training_step(
+        self, model: Module, inputs: Batch, num_items_in_batch: object = None
+    ) -> Tensor:
+        """Return a batch's part of the job's loss."""
+        assert self._recipe is not None, "on_train_begin precedes the first step"
+        if not self._has_begun:
+            self._has_begun = True
+            model.train()
+            self._measure_scaling(inputs)
+            self.following = self._session.begin(self._recipe)
+        if self.following is None:
+            self._session.record_batch(inputs)
+            return self._own_step(model, inputs, num_items_in_batch)
+        model.train()
+        batches = self._recipe.settings.batches_in(self.following.step)
+        return torch.tensor(self.following.loss(inputs) / batches, device=self._trainer.args.device)
+
+    def log(self, logs: dict[str, float], *args: object, **kwargs: object) -> None:
+        """Log without the gradient norm, which would be 0 in this process."""
+        logs.pop("grad_norm", None)
+        self._own_log(logs, *args, **kwargs)
+
+    def _on_train_begin(self, *_: object, train_dataloader: Loader, **__: object) -> None:
+        trainer = self._trainer
+        check_loader(train_dataloader)
+        if hasattr(train_dataloader.dataset, "set_epoch"):
+            raise ProgramError(
+                "a data set with set_epoch() is not supported: any sample may be read at any time",
+                hint="draw random transformations in __getitem__",
+            )
+        for owner in (trainer.accelerator, trainer.optimizer):  # the members scale the loss
+            if getattr(owner, "scaler", None) is not None:
+                owner.scaler = torch.amp.GradScaler(enabled=False)
+        optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
+        settings = self._settings(len(train_dataloader))
+        self._recipe = Recipe(
+            trainer.model,
+            train_dataloader,
+            SamplerOrders(train_dataloader, settings.batches_read),
+            optimizer,
+            [PeriodicScheduler(trainer.lr_scheduler)],
+            settings,
+            self._loss,
+            self._batch_factor,
+            owners=[trainer],
+        )
+        self._session.watch_optimizer(optimizer)
+
+    def _on_epoch_begin(self, *_: object, **__: object) -> None:
+        recipe, following = self._recipe, self.following
+        if recipe and following and following.step % recipe.settings.steps_per_epoch:
+            raise ProgramError(
+                f"the script has ended an epoch early, after step {following.step:,}, which the "
+                "members do not repeat",
+                hint="shorten the data set instead",
+            )
+
+    def _on_save(self, *_: object, **__: object) -> None:
+        arguments = self._trainer.args
+        if self.following is not None and not arguments.save_only_model:
+            path = os.path.join(arguments.output_dir, f"checkpoint-{self.following.step}")
+            self.following.record_resume_point(os.path.abspath(path))
+
+    def _settings(self, batches: int) -> ScriptSettings:
+        arguments, state = self._trainer.args, self._trainer.state
+        accumulate = arguments.gradient_accumulation_steps
+        epoch, periods = -(-batches // accumulate), set[int]()
+        for strategy, steps in (
+            (arguments.eval_strategy, state.eval_steps),
+            (arguments.save_strategy, state.save_steps),
+        ):
+            periods |= {int(steps)} if strategy == "steps" else set()
+            periods |= {epoch} if strategy == "epoch" else set()
+        for callback in self._trainer.callback_handler.callbacks:
+            hook = getattr(type(callback), "on_epoch_end", None)  # pyright: ignore[reportUnknownArgumentType]
+            if hook is not None and not hook.__module__.startswith("transformers."):
+                periods.add(epoch)
+        return ScriptSettings(
+            steps=state.max_steps,
+            batches=batches,
+            accumulate=accumulate,
+            first_step=state.global_step,
+            keep_every=tuple(sorted(periods)),
+            clip_norm=float(max(arguments.max_grad_norm or 0, 0)),
+            precision=Precision.FLOAT16 if arguments.fp16 else Precision.FLOAT32,
+        )
+
+    # -- the loss ---------------------------------------------------------------------------------
+
+    def _loss(self, batch: Batch, position: BatchPosition) -> Loss:
+        assert self._recipe is not None
+        epoch = position.step / self._recipe.settings.steps_per_epoch
+        with assigned(self._trainer.state, global_step=position.step, epoch=epoch):
+            items = self._count_items(batch)
+            if items is None or not self._divides_by_items:
+                return self._captured_loss(batch, items, 1)
+            divisor = items.clamp(min=1)
+            return self._captured_loss(batch, divisor, 1) * divisor, float(items)
+
+    def _batch_factor(self, batches: int) -> float:
+        return 1 / batches if self._divides_by_batches else 1.0
+
+    def _measure_scaling(self, batch: Batch) -> None:
+        """Find out whether the loss is divided by a step's tokens or by its number of batches.
+
+        Both depend on the model, on the subclass and on the release.
+        """
+        items = self._count_items(batch)
+
+        def loss(item_factor: int, batches: int) -> float:
+            scaled = None if items is None else items.clamp(min=1) * item_factor
+            with seeded(0), preserved(self._trainer.model, [self._trainer]), torch.no_grad():
+                return float(self._captured_loss(batch, scaled, batches))
+
+        plain = loss(1, 1)
+        if items is not None:
+            self._divides_by_items = not math.isclose(loss(2, 1), plain, rel_tol=0.05)
+        if not self._divides_by_items and self._trainer.args.gradient_accumulation_steps > 1:
+            self._divides_by_batches = not math.isclose(loss(1, 2), plain, rel_tol=0.05)
+
+    def _count_items(self, batch: Batch) -> Tensor | None:
+        """Return the number of tokens by which the trainer would normalize a batch, if any."""
+        items = self._trainer.get_batch_samples(iter([batch]), 1, self._trainer.args.device)[1]
+        return None if items is None else torch.as_tensor(items)
+
+    def _captured_loss(self, batch: Batch, items: Tensor | None, batches: int) -> Tensor:
+        """Return the loss that ``training_step`` would backpropagate in a step of ``batches``."""
+        trainer, losses = self._trainer, list[Tensor]()
+
+        def capture(loss: Tensor, **_: object) -> None:
+            losses.append(loss)
+
+        with (
+            assigned(trainer.accelerator, backward=capture),
+            assigned(trainer, current_gradient_accumulation_steps=batches),
+        ):
+            self._own_step(trainer.model, copy_batch(batch), items)
+        if len(losses) != 1:
+            raise ProgramError(
+                f"{type(trainer).__name__}.training_step calls accelerator.backward {len(losses)} "
+                "times, which is not supported",
+                hint="return one loss from compute_loss instead",
+            )
+        return losses[0]

@@ -1,0 +1,340 @@
+"""The adapter for Lightning's ``Trainer.fit`` with automatic optimization.
+
+It wraps ``fit``, adds a callback, and replaces the module's ``training_step``. In the user's
+process, that method repeats the calls of ``log`` and ``append`` that the original makes with its
+loss. Other values of ``training_step`` are not available there.
+"""
+
+import inspect
+import math
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
+from importlib import import_module
+from typing import Any, Final
+
+from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.errors import ProgramError, format_names
+from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.programs.scripts.following import Following
+from greedw_p2p.programs.scripts.recipe import (
+    BatchPosition,
+    PeriodicScheduler,
+    Recipe,
+    adversarial_error,
+    class_names,
+)
+from greedw_p2p.programs.scripts.sample_orders import SamplerOrders, check_loader
+from greedw_p2p.programs.scripts.session import ScriptSession
+from greedw_p2p.programs.scripts.side_effects import assigned, preserved, seeded
+from greedw_p2p.programs.settings import Precision, ScriptSettings
+from greedw_p2p.programs.type_guards import is_mapping
+
+LightningTrainer = Any
+Package = Any
+
+_UNSUPPORTED_CALLBACKS: Final = frozenset({
+    "BaseFinetuning", "BatchSizeFinder", "GradientAccumulationScheduler", "LearningRateFinder",
+    "ModelPruning", "StochasticWeightAveraging", "Timer", "WeightAveraging",
+})  # fmt: skip
+"""Callbacks that change the training while it runs, or that need the weights at unknown steps."""
+
+
+def install(session: ScriptSession, package: Package) -> None:
+    """Make ``Trainer.fit`` run as a job."""
+    fit = package.Trainer.fit
+
+    @wraps(fit)
+    def fit_as_job(*args: object, **kwargs: object) -> None:
+        session.claim("Trainer.fit()")
+        call = inspect.signature(fit).bind(*args, **kwargs)
+        trainer, model = call.arguments["self"], call.arguments["model"]
+        module = getattr(model, "_orig_mod", model)  # the argument of torch.compile
+        _check_supported(trainer, module)
+        if session.is_member:  # it gets the checkpoint's state with the job
+            call.arguments["ckpt_path"] = None
+            _silence(trainer, package)
+        elif session.resume_point is not None:
+            call.arguments["ckpt_path"] = session.resume_point.path
+        adapter = _FitAdapter(session, trainer, module, package)
+        trainer.callbacks.append(adapter.callback)
+        try:
+            with adapter.replacements:
+                fit(*call.args, **call.kwargs)
+        finally:
+            trainer.callbacks.remove(adapter.callback)
+            if adapter.following is not None:
+                adapter.following.finish()
+
+    package.Trainer.fit = fit_as_job
+
+
+def _check_supported(trainer: LightningTrainer, module: Module) -> None:
+    if not module.automatic_optimization:
+        raise adversarial_error("the module uses manual optimization")
+    for callback in trainer.callbacks:
+        if _UNSUPPORTED_CALLBACKS & class_names(callback):
+            name = "max_time" if "Timer" in class_names(callback) else type(callback).__name__
+            raise ProgramError(
+                f"{name} is not supported, because callbacks run only in the user's process",
+                hint="remove it, or run this script with python",
+            )
+    if trainer.world_size > 1:
+        raise ProgramError(
+            "the trainer would use several devices, but a daemon uses one",
+            hint="give it devices=1, and run a daemon for each GPU",
+        )
+    if "dataloader_iter" in inspect.signature(module.training_step).parameters:
+        raise ProgramError("training_step(dataloader_iter) is not supported", hint="take a batch")
+    if trainer.reload_dataloaders_every_n_epochs:
+        raise ProgramError("reload_dataloaders_every_n_epochs is not supported", hint="omit it")
+    if trainer.gradient_clip_val and trainer.gradient_clip_algorithm == "value":
+        raise ProgramError("clipping by value is not supported", hint="clip by norm")
+
+
+def _silence(trainer: LightningTrainer, package: Package) -> None:
+    """Keep a member's trainer from validating, logging and writing files."""
+    trainer.num_sanity_val_steps = 0
+    trainer.loggers = [import_module(f"{package.__name__}.loggers.logger").DummyLogger()]
+    own = (one for one in trainer.callbacks if "SaveConfigCallback" not in class_names(one))
+    trainer.callbacks = [c for c in own if not type(c).__module__.startswith(package.__name__)]  # pyright: ignore[reportUnknownArgumentType]
+
+
+class _FitAdapter:
+    """The replaced methods of one module and its trainer, and their recipe."""
+
+    def __init__(
+        self, session: ScriptSession, trainer: LightningTrainer, module: Module, package: Package
+    ) -> None:
+        self._session, self._trainer, self._module = session, trainer, module
+        self._own_step, self._own_save = module.training_step, trainer.save_checkpoint
+        self._takes_index = len(inspect.signature(module.training_step).parameters) > 1
+        self._is_overridden = import_module(
+            f"{package.__name__}.utilities.model_helpers"
+        ).is_overridden
+        hooks = {"on_train_start": self._on_train_start, "on_exception": self._on_exception}
+        self.callback: Final = type("GreedwCallback", (package.Callback,), hooks)()
+        self.replacements: Final = ExitStack()
+        self.following: Following | None = None
+        self._recipe: Recipe | None = None
+        self._has_begun = False
+        self._position = BatchPosition(0, 0)
+        self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
+        self._repeats: list[Callable[[Tensor], object]] = []
+        self._returns_mapping = False
+
+    # -- hooks ------------------------------------------------------------------------------------
+
+    def _on_train_start(self, *_: object) -> None:
+        trainer = self._trainer
+        loader, (optimizer,) = trainer.train_dataloader, trainer.optimizers
+        check_loader(loader)
+        settings = self._settings()
+        if getattr(trainer.precision_plugin, "scaler", None) is not None:
+            trainer.precision_plugin.scaler = None  # the members scale the loss
+        epoch = settings.steps_per_epoch
+        self._recipe = Recipe(
+            self._module,
+            loader,
+            SamplerOrders(loader, settings.batches_read, is_started=True),
+            optimizer,
+            [
+                PeriodicScheduler(
+                    c.scheduler, c.frequency * (epoch if c.interval == "epoch" else 1)
+                )
+                for c in trainer.lr_scheduler_configs
+            ],
+            settings,
+            self._loss,
+            lambda _: 1 / settings.accumulate,
+            self._prepare,
+        )
+        self._session.watch_optimizer(optimizer)
+        self.replacements.enter_context(assigned(self._module, training_step=self._training_step))
+        self.replacements.enter_context(assigned(trainer, save_checkpoint=self._save_checkpoint))
+
+    def _on_exception(self, *_: object) -> None:
+        if self.following is not None:
+            self.following.allow_cleanup()
+
+    def _training_step(self, batch: Batch, batch_idx: int) -> object:
+        assert self._recipe is not None, "on_train_start precedes the first step"
+        if not self._has_begun:
+            self._has_begun = True
+            if not self._session.is_member:
+                self._find_repeats(batch)
+            self.following = self._session.begin(self._recipe)
+        if self.following is None:
+            self._session.record_batch(batch)
+            return self._call_own_step(batch, batch_idx)
+        settings, step = self._recipe.settings, self.following.step
+        if batch_idx // settings.accumulate != step % settings.steps_per_epoch:
+            raise ProgramError(
+                f"the script has skipped batches before step {step + 1:,}, which the members do "
+                "not repeat",
+                hint="shorten the data set instead, or resume from the end of an epoch",
+            )
+        mean = self.following.loss(batch) * settings.accumulate / settings.batches_in(step)
+        loss = torch.tensor(mean, device=self._module.device, requires_grad=True)
+        for repeat in self._repeats:
+            repeat(loss.detach())
+        return {"loss": loss} if self._returns_mapping else loss
+
+    def _save_checkpoint(
+        self, filepath: object, weights_only: object = None, **more: object
+    ) -> None:
+        self._own_save(filepath, weights_only, **more)
+        if self.following is not None and not weights_only:
+            self.following.record_resume_point(str(filepath))
+
+    def _settings(self) -> ScriptSettings:
+        trainer = self._trainer
+        if not math.isfinite(steps := trainer.estimated_stepping_batches):
+            raise ProgramError("the training has no end", hint="set max_epochs or max_steps")
+        batches, accumulate = int(trainer.num_training_batches), trainer.accumulate_grad_batches
+        periods, in_epoch = {-(-batches // accumulate)}, 0
+        # ModelCheckpoint has no public attribute for its every_n_train_steps argument.
+        periods |= {getattr(one, "_every_n_train_steps", 0) for one in trainer.checkpoint_callbacks}
+        interval = trainer.val_check_batch if trainer.enable_validation else None
+        if interval and trainer.check_val_every_n_epoch is not None:
+            in_epoch = int(interval)
+        elif interval:
+            periods.add(int(interval) // accumulate)
+        has_scaler = getattr(trainer.precision_plugin, "scaler", None) is not None
+        return ScriptSettings(
+            steps=int(steps),
+            batches=batches,
+            accumulate=accumulate,
+            first_step=trainer.global_step,
+            keep_every=tuple(sorted(periods - {0})),
+            keep_every_batches=in_epoch,
+            clip_norm=float(max(trainer.gradient_clip_val or 0, 0)),
+            precision=Precision.FLOAT16 if has_scaler else Precision.FLOAT32,
+        )
+
+    # -- the loss ---------------------------------------------------------------------------------
+
+    def _prepare(self, batch: Batch) -> Batch:
+        trainer, hook = self._trainer, "on_before_batch_transfer"
+        is_in_data = trainer.datamodule is not None and self._is_overridden(
+            hook, trainer.datamodule
+        )
+        batch = trainer.precision_plugin.convert_input(batch)
+        batch = getattr(trainer.datamodule if is_in_data else self._module, hook)(batch, 0)
+        return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+
+    def _loss(self, batch: Batch, position: BatchPosition) -> Tensor:
+        with self._at(position), self._without_metrics():
+            return _loss_in(self._call_own_step(batch, position.index))
+
+    def _call_own_step(self, batch: Batch, index: int) -> object:
+        return self._own_step(batch, index) if self._takes_index else self._own_step(batch)
+
+    @contextmanager
+    def _at(self, position: BatchPosition) -> Generator[None]:
+        """Make the trainer report a position, and apply its precision."""
+        own_class, self._position = self._trainer.__class__, position
+        self._trainer.__class__ = self._clocked_class
+        try:
+            with self._trainer.precision_plugin.train_step_context():
+                yield
+        finally:
+            self._trainer.__class__ = own_class
+
+    def _with_clock(self, own_class: type) -> type:
+        def epoch(_: object) -> int:
+            assert self._recipe is not None
+            return self._position.step // self._recipe.settings.steps_per_epoch
+
+        step = property(lambda _: self._position.step)
+        members = {"global_step": step, "current_epoch": property(epoch)}
+        return type(own_class.__name__, (own_class,), members)
+
+    @contextmanager
+    def _without_metrics(self) -> Generator[None]:
+        """Discard what ``training_step`` records, because no end of an epoch would clear it."""
+        lists = [(one, len(one)) for one in self._lists().values()]
+        with ExitStack() as stack:
+            stack.enter_context(assigned(self._module, log=_ignore, log_dict=_ignore))
+            for metric in self._metrics().values():
+                stack.enter_context(assigned(metric, forward=_zero, update=_ignore, compute=_zero))
+            try:
+                yield
+            finally:
+                for items, length in lists:
+                    del items[length:]
+
+    def _lists(self) -> dict[str, list[Any]]:
+        return {name: one for name, one in vars(self._module).items() if type(one) is list}
+
+    def _metrics(self) -> dict[str, Module]:
+        """Return the module's torchmetrics, except those that may be part of the loss."""
+        named = self._module.named_modules()
+        metrics = ((name, one) for name, one in named if hasattr(type(one), "is_differentiable"))  # pyright: ignore[reportUnknownArgumentType]
+        return {name: one for name, one in metrics if not one.is_differentiable}
+
+    def _find_repeats(self, batch: Batch) -> None:
+        """Call ``training_step`` once, and find the places where it records its loss."""
+        module, logged = self._module, list[tuple[str, object, tuple[Any, ...], dict[str, Any]]]()
+        lengths = {name: len(items) for name, items in self._lists().items()}
+        counts = {name: metric.update_count for name, metric in self._metrics().items()}
+
+        def log(name: str, value: object, *args: object, **kwargs: object) -> None:
+            logged.append((name, value, args, kwargs))
+
+        with seeded(0), preserved(module), assigned(module, log=log):
+            output = self._call_own_step(copy_batch(batch), 0)
+            added = [
+                (n, v) for n, items in self._lists().items() for v in items[lengths.get(n, 0) :]
+            ]
+            missing = [n for n, m in self._metrics().items() if m.update_count != counts.get(n)]
+        loss = float(_loss_in(output).detach())
+        self._returns_mapping = is_mapping(output)
+
+        def is_loss(value: Any) -> bool:  # noqa: ANN401
+            if isinstance(value, torch.Tensor) and value.numel() == 1:
+                value = float(value.detach())
+            return isinstance(value, float) and value == loss
+
+        for name, value, args, kwargs in logged:
+            if is_loss(value):
+                self._repeats.append(partial(_log_again, module, name, args, kwargs))
+        for name, value in added:
+            if is_loss(value):
+                self._repeats.append(partial(_append_again, module, name, isinstance(value, float)))
+        missing += (one[0] for one in (*logged, *added) if not is_loss(one[1]))
+        if missing:
+            PROGRAM_HOST.warn(
+                "training_step runs on the members, and only its loss is available here. "
+                f"{format_names(list(dict.fromkeys(missing)))} will not be recorded"
+            )
+
+
+def _loss_in(output: Any) -> Tensor:  # noqa: ANN401
+    loss = output.get("loss") if is_mapping(output) else output
+    if not isinstance(loss, torch.Tensor):
+        raise ProgramError(
+            "training_step has returned no loss, and skipping a batch is not supported",
+            hint="remove such samples from the data set",
+        )
+    return loss
+
+
+def _log_again(
+    module: Module, name: str, args: tuple[Any, ...], kwargs: dict[str, Any], loss: Tensor
+) -> None:
+    module.log(name, loss, *args, **kwargs)
+
+
+def _append_again(module: Module, name: str, is_float: bool, loss: Tensor) -> None:  # noqa: FBT001
+    getattr(module, name).append(float(loss) if is_float else loss)
+
+
+def _ignore(*_: object, **__: object) -> None:
+    """Discard a value that would be logged."""
+
+
+def _zero(*_: object, **__: object) -> Tensor:
+    return torch.zeros(())

@@ -1,0 +1,253 @@
+"""A script as a program: it runs in a thread up to its first training step, and stays there.
+
+The thread is suspended, not unwound, because an exception would run the script's ``finally`` blocks
+and delete its temporary directories. No loop runs on a member, so any step can be repeated, and
+nothing after the training call is executed.
+"""
+
+import copy
+import os
+import queue
+import signal
+import sys
+import threading
+import zlib
+from functools import cached_property, wraps
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Final
+
+import msgspec
+
+from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.program import Batch, Program, SampleOrders
+from greedw_p2p.programs.pytorch.tensors import Module, torch
+from greedw_p2p.programs.scripts.first_step import check_first_step
+from greedw_p2p.programs.scripts.outline import (
+    START_FILE,
+    ScriptLaunch,
+    load_start,
+    optimizer_state_of,
+    set_optimizer_state,
+)
+from greedw_p2p.programs.scripts.recipe import (
+    BatchPosition,
+    Loss,
+    Optimizer,
+    Recipe,
+    step_schedulers,
+)
+from greedw_p2p.programs.scripts.running import run_script
+from greedw_p2p.programs.scripts.session import ScriptSession
+from greedw_p2p.programs.scripts.side_effects import assigned
+from greedw_p2p.programs.seeding import seed_global_generators
+from greedw_p2p.programs.settings import LossKind, ScriptSettings
+from greedw_p2p.record import unpack
+
+_MEMBER_VARIABLES: Final = {
+    "GREEDW_MEMBER": "1",
+    "MPLBACKEND": "agg",
+    "TQDM_DISABLE": "1",
+    "WANDB_MODE": "disabled",
+}
+
+
+class ScriptProgram(Program):
+    """The program whose functions come from a script's recipe."""
+
+    def _import_main(self, path: Path) -> ModuleType:
+        try:
+            launch = unpack(path.read_bytes(), ScriptLaunch)
+        except (OSError, MalformedMessageError) as error:
+            raise ProgramError(f"the script's description cannot be read: {error}") from error
+        script = self.directory / os.fsdecode(launch.path)
+        self.name, self._outline = script.name, launch.outline
+        self._preloaded_modules = set(sys.modules) - {"__main__"}
+        self._thread = _ScriptThread(script, launch.seed)
+        self._initial_state: dict[str, Any] | None = None
+        """The state of the optimizer and the schedulers, unless it is in ``START_FILE``."""
+
+        with self.wrap_errors("the set-up"):
+            recipe = self._recipe = self._thread.start()
+            self._outline.check_structure(recipe)
+            if self._outline.settings.first_step:
+                load_start(recipe, self.directory / START_FILE, with_model=True)
+            else:
+                self._initial_state = copy.deepcopy(optimizer_state_of(recipe))
+            self._outline.check_hyperparameters(recipe)
+            size = recipe.orders.batch_size
+        self.script = msgspec.structs.replace(self._outline.settings, batch_size=size)
+        self._position, self._scale = BatchPosition(0, 0), 1.0
+        functions = ModuleType(script.stem)
+        vars(functions).update(
+            model=self._model,
+            data=lambda: (recipe.loader.dataset, []),
+            collate=recipe.loader.collate_fn,
+            loss=self._loss,
+            optimizer=self._optimizer,
+        )
+        return functions
+
+    @property
+    def epoch_samples(self) -> int:
+        """The number of samples that the script's sampler draws per epoch."""
+        return self._recipe.orders.samples
+
+    def orders(self, seed: int) -> SampleOrders:
+        """Return the orders of the script's sampler."""
+        del seed
+        return self._recipe.orders
+
+    @cached_property
+    def checksum(self) -> int:
+        """CRC-32 of a few samples and of the first epoch's order."""
+        return zlib.crc32(self._recipe.orders.checksum.to_bytes(4), super().checksum)
+
+    def locate(self, step: int, positions: range, start: int, kind: LossKind) -> None:
+        """Set the position of the next micro-batch, and its weight within its step.
+
+        The framework gives each batch of a step the same factor, also a short one at the end of an
+        epoch, whereas the job averages over the step's samples.
+        """
+        size = self._recipe.orders.batch_size
+        self._position = BatchPosition(step, start // size)
+        self._scale = self._recipe.batch_factor(-(-len(positions) // size))
+        if kind is LossKind.MEAN:
+            self._scale *= len(positions) / min(size, positions.stop - start // size * size)
+
+    def verify(self) -> None:
+        """Compare this process with the user's, and the recipe's gradient with the framework's."""
+        with self.wrap_errors("the first step"):
+            self._outline.check_values(self._recipe)
+            check_first_step(self._recipe, self._thread.compute_first_step)
+
+    def _is_own(self, name: str) -> bool:
+        module = sys.modules.get(name)
+        if name in self._preloaded_modules or type(module) is not ModuleType:
+            return False
+        return str(vars(module).get("__file__")).startswith(f"{self.directory}{os.sep}")
+
+    def _model(self) -> Module:
+        trained = set(map(id, self._recipe.trained))
+        for parameter in self._recipe.module.parameters():
+            parameter.requires_grad = id(parameter) in trained
+        return self._recipe.module
+
+    def _loss(self, _model: Module, batch: Batch) -> Loss:
+        found = self._recipe.loss(self._recipe.prepare(batch), self._position)
+        return found if isinstance(found, tuple) or self._scale == 1 else found * self._scale
+
+    def _optimizer(self, _model: Module, steps: int) -> tuple[Optimizer, "_Schedule"]:
+        del steps
+        if self._initial_state is None:
+            load_start(self._recipe, self.directory / START_FILE, with_model=False)
+        else:
+            set_optimizer_state(self._recipe, copy.deepcopy(self._initial_state))
+        return self._recipe.optimizer, _Schedule(self._recipe, self._outline.settings)
+
+
+class _Schedule:
+    """Steps a script's schedulers at their intervals, as a part of ``optimizer()``."""
+
+    def __init__(self, recipe: Recipe, settings: ScriptSettings) -> None:
+        self._schedulers, self._steps_done = recipe.schedulers, settings.first_step
+
+    def step(self) -> None:
+        self._steps_done += 1
+        step_schedulers(self._schedulers, self._steps_done)
+
+    def state_dict(self) -> dict[str, Any]:
+        states = [scheduler.state_dict() for scheduler, _ in self._schedulers]
+        return {"steps_done": self._steps_done, "schedulers": states}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._steps_done = state["steps_done"]
+        for (scheduler, _), stored in zip(self._schedulers, state["schedulers"], strict=True):
+            scheduler.load_state_dict(stored)
+
+
+class _ScriptThread:
+    """The thread that runs a script. It never runs at the same time as its caller."""
+
+    def __init__(self, path: Path, seed: int) -> None:
+        self._path, self._seed = path, seed
+        self._events: queue.Queue[Recipe | BaseException | None] = queue.Queue()
+        self._may_continue = threading.Event()
+        self._batches: list[Batch] = []
+        self._hook: Any = None
+
+    def start(self) -> Recipe:
+        """Run the script until it is about to compute its first batch."""
+        os.environ.update(_MEMBER_VARIABLES)
+        _disable_loader_workers()
+        threading.Thread(target=self._run, name="script", daemon=True).start()
+        recipe = self._wait()
+        assert recipe is not None, "a recipe precedes the first optimizer step"
+        self._hook.remove()
+        return recipe
+
+    def compute_first_step(self, optimizer: Optimizer) -> list[Batch]:
+        """Let the framework compute its first gradient, and return the batches that it used.
+
+        Before each batch, the global generators are seeded with the batch's index.
+        """
+        self._watch_optimizer(optimizer)
+        self._may_continue.set()
+        try:
+            self._wait()
+        finally:
+            self._hook.remove()
+        batches, self._batches = self._batches, []
+        return batches
+
+    def _wait(self) -> Recipe | None:
+        # The signal handlers and the number of threads belong to the worker.
+        threads = torch.get_num_threads()
+        with assigned(signal, signal=lambda *_: signal.SIG_DFL):
+            event = self._events.get()
+        torch.set_num_threads(threads)
+        if isinstance(event, BaseException):
+            raise event
+        return event
+
+    def _run(self) -> None:
+        session = ScriptSession(True, self._begin, self._watch_optimizer, self._record_batch)  # noqa: FBT003
+        try:
+            run_script(session, self._path, self._seed)
+        except BaseException as error:  # noqa: BLE001 - raised again by ``_wait``
+            self._events.put(error)
+        else:
+            self._events.put(ProgramError(f"{self._path.name} has ended without training"))
+
+    def _begin(self, recipe: Recipe) -> None:
+        self._events.put(recipe)
+        self._may_continue.wait()
+
+    def _record_batch(self, batch: Batch) -> None:
+        self._batches.append(copy_batch(batch))
+        seed_global_generators(len(self._batches) - 1)
+
+    def _watch_optimizer(self, optimizer: Optimizer) -> None:
+        self._hook = optimizer.register_step_pre_hook(self._suspend_before_step)
+
+    def _suspend_before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: Any) -> None:  # noqa: ANN401
+        # Lightning computes the gradient in a closure. The first argument is the optimizer.
+        for closure in filter(None, (*args[1:], kwargs.get("closure"))):
+            closure()
+        self._events.put(None)
+        threading.Event().wait()
+
+
+def _disable_loader_workers() -> None:
+    """Keep a script's loaders from starting processes, which would stay idle during the job."""
+    initialize = torch.utils.data.DataLoader.__init__
+
+    @wraps(initialize)
+    def without_workers(loader: Any, *args: object, **kwargs: object) -> None:  # noqa: ANN401
+        initialize(loader, *args, **kwargs)
+        vars(loader).update(num_workers=0, persistent_workers=False, timeout=0)
+        loader.prefetch_factor = loader.multiprocessing_context = None
+
+    torch.utils.data.DataLoader.__init__ = without_workers

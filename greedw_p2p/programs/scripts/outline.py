@@ -1,0 +1,191 @@
+"""The facts about a script's training that must be equal in all processes that run it."""
+
+import math
+import zlib
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Self
+
+import msgspec
+
+from greedw_p2p.programs import fingerprint
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.pytorch.program_optimizer import load_optimizer
+from greedw_p2p.programs.pytorch.tensors import Module, Tensor, projection, torch
+from greedw_p2p.programs.scripts.recipe import Optimizer, Recipe
+from greedw_p2p.programs.scripts.side_effects import seeded
+from greedw_p2p.programs.seeding import seed_global_generators
+from greedw_p2p.programs.settings import Fingerprint, ScriptSettings
+from greedw_p2p.record import Record
+
+START_FILE: Final = ".start"
+"""The state from which a resumed script continues, as a file that is sent with the job."""
+
+_HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")
+_WEIGHTS_TOLERANCE: Final = 1e-3
+_DIFFERENCE_HINT: Final = (
+    "the members run the script with the same arguments. Pass the environment variables that it "
+    "reads with --env, do not seed it from the time, and sort directory listings"
+)
+
+
+class Outline(Record, frozen=True):
+    """A summary of the recipe in the user's process.
+
+    ``names`` is a checksum of the trained parameters' names and shapes, and ``weights`` a scalar
+    projection of all parameters. ``seed`` is the script's PyTorch seed.
+    """
+
+    settings: ScriptSettings
+    optimizer: str
+    hyperparameters: tuple[float, ...]
+    names: int
+    weights: float
+    samples: int
+    data: Fingerprint
+    seed: int
+
+    @classmethod
+    def of(cls, recipe: Recipe) -> Self:
+        """Summarize a recipe before its first step."""
+        data = recipe.loader.dataset
+        with seeded(0):
+            data_fingerprint = fingerprint.fingerprint_of(partial(_read, data), len(data))
+        return cls(
+            recipe.settings,
+            type(recipe.optimizer).__name__,
+            hyperparameters_of(recipe.optimizer),
+            _names_checksum(recipe),
+            projection(recipe.module.parameters()),
+            len(data),
+            data_fingerprint,
+            recipe.orders.seed,
+        )
+
+    def check_structure(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe describes another training run."""
+        own, expected = recipe.settings, self.settings
+        for subject, found, submitted in (
+            ("number of samples", len(recipe.loader.dataset), self.samples),
+            ("number of batches per epoch", own.batches, expected.batches),
+            ("gradient accumulation", own.accumulate, expected.accumulate),
+            ("number of steps", own.steps, expected.steps),
+            ("gradient clipping", own.clip_norm, expected.clip_norm),
+            ("optimizer", type(recipe.optimizer).__name__, self.optimizer),
+            ("checksum of the trained parameters' names", _names_checksum(recipe), self.names),
+        ):
+            if found != submitted:
+                raise _difference_error(f"its {subject} is {found} instead of {submitted}")
+
+    def check_hyperparameters(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe starts with other settings of the optimizer."""
+        if not are_close(hyperparameters_of(recipe.optimizer), self.hyperparameters):
+            raise _difference_error("its learning rate or another optimizer setting differs")
+
+    def check_values(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe has other samples or other initial weights."""
+        data = recipe.loader.dataset
+        with seeded(0):
+            difference = fingerprint.difference(self.data, partial(_read, data), len(data))
+        if difference > fingerprint.DECODING_TOLERANCE:
+            raise _difference_error("its samples differ")
+        weights = projection(recipe.module.parameters())
+        if not math.isclose(weights, self.weights, abs_tol=_WEIGHTS_TOLERANCE):
+            raise _difference_error("its initial weights differ")
+
+
+class ScriptLaunch(Record, frozen=True):
+    """The main file of a script's job. ``path`` is relative to the job's directory.
+
+    ``seed`` initializes the global generators, so that a script that sets no seed still splits its
+    data and initializes its model in the same way everywhere.
+    """
+
+    path: bytes
+    seed: int
+    outline: Outline
+
+
+def hyperparameters_of(optimizer: Optimizer) -> tuple[float, ...]:
+    """Return the settings of an optimizer's groups that a script or a scheduler may change."""
+    return hyperparameters_in(optimizer.param_groups)
+
+
+def hyperparameters_in(groups: Sequence[dict[str, Any]]) -> tuple[float, ...]:
+    """Return the settings of parameter groups as numbers."""
+    values = (group[name] for group in groups for name in _HYPERPARAMETERS if name in group)
+    parts: Any = (value if isinstance(value, tuple | list) else [value] for value in values)
+    return tuple(float(number) for part in parts for number in part if number is not None)
+
+
+def are_close(one: Sequence[float], other: Sequence[float]) -> bool:
+    """Return whether two sets of hyperparameters are equal within rounding."""
+    pairs = zip(one, other, strict=False)
+    return len(one) == len(other) and all(math.isclose(a, b, rel_tol=1e-6) for a, b in pairs)
+
+
+def named_tensors(module: Module) -> dict[str, Tensor]:
+    """Return a model's parameters and buffers under all their names."""
+    parameters = module.named_parameters(remove_duplicate=False)
+    return dict(parameters) | dict(module.named_buffers(remove_duplicate=False))
+
+
+def optimizer_state_of(recipe: Recipe) -> dict[str, Any]:
+    """Return the states of the optimizer and the schedulers, without copying their tensors."""
+    schedulers = [scheduler.state_dict() for scheduler, _ in recipe.schedulers]
+    return {"optimizer": recipe.optimizer.state_dict(), "schedulers": schedulers}
+
+
+def set_optimizer_state(recipe: Recipe, state: dict[str, Any]) -> None:
+    """Load the result of ``optimizer_state_of``. The optimizer takes over its tensors."""
+    recipe.optimizer.state.clear()
+    load_optimizer(recipe.optimizer, state["optimizer"], keeps_rates=False)
+    for (scheduler, _), stored in zip(recipe.schedulers, state["schedulers"], strict=True):
+        scheduler.load_state_dict(stored)
+
+
+def save_start(recipe: Recipe, path: Path) -> None:
+    """Write the state of a script that has resumed from a checkpoint of its own."""
+    trained = set(map(id, recipe.trained))
+    tensors = {n: p.detach() for n, p in recipe.module.named_parameters() if id(p) in trained}
+    tensors |= dict(recipe.module.named_buffers())
+    torch.save({"tensors": tensors, **optimizer_state_of(recipe)}, path)
+
+
+def load_start(recipe: Recipe, path: Path, *, with_model: bool) -> None:
+    """Load the file of ``save_start``."""
+    state = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+    tensors = named_tensors(recipe.module)
+    for name, values in state["tensors"].items() if with_model else ():
+        tensors[name].detach().copy_(values)
+    set_optimizer_state(recipe, state)
+    # PyTorch moves the moments to their parameters' devices.
+    recipe.optimizer.load_state_dict(recipe.optimizer.state_dict())
+
+
+def with_kept_steps(settings: ScriptSettings, period: int) -> ScriptSettings:
+    """Return settings that also keep the state after every ``period`` steps, unless that is 0."""
+    periods = tuple(sorted({*settings.keep_every, period} - {0}))
+    return msgspec.structs.replace(settings, keep_every=periods)
+
+
+def _read(data: Any, numbers: Sequence[int]) -> list[Any]:  # noqa: ANN401
+    samples: list[Any] = []
+    for number in numbers:
+        seed_global_generators(number)
+        samples.append(data[number])
+    return samples
+
+
+def _names_checksum(recipe: Recipe) -> int:
+    trained = set(map(id, recipe.trained))
+    named = recipe.module.named_parameters()
+    return zlib.crc32(repr([(n, tuple(p.shape)) for n, p in named if id(p) in trained]).encode())
+
+
+def _difference_error(difference: str) -> ProgramError:
+    return ProgramError(
+        f"the script does not repeat the training that was submitted: {difference}",
+        hint=_DIFFERENCE_HINT,
+    )

@@ -1,0 +1,149 @@
+"""The training loop of ``greedw.train``, alone and under ``greedw run``."""
+
+import warnings
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+
+from greedw_p2p.programs.batches import to_device
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.pytorch.tensors import Module, torch
+from greedw_p2p.programs.scripts.following import Following
+from greedw_p2p.programs.scripts.recipe import (
+    BatchPosition,
+    Loss,
+    Optimizer,
+    PeriodicScheduler,
+    Recipe,
+    step_schedulers,
+)
+from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
+from greedw_p2p.programs.scripts.session import SESSIONS, ScriptSession
+from greedw_p2p.programs.settings import ScriptSettings
+
+_LOADER_OPTIONS: Final = (
+    "collate_fn", "multiprocessing_context", "num_workers", "pin_memory", "prefetch_factor",
+    "timeout", "worker_init_fn",
+)  # fmt: skip
+
+
+def step_losses(
+    model: Module,
+    loader: Loader,
+    optimizer: Optimizer,
+    loss_function: Any,  # noqa: ANN401
+    schedulers: Sequence[PeriodicScheduler],
+    settings: ScriptSettings,
+) -> Iterator[tuple[int, float]]:
+    """Train, and yield the number of steps taken and the loss after each optimizer step."""
+    session = SESSIONS[0] if SESSIONS else None
+    if session is not None:
+        session.claim("greedw.train()")
+        settings = _resumed(session, settings, schedulers)
+    if not any(module.training for module in model.modules()):
+        model.train()
+    modes = [(module, module.training) for module in model.modules()]
+
+    def loss(batch: Batch, _: BatchPosition) -> Loss:
+        for module, is_training in modes:  # the loop's body may have evaluated the model
+            if module.training != is_training:
+                module.training = is_training
+        return _checked(loss_function(model, batch))
+
+    recipe = Recipe(
+        model,
+        loader,
+        SamplerOrders(loader, settings.batches_read),
+        optimizer,
+        schedulers,
+        settings,
+        loss,
+        lambda batches: 1 / batches,
+        lambda batch: to_device(batch, next(model.parameters()).device),
+    )
+    optimizer.zero_grad()
+    if session is None:
+        return _train_locally(recipe, None)
+    session.watch_optimizer(optimizer)
+    following = session.begin(recipe)
+    return _train_locally(recipe, session) if following is None else _follow(recipe, following)
+
+
+def _resumed(
+    session: ScriptSession, settings: ScriptSettings, schedulers: Sequence[PeriodicScheduler]
+) -> ScriptSettings:
+    """Skip the steps that an earlier process of this script has already yielded."""
+    if session.is_member:  # it gets the state of a later first step with the job
+        return msgspec.structs.replace(settings, first_step=0)
+    if session.resume_point is None or session.resume_point.step <= settings.first_step:
+        return settings
+    with warnings.catch_warnings(action="ignore"):  # the optimizer has taken no step
+        for step in range(settings.first_step, session.resume_point.step):
+            step_schedulers(schedulers, step + 1)
+    return msgspec.structs.replace(settings, first_step=session.resume_point.step)
+
+
+def _checked(loss: Any) -> Loss:  # noqa: ANN401
+    is_pair = isinstance(loss, tuple) and len(loss) == 2  # pyright: ignore[reportUnknownArgumentType]
+    value: Any = loss[0] if is_pair else loss
+    if not isinstance(value, torch.Tensor) or value.numel() != 1:
+        raise ProgramError(
+            f"the loss function returned {type(value).__name__}, not a tensor with one number",
+            hint="return the mean over the batch, or (sum, weight)",
+        )
+    return (value, float(loss[1])) if is_pair else value
+
+
+def _follow(recipe: Recipe, following: Following) -> Iterator[tuple[int, float]]:
+    try:
+        data, first_batch = recipe.loader.dataset, next(recipe.orders.batches(0, 0))
+        batch = recipe.prepare(recipe.loader.collate_fn([data[index] for index in first_batch]))
+        while following.step < recipe.settings.steps:
+            loss = following.loss(batch)
+            recipe.optimizer.step()
+            step_schedulers(recipe.schedulers, following.step)
+            yield following.step, loss
+            following.record_resume_point()
+    finally:
+        following.finish()
+
+
+def _train_locally(recipe: Recipe, session: ScriptSession | None) -> Iterator[tuple[int, float]]:
+    settings, batches = recipe.settings, iter(())
+    for step in range(settings.first_step, settings.steps):
+        epoch, offset = divmod(step, settings.steps_per_epoch)
+        first = offset * settings.accumulate
+        if step == settings.first_step or not offset:
+            batches = _read_epoch(recipe, epoch, first)
+        count, total, weight = settings.batches_in(step), 0.0, None
+        for index, batch in enumerate(map(recipe.prepare, islice(batches, count)), first):
+            if session is not None:
+                session.record_batch(batch)
+            found = recipe.loss(batch, BatchPosition(step, index))
+            if isinstance(found, tuple):
+                loss, weight = found[0], (weight or 0.0) + found[1]
+            else:
+                loss = found / count
+            loss.backward()
+            total += float(loss.detach())
+        for parameter in recipe.trained if weight else ():
+            if parameter.grad is not None:
+                parameter.grad /= weight
+        if settings.clip_norm:
+            torch.nn.utils.clip_grad_norm_(recipe.trained, settings.clip_norm)
+        recipe.optimizer.step()
+        recipe.optimizer.zero_grad()
+        step_schedulers(recipe.schedulers, step + 1)
+        yield step + 1, total / (weight or 1.0)
+
+
+def _read_epoch(recipe: Recipe, epoch: int, first: int) -> Iterator[Batch]:
+    """Read an epoch's batches with the loader's settings, in the order that a job would use."""
+    options = {name: getattr(recipe.loader, name) for name in _LOADER_OPTIONS}
+    sampler = list(recipe.orders.batches(epoch, first))
+    return iter(
+        torch.utils.data.DataLoader(recipe.loader.dataset, batch_sampler=sampler, **options)
+    )

@@ -1,0 +1,124 @@
+"""The description of a script's training that an adapter builds."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
+from greedw_p2p.programs.settings import ScriptSettings
+
+Optimizer = Any
+Scheduler = Any
+Loss = Tensor | tuple[Tensor, float]
+"""A batch's loss, or ``(sum, weight)`` if a step divides all its sums by all its weights."""
+
+_PLATEAU_SCHEDULERS: Final = frozenset({"ReduceLROnPlateau", "GreedyLR"})
+
+
+class BatchPosition(NamedTuple):
+    """The number of earlier optimizer steps, and the index of a batch within its epoch."""
+
+    step: int
+    index: int
+
+
+class PeriodicScheduler(NamedTuple):
+    """A learning rate scheduler, which is stepped after every ``period`` optimizer steps."""
+
+    scheduler: Scheduler
+    period: int = 1
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """A training run. ``loss`` may be called for any position, any number of times."""
+
+    model: Module
+    loader: Loader
+    orders: SamplerOrders
+    optimizer: Optimizer
+    schedulers: Sequence[PeriodicScheduler]
+    settings: ScriptSettings
+    loss: Callable[[Batch, BatchPosition], Loss]
+    batch_factor: Callable[[int], float]
+    """Returns the factor on each batch's loss in a step of that many batches."""
+
+    prepare: Callable[[Batch], Batch] = lambda batch: batch
+    """Converts a batch of the loader to the argument of ``loss``."""
+
+    owners: Sequence[object] = ()
+    """The objects other than the model in which ``loss`` may record metrics."""
+
+    def __post_init__(self) -> None:
+        for scheduler, _ in self.schedulers:
+            name = type(scheduler).__name__
+            if _PLATEAU_SCHEDULERS & class_names(scheduler):
+                raise ProgramError(
+                    f"{name} is not supported: the members do not wait for the script's evaluation",
+                    hint="use a schedule that depends only on the step, such as CosineAnnealingLR; "
+                    "or use greedw train, which supports ReduceLROnPlateau",
+                )
+            if not isinstance(scheduler, torch.optim.lr_scheduler.LRScheduler):
+                raise ProgramError(
+                    f"the scheduler {name} is not supported: it is not a PyTorch LRScheduler",
+                    hint="express the schedule as torch.optim.lr_scheduler.LambdaLR",
+                )
+
+    @cached_property
+    def trained(self) -> list[Tensor]:
+        """The parameters that the optimizer updates."""
+        return [parameter for parameter in self.optimized if parameter.requires_grad]
+
+    @property
+    def optimized(self) -> list[Tensor]:
+        """The optimizer's parameters, frozen ones included."""
+        return [p for group in self.optimizer.param_groups for p in group["params"]]
+
+    @cached_property
+    def module(self) -> Module:
+        """The model, together with the optimizer's other parameters, such as those of a loss."""
+        known = set(map(id, self.model.parameters()))
+        others = [parameter for parameter in self.trained if id(parameter) not in known]
+        if not all(isinstance(parameter, torch.nn.Parameter) for parameter in others):
+            raise ProgramError(
+                "the optimizer updates a tensor that is not a parameter",
+                hint="wrap it in torch.nn.Parameter",
+            )
+        if not others:
+            return self.model
+        return torch.nn.ModuleDict({"model": self.model, "loss": torch.nn.ParameterList(others)})
+
+
+def step_schedulers(schedulers: Sequence[PeriodicScheduler], steps_done: int) -> None:
+    """Step the schedulers that are due after this number of optimizer steps."""
+    for scheduler, period in schedulers:
+        if steps_done % period == 0:
+            scheduler.step()
+
+
+def class_names(value: object) -> set[str]:
+    """Return the names of an object's class and of its base classes."""
+    return {kind.__name__ for kind in type(value).__mro__}
+
+
+def adversarial_error(reason: str) -> ProgramError:
+    """Return the refusal of a training run with alternating updates."""
+    return ProgramError(
+        f"{reason}: alternating updates, as in a GAN, are not supported",
+        hint="greedw applies one gradient per step. Combine the losses into one, with one "
+        "optimizer, or run this script with python",
+    )
+
+
+def reinforcement_error(reason: str) -> ProgramError:
+    """Return the refusal of a training run that generates its own samples."""
+    return ProgramError(
+        f"{reason}: reinforcement learning is not supported, because its samples depend on the "
+        "model",
+        hint="train on a fixed data set, as SFTTrainer and DPOTrainer do, or run this script with "
+        "python",
+    )

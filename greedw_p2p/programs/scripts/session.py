@@ -1,0 +1,55 @@
+"""The interface between an adapter and the process that runs a script."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.scripts.following import Following
+from greedw_p2p.programs.scripts.recipe import Optimizer, Recipe
+
+
+class ResumePoint(NamedTuple):
+    """The step after which a restarted script continues, and the framework's checkpoint of it."""
+
+    step: int
+    path: str
+
+
+@dataclass(slots=True)
+class ScriptSession:
+    """One run of a script, on a member or in the user's process."""
+
+    is_member: bool
+    begin: Callable[[Recipe], Following | None]
+    """Is called before the first batch is computed. On a member, it suspends the script, and
+    returns None only if the framework is to compute its first step for comparison."""
+
+    watch_optimizer: Callable[[Optimizer], None] = lambda _: None
+    """Is called with the optimizer before its first step begins."""
+
+    record_batch: Callable[[Batch], None] = lambda _: None
+    """Is called with each batch that the framework computes itself."""
+
+    resume_point: ResumePoint | None = None
+    """Set if the script is run again for a job that has already started."""
+
+    is_claimed: bool = False
+
+    def claim(self, call: str) -> None:
+        """Record that the script has made its training call.
+
+        Raises:
+            ProgramError: the script has trained before.
+        """
+        if self.is_claimed:
+            raise ProgramError(
+                f"the script calls {call} a second time, but a job has one training run",
+                hint="train all epochs in one call, and give each further run its own greedw run",
+            )
+        self.is_claimed = True
+
+
+SESSIONS: Final[list[ScriptSession]] = []
+"""The session of this process; empty unless greedw runs the script."""
