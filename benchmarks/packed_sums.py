@@ -23,8 +23,7 @@ from typing import Final
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from greedw_cli.jobs.program_start import PackedProgram
-from greedw_cli.jobs.train import upload_program
+from greedw_cli.jobs.program_start import PackedProgram, upload_program
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster

@@ -174,11 +174,6 @@ class NodeRuntime:
         )
         self.fetch = self.exchange.fetch
         self._names: dict[NodeId, str] = {m.node: m.name for m in record.contacts}
-        self.programs = ProgramDistributor(
-            ProgramFiles(directory.path, identity.name, allows_programs),
-            self.fetch,
-            lambda: [member.node for member in self.mesh.members()],
-        )
         self._data_server = DataServer(self._send_content)
         self.data_sets = DataSetResolver(
             DataStore(directory.path, identity.name, data_limits),
@@ -186,6 +181,12 @@ class NodeRuntime:
             self.fetch,
             self.post,
             is_busy=self._is_busy,
+        )
+        self.programs = ProgramDistributor(
+            ProgramFiles(directory.path, identity.name, allows_programs),
+            self.data_sets,
+            self.fetch,
+            lambda: [member.node for member in self.mesh.members()],
         )
         self._checkpoints = _cleaned_store(directory)
         self.provisional_results = ProvisionalResults(
@@ -554,8 +555,12 @@ class NodeRuntime:
         return self.programs.content(digest) or self._jobs.content(digest)
 
     def _is_busy(self) -> bool:
+        """Return whether rounds may be using the network: several members have a job's data."""
         ledger = self._node.ledger
-        return ledger is not None and ledger.running_job is not None
+        if ledger is None or ledger.running_job is None:
+            return False
+        job, is_lacking = ledger.running_job.spec.id, self._node.job_data.is_lacking
+        return sum(not is_lacking(job, member) for member in ledger.config.ids) > 1
 
     def _attempt_finished(self, finished: events.AttemptFinished) -> None:
         self._sampler.finish()

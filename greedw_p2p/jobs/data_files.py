@@ -63,7 +63,7 @@ class DataListing(Record, frozen=True):
 def has_transferable_data(spec: JobSpec) -> bool:
     """Return whether a job has data that members can transfer to each other.
 
-    The data set that ships with greedw is on every node, and a program reads its own data.
+    The data set that ships with greedw is on every node, and a program's manifest lists its data.
     """
     return bool(spec.data_dir) and spec.kind not in {PROGRAM, ALLREDUCE}
 
@@ -132,6 +132,11 @@ def file_key(data: ContentDigest, file: DataFile) -> bytes:
     member can resume from another.
     """
     return _key(b"greedw data file 1\0", data + pack(file))
+
+
+def stream_key(program: ContentDigest) -> bytes:
+    """Return the key under which members request a program's data (``programs.manifest``)."""
+    return _key(b"greedw data stream 1\0", program)
 
 
 def _files_in(kind: str, directory: Path) -> dict[str, Path]:

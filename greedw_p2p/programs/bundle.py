@@ -1,8 +1,8 @@
 """Program bundles: collecting a program's files, packing them, and unpacking them safely.
 
 Only source files are sent, never pickled objects, so machines with the same files have the same
-program. A bundle holds the main file, the files that it imports from its own directory, and any
-that the user adds.
+program. A bundle holds the main file, the files that it imports from its own directory, and small
+data files. Of the other data files, it holds only a list (``manifest.py``).
 
 The packed form is a compressed sequence of msgpack values: the format version, the main file's
 name, then the name and content of each file. The same files always give the same bytes, and
@@ -10,13 +10,12 @@ therefore the same digest.
 """
 
 import ast
-import errno
 import hashlib
 import os
 import stat
 import sys
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path, PurePosixPath
@@ -36,7 +35,7 @@ msgpack: Any = _msgpack
 
 PACKED_BYTES_MAX: Final = 16 * MIB
 """Maximum size of a packed program, which each member holds in memory to forward it. Source code
-takes a few KB; larger files are data and belong on the machines."""
+takes a few KB; large files travel through the data store."""
 
 FILES_BYTES_MAX: Final = 64 * MIB
 """Maximum total size of a program's files. It guards against decompression bombs."""
@@ -48,7 +47,8 @@ DEPTH_MAX: Final = 16
 
 _FORMAT: Final = 1
 _COMPRESSION_LEVEL: Final = 9
-_SKIPPED_NAMES: Final = {"__pycache__"}
+_GENERATED_FILES: Final = 3
+"""Files that greedw adds to the user's: the package list, the launch settings and the manifest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,15 +64,12 @@ class Bundle:
         return sum(map(len, self.files.values()))
 
 
-def collect(path: Path, extra: Iterable[Path] = ()) -> Bundle:
-    """Read a program's main file, its imports from the same directory, and ``extra`` files.
-
-    An extra directory is included recursively, except for hidden files. Symbolic links are
-    followed.
+def collect(path: Path) -> Bundle:
+    """Read a program's main file and its imports from the same directory.
 
     Raises:
-        ProgramError: a file is unreadable, is not valid Python or is outside the program's
-            directory, or the files exceed the size limit.
+        ProgramError: a file is unreadable or is not valid Python, or the files exceed the size
+            limit.
     """
     path = Path(os.path.abspath(path))
     directory = path.parent
@@ -83,22 +80,9 @@ def collect(path: Path, extra: Iterable[Path] = ()) -> Bundle:
         name = file.relative_to(directory).as_posix()
         if name in files:
             continue
-        files[name] = _read(file, name)
+        files[name] = read_file(file, name)
         pending.extend(_imported_files(file, name, files[name], directory))
         _check_size(files)
-    for given in extra:
-        for file in _walk_files(Path(os.path.abspath(given))):
-            if not file.is_relative_to(directory):
-                raise ProgramError(
-                    f"{given} is not in the program's directory {directory}",
-                    hint=(
-                        "move it there, or put it at the same path on every member and do not "
-                        "send it"
-                    ),
-                )
-            name = file.relative_to(directory).as_posix()
-            files.setdefault(name, _read(file, name))
-            _check_size(files)
     return Bundle(path.name, files)
 
 
@@ -106,18 +90,19 @@ def pack(bundle: Bundle) -> bytes:
     """Serialize a program. The same files always give the same bytes.
 
     Raises:
-        ProgramError: the result exceeds ``PACKED_BYTES_MAX``.
+        ProgramError: the files or the result exceed their size limit.
     """
     values: list[int | str | bytes] = [_FORMAT, bundle.main]
     for name, content in sorted(bundle.files.items()):
         values += name, content
     packer = msgpack.Packer(unicode_errors="surrogateescape")
     packed = zlib.compress(b"".join(map(packer.pack, values)), _COMPRESSION_LEVEL)
-    if len(packed) > PACKED_BYTES_MAX:
+    if len(packed) > PACKED_BYTES_MAX or bundle.nbytes > FILES_BYTES_MAX:
         raise ProgramError(
-            f"the program is {len(packed) / MIB:.1f} MiB when packed, more than the limit of "
-            f"{PACKED_BYTES_MAX // MIB} MiB",
-            hint="put large files at the same path on every member, and read them there",
+            f"the program's source and the list of its data files take {bundle.nbytes / MIB:.1f} "
+            f"MiB, and {len(packed) / MIB:.1f} MiB when packed. The limits are "
+            f"{FILES_BYTES_MAX // MIB} and {PACKED_BYTES_MAX // MIB} MiB",
+            hint="move data out of the source files, and combine small data files into archives",
         )
     return packed
 
@@ -144,7 +129,10 @@ def unpack(packed: bytes) -> Bundle:
         raise MalformedMessageError(f"the packed program lacks its main file {bundle.main!r}")
     directories = {directory for name in bundle.files for directory in PurePosixPath(name).parents}
     for name in bundle.files:
-        _check_name(name)
+        if not is_valid_name(name):
+            raise MalformedMessageError(
+                f"the packed program has an invalid file name {name[:80]!r}"
+            )
         if PurePosixPath(name) in directories:
             raise MalformedMessageError(
                 f"the packed program has both a file and a directory named {name!r}"
@@ -153,20 +141,26 @@ def unpack(packed: bytes) -> Bundle:
 
 
 def write(bundle: Bundle, directory: Path) -> Path:
-    """Write a program into a new or empty directory and return the path of its main file.
+    """Write the files that are missing or differ in a directory; return the main file's path.
 
     Raises:
-        OSError: the directory is not empty or cannot be written.
+        OSError: the directory cannot be written.
     """
-    directory.mkdir(parents=True, exist_ok=True)
-    if any(directory.iterdir()):
-        raise FileExistsError(errno.EEXIST, "a program needs an empty directory", str(directory))
     for name, content in bundle.files.items():
         target = directory / name
-        target.parent.mkdir(parents=True, exist_ok=True)
-        with target.open("xb") as file:
-            file.write(content)
+        is_same_size = target.is_file() and target.stat().st_size == len(content)
+        if not is_same_size or target.read_bytes() != content:
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.unlink(missing_ok=True)
+            target.write_bytes(content)
     return directory / bundle.main
+
+
+def is_valid_name(name: str) -> bool:
+    """Return whether a name is a plain relative path within the limits."""
+    parts = name.split("/")
+    is_plain = "\0" not in name and {"", ".", ".."}.isdisjoint(parts)
+    return is_plain and len(parts) <= DEPTH_MAX and len(os.fsencode(name)) <= NAME_BYTES_MAX
 
 
 # -- collecting -----------------------------------------------------------------------------------
@@ -198,25 +192,8 @@ def _imported_files(file: Path, name: str, source: bytes, directory: Path) -> It
             yield imported_file
 
 
-def _walk_files(given: Path, ancestors: tuple[Path, ...] = ()) -> Iterator[Path]:
-    """Yield a directory's files, following symlinks. ``ancestors`` are its resolved parents."""
-    if not given.is_dir():
-        yield given
-        return
-    if (real := given.resolve()) in ancestors:
-        raise ProgramError(
-            f"{given} is a link to a directory that contains it", hint="remove the link"
-        )
-    try:
-        inside = sorted(given.iterdir())
-    except OSError as error:
-        raise ProgramError(f"{given} cannot be read: {error.strerror}") from error
-    for path in inside:
-        if path.name not in _SKIPPED_NAMES and not path.name.startswith("."):
-            yield from _walk_files(path, (*ancestors, real))
-
-
-def _read(file: Path, name: str) -> bytes:
+def read_file(file: Path, name: str) -> bytes:
+    """Return the content of a file for a bundle; raises ProgramError."""
     try:
         if not stat.S_ISREG(file.stat().st_mode):
             raise ProgramError(f"{name} is not a regular file", hint="move it out of the directory")
@@ -232,7 +209,7 @@ def _check_size(files: Mapping[str, bytes]) -> None:
         raise ProgramError(
             f"{len(files)} files of {nbytes / MIB:.1f} MiB are too many to be sent: the limit is "
             f"{FILES_MAX} files and {FILES_BYTES_MAX // MIB} MiB",
-            hint="put data at the same path on every member, and read it there",
+            hint="move data out of the source files, and install large libraries on the members",
         )
 
 
@@ -263,8 +240,7 @@ def _parse(content: bytes) -> Bundle:
     values.feed(content)
     if (version := values.unpack()) != _FORMAT:
         raise ValueError(f"its format is {version!r}; this greedw supports {_FORMAT}")
-    # Allow two files beyond the user's limit: the package list and the launch settings.
-    main, *rest = islice(values, 1 + 2 * (FILES_MAX + 2))
+    main, *rest = islice(values, 1 + 2 * (FILES_MAX + _GENERATED_FILES))
     names, contents = rest[::2], rest[1::2]
     if values.tell() != len(content) or not len(set(names)) == len(names) == len(contents):
         raise ValueError("it is truncated, or has a duplicate file or too many files")
@@ -273,11 +249,3 @@ def _parse(content: bytes) -> Bundle:
     if not all(isinstance(one, bytes) for one in contents):
         raise ValueError("a file's content is not bytes")
     return Bundle(main, dict(zip(names, contents, strict=True)))
-
-
-def _check_name(name: str) -> None:
-    """Reject a name that is not a plain relative path within the limits."""
-    parts = name.split("/")
-    is_plain = all(part not in {"", ".", ".."} and "\0" not in part for part in parts)
-    if not is_plain or len(parts) > DEPTH_MAX or len(os.fsencode(name)) > NAME_BYTES_MAX:
-        raise MalformedMessageError(f"the packed program has an invalid file name {name[:80]!r}")

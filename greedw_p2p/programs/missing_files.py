@@ -5,27 +5,27 @@ error, so without this check the program could silently train on less data than 
 directory.
 """
 
-import inspect
 import os
-import sys
-import traceback
 from collections.abc import Generator
 from contextlib import contextmanager
-from functools import cache
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from greedw_p2p.programs.errors import format_names
+from greedw_p2p.programs.file_access import (
+    PathUse,
+    PathUser,
+    add_watcher,
+    path_user,
+    remove_watcher,
+)
 
 _PATHS_MAX: Final = 100_000
 """Maximum recorded paths. A data set may open millions."""
 
 _LEVELS_UP_MAX: Final = 2
 """Maximum ``..`` components in a path that is treated as relative to the program's directory."""
-
-_IMPORTERS: Final = ("importlib", "pkg_resources", "pkgutil")
-
-_active_watchers: Final[list["MissingFiles"]] = []
 
 
 class MissingFiles:
@@ -40,42 +40,20 @@ class MissingFiles:
     @contextmanager
     def watching(self) -> Generator[None]:
         """Record the paths that are opened, listed or tested."""
-        _install_audit_hook()
-        stat = os.stat
-
-        def recording_stat(path: Any, **options: Any) -> os.stat_result:  # noqa: ANN401
-            self.record(path, is_listed=False)
-            return stat(path, **options)
-
-        # os.stat raises no audit event, so it is wrapped. shutil checks these sets for the features
-        # that os.stat supports.
-        for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-            supported.add(recording_stat)
-        os.stat = recording_stat
-        _active_watchers.append(self)
+        watcher = partial(self._record)  # a distinct object, because blocks may be nested
+        add_watcher(watcher)
         try:
             yield
         finally:
-            _active_watchers.remove(self)
-            os.stat = stat
+            remove_watcher(watcher)
 
-    def record(self, path: object, *, is_listed: bool) -> None:
-        """Record one path; descriptors are ignored."""
-        if isinstance(path, str | bytes | os.PathLike) and len(self._accessed_paths) < _PATHS_MAX:
-            name = os.fsdecode(path)  # pyright: ignore[reportUnknownArgumentType]
-            self._accessed_paths[name] = is_listed or self._accessed_paths.get(name, False)
-
-    def is_called_by_program(self) -> bool:
-        """Return whether the current call comes from the program and not from an import.
-
-        Imports and package metadata lookups list every directory in ``sys.path``.
-        """
-        for frame, _ in traceback.walk_stack(inspect.currentframe()):
-            if frame.f_code.co_filename.startswith(f"{self._directory}{os.sep}"):
-                return True
-            if any(word in str(frame.f_globals.get("__name__")) for word in _IMPORTERS):
-                break
-        return False
+    def _record(self, name: str, use: PathUse) -> None:
+        if use is PathUse.WRITE or len(self._accessed_paths) >= _PATHS_MAX:
+            return
+        if use is not PathUse.LIST:
+            self._accessed_paths.setdefault(name, False)
+        elif path_user((f"{self._directory}{os.sep}",)) is PathUser.PROGRAM:
+            self._accessed_paths[name] = True
 
     def describe_unsent(self) -> str:
         """Describe accessed files that exist only in the original directory; empty if none."""
@@ -111,18 +89,3 @@ class MissingFiles:
         lacking = [name for name in names if not os.path.lexists(copy / name)]
         visible = [name for name in lacking if not name.startswith((".", "__pycache__"))]
         return [Path(relative, name).as_posix() for name in visible]
-
-
-@cache
-def _install_audit_hook() -> None:
-    sys.addaudithook(_audit_hook)  # cannot be removed
-
-
-def _audit_hook(event: str, arguments: tuple[Any, ...]) -> None:
-    if not _active_watchers:
-        return
-    if event == "open":
-        if not arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            _active_watchers[-1].record(arguments[0], is_listed=False)
-    elif event in {"os.listdir", "os.scandir"} and _active_watchers[-1].is_called_by_program():
-        _active_watchers[-1].record(arguments[0] or os.curdir, is_listed=True)

@@ -181,6 +181,7 @@ def test_closing_the_server_cancels_calls_and_fails_their_clients(tmp_path: Path
         (b'{"call": "echo", "args": []}\n', "cannot be read"),
         (b"[" * 60_000 + b"\n", "cannot be read"),
         (b"x" * (2 * LINE_BYTES_MAX) + b"\n", "too long"),
+        (b"body 99999999999\n", "too long"),
     ],
 )
 def test_malformed_request_gets_an_error_response(

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from greedw_daemon.configuration.data_limits import DataLimits
-from greedw_daemon.datasets import resolver as resolver
+from greedw_daemon.datasets import download
 from greedw_daemon.datasets.server import DataServer
 from greedw_daemon.datasets.store import DataStore
 from greedw_p2p.errors import DataSetError, MalformedMessageError
@@ -40,7 +40,7 @@ DIGEST: Final = ContentDigest(b"d" * 16)
 
 @pytest.fixture(autouse=True)
 def _small_parts(monkeypatch: pytest.MonkeyPatch) -> None:  # pyright: ignore[reportUnusedFunction]
-    monkeypatch.setattr(resolver, "PART_BYTES_MIN", 64 * 1024)
+    monkeypatch.setattr(download, "PART_BYTES_MIN", 64 * 1024)
 
 
 def job_on(path: Path) -> JobSpec:

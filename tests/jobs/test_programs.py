@@ -15,6 +15,7 @@ import xxhash
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.programs import ProgramDistributor, ProgramPart
+from greedw_daemon.network.content import Pending
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.errors import DaemonError, DataSetError
 from greedw_p2p.ids import NO_STATE, ContentDigest, StateDigest
@@ -42,11 +43,11 @@ class ProgramNode(FakeNode):
     """A node that distributes programs. ``has_permission`` is its program permission."""
 
     def __init__(self, folder: Path, *, has_permission: bool = False) -> None:
-        super().__init__()
+        super().__init__(folder)
         self.has_permission, self.folder = has_permission, folder / "programs"
         folder.mkdir(exist_ok=True)
         files = ProgramFiles(folder, "lab-2", lambda: self.has_permission)
-        self.programs = ProgramDistributor(files, self.fetch, lambda: [HOLDER])
+        self.programs = ProgramDistributor(files, self.data_sets, self.fetch, lambda: [HOLDER])
 
     async def refusal(self, spec: JobSpec) -> str:
         """Return the reason why this node refuses another member's job."""
@@ -222,14 +223,34 @@ def test_program_is_kept_while_a_checkpoint_of_its_job_exists(tmp_path: Path) ->
     assert files.read_packed(unneeded) is None
 
 
+def test_stored_program_is_served_after_a_restart(tmp_path: Path) -> None:
+    packed = packed_of(TINY)
+    ProgramFiles(tmp_path, "lab-2", lambda: True).write_packed(
+        digest_of(packed), packed, is_local=False
+    )
+
+    async def main() -> None:
+        node = ProgramNode(tmp_path)
+        assert node.programs.content(b"x" * 16) is None
+        while isinstance(content := node.programs.content(digest_of(packed)), Pending):  # noqa: ASYNC110 - a peer polls too
+            await asyncio.sleep(0.001)
+        assert content == packed
+        await node.close()
+
+    run(main())
+
+
 def test_damaged_program_files_are_extracted_again(tmp_path: Path) -> None:
     files = ProgramFiles(tmp_path, "lab-2", lambda: True)
     packed = packed_of(TINY)
     digest = digest_of(packed)
     files.write_packed(digest, packed, is_local=True)
-    main = Path(files.extract(digest)[1])
+    main = Path(files.extract(digest).main)
     main.write_text("")
-    assert files.extract(digest) == (packed, str(main))
+    output = main.with_name("output.txt")
+    output.write_text("kept")
+    assert files.extract(digest).packed == packed
+    assert output.read_text() == "kept"
     assert main.read_text() == TINY
     (main.parents[1] / "packed").write_bytes(packed[:-1])
     with pytest.raises(DataSetError, match="is not on lab-2"):

@@ -14,8 +14,8 @@ from greedw_p2p.programs.errors import ProgramError
 from .conftest import MakeProgram
 
 
-def names(path: Path, *extra: Path) -> list[str]:
-    return sorted(collect(path, extra).files)
+def names(path: Path) -> list[str]:
+    return sorted(collect(path).files)
 
 
 def packed(*values: object) -> bytes:
@@ -59,30 +59,6 @@ def test_star_import_bundles_the_modules_listed_in_dunder_all(make_program: Make
     assert names(path) == ["nets/__init__.py", "nets/a.py", "train_it.py"]
 
 
-def test_extra_files_and_directories_are_bundled_without_hidden_files(
-    make_program: MakeProgram,
-) -> None:
-    hidden = {"words/__pycache__/a.pyc": "", "words/.hidden": ""}
-    path = make_program("", {"words/list.py": "", "words/deep/more.py": "", **hidden})
-    (path.parent / "vocabulary.txt").write_bytes(b"\x00\xff")
-    found = collect(path, [path.parent / "words", path.parent / "vocabulary.txt"])
-    assert sorted(found.files) == [
-        "train_it.py", "vocabulary.txt", "words/deep/more.py", "words/list.py"
-    ]  # fmt: skip
-    assert found.files["vocabulary.txt"] == b"\x00\xff"
-
-
-def test_file_outside_program_directory_is_rejected_by_name(
-    make_program: MakeProgram, tmp_path: Path
-) -> None:
-    (tmp_path / "elsewhere.txt").write_text("")
-    with pytest.raises(
-        ProgramError, match=r"elsewhere\.txt is not in the program's directory"
-    ) as error:
-        collect(make_program(""), [tmp_path / "elsewhere.txt"])
-    assert error.value.hint
-
-
 @pytest.mark.parametrize(
     ("source", "files", "message"),
     [
@@ -106,11 +82,11 @@ def test_program_that_could_not_run_on_peers_is_rejected_when_bundled(
 def test_oversized_program_is_rejected_with_hint(
     make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path = make_program("", {"data.py": "x = 1\n" * 100})
+    path = make_program("import data", {"data.py": "x = 1\n" * 100})
     monkeypatch.setattr(bundle, "FILES_BYTES_MAX", 100)
     with pytest.raises(ProgramError, match="too many to be sent") as error:
-        collect(path, [path.parent / "data.py"])
-    assert "at the same path on every member" in error.value.hint
+        collect(path)
+    assert "move data out of the source files" in error.value.hint
 
 
 letters = st.characters(exclude_characters="/\0", exclude_categories=["Cs"])
@@ -135,12 +111,15 @@ def test_digest_depends_on_file_content() -> None:
     assert len(digests) == 2
 
 
-def test_bundle_is_written_only_into_an_empty_directory(tmp_path: Path) -> None:
+def test_writing_a_bundle_replaces_only_changed_files(tmp_path: Path) -> None:
     main = write(Bundle("a.py", {"a.py": b"1", "nets/b.py": b"2"}), tmp_path / "new")
     assert main == tmp_path / "new/a.py"
     assert (tmp_path / "new/nets/b.py").read_bytes() == b"2"
-    with pytest.raises(FileExistsError, match="empty directory"):
-        write(Bundle("c.py", {"c.py": b""}), tmp_path / "new")
+    before = main.stat()
+    (tmp_path / "new/nets/b.py").write_bytes(b"3")
+    write(Bundle("a.py", {"a.py": b"1", "nets/b.py": b"2"}), tmp_path / "new")
+    assert (tmp_path / "new/nets/b.py").read_bytes() == b"2"
+    assert (main.stat().st_ino, main.stat().st_mtime_ns) == (before.st_ino, before.st_mtime_ns)
 
 
 @pytest.mark.parametrize(
@@ -187,8 +166,8 @@ def test_bundle_with_too_many_files_is_rejected() -> None:
         names = ["a.py", *map(str, range(files - 1))]
         return packed(1, "a.py", *(value for name in names for value in (name, b"")))
 
-    assert len(unpack(program(bundle.FILES_MAX + 2)).files) == bundle.FILES_MAX + 2
-    for files in (bundle.FILES_MAX + 3, 100_000):
+    assert len(unpack(program(bundle.FILES_MAX + 3)).files) == bundle.FILES_MAX + 3
+    for files in (bundle.FILES_MAX + 4, 100_000):
         with pytest.raises(MalformedMessageError, match="too many"):
             unpack(program(files))
 
@@ -200,24 +179,3 @@ def test_decompression_stops_at_the_size_limit(
     monkeypatch.setattr(bundle, "FILES_MAX", 1)
     with pytest.raises(MalformedMessageError, match="too long"):
         unpack(packed(1, "a.py", "a.py", bytes(10_000_000)))
-
-
-def test_linked_directories_are_bundled_and_cyclic_or_broken_links_are_rejected(
-    tmp_path: Path,
-) -> None:
-    tables, elsewhere = tmp_path / "mine" / "tables", tmp_path / "elsewhere"
-    for folder in (tables, elsewhere):
-        folder.mkdir(parents=True)
-        (folder / "rows.txt").write_text(folder.name)
-    (tables / "autumn").symlink_to(elsewhere)
-    main = tables.with_name("a.py")
-    main.touch()
-    assert collect(main, [tables]).files["tables/autumn/rows.txt"] == b"elsewhere"
-    for target, message in (
-        (tables, "link to a directory that contains it"),
-        ("gone", "cannot be read"),
-    ):
-        (elsewhere / "link").symlink_to(target)
-        with pytest.raises(ProgramError, match=message):
-            collect(main, [tables])
-        (elsewhere / "link").unlink()

@@ -46,6 +46,24 @@ def test_check_prints_readable_summary_and_lists_extra_files(
     assert "copy" not in done.stdout
 
 
+def test_check_finds_the_files_that_a_program_reads_and_prints_its_output_once(
+    make_program: MakeProgram, run_greedw: RunCommand
+) -> None:
+    source = (
+        READS + "open('log.txt', 'w').write(open('.env').read() if os.path.exists('.env') else '')"
+    )
+    files = {"table.tsv": "1" + " " * 2_000_000, "unused.tsv": "2", ".env": "KEY=1"}
+    done = run_greedw("check", make_program("import os\n" + source, files), "--json")
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.count("hello 1") == 1
+    answer = json.loads(done.stdout)
+    assert answer["files"] == ["train_it.py", "table.tsv"]
+    assert (
+        "credentials are not sent: .env. To send one to all members: --with .env"
+        in answer["notes"][0]
+    )
+
+
 @pytest.mark.parametrize(
     ("source", "code", "message"),
     [

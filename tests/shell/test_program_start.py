@@ -119,13 +119,10 @@ def test_missing_arguments_and_variables_are_explained(
 
 
 def test_check_and_train_name_files_that_are_not_sent_with_the_job(on: Run, tmp_path: Path) -> None:
-    path = from_files(tmp_path, "rows/*.npy")
+    (tmp_path / "mine").mkdir()
+    path = from_files(tmp_path, "../rows/*.npy").rename(tmp_path / "mine" / "tables.py")
     for command in ("check", "train"):
-        assert "copy of its files, and looks for rows" in on("a", command, path, code=6).err
-    np.save(tmp_path / "rows" / "second.npy", np.ones((9, 6)))
-    one = ("--with", tmp_path / "rows" / "first.npy")
-    for done in (on("a", "check", path, *one), on("a", "train", path, "--epochs", 1, *one)):
-        assert "looks for rows/second.npy, which the copy lacks" in done.out + done.err
+        assert "copy of its files, and looks for ../rows" in on("a", command, path, code=6).err
 
 
 def test_changed_data_is_refused_by_resume_and_not_needed_by_export_or_predict(

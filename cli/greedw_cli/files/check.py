@@ -109,9 +109,12 @@ def check(
     try:
         detected = kind or (kind_of(file) if texts is None else FileKind.VECTORS)
         if detected is FileKind.PROGRAM:
-            program = PackedProgram.of(file, extra or (), arguments or (), variables or ())
+            directory, given = (
+                chosen_state_dir(context, state_dir),
+                (arguments or (), variables or ()),
+            )
+            program = PackedProgram.from_run(file, extra or (), *given, directory)
             options = ProgramOptions(seed, batch, micro_batch, precision)
-            directory = chosen_state_dir(context, state_dir)
             check_program(program, options, optimizer, directory, as_json=as_json)
             return
         reject_program_options(path_text(file), with_=extra, arguments=arguments, env=variables)

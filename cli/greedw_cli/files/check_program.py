@@ -10,6 +10,7 @@ import msgspec
 from greedw_cli import formatting
 from greedw_cli.console import print_json, print_line
 from greedw_cli.isolation import daemon_environment, run_isolated
+from greedw_cli.jobs.program_reads import program_environment
 from greedw_cli.jobs.program_start import PackedProgram
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.optim.settings import OptimizerKind
@@ -48,20 +49,31 @@ class TrialResult(msgspec.Struct, frozen=True):
     """The device of a PyTorch model, and the reason if ``auto`` selected the CPU."""
 
 
+def _write_copy(program: PackedProgram, packed: bytes, directory: Path) -> Path:
+    """Create a working directory in which the data files are links, and return its main file."""
+    main = write(unpack(packed), directory)
+    for name in {*program.data.directories, *map(os.path.dirname, program.data.sizes)}:
+        (directory / name).mkdir(parents=True, exist_ok=True)
+    for name in program.data.sizes:
+        (directory / name).symlink_to(program.origin / name)
+    return main
+
+
 def _run_trial(
-    program: PackedProgram, options: ProgramOptions, optimizer: OptimizerKind, state_dir: Path
+    program: PackedProgram,
+    packed: bytes,
+    options: ProgramOptions,
+    optimizer: OptimizerKind,
+    state_dir: Path,
 ) -> TrialResult:
     """Run a copy of the program in the daemon's environment, as a worker does."""
-    daemon_variables = environment = daemon_environment(state_dir)
-    if environment is None:  # a daemon started later may lack this shell's variables
-        environment = {
-            n: v for n, v in os.environ.items() if n not in program.launch.referenced_variables
-        }
+    daemon_variables = daemon_environment(state_dir)
+    environment = program_environment(program.launch, daemon_variables)
     with tempfile.TemporaryDirectory(
         prefix="greedw-check-", ignore_cleanup_errors=True
     ) as directory:
         try:
-            path = write(unpack(program.packed), Path(directory, "program", "files").resolve())
+            path = _write_copy(program, packed, Path(directory, "program", "files").resolve())
         except OSError as error:
             raise DataSetError(f"the program cannot be copied to {directory}: {error}") from error
         trial = RoundTrial(str(path), options, optimizer)
@@ -89,11 +101,9 @@ def check_program(
     Raises:
         DataSetError: the program cannot be trained.
     """
-    result, packages = (
-        _run_trial(program, options, optimizer, state_dir),
-        packages_of(program.bundle),
-    )
-    notes, files = list(result.notes), program.files
+    packed, packages = program.pack(), packages_of(program.bundle)
+    result = _run_trial(program, packed, options, optimizer, state_dir)
+    notes, files = [*program.data.notes, *result.notes], program.files
     if packages:
         notes.append(f"every member needs {formatting.listing([str(one) for one in packages])}")
     if as_json:
@@ -127,6 +137,6 @@ def check_program(
     )
     if result.device:
         print_line(f"device: {result.device}")
-    print_line(f"sent to the members: {program.summary} ({formatting.size(len(program.packed))})")
+    print_line(f"sent to the members: {program.summary(packed)}")
     for note in notes:
         print_line(f"note: {note}")

@@ -1,20 +1,39 @@
-"""Pack a program's files, arguments and variables for ``check`` and ``train``."""
+"""Pack a program's files, arguments and variables, and upload them to the local daemon."""
 
+import base64
 import os
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final, Self
 
 import typer
 
-from greedw_p2p.programs.bundle import Bundle, collect, pack
-from greedw_p2p.programs.errors import format_names
+from greedw_cli import formatting
+from greedw_cli.console import print_stderr
+from greedw_cli.jobs.program_reads import find_accesses
+from greedw_cli.waiting import reporting_wait
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.server import BODY_BYTES_MAX
+from greedw_p2p.jobs.kinds import PROGRAM
+from greedw_p2p.limits import MIB
+from greedw_p2p.programs.bundle import FILES_MAX, Bundle, collect, digest_of, pack, read_file
+from greedw_p2p.programs.errors import ProgramError, format_names
+from greedw_p2p.programs.file_access import FileAccesses
+from greedw_p2p.programs.file_selection import FileSelection, select_files
 from greedw_p2p.programs.launch import LaunchSettings
+from greedw_p2p.programs.manifest import MANIFEST_FILE, DataManifest, DataStream, Ranges
 from greedw_p2p.programs.packages import with_packages
+from greedw_p2p.record import pack as pack_record
 
 PANEL: Final = "Your own program"
+
+PART_BYTES: Final = 45_000
+"""Program bytes per control call. Base64 adds a third, and the daemon accepts 64 KiB per line."""
+
+BUNDLED_BYTES_MAX: Final = 1 * MIB
+"""Total size of the data files that are packed with the source. Such files, like a vocabulary, stay
+on the members as long as the job's checkpoints, whatever their owners' limits for data."""
 
 _NAMED_MAX: Final = 12
 _DIRECTORY_FILES_MAX: Final = 3
@@ -37,8 +56,9 @@ Extra = Annotated[
         show_default=False,
         rich_help_panel=PANEL,
         help=(
-            "An extra file or directory that the program needs, inside its directory. "
-            "Modules that it imports from there are included automatically."
+            "Also send this file or directory, which is inside the program's directory. Modules "
+            "that the program imports from there, and files that it opens with Python, are sent "
+            "automatically. May be repeated."
         ),
     ),
 ]
@@ -59,44 +79,94 @@ Variables = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class PackedProgram:
-    """A program's files, its launch settings, and the packed bytes sent to members."""
+    """A program's bundle and launch settings, and the data files that travel outside the bundle."""
 
     bundle: Bundle
     launch: LaunchSettings
-    packed: bytes
+    data: FileSelection
 
     @classmethod
     def of(
-        cls, path: Path, extra: Iterable[Path], arguments: Sequence[str], variables: Iterable[str]
+        cls,
+        path: Path,
+        extra: Iterable[Path],
+        arguments: Sequence[str],
+        variables: Iterable[str],
+        accesses: FileAccesses | None = None,
     ) -> Self:
-        """Read and pack a program.
+        """Read a program, and select the files to send with it (``file_selection`` has the rules).
+
+        Args:
+            path: the main file.
+            extra: the paths of ``--with``.
+            arguments: the program's arguments.
+            variables: the values of ``--env``.
+            accesses: the paths that a run of the program used, from a ``FileRecorder``.
 
         Raises:
-            ProgramError: the program cannot be read, or is too large to be sent.
+            ProgramError: the program cannot be read, or has too many files.
             typer.BadParameter: a variable cannot be passed on.
         """
-        bundle, origin = collect(path, extra), Path(os.path.abspath(path)).parent
-        try:
-            launch = LaunchSettings.create(bundle, origin, arguments, variables)
-        except ValueError as error:
-            raise typer.BadParameter(str(error), param_hint="--env") from error
-        return cls(bundle, launch, pack(launch.added_to(with_packages(bundle))))
+        source, origin = collect(path), Path(os.path.abspath(path)).parent
+        given = _launch_settings(source, origin, arguments, variables := tuple(variables))
+        words = *arguments, *map(os.fsdecode, given.variables.values())
+        selection = select_files(source, origin, extra, words, accesses or FileAccesses())
+        small = _bundled_names(selection.sizes, FILES_MAX - len(source.files))
+        files = {name: read_file(origin / name, name) for name in small}
+        bundle = Bundle(source.main, {**source.files, **files})
+        sizes = {name: size for name, size in selection.sizes.items() if name not in files}
+        data = FileSelection(sizes, selection.directories, selection.notes)
+        return cls(bundle, _launch_settings(bundle, origin, arguments, variables), data)
+
+    @classmethod
+    def from_run(
+        cls,
+        path: Path,
+        extra: Iterable[Path],
+        arguments: Sequence[str],
+        variables: Iterable[str],
+        state_dir: Path,
+    ) -> Self:
+        """Like ``of``, but first run the program in a subprocess to find the files that it uses."""
+        origin, variables = Path(os.path.abspath(path)).parent, tuple(variables)
+        launch = _launch_settings(collect(path), origin, arguments, variables)
+        accesses = find_accesses(origin / path.name, launch, state_dir)
+        return cls.of(path, extra, arguments, variables, accesses)
+
+    @property
+    def origin(self) -> Path:
+        """The program's directory."""
+        return Path(os.fsdecode(self.launch.origin))
 
     @property
     def files(self) -> tuple[str, ...]:
         """The names of the user's files, the main one first."""
-        return self.bundle.main, *sorted(set(self.bundle.files) - {self.bundle.main})
+        others = {*self.bundle.files, *self.data.sizes} - {self.bundle.main}
+        return self.bundle.main, *sorted(others)
 
-    @property
-    def summary(self) -> str:
-        """A one-line summary of the files."""
-        top_level_counts = Counter(name.partition("/")[0] for name in self.files)
-        shown: dict[str, None] = {}
-        for name in self.files:
-            count = top_level_counts[top := name.partition("/")[0]]
-            shown[f"{top}/ ({count:,} files)" if count > _DIRECTORY_FILES_MAX else name] = None
-        more = f" and {len(shown) - _NAMED_MAX:,} more" if len(shown) > _NAMED_MAX else ""
-        return ", ".join(list(shown)[:_NAMED_MAX]) + more
+    def pack(self, manifest: DataManifest | None = None) -> bytes:
+        """Return the bytes that members receive; raises ProgramError if they are too many."""
+        bundle = self.launch.added_to(with_packages(self.bundle))
+        if manifest is not None:
+            bundle = Bundle(bundle.main, {**bundle.files, MANIFEST_FILE: pack_record(manifest)})
+        return pack(bundle)
+
+    def summary(self, packed: bytes) -> str:
+        """Return one line with the files and their total size, given the result of ``pack``."""
+        sizes = {name: len(content) for name, content in self.bundle.files.items()}
+        sizes |= self.data.sizes
+        shown: dict[str, int] = {}
+        for top, names in _by_top_level(self.files).items():
+            nbytes = sum(sizes[name] for name in names)
+            if len(names) > _DIRECTORY_FILES_MAX:
+                shown[f"{top}/ ({len(names):,} files, {formatting.size(nbytes)})"] = nbytes
+            else:
+                shown |= {name: sizes[name] for name in names}
+        main, *others = shown
+        largest = set(sorted(others, key=lambda item: -shown[item])[: _NAMED_MAX - 1])
+        more = f" and {len(others) - len(largest):,} more" if len(others) > len(largest) else ""
+        total = formatting.size(len(packed) + sum(self.data.sizes.values()))
+        return f"{', '.join([main, *(item for item in others if item in largest)])}{more} ({total})"
 
     def shell_note(self, daemon_variables: Mapping[str, str] | None) -> str:
         """Return a note on shell variables that the program reads but will not inherit."""
@@ -112,6 +182,103 @@ class PackedProgram:
             "shell's "
             f"variables. To pass one: --env {not_inherited[0]}"
         )
+
+
+def upload_program(client: ControlClient, program: PackedProgram) -> dict[str, str]:
+    """List a program's files, upload them to the daemon, and return its job request fields.
+
+    Of the data files, only those that the daemon has not stored yet are uploaded.
+
+    Raises:
+        ProgramError: a file cannot be read.
+        DaemonError: the daemon cannot store the files.
+    """
+    packed, manifest = program.pack(), None
+    print_stderr(f"Files sent with the job: {program.summary(packed)}")
+    for note in program.data.notes:
+        print_stderr(f"note: {note}")
+    if program.data.sizes or program.data.directories:
+        progress = _Progress("reading the data", sum(program.data.sizes.values()))
+        with reporting_wait(progress.describe):
+            names = program.data.sizes, program.data.directories
+            manifest = DataManifest.create(program.origin, *names, progress.add)
+            packed = program.pack(manifest)
+    digest = digest_of(packed).hex()
+    for offset in range(0, len(packed), PART_BYTES):
+        data = base64.b64encode(packed[offset : offset + PART_BYTES]).decode()
+        client.call("program", digest=digest, nbytes=len(packed), offset=offset, data=data)
+    if manifest is not None:
+        missing: Ranges = client.call("program_data", digest=digest)["missing"]
+        progress = _Progress("copying the data to greedwd", sum(size for _, size in missing))
+        with reporting_wait(progress.describe):
+            for body in _read_ranges(program.origin, manifest, missing):
+                client.call("program_data", digest=digest, position=progress.done_bytes, body=body)
+                progress.add(len(body))
+    return {"kind": PROGRAM, "program": digest, "program_name": program.bundle.main}
+
+
+@dataclass(slots=True)
+class _Progress:
+    activity: str
+    nbytes: int
+    done_bytes: int = 0
+
+    def add(self, nbytes: int) -> None:
+        self.done_bytes += nbytes
+
+    def describe(self) -> str:
+        percent = min(100, 100 * self.done_bytes // max(self.nbytes, 1))
+        return f"{self.activity}: {percent} % of {formatting.size(self.nbytes)}"
+
+
+def _read_ranges(directory: Path, manifest: DataManifest, ranges: Ranges) -> Iterator[bytes]:
+    """Yield the bytes of ranges of the data stream, in parts that fit into a control call."""
+    prefix = os.path.join(os.fsencode(directory), b"")
+    contents = manifest.paths_by_content().items()
+    stream = DataStream((prefix + paths[0], 0, content.nbytes) for content, paths in contents)
+    body = bytearray()
+    for first, nbytes in ranges:
+        start, stop = first, first + nbytes
+        while start < stop:
+            size = min(stop - start, BODY_BYTES_MAX - len(body))
+            try:
+                body += stream.read(start, size)
+            except OSError as error:
+                name = os.fsdecode(error.filename or directory)
+                raise ProgramError(f"{name} cannot be read: {error.strerror}") from error
+            start += size
+            if len(body) == BODY_BYTES_MAX:
+                yield bytes(body)
+                body.clear()
+    if body:
+        yield bytes(body)
+
+
+def _launch_settings(
+    bundle: Bundle, origin: Path, arguments: Sequence[str], variables: Iterable[str]
+) -> LaunchSettings:
+    try:
+        return LaunchSettings.create(bundle, origin, arguments, variables)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--env") from error
+
+
+def _bundled_names(sizes: Mapping[str, int], files_max: int) -> list[str]:
+    """Return the files of the smallest top-level items that fit into a bundle together."""
+    bundled: list[str] = []
+    free_bytes, items = BUNDLED_BYTES_MAX, _by_top_level(sizes).values()
+    for nbytes, names in sorted((sum(sizes[name] for name in item), item) for item in items):
+        if nbytes <= free_bytes and len(bundled) + len(names) <= files_max:
+            bundled += names
+            free_bytes -= nbytes
+    return bundled
+
+
+def _by_top_level(names: Iterable[str]) -> dict[str, list[str]]:
+    groups: dict[str, list[str]] = {}
+    for name in names:
+        groups.setdefault(name.partition("/")[0], []).append(name)
+    return groups
 
 
 def reject_program_options(target: str, **given: object) -> None:

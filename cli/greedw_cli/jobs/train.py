@@ -1,13 +1,11 @@
 """``greedw train``: start a training job and follow it until it ends."""
 
-import base64
 import sys
 from pathlib import Path
-from typing import Annotated, Final, cast
+from typing import Annotated, cast
 
 import typer
 
-from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
 from greedw_cli.dashboard_address import display_url
@@ -21,12 +19,11 @@ from greedw_cli.jobs.program_start import (
     PackedProgram,
     Variables,
     reject_program_options,
+    upload_program,
 )
-from greedw_daemon.control.client import ControlClient
-from greedw_p2p.jobs.kinds import PROGRAM, TEXT_CNN, training_kinds
+from greedw_p2p.jobs.kinds import TEXT_CNN, training_kinds
 from greedw_p2p.jobs.spec import PlanStyle, Reduction
 from greedw_p2p.optim.settings import OptimizerKind, ScheduleKind
-from greedw_p2p.programs.bundle import digest_of
 from greedw_p2p.programs.settings import Precision
 
 _OPTIMIZER = "Optimizer"
@@ -367,7 +364,8 @@ def train(
     uses_embedded_digits = "data_dir" not in request and request["kind"] != TEXT_CNN
     directory = chosen_state_dir(context, state_dir)
     if str(request["kind"]).endswith(PROGRAM_SUFFIX):
-        program = PackedProgram.of(Path(str(request["kind"])), extra or (), *launch_lists)
+        path, (words, names) = Path(str(request["kind"])), launch_lists
+        program = PackedProgram.from_run(path, extra or (), words, names, directory)
         request |= upload_program(client, program)
         if note := program.shell_note(daemon_environment(directory)):
             print_stderr(f"note: {note}")
@@ -380,18 +378,3 @@ def train(
         print_stderr(f"Dashboard: {url}")
     submission = Submission(client, "train", request)
     submission.run(detach=detach, as_json=as_json, embedded=uses_embedded_digits)
-
-
-PART_BYTES: Final = 45_000
-"""Program bytes per control call. Base64 adds a third, and the daemon accepts 64 KiB per line."""
-
-
-def upload_program(client: ControlClient, program: PackedProgram) -> dict[str, str]:
-    """Upload a program to the daemon, list its files, and return its job request fields."""
-    packed = program.packed
-    digest = digest_of(packed).hex()
-    print_stderr(f"Files sent with the job: {program.summary} ({formatting.size(len(packed))})")
-    for offset in range(0, len(packed), PART_BYTES):
-        data = base64.b64encode(packed[offset : offset + PART_BYTES]).decode()
-        client.call("program", digest=digest, nbytes=len(packed), offset=offset, data=data)
-    return {"kind": PROGRAM, "program": digest, "program_name": program.bundle.main}

@@ -1,6 +1,7 @@
 """Run the user's program that trained a local checkpoint, in a subprocess."""
 
 import contextlib
+import functools
 import mmap
 import os
 import re
@@ -13,10 +14,13 @@ import typer
 
 from greedw_cli.isolation import daemon_environment, run_isolated
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, running_jobs
+from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
 from greedw_daemon.configuration.settings import collect_raw_settings, parse_device
 from greedw_daemon.configuration.sources import RawSetting
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.datasets.program_data import ProgramData, restore_stored_files
+from greedw_daemon.datasets.store import DataStore
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.data.paths import path_of
@@ -28,6 +32,11 @@ if TYPE_CHECKING:
     from greedw_p2p.jobs.programs.trained import TrainedProgram
 
 _CALL_TIMEOUT_S: Final = 2.0
+
+_DATA_IS_GONE: Final = (
+    "some data files of the program are not stored on this machine, so the program runs without "
+    "them"
+)
 
 _HIDDEN_GPUS: Final = {"CUDA_VISIBLE_DEVICES": ""}
 """Environment that hides CUDA GPUs, even from a program that selects its own device."""
@@ -176,9 +185,17 @@ def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
     files = ProgramFiles(Path(request.state_dir), "this machine", lambda: request.allowed)
     settings, path = job.spec.program, str(path_of(request.program))
 
+    @functools.cache
     def prepare() -> None:
         try:
-            files.extract(files.check(job.spec))
+            program = files.extract(digest := files.check(job.spec))
+            if program.manifest and not request.program:
+                store = DataStore(
+                    Path(request.state_dir), "this machine", lambda: DataLimits(0, 0, 0)
+                )
+                data = ProgramData(digest, program.manifest, program.directory)
+                if not restore_stored_files(store, data):
+                    PROGRAM_HOST.warn(_DATA_IS_GONE)
         except DataSetError:
             if not request.program:
                 raise

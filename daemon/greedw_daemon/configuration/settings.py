@@ -280,7 +280,7 @@ class Settings:
         int,
         Setting(
             _size,
-            "disk space to leave free when fetching data from other members",
+            "disk space to leave free when storing the data of jobs",
             "SIZE",
             "5GB",
             reloads=True,
@@ -290,7 +290,7 @@ class Settings:
         int,
         Setting(
             _integer(0, DAYS_MAX),
-            "number of days to keep fetched data that no job uses",
+            "number of days to keep stored data that no job uses",
             "DAYS",
             "30",
             reloads=True,

@@ -20,6 +20,7 @@ from greedw_daemon.configuration.settings import (
     host_to_advertise,
     read_settings,
 )
+from greedw_daemon.control.server import BODY_PREFIX
 from greedw_daemon.control.starting import is_starting
 from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_p2p.errors import DaemonError, Exit, StateDirError, StateDirInUseError
@@ -64,12 +65,15 @@ class ControlClient:
             raise
 
     def call(self, name: str, /, **arguments: object) -> dict[str, Any]:
-        """Make a call and return its result.
+        """Make a call and return its result. The argument ``body`` holds binary data, if any.
 
         Raises:
             DaemonError: the daemon is not running, does not respond in time, or reports an error.
         """
+        body = cast("bytes", arguments.pop("body", b""))
         request = json.dumps({"call": name, "args": arguments}).encode() + b"\n"
+        if body:
+            request = b"%b%d\n%b%b" % (BODY_PREFIX, len(body), request, body)
         with self._connect() as connection:
             try:
                 connection.sendall(request)

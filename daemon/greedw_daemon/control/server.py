@@ -2,6 +2,9 @@
 
 Each connection has its own task, which answers requests in order. A slow request (``train`` loads
 data and compiles) blocks only its own connection.
+
+A request with binary data starts with the line ``body SIZE``, and the data follows its JSON line.
+The handler receives the data as the argument ``body``.
 """
 
 import asyncio
@@ -20,6 +23,8 @@ from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.errors import ConfigError, DaemonError, Exit, GreedwError, StateDirError
 
 LINE_BYTES_MAX: Final = 64 * 1024
+BODY_PREFIX: Final = b"body "
+BODY_BYTES_MAX: Final = 4 * 1024 * 1024
 CONNECTIONS_MAX: Final = 64
 ROOT: Final = 0
 IDLE_S: Final = 60.0
@@ -105,11 +110,11 @@ class ControlServer:
         self._tasks.start(self._serve(reader, writer), "control connection")
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        next_line = asyncio.ensure_future(reader.readline())
+        next_line = asyncio.ensure_future(_read_request(reader))
         try:
             while line := await _with_timeout(IDLE_S, next_line):
                 # Keep reading during the call to detect a closed connection.
-                next_line = asyncio.ensure_future(reader.readline())
+                next_line = asyncio.ensure_future(_read_request(reader))
                 writer.write(await self._respond(line, next_line, writer))
                 async with asyncio.timeout(WRITE_S):
                     await writer.drain()
@@ -174,6 +179,23 @@ class ControlServer:
             await asyncio.wait((call,))
 
 
+async def _read_request(reader: asyncio.StreamReader) -> bytes:
+    """Return a request's line, followed by its body if any; empty if the connection is closed.
+
+    Raises:
+        ValueError: the line or the body is too long.
+    """
+    line = await reader.readline()
+    if not line.startswith(BODY_PREFIX):
+        return line
+    if not 0 <= (nbytes := int(line.removeprefix(BODY_PREFIX))) <= BODY_BYTES_MAX:
+        raise ValueError(nbytes)
+    try:
+        return await reader.readline() + await reader.readexactly(nbytes)
+    except asyncio.IncompleteReadError:
+        return b""
+
+
 async def _with_timeout(limit_s: float, reading: "asyncio.Future[bytes]") -> bytes:
     async with asyncio.timeout(limit_s):
         return await reading
@@ -186,7 +208,8 @@ def _is_closed(reading: "asyncio.Future[bytes]") -> bool:
     return reading.cancelled() or reading.exception() is not None or not reading.result()
 
 
-def _parse(line: bytes) -> tuple[str, dict[str, Any]]:
+def _parse(received: bytes) -> tuple[str, dict[str, Any]]:
+    line, _, body = received.partition(b"\n")
     try:
         request: Any = json.loads(line)
         name, arguments = request["call"], request.get("args", {})
@@ -194,7 +217,7 @@ def _parse(line: bytes) -> tuple[str, dict[str, Any]]:
         raise DaemonError("the request cannot be read", exit_code=Exit.INCOMPATIBLE) from None
     if not isinstance(name, str) or not isinstance(arguments, dict):
         raise DaemonError("the request cannot be read", exit_code=Exit.INCOMPATIBLE)
-    return name, cast("dict[str, Any]", arguments)
+    return name, cast("dict[str, Any]", arguments) | ({"body": body} if body else {})
 
 
 def _error_response(error: GreedwError) -> bytes:

@@ -6,19 +6,22 @@ Rules:
   or downloads one from another member. The worker verifies the digest on every read.
 - The state machine (``greedw_p2p.node.jobs.job_data``) selects the source and schedules retries.
 - A copy with the wrong digest is deleted, and its source is not asked again.
-- While a job is running, fetches are throttled to leave most of the bandwidth to the all-reduce.
+- A program gets a working copy of its data files, which is made from the store. Only the files
+  that the store lacks are uploaded by the submitting command, or downloaded.
+- While several members train, fetches are throttled to leave most bandwidth to the all-reduce.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Final, Protocol, TypeVar
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import Final, TypeVar
 
 import msgspec
 
+from greedw_daemon.datasets.download import DataDownload, Fetch
+from greedw_daemon.datasets.program_data import ProgramData, ProgramDataCopy, WrongContentError
 from greedw_daemon.datasets.server import DataServer
 from greedw_daemon.datasets.store import DataStore
-from greedw_daemon.network.content import QUEUE_US_MAX, ContentPart, FetchWindow
-from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
@@ -28,11 +31,11 @@ from greedw_p2p.jobs.data_files import (
     file_key,
     has_transferable_data,
     listing_key,
+    stream_key,
     unpack_listing,
 )
 from greedw_p2p.jobs.job import DataSetInfo, check_data
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.node.effects import FetchData
 from greedw_p2p.node.events import (
     DataMissing,
@@ -41,44 +44,17 @@ from greedw_p2p.node.events import (
     DataWaitEnded,
     Event,
 )
-
-PART_WINDOWS: Final = 16
-"""Maximum size of a file part, as a multiple of the congestion window (``FetchWindow``). The link
-is idle for one round trip between two parts."""
-
-PART_BYTES_MIN: Final = 256 * KIB
-PART_BYTES_MAX: Final = 8 * MIB
-
-THROTTLED_QUEUE_US: Final = 5_000
-"""Maximum queueing delay that a fetch may cause while a job is running, since all-reduce traffic
-waits in the same network queue."""
-
-PAUSE_FACTOR: Final = 3
-"""Pause after each part while a job is running, as a multiple of the part's transfer time. Without
-pauses, rounds took 50% longer on 100 Mbit/s links."""
-
-PAUSE_S_MAX: Final = 10.0
-"""Maximum pause between two parts of a download. Only a very slow sender reaches this limit."""
+from greedw_p2p.programs.manifest import Ranges
+from greedw_p2p.sizes import format_size
 
 CLEAN_EVERY_US: Final = 3_600_000_000
 
+UPLOAD_IDLE_US: Final = 600_000_000
+"""Time without a part after which an upload is abandoned. Its stored bytes are kept."""
+
+_START_AGAIN: Final = "start the job again from the program's file"
+
 ResultT = TypeVar("ResultT")
-
-
-class Fetch(Protocol):
-    """Function that fetches content from another node into a buffer; raises PeerError."""
-
-    async def __call__(
-        self,
-        holder: NodeId,
-        digest: bytes,
-        target: memoryview,
-        *,
-        was_available: bool = False,
-        part: ContentPart | None = None,
-    ) -> None:
-        """Fill ``target`` with the content, or with the given ``part`` of it."""
-        ...
 
 
 class DataSetResolver:
@@ -93,14 +69,14 @@ class DataSetResolver:
         *,
         is_busy: Callable[[], bool],
     ) -> None:
-        """``post`` sends an event to the node; ``is_busy`` returns whether a job is running."""
+        """``post`` sends an event to the node; ``is_busy`` is as for ``DataDownload``."""
         self._store = store
         self._server = server
         self._fetch = fetch
         self._post = post
         self._is_busy = is_busy
-        self._digests: dict[JobId, ContentDigest] = {}
-        """Data set digest of each local job."""
+        self._entries: dict[JobId, Collection[ContentDigest]] = {}
+        """The store's entries that each local job uses."""
 
         self._copy_paths: dict[JobId, str] = {}
         """Path of the fetched copy, for each job that uses one."""
@@ -110,6 +86,11 @@ class DataSetResolver:
 
         self._tasks = TaskSet()
         self._until_cleanup_us = 0
+        self._upload: ProgramDataCopy | None = None
+        self._upload_idle_us = 0
+        self._upload_lock = asyncio.Lock()
+        for program in store.programs():
+            server.offer_program(store, program)
 
     def localize_spec(self, spec: JobSpec) -> JobSpec:
         """Return the spec for a local worker, with the local path of the data."""
@@ -128,7 +109,7 @@ class DataSetResolver:
         """
         if not has_transferable_data(spec):
             return await open_job()
-        self._digests[spec.id] = spec.data_digest
+        self._entries[spec.id] = (spec.data_digest,)
         first_error: DataSetError | None = None
         source: NodeId | None = None
         try:
@@ -139,8 +120,7 @@ class DataSetResolver:
                     first_error = first_error or error
                     source = await self._replace_data(spec, holder, source, first_error, error)
         finally:
-            if self._fetch_requests.pop(spec.id, None) is not None:
-                self._post(DataWaitEnded(spec.id))
+            self._end_wait(spec.id)
 
     async def probe_data(
         self, spec: JobSpec, holder: NodeId, probe: Callable[[str], Awaitable[DataSetInfo]]
@@ -168,7 +148,7 @@ class DataSetResolver:
     def withdraw(self, job: JobId) -> None:
         """Release a job that has ended on this node. Its data stays stored for later jobs."""
         self._server.withdraw(job)
-        self._digests.pop(job, None)
+        self._entries.pop(job, None)
         self._copy_paths.pop(job, None)
 
     def handle_fetch_request(self, request: FetchData) -> None:
@@ -179,10 +159,13 @@ class DataSetResolver:
 
     def tick(self, elapsed_us: int) -> None:
         """Advance the timer that periodically deletes old, unused data sets."""
+        self._upload_idle_us += elapsed_us
+        if self._upload_idle_us >= UPLOAD_IDLE_US:
+            self._upload = None
         self._until_cleanup_us -= elapsed_us
         if self._until_cleanup_us <= 0:
             self._until_cleanup_us = CLEAN_EVERY_US
-            work = asyncio.to_thread(self._store.clean, tuple(self._digests.values()))
+            work = asyncio.to_thread(self._store.clean, self._needed())
             self._tasks.start(work, "clean the data store")
 
     async def close(self) -> None:
@@ -190,7 +173,122 @@ class DataSetResolver:
         await self._tasks.close()
         await self._server.close()
 
+    # -- data of programs -----------------------------------------------------------------------
+
+    async def begin_upload(self, data: ProgramData) -> Ranges:
+        """Prepare for a local command's upload. Return the missing ranges of the data stream.
+
+        An earlier upload is abandoned.
+
+        Raises:
+            DataSetError: this machine has no room for the data.
+        """
+        async with self._upload_lock:
+            self._upload = None
+            copy = await asyncio.to_thread(ProgramDataCopy, self._store, data)
+            await asyncio.to_thread(copy.reserve, self._needed(), is_download=False)
+            self._server.offer_program(self._store, data.program)
+            self._upload, self._upload_idle_us = copy if copy.ranges else None, 0
+            return copy.ranges
+
+    async def continue_upload(self, program: ContentDigest, position: int, part: bytes) -> None:
+        """Store the part of the missing ranges that follows the first ``position`` bytes.
+
+        Raises:
+            DataSetError: the part is out of sequence or cannot be stored, or a file has changed.
+        """
+        async with self._upload_lock:
+            copy = self._upload
+            is_next = copy is not None and (copy.program, copy.written_bytes) == (program, position)
+            if copy is None or not is_next or len(part) > copy.remaining_bytes:
+                raise DataSetError(
+                    "the upload of the program's data was interrupted, probably by another upload",
+                    hint=_START_AGAIN,
+                )
+            try:
+                await asyncio.to_thread(copy.write, memoryview(part))
+            except WrongContentError as error:
+                self._upload = None
+                raise DataSetError(
+                    f"{error.name} has changed while it was being read", hint=_START_AGAIN
+                ) from error
+            self._upload_idle_us = 0
+            if not copy.remaining_bytes:
+                self._upload = None
+                self._sync(copy)
+
+    async def provide_program_data(self, job: JobId, data: ProgramData, holder: NodeId) -> None:
+        """Complete a program's working copy, downloading the files that the store lacks.
+
+        ``holder`` is as for ``open_with_data``.
+
+        Raises:
+            DataSetError: no member provides the data, or it exceeds this machine's limits.
+        """
+        copy = await self._restore(job, data)
+        if not copy.ranges:
+            return
+        nbytes = copy.missing_bytes
+        missing = DataSetError(
+            f"this machine lacks {format_size(nbytes)} of the program's data", hint=_START_AGAIN
+        )
+
+        def report() -> None:
+            self._post(DataProgress(job, max(nbytes - copy.remaining_bytes, 0), nbytes))
+
+        async def download(source: NodeId) -> None:
+            nonlocal copy
+            while True:
+                if copy.written_bytes:  # an earlier attempt has failed
+                    copy = await self._restore(job, data)
+                report()
+                try:
+                    await DataDownload(self._fetch, source, self._is_busy).run(
+                        stream_key(data.program), copy.stream_bytes, copy.ranges, copy.write, report
+                    )
+                except WrongContentError as error:
+                    if not error.is_resumed:  # otherwise the stored start may have been wrong
+                        raise
+                else:
+                    return
+
+        self._begin_wait(job, holder, missing)
+        try:
+            await self._fetch_from_members(job, download, missing)
+        finally:
+            self._end_wait(job)
+        self._sync(copy)
+
     # -- internals ------------------------------------------------------------------------------
+
+    def _needed(self) -> set[ContentDigest]:
+        """Return the store's entries that must not be deleted."""
+        uploaded = () if self._upload is None else self._upload.entries
+        return {*uploaded, *(entry for entries in self._entries.values() for entry in entries)}
+
+    async def _restore(self, job: JobId, data: ProgramData) -> ProgramDataCopy:
+        """Copy a program's stored files into its working copy, and make room for the others."""
+        while True:
+            copy = await asyncio.to_thread(ProgramDataCopy, self._store, data)
+            self._entries[job] = copy.entries
+            await asyncio.to_thread(copy.reserve, self._needed(), is_download=True)
+            self._server.offer_program(self._store, data.program)
+            steps = copy.restore()
+            while await asyncio.to_thread(next, steps, 0):
+                pass
+            if not copy.has_damaged_packs:
+                return copy
+
+    def _sync(self, copy: ProgramDataCopy) -> None:
+        self._tasks.start(asyncio.to_thread(self._store.sync, copy.entries), "sync the data store")
+
+    def _begin_wait(self, job: JobId, holder: NodeId, error: DataSetError) -> None:
+        self._fetch_requests.setdefault(job, asyncio.Queue())
+        self._post(DataMissing(job, holder, str(error)))
+
+    def _end_wait(self, job: JobId) -> None:
+        if self._fetch_requests.pop(job, None) is not None:
+            self._post(DataWaitEnded(job))
 
     async def _replace_data(
         self,
@@ -209,11 +307,18 @@ class DataSetResolver:
             self._copy_paths[job] = stored_path
             return None
         if source is None:
-            self._fetch_requests.setdefault(job, asyncio.Queue())
-            self._post(DataMissing(job, holder, str(first_error)))
+            self._begin_wait(job, holder, first_error)
         else:
             reason = f"the downloaded copy does not match the job's data set: {error}"
             self._post(DataNotFetched(job, source, reason, is_wrong=True))
+        fetch = partial(self._fetch_files, spec)
+        source, self._copy_paths[job] = await self._fetch_from_members(job, fetch, first_error)
+        return source
+
+    async def _fetch_from_members(
+        self, job: JobId, fetch: Callable[[NodeId], Awaitable[ResultT]], first_error: DataSetError
+    ) -> tuple[NodeId, ResultT]:
+        """Try ``fetch`` on the sources that the node selects. Return the source and the result."""
         while True:
             request = await self._fetch_requests[job].get()
             if request.holder is None:
@@ -222,15 +327,14 @@ class DataSetResolver:
                     hint=first_error.hint,
                 ) from first_error
             try:
-                self._copy_paths[job] = await self._fetch_files(spec, request.holder)
+                return request.holder, await fetch(request.holder)
             except DataSetError as store_error:
                 raise DataSetError(
                     f"{first_error}; and {store_error}", hint=store_error.hint
                 ) from store_error
             except PeerError as failure:
-                self._post(DataNotFetched(job, request.holder, str(failure), is_wrong=False))
-            else:
-                return request.holder
+                is_wrong = isinstance(failure, WrongContentError)
+                self._post(DataNotFetched(job, request.holder, str(failure), is_wrong=is_wrong))
 
     async def _fetch_files(self, spec: JobSpec, holder: NodeId) -> str:
         """Fetch a job's data files from a member and return the path to read them from.
@@ -243,30 +347,18 @@ class DataSetResolver:
         packed_listing = bytearray(LISTING_BYTES)
         await self._fetch(holder, listing_key(data), memoryview(packed_listing), was_available=True)
         listing = unpack_listing(spec.kind, bytes(packed_listing))
-        digests_in_use = tuple(self._digests.values())
-        stored_bytes = await asyncio.to_thread(self._store.begin, data, listing, digests_in_use)
-        self._post(DataProgress(spec.id, sum(stored_bytes.values()), listing.nbytes))
-        window = FetchWindow()
-        for file in listing.files:
-            while stored_bytes[file] < file.nbytes:
-                is_throttled, started_us = self._is_busy(), monotonic_us()
-                window.queue_us = THROTTLED_QUEUE_US if is_throttled else QUEUE_US_MAX
-                stored_bytes[file] += await self._fetch_part(
-                    data, file, stored_bytes[file], holder, window
-                )
-                self._post(DataProgress(spec.id, sum(stored_bytes.values()), listing.nbytes))
-                if is_throttled and sum(stored_bytes.values()) < listing.nbytes:
-                    elapsed_s = (monotonic_us() - started_us) / 1e6
-                    await asyncio.sleep(min(PAUSE_FACTOR * elapsed_s, PAUSE_S_MAX))
-        return await asyncio.to_thread(self._store.complete, data, listing)
+        stored_bytes = await asyncio.to_thread(self._store.begin, data, listing, self._needed())
 
-    async def _fetch_part(
-        self, data: ContentDigest, file: DataFile, start: int, holder: NodeId, window: FetchWindow
-    ) -> int:
-        """Fetch and write the next part of a file. Return its size in bytes."""
-        limit = min(int(PART_WINDOWS * window.size), max(start, PART_BYTES_MIN), PART_BYTES_MAX)
-        content = memoryview(bytearray(min(limit, file.nbytes - start)))
-        part = ContentPart(start, file.nbytes, window)
-        await self._fetch(holder, file_key(data, file), content, was_available=True, part=part)
-        await asyncio.to_thread(self._store.write, data, file, start, content)
-        return len(content)
+        def write(file: DataFile, content: memoryview) -> None:
+            self._store.write(data, file, stored_bytes[file], content)
+            stored_bytes[file] += len(content)
+
+        def report() -> None:
+            self._post(DataProgress(spec.id, sum(stored_bytes.values()), listing.nbytes))
+
+        report()
+        download = DataDownload(self._fetch, holder, self._is_busy)
+        for file in listing.files:
+            key, rest = file_key(data, file), (stored_bytes[file], file.nbytes - stored_bytes[file])
+            await download.run(key, file.nbytes, (rest,), partial(write, file), report)
+        return await asyncio.to_thread(self._store.complete, data, listing)

@@ -539,6 +539,8 @@ class ActiveJob:
 
     async def _open(self, spec: JobSpec, holder: NodeId, *, initialise: bool) -> StateDigest | None:
         """Load and compile a job, fetching its data if needed; see ``Worker.prepare``."""
+        if spec.kind == PROGRAM:
+            await self._context.programs.prepare_directory(spec, holder)
         prepare = partial(self._prepare, spec, initialise=initialise)
         return await self._context.data_sets.open_with_data(spec, holder, prepare)
 
@@ -585,6 +587,8 @@ class ActiveJob:
         self._worker = None
         try:
             self._worker = await self._start_worker(self._require_memory(), self.spec.kind)
+            if self.spec.kind == PROGRAM:
+                await self._context.programs.prepare_directory(self.spec, self._context.me.node)
             spec = await self._localize_spec(self.spec)
             await self._worker.resume(spec, self._context.state_dir, self._device_losses)
         except DataSetError as error:

@@ -118,7 +118,8 @@ class JobTable:
         excluded_nodes = request.without if isinstance(request, JobRequest) else ()
         async with self._registered(job, request.kind, excluded_nodes) as active_job:
             if isinstance(request, JobRequest) and request.program:
-                request, data_dir = await self._context.programs.prepare_uploaded(request)
+                programs, me = self._context.programs, self._context.me.node
+                request, data_dir = await programs.prepare_uploaded(request, job, me)
             data_info = await active_job.probe_data(request.kind, data_dir, request.data_use())
             self.data_description = data_info.description
             spec = request.spec(job, data_info)

@@ -4,14 +4,16 @@ Each program has a directory in the state directory::
 
     programs/<digest>/packed      the bundle (its files, serialized), as sent between members
                       own         marks a program that was uploaded on this machine
-                      files/      the unpacked bundle, where a worker runs it
+                      files/      the working directory: the unpacked bundle, and a copy of its data
                       models/     one file per job, which export needs besides a checkpoint
 
 All methods block.
 """
 
+import re
 import shutil
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +24,7 @@ from greedw_p2p.errors import DataSetError, MalformedMessageError, StateDirError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.bundle import Bundle, digest_of, unpack, write
+from greedw_p2p.programs.manifest import MANIFEST_FILE
 from greedw_p2p.programs.settings import MODELS_DIRECTORY
 from greedw_p2p.record import DIGEST_BYTES
 
@@ -33,6 +36,17 @@ _NEWEST_MODELS: Final = 4
 """Number of recent model files that are kept even if their job has no checkpoint yet."""
 
 log = get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class ExtractedProgram:
+    """A program's packed bytes, the path of its main file, and its working directory."""
+
+    packed: bytes
+    main: str
+    directory: Path
+    manifest: bytes
+    """The packed list of the data files that the working directory also needs; may be empty."""
 
 
 class ProgramFiles:
@@ -71,6 +85,12 @@ class ProgramFiles:
             hint=f"If its owner trusts the members, run on {self._name}: greedw join --programs",
         )
 
+    def digests(self) -> list[ContentDigest]:
+        """Return the digests of the stored programs."""
+        names = (path.name for path in self._directory.glob("*"))
+        pattern = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
+        return [ContentDigest(bytes.fromhex(name)) for name in names if pattern.fullmatch(name)]
+
     def read_packed(self, digest: ContentDigest) -> bytes | None:
         """Return a stored packed program, or None if it is missing or damaged."""
         try:
@@ -107,8 +127,8 @@ class ProgramFiles:
             / ("main.py" if packed is None else unpack_program(packed).main)
         )
 
-    def extract(self, digest: ContentDigest) -> tuple[bytes, str]:
-        """Unpack a program if needed, and return its packed bytes and its main file's path.
+    def extract(self, digest: ContentDigest) -> ExtractedProgram:
+        """Write the files of a program's bundle that are missing or have changed.
 
         Raises:
             DataSetError: the program is not stored on this machine, or cannot be unpacked.
@@ -121,10 +141,7 @@ class ProgramFiles:
             )
         bundle, directory = unpack_program(packed), self._directory / digest.hex() / _FILES
         try:
-            if not _is_intact(bundle, directory):
-                shutil.rmtree(directory, ignore_errors=True)
-                write(bundle, directory)
-            main = str(directory / bundle.main)
+            main = str(write(bundle, directory))
             main.encode()
         except OSError as error:
             raise DataSetError(f"the program cannot be unpacked: {error}") from error
@@ -133,7 +150,7 @@ class ProgramFiles:
                 f"the path {directory} is not valid UTF-8",
                 hint="programs need a state directory with a UTF-8 path: greedwd --state-dir DIR",
             ) from error
-        return packed, main
+        return ExtractedProgram(packed, main, directory, bundle.files.get(MANIFEST_FILE, b""))
 
     def remove_unneeded(self, needed: Collection[ContentDigest]) -> None:
         """Delete the programs that no checkpoint refers to, except those in ``needed``."""
@@ -165,11 +182,3 @@ def unpack_program(packed: bytes) -> Bundle:
         return unpack(packed)
     except MalformedMessageError as error:
         raise DataSetError(str(error)) from error
-
-
-def _is_intact(bundle: Bundle, directory: Path) -> bool:
-    """Return whether all unpacked files are intact. A power failure can leave some empty."""
-    try:
-        return all((directory / name).read_bytes() == data for name, data in bundle.files.items())
-    except OSError:
-        return False

@@ -10,7 +10,7 @@ import msgspec
 
 from greedw_daemon.control.arguments import integer_argument, string_list_argument
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
-from greedw_daemon.jobs.programs import ProgramPart
+from greedw_daemon.jobs.programs import ProgramDataPart, ProgramPart
 from greedw_daemon.jobs.resumption import ResumeRequest
 from greedw_daemon.network.link_check import PeerLink
 from greedw_daemon.network.tracing import ROUNDS_MAX
@@ -41,6 +41,7 @@ class NodeCalls:
         }
         return {name: _with_build_check(submit) for name, submit in submission_calls.items()} | {
             "program": self._program,
+            "program_data": self._program_data,
             "environment": _environment,
             "measurements": self._measurements,
             "printed": self._printed,
@@ -73,6 +74,11 @@ class NodeCalls:
         """Receive one part of a user's program, which may not fit in a single request line."""
         await self._require_runtime().programs.upload(ProgramPart.parse(arguments))
         return {}
+
+    async def _program_data(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Receive one part of the data files of an uploaded program."""
+        part = ProgramDataPart.parse(arguments)
+        return {"missing": await self._require_runtime().programs.upload_data(part)}
 
     async def _pagerank(self, arguments: dict[str, Any]) -> dict[str, Any]:
         request, submissions = PageRankRequest.parse(arguments), self._require_runtime().submissions
