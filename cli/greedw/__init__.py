@@ -60,7 +60,7 @@ def train(
         loader: a ``DataLoader`` of a map-style data set.
         optimizer: any PyTorch optimizer whose step needs no closure.
         loss_fn: returns the loss of a batch, which is already on the model's device. With
-            ``(sum, weight)``, a step's loss is the total of its sums divided by that of its weights.
+            ``(sum, weight)``, a step divides the total of its sums by that of its weights.
         epochs: the number of passes over the loader.
         steps: the number of optimizer steps, instead of ``epochs``.
         scheduler: a learning rate scheduler that does not depend on a metric.
@@ -91,7 +91,7 @@ def train(
     total = steps or per_epoch * (epochs or 0)
     if min(clip_norm, keep_every, first_step, total - first_step) < 0:
         raise ValueError(
-            f"clip_norm and keep_every must not be negative, and first_step must be from 0 to {total}"
+            f"clip_norm and keep_every must be at least 0, and first_step from 0 to {total}"
         )
     periods = tuple(sorted({per_epoch, keep_every} - {0}))
     settings = ScriptSettings(

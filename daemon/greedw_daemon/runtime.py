@@ -115,8 +115,7 @@ class NodeRuntime:
         returns whether programs submitted by other members may run on this node, and
         ``data_limits`` returns the configured limits for their data.
         """
-        self._directory = directory
-        self._feed = feed
+        self._directory, self._feed = directory, feed
         self._alarm = IdentityAlarm(feed)
         self._history = history
         self._allows_programs = allows_programs

@@ -32,6 +32,7 @@ from greedw_p2p.programs.file_access import FileAccesses
 from greedw_p2p.programs.launch import LAUNCH_FILE
 from greedw_p2p.programs.manifest import DATA_FILES_MAX, MANIFEST_FILE
 from greedw_p2p.programs.packages import PACKAGE_LIST_FILE
+from greedw_p2p.programs.settings import SCRIPT_FILE
 
 _SAMPLE_FILES_MIN: Final = 3
 """Number of sampled files that indicates a file per sample or shard, and not one per split."""
@@ -40,7 +41,7 @@ _ENVIRONMENT_MARKERS: Final = ("pyvenv.cfg", "conda-meta", "node.key")
 """Entries of a virtual environment, a conda environment and a node's state directory."""
 
 _GENERATED_SUFFIXES: Final = ("__pycache__", ".egg-info", ".dist-info")
-_RESERVED_NAMES: Final = (LAUNCH_FILE, MANIFEST_FILE, PACKAGE_LIST_FILE)
+_RESERVED_NAMES: Final = (LAUNCH_FILE, MANIFEST_FILE, PACKAGE_LIST_FILE, SCRIPT_FILE)
 
 _PRIVATE: Final = (
     "hidden files and possible credentials are not sent: {names}. To send one to all members: "

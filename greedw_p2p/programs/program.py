@@ -104,9 +104,7 @@ class Program:
             if not callable(getattr(module, name, None)):
                 hint = f"a program has the functions {', '.join(REQUIRED_FUNCTIONS)}"
                 if name == "model":
-                    hint += (
-                        f". For an ordinary script, use greedw run {self.name}. {CONVERSION_HINT}"
-                    )
+                    hint += f". This may be a script for greedw run. {CONVERSION_HINT}"
                 raise ProgramError(f"{self.name} defines no function {name}()", hint=hint)
         self.loss: Final[Callable[[Any, Batch], Any]] = module.loss
         self.correct: Final = self.function("correct")

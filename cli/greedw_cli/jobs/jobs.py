@@ -258,7 +258,7 @@ class Submission:
         """Submit the job and, unless ``detach``, follow it until it ends."""
         start_s = time.monotonic()  # some rounds may run before the daemon responds
         try:
-            response = self._send()
+            response = self.send()
             if detach:
                 _print_detached(response, as_json=as_json)
             else:
@@ -274,7 +274,8 @@ class Submission:
             self._report_interruption()
             raise typer.Exit(Exit.INTERRUPTED) from None
 
-    def _send(self) -> dict[str, Any]:
+    def send(self) -> dict[str, Any]:
+        """Submit the job, print the daemon's notes and warnings, and return its response."""
         response = self._client.call(self._call, **self._request)
         self._job = str(response["job"])
         for line in response.pop("about", ()):

@@ -24,6 +24,7 @@ from greedw_p2p.programs.file_selection import FileSelection, select_files
 from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.manifest import MANIFEST_FILE, DataManifest, DataStream, Ranges
 from greedw_p2p.programs.packages import with_packages
+from greedw_p2p.programs.settings import SCRIPT_FILE
 from greedw_p2p.record import pack as pack_record
 
 PANEL: Final = "Your own program"
@@ -84,6 +85,8 @@ class PackedProgram:
     bundle: Bundle
     launch: LaunchSettings
     data: FileSelection
+    script: bytes = b""
+    """For ``greedw run``: the content of ``SCRIPT_FILE``, which becomes the main file."""
 
     @classmethod
     def of(
@@ -93,6 +96,7 @@ class PackedProgram:
         arguments: Sequence[str],
         variables: Iterable[str],
         accesses: FileAccesses | None = None,
+        root: Path | None = None,
     ) -> Self:
         """Read a program, and select the files to send with it (``file_selection`` has the rules).
 
@@ -102,12 +106,16 @@ class PackedProgram:
             arguments: the program's arguments.
             variables: the values of ``--env``.
             accesses: the paths that a run of the program used, from a ``FileRecorder``.
+            root: the directory that members get a copy of; by default that of the main file.
 
         Raises:
             ProgramError: the program cannot be read, or has too many files.
             typer.BadParameter: a variable cannot be passed on.
         """
-        source, origin = collect(path), Path(os.path.abspath(path)).parent
+        source, directory = collect(path), Path(os.path.abspath(path)).parent
+        origin = root or directory
+        names = {name: str((directory / name).relative_to(origin)) for name in source.files}
+        source = Bundle(names[source.main], {names[n]: text for n, text in source.files.items()})
         given = _launch_settings(source, origin, arguments, variables := tuple(variables))
         words = *arguments, *map(os.fsdecode, given.variables.values())
         selection = select_files(source, origin, extra, words, accesses or FileAccesses())
@@ -149,6 +157,8 @@ class PackedProgram:
         bundle = self.launch.added_to(with_packages(self.bundle))
         if manifest is not None:
             bundle = Bundle(bundle.main, {**bundle.files, MANIFEST_FILE: pack_record(manifest)})
+        if self.script:
+            bundle = Bundle(SCRIPT_FILE, {**bundle.files, SCRIPT_FILE: self.script})
         return pack(bundle)
 
     def summary(self, packed: bytes) -> str:

@@ -57,7 +57,7 @@ def run(
             metavar="STEPS",
             min=0,
             show_default=False,
-            help="Also give the script the weights at this interval, for a callback that uses them.",
+            help="Also load the weights at this interval, for a callback that uses them.",
         ),
     ] = 0,
     micro_batch: Annotated[

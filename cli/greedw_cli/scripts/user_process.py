@@ -10,7 +10,7 @@ import msgspec
 from greedw_cli.console import print_stderr, report_error
 from greedw_cli.scripts.remote_job import RemoteJob
 from greedw_cli.scripts.run_directory import RunDirectory
-from greedw_cli.scripts.submission import submit_script
+from greedw_cli.scripts.submission import ScriptSubmission
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.programs.scripts.following import Following
 from greedw_p2p.programs.scripts.outline import Outline, with_kept_steps
@@ -26,9 +26,11 @@ class _UserRun:
     def __init__(self, directory: RunDirectory) -> None:
         self._directory, self._record = directory, directory.read()
         self._script = Path(os.path.abspath(os.fsdecode(self._record.command[0])))
-        self._job: RemoteJob | None = None
+        self._job: RemoteJob | ScriptSubmission
         if self._record.job:
             self._follow(self._record.job, unpack(self._record.outline, Outline))
+        else:
+            self._job = ScriptSubmission(directory, self._script)
 
     def run(self) -> int:
         """Run the script, end its job, and return its exit code."""
@@ -37,25 +39,25 @@ class _UserRun:
         session = ScriptSession(False, self._begin, resume_point=point if point.step else None)
         sys.argv = list(map(os.fsdecode, record.command))
         code = _exit_code_of(lambda: run_script(session, self._script, record.seed), self._script)
-        if self._job is not None:
+        if isinstance(self._job, RemoteJob):
             self._job.close()
         elif not code:
             print_stderr(f"warning: {self._script.name} has ended without starting a job")
         return code
 
     def _begin(self, recipe: Recipe) -> Following:
-        if self._job is not None:
+        if isinstance(self._job, RemoteJob):
             self._job.outline.check_structure(recipe)
             return Following(recipe, self._job)
         outline = Outline.of(recipe)
         settings = with_kept_steps(outline.settings, self._record.keep_every)
         outline = msgspec.structs.replace(outline, settings=settings)
-        job = submit_script(self._directory, self._script, recipe, outline)
+        job = self._job.submit(recipe, outline)
         self._directory.update(job=job, outline=pack(outline))
         return Following(recipe, self._follow(job, outline))
 
     def _follow(self, job: str, outline: Outline) -> RemoteJob:
-        # From now on the script may outlive its terminal session, and must not read the shell's input.
+        # The script may now outlive the command, and must not read the shell's input.
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         self._job = RemoteJob(self._directory, job, outline)
         return self._job

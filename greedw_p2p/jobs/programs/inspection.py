@@ -387,15 +387,10 @@ def _script_notes(
     cause = splitting.obstacle or splitting.uncertainty
     cause = cause or ("the model has batch normalization" if splitting.has_batch_norm else "")
     if options.micro_batch is None:
-        machines = (
-            "one machine computes"
-            if script.accumulate == 1
-            else f"at most {script.accumulate} machines compute"
-        )
         yield (
-            f"{cause or 'the loss changes buffers or variables'}, so batches of {script.batch_size} "
-            f"stay whole, and {machines} each step. --micro-batch N splits them anyway, which "
-            "changes the result"
+            f"{cause or 'the loss changes buffers or variables'}, so batches stay whole, and at "
+            f"most {script.accumulate} of the machines can compute a step. --micro-batch N splits "
+            "them anyway, which changes the result"
         )
     elif cause and options.micro_batch < script.batch_size:
         yield (

@@ -26,7 +26,6 @@ from greedw_p2p.programs.program import Batch, Program, SampleOrders
 from greedw_p2p.programs.pytorch.tensors import Module, torch
 from greedw_p2p.programs.scripts.first_step import check_first_step
 from greedw_p2p.programs.scripts.outline import (
-    START_FILE,
     ScriptLaunch,
     load_start,
     optimizer_state_of,
@@ -64,16 +63,20 @@ class ScriptProgram(Program):
             raise ProgramError(f"the script's description cannot be read: {error}") from error
         script = self.directory / os.fsdecode(launch.path)
         self.name, self._outline = script.name, launch.outline
+        self._start_file = self.directory / launch.start_file
+        working_directory = self.directory / os.fsdecode(launch.working_directory)
+        working_directory.mkdir(parents=True, exist_ok=True)
+        os.chdir(working_directory)
         self._preloaded_modules = set(sys.modules) - {"__main__"}
         self._thread = _ScriptThread(script, launch.seed)
         self._initial_state: dict[str, Any] | None = None
-        """The state of the optimizer and the schedulers, unless it is in ``START_FILE``."""
+        """The state of the optimizer and the schedulers, unless it is in the start file."""
 
         with self.wrap_errors("the set-up"):
             recipe = self._recipe = self._thread.start()
             self._outline.check_structure(recipe)
-            if self._outline.settings.first_step:
-                load_start(recipe, self.directory / START_FILE, with_model=True)
+            if launch.start_file:
+                load_start(recipe, self._start_file, with_model=True)
             else:
                 self._initial_state = copy.deepcopy(optimizer_state_of(recipe))
             self._outline.check_hyperparameters(recipe)
@@ -142,7 +145,7 @@ class ScriptProgram(Program):
     def _optimizer(self, _model: Module, steps: int) -> tuple[Optimizer, "_Schedule"]:
         del steps
         if self._initial_state is None:
-            load_start(self._recipe, self.directory / START_FILE, with_model=False)
+            load_start(self._recipe, self._start_file, with_model=False)
         else:
             set_optimizer_state(self._recipe, copy.deepcopy(self._initial_state))
         return self._recipe.optimizer, _Schedule(self._recipe, self._outline.settings)

@@ -19,9 +19,6 @@ from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.programs.settings import Fingerprint, ScriptSettings
 from greedw_p2p.record import Record
 
-START_FILE: Final = ".start"
-"""The state from which a resumed script continues, as a file that is sent with the job."""
-
 _HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")
 _WEIGHTS_TOLERANCE: Final = 1e-3
 _DIFFERENCE_HINT: Final = (
@@ -96,15 +93,18 @@ class Outline(Record, frozen=True):
 
 
 class ScriptLaunch(Record, frozen=True):
-    """The main file of a script's job. ``path`` is relative to the job's directory.
+    """The main file of a script's job. Its paths are relative to the job's directory.
 
+    ``start_file`` is the file of ``save_start`` if the script has resumed from a checkpoint.
     ``seed`` initializes the global generators, so that a script that sets no seed still splits its
     data and initializes its model in the same way everywhere.
     """
 
     path: bytes
+    working_directory: bytes
     seed: int
     outline: Outline
+    start_file: str = ""
 
 
 def hyperparameters_of(optimizer: Optimizer) -> tuple[float, ...]:

@@ -1,0 +1,116 @@
+"""Submits a script's job from the user's process, at the script's first training step."""
+
+import os
+import secrets
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import typer
+
+from greedw_cli.console import print_stderr
+from greedw_cli.isolation import daemon_environment
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Submission
+from greedw_cli.jobs.program_start import PackedProgram, upload_program
+from greedw_cli.scripts.run_directory import RunDirectory
+from greedw_daemon.control.client import ControlClient
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.programs.file_access import FileRecorder
+from greedw_p2p.programs.scripts.outline import Outline, ScriptLaunch, save_start
+from greedw_p2p.programs.scripts.recipe import Recipe
+from greedw_p2p.programs.scripts.side_effects import seeded
+from greedw_p2p.record import pack
+
+_SAMPLES_READ: Final = 16
+"""Number of evenly spaced samples that are read to find the files of a data set."""
+
+
+class ScriptSubmission:
+    """Records the files that a script uses, and sends them with its job.
+
+    The job's directory corresponds to the working directory if that contains the script, and
+    otherwise to the script's directory.
+    """
+
+    def __init__(self, directory: RunDirectory, script: Path) -> None:
+        """Start recording."""
+        self._directory, self._record, self._script = directory, directory.read(), script
+        working = Path(os.fsdecode(self._record.directory))
+        self._root = working if script.is_relative_to(working) else script.parent
+        self._recorder = FileRecorder(self._root)
+        self._recorder.start()
+
+    def submit(self, recipe: Recipe, outline: Outline) -> str:
+        """Send the files, start the job, and return its id.
+
+        Raises:
+            GreedwError: the job has been refused.
+        """
+        self._read_samples(recipe)
+        self._recorder.stop()
+        client = ControlClient(self._directory.state_dir, PREPARE_TIMEOUT_S)
+        with self._start_file(recipe) as start:
+            program = self._pack(outline, start)
+            request: dict[str, object] = {**upload_program(client, program)}
+        if note := program.shell_note(daemon_environment(self._directory.state_dir)):
+            print_stderr(f"note: {note}")
+        settings, orders = outline.settings, recipe.orders
+        request |= {
+            "program_name": self._script.name,
+            "steps": settings.steps,
+            "batch": min(orders.batch_size * settings.accumulate, orders.samples),
+            "clip_norm": settings.clip_norm,
+            "precision": settings.precision,
+            "seed": outline.seed,
+            "micro_batch": self._record.micro_batch,
+            "together": self._record.together,
+            "without": self._record.without,
+        }
+        job = str(Submission(client, "train", request).send()["job"])
+        print_stderr(f"Job {job}: {settings.steps:,} steps of {request['batch']:,} samples.")
+        return job
+
+    def _read_samples(self, recipe: Recipe) -> None:
+        data = recipe.loader.dataset
+        with self._recorder.reading_samples(), seeded(0):
+            numbers = {(len(data) - 1) * n // (_SAMPLES_READ - 1) for n in range(_SAMPLES_READ)}
+            recipe.loader.collate_fn([data[number] for number in sorted(numbers)])
+
+    @contextmanager
+    def _start_file(self, recipe: Recipe) -> Generator[Path | None]:
+        """Write the state of a resumed script to a temporary file among the job's files."""
+        if not recipe.settings.first_step:
+            yield None
+            return
+        path = self._root / f".greedw-start-{secrets.token_hex(4)}"
+        try:
+            save_start(recipe, path)
+            yield path
+        finally:
+            path.unlink(missing_ok=True)
+
+    def _pack(self, outline: Outline, start: Path | None) -> PackedProgram:
+        record, root = self._record, self._root
+        extra = [Path(os.fsdecode(path)) for path in record.extra]
+        try:
+            program = PackedProgram.of(
+                self._script,
+                extra if start is None else [*extra, start],
+                list(map(os.fsdecode, record.command[1:])),
+                map(os.fsdecode, record.variables),
+                self._recorder.accesses,
+                root,
+            )
+        except typer.BadParameter as error:
+            raise DaemonError(f"--env: {error.message}") from error
+        working = Path(os.fsdecode(record.directory))
+        launch = ScriptLaunch(
+            os.fsencode(self._script.relative_to(root)),
+            os.fsencode(working.relative_to(root) if working.is_relative_to(root) else os.curdir),
+            record.seed,
+            outline,
+            "" if start is None else start.name,
+        )
+        return replace(program, script=pack(launch))

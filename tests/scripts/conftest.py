@@ -1,0 +1,84 @@
+"""Fixtures that run the sample scripts with python and with greedw run."""
+
+import random
+import re
+import shutil
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from greedw_daemon.harness.cluster import LocalCluster
+from tests.shell.conftest import closing, form, greedw, prepare, start_greedw  # noqa: F401
+from tests.support.forked_process import ForkedPopen
+
+SAMPLES = Path(__file__).parent / "samples"
+WAIT_S = 180.0
+ENVIRONMENT = {"GREEDW_PROGRAMS": "members", "GREEDW_THREADS": "1", "GREEDW_LOADERS": "0"}
+NUMBER = re.compile(r"-?\d+\.\d+")
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    """Make a directory with the sample scripts and their data the working directory."""
+    directory = Path(shutil.copytree(SAMPLES, tmp_path / "project"))
+    rng, lines = random.Random(0), []
+    for _ in range(200):
+        point = [rng.gauss(0, 1) for _ in range(4)]
+        lines.append(" ".join(map(str, [*point, int(point[0] * point[1] > 0)])))
+    (directory / "data").mkdir()
+    (directory / "data" / "points.txt").write_text("\n".join(lines))
+    monkeypatch.chdir(directory)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    return directory
+
+
+@pytest.fixture(scope="module")
+def pair(_fork):
+    """Yield two daemons that a module's tests share."""
+    cluster = LocalCluster(["a", "b"], popen=ForkedPopen, environment=ENVIRONMENT)
+    with closing(cluster):
+        cluster.start()
+        cluster.form()
+        yield cluster
+
+
+@dataclass
+class Reference:
+    """A run of a script with python, which proceeds beside the test."""
+
+    process: subprocess.Popen
+    directory: Path
+
+    @classmethod
+    def start(cls, script, directory, *options):
+        command = [sys.executable, script, directory, *options]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        return cls(subprocess.Popen(command, text=True, **pipes), Path(directory))
+
+    def output(self):
+        out, err = self.process.communicate(timeout=WAIT_S)
+        assert self.process.returncode == 0, err
+        return out
+
+
+def assert_same_output(found, expected):
+    """Check that two outputs have the same words, and the same numbers within rounding."""
+    assert NUMBER.findall(expected)
+    assert NUMBER.sub("#", found) == NUMBER.sub("#", expected)
+    numbers = [list(map(float, NUMBER.findall(text))) for text in (found, expected)]
+    assert numbers[0] == pytest.approx(numbers[1], abs=2e-5)
+
+
+def assert_same_values(found, expected, ignored=()):
+    """Check that two runs have saved the same weights and optimizer state, within rounding."""
+    torch = sys.modules["torch"]
+    loaded = [torch.load(Path(directory) / "final.pt") for directory in (found, expected)]
+    kept = [{k: v for k, v in one.items() if not k.endswith(ignored)} for one in loaded]
+    torch.testing.assert_close(*kept, rtol=1e-3, atol=1e-4)
+
+
+def newest_job(daemon):
+    return daemon.call("jobs")["jobs"][-1]

@@ -1,0 +1,47 @@
+"""``greedw run`` with Lightning, compared with the script alone."""
+
+import shutil
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import forking
+from tests.scripts.conftest import WAIT_S, Reference, assert_same_output, assert_same_values
+
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("project"),
+    pytest.mark.skipif(not find_spec("lightning"), reason="pip install lightning"),
+]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _fork():
+    with forking("lightning.pytorch"):
+        yield
+
+
+def test_fit_validates_logs_saves_and_resumes_as_it_does_alone(greedw, pair):
+    reference = Reference.start("lightning_mlp.py", "alone")
+    command = "run", "--state-dir", pair.first.state_dir, "--together", "lightning_mlp.py"
+    done = greedw(*command, "out", limit_s=WAIT_S)
+
+    assert done.code == 0, done
+    assert_same_output(done.out, reference.output())
+    assert_same_values("out", "alone")
+    assert "accuracy, train_accuracy will not be recorded" in done.err
+    assert "stay whole" not in done.err
+    assert "train_loss" in Path("out/lightning_logs/version_0/metrics.csv").read_text()
+    saved = sorted(path.name for path in Path("out").glob("*.ckpt"))
+    assert saved == ["step=12.ckpt", "step=4.ckpt", "step=8.ckpt"]
+
+    for directory in ("resumed", "resumed-alone"):
+        Path(directory).mkdir()
+        shutil.copy("out/step=4.ckpt", directory)
+    reference = Reference.start("lightning_mlp.py", "resumed-alone", "--resume")
+    resumed = greedw(*command, "resumed", "--resume", limit_s=WAIT_S)
+    assert resumed.code == 0, resumed
+    assert_same_output(resumed.out, reference.output())
+    assert_same_values("resumed", "resumed-alone")

@@ -1,0 +1,143 @@
+"""``greedw run`` with a plain loop on real daemons: results, refusals, crashes and attaching."""
+
+import os
+import re
+import signal
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.conftest import forking
+from tests.scripts.conftest import (
+    ENVIRONMENT,
+    WAIT_S,
+    Reference,
+    assert_same_output,
+    assert_same_values,
+    newest_job,
+)
+from tests.support.training import Training
+
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _fork():
+    with forking("torch._dynamo.config"):
+        yield
+
+
+@pytest.fixture
+def run(greedw, pair):
+    return lambda *words: greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
+
+
+def test_data_parallel_run_prints_and_saves_what_python_does(run, pair):
+    reference = Reference.start("own_loop.py", "alone")
+    done = run("--together", "own_loop.py", "out", "--exit-7")
+
+    assert done.code == 7, done
+    assert "own_loop.py, data/points.txt, points.py" in done.err
+    assert_same_output(done.out, reference.output())
+    assert_same_values("out", "alone")
+    job = newest_job(pair.first)["id"]
+    assert pair.first.call("audit", job=job)["is_complete"]
+    pair.wait_for(
+        lambda: (
+            not [p for d in pair.daemons.values() for p in d.state_dir.glob("scripts/*/*.safe*")]
+        ),
+        WAIT_S,
+        "the release of the kept states",
+    )
+
+
+def test_script_that_stops_early_has_that_steps_weights_and_ends_its_job(run, pair):
+    options = "--norm", "--long", "--stop-early"
+    reference = Reference.start("own_loop.py", "alone", *options)
+    Path("paused").touch()
+    done = run("--env", f"PAUSE_FILE={Path.cwd()}/paused", "own_loop.py", "out", *options)
+
+    assert done.code == 0, done
+    assert "batch normalization, so batches stay whole" in done.err
+    losses = [re.sub(r"epoch .*\n", "", text) for text in (done.out, reference.output())]
+    assert_same_output(*losses)
+    assert_same_values("out", "alone", ("running_mean", "running_var", "num_batches_tracked"))
+    assert newest_job(pair.first)["state"] == "stopped"
+
+
+@pytest.mark.parametrize(
+    ("option", "message"),
+    [
+        ("--evaluate-always", "uses 0.weight after step 1, but the job has not kept"),
+        ("--set-rate", "in step 2 the script has set the learning rate"),
+        ("--change-loss", "between the steps 0 and 4 the script has changed"),
+    ],
+)
+def test_change_that_the_members_do_not_repeat_ends_the_script(run, option, message):
+    done = run("own_loop.py", "out", option)
+    assert (done.code, message in done.err) == (1, True), done
+    assert not Path("out/final.pt").exists()
+
+
+OWN_LOOP = """
+import torch
+model = torch.nn.Linear(1, 1)
+optimizers = [torch.optim.SGD(model.parameters(), 0.1) for _ in range({count})]
+model(torch.ones(1)).backward()
+optimizers[0].step()
+"""
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        (OWN_LOOP.format(count=1), "for step in greedw.train(model, loader, optimizer"),
+        (OWN_LOOP.format(count=2), "as in a GAN"),
+        ("import gymnasium" + OWN_LOOP.format(count=1), "reinforcement learning is not supported"),
+        ("def f():\n    1 / 0\nf()", 'line 3, in <module>\n    f()\n  File "'),
+    ],
+)
+def test_script_that_cannot_run_says_why(run, source, message):
+    Path("gymnasium.py").touch()
+    Path("script.py").write_text(source)
+    done = run("script.py")
+    assert (done.code, message in done.err, "runpy" in done.err) == (1, True, False), done
+
+
+def script_process(daemon):
+    runs = str(daemon.state_dir / "runs")
+    return next(p for p in psutil.process_iter(["cmdline"]) if runs in " ".join(p.info["cmdline"]))
+
+
+def test_run_survives_ctrl_c_the_death_of_its_daemon_and_of_its_script(form, greedw, start_greedw):
+    reference = Reference.start("own_loop.py", "alone", "--long")
+    cluster = form("a", "b", "c", **dict.fromkeys("abc", ENVIRONMENT))
+    user, *others = reversed(cluster.daemons.values())
+    state, paused = ("--state-dir", user.state_dir), Path("paused").absolute()
+    paused.touch()
+    words = "--together", "--env", f"PAUSE_FILE={paused}", "own_loop.py", "out", "--long"
+    viewer = start_greedw("run", *state, *words)
+    assert "epoch 2" in next(line for line in viewer.stdout if "epoch 2" in line)
+    os.killpg(viewer.pid, signal.SIGINT)
+    job = Training(cluster, newest_job(user)["id"])
+    assert f"greedw run --attach {job.id}" in viewer.communicate(timeout=WAIT_S)[1]
+    assert viewer.returncode == 130
+
+    script = script_process(user)
+    user.kill()
+    script.kill()
+    job.wait_for_rounds(others, 10, WAIT_S)
+    cluster.start(user.name)
+    paused.unlink()
+    attached = greedw("run", *state, "--attach", job.id, limit_s=WAIT_S)
+
+    assert attached.code == 0, attached
+    first = int(re.search(r"continues after step (\d+)", attached.err)[1])
+    expected = reference.output()
+    assert first >= 4
+    assert_same_output(attached.out, expected[expected.index(f"step {first + 1} ") :])
+    assert_same_values("out", "alone")
+    again = greedw("run", *state, "--attach", job.id)
+    assert (again.code, "Restarting" in again.err, "epoch 40" in again.out) == (0, False, True)

@@ -1,0 +1,53 @@
+"""``greedw run`` with ``transformers.Trainer``, compared with the script alone."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import forking
+from tests.scripts.conftest import WAIT_S, Reference, assert_same_output, assert_same_values
+
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytest.importorskip("accelerate", reason="pip install transformers accelerate")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _fork():
+    with forking("transformers.trainer"):
+        yield
+
+
+def files_of(directory):
+    return sorted(str(path.relative_to(directory)) for path in Path(directory).rglob("*"))
+
+
+def test_trainer_logs_saves_stops_early_and_resumes_as_it_does_alone(greedw, pair):
+    reference = Reference.start("trainer_lm.py", "alone")
+    command = "run", "--state-dir", pair.first.state_dir, "--together", "trainer_lm.py"
+    done = greedw(*command, "out", limit_s=WAIT_S)
+
+    assert done.code == 0, done
+    expected = reference.output()
+    assert_same_output(done.out, expected)
+    assert_same_values("out", "alone")
+    assert files_of("out") == files_of("alone")
+    state = json.loads(Path("out/checkpoint-16/trainer_state.json").read_text())
+    assert (state["global_step"], state["max_steps"]) == (16, 20)
+    assert not Path("out/checkpoint-20").exists()
+
+    shutil.copytree("out/checkpoint-8", "resumed/checkpoint-8")
+    resumed = greedw(*command, "resumed", "--resume", limit_s=WAIT_S)
+    assert resumed.code == 0, resumed
+    steps = [text[text.index("9 loss") : text.index("16 eval")] for text in (resumed.out, expected)]
+    assert resumed.out.startswith("9 loss")
+    assert_same_output(*steps)
+
+
+def test_callback_that_changes_the_gradient_is_refused_before_training(greedw, pair):
+    words = "trainer_lm.py", "out", "--change-gradient"
+    done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
+    assert (done.code, done.out) == (1, ""), done
+    assert "first gradient differs from the script's own" in done.err
