@@ -24,7 +24,7 @@ NUMBER = re.compile(r"-?\d+\.\d+")
 def project(tmp_path, monkeypatch):
     """Make a directory with the sample scripts and their data the working directory."""
     directory = Path(shutil.copytree(SAMPLES, tmp_path / "project"))
-    rng, lines = random.Random(0), []
+    rng, lines = random.Random(0), []  # noqa: S311
     for _ in range(200):
         point = [rng.gauss(0, 1) for _ in range(4)]
         lines.append(" ".join(map(str, [*point, int(point[0] * point[1] > 0)])))

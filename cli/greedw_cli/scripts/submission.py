@@ -1,8 +1,9 @@
 """Submits a script's job from the user's process, at the script's first training step."""
 
 import os
+import re
 import secrets
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +18,7 @@ from greedw_cli.jobs.program_start import PackedProgram, upload_program
 from greedw_cli.scripts.run_directory import RunDirectory
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.programs.file_access import FileRecorder
+from greedw_p2p.programs.file_access import FileAccesses, FileRecorder
 from greedw_p2p.programs.scripts.outline import Outline, ScriptLaunch, save_start
 from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.programs.scripts.side_effects import seeded
@@ -26,20 +27,24 @@ from greedw_p2p.record import pack
 _SAMPLES_READ: Final = 16
 """Number of evenly spaced samples that are read to find the files of a data set."""
 
+_LEVELS_UP_MAX: Final = 2
+
 
 class ScriptSubmission:
     """Records the files that a script uses, and sends them with its job.
 
     The job's directory corresponds to the working directory if that contains the script, and
-    otherwise to the script's directory.
+    otherwise to the script's directory. If the script reads a path such as ``../data``, it
+    corresponds to a parent of that directory.
     """
 
     def __init__(self, directory: RunDirectory, script: Path) -> None:
         """Start recording."""
         self._directory, self._record, self._script = directory, directory.read(), script
-        working = Path(os.fsdecode(self._record.directory))
-        self._root = working if script.is_relative_to(working) else script.parent
-        self._recorder = FileRecorder(self._root)
+        working = self._working = Path(os.fsdecode(self._record.directory))
+        self._base = working if script.is_relative_to(working) else script.parent
+        self._recorded = (self._base, *self._base.parents)[: _LEVELS_UP_MAX + 1][-1]
+        self._recorder = FileRecorder(self._recorded)
         self._recorder.start()
 
     def submit(self, recipe: Recipe, outline: Outline) -> str:
@@ -84,15 +89,48 @@ class ScriptSubmission:
         if not recipe.settings.first_step:
             yield None
             return
-        path = self._root / f".greedw-start-{secrets.token_hex(4)}"
+        path = self._base / f".greedw-start-{secrets.token_hex(4)}"
         try:
             save_start(recipe, path)
             yield path
         finally:
             path.unlink(missing_ok=True)
 
+    def _used_files(self) -> tuple[Path, FileAccesses]:
+        """Return the directory that the members get a copy of, and the paths used in it."""
+        found, arguments = self._recorder.accesses, map(os.fsdecode, self._record.command[1:])
+        words = (word for argument in arguments for word in re.split("[=,]", argument) if word)
+        named = {
+            os.path.relpath(self._working / w, self._recorded) for w in words if w[0] != os.sep
+        }
+        named = {
+            n for n in named if not n.startswith(os.pardir) and os.path.exists(self._recorded / n)
+        }
+        inputs = (
+            self._recorded / n for n in (*found.read, *found.tested, *named) if not os.path.isabs(n)
+        )
+        files = (path.parent for path in inputs if path.is_file() or any(path.glob("[!.]*")))
+        root = Path(os.path.commonpath([self._base, *files]))
+
+        def rebased(names: Iterable[str]) -> frozenset[str]:
+            inside = (name for name in names if (self._recorded / name).is_relative_to(root))
+            return frozenset(
+                n if os.path.isabs(n) else os.path.relpath(self._recorded / n, root) for n in inside
+            )
+
+        directories = {name for name in named if (self._recorded / name).is_dir()}
+        return root, FileAccesses(
+            rebased(found.read),
+            rebased(found.listed | directories),
+            rebased(found.written),
+            rebased(found.tested | named - directories),
+            rebased(found.sampled),
+            found.started_ns,
+        )
+
     def _pack(self, outline: Outline, start: Path | None) -> PackedProgram:
-        record, root = self._record, self._root
+        record, working = self._record, self._working
+        root, accesses = self._used_files()
         extra = [Path(os.fsdecode(path)) for path in record.extra]
         try:
             program = PackedProgram.of(
@@ -100,17 +138,16 @@ class ScriptSubmission:
                 extra if start is None else [*extra, start],
                 list(map(os.fsdecode, record.command[1:])),
                 map(os.fsdecode, record.variables),
-                self._recorder.accesses,
+                accesses,
                 root,
             )
         except typer.BadParameter as error:
             raise DaemonError(f"--env: {error.message}") from error
-        working = Path(os.fsdecode(record.directory))
         launch = ScriptLaunch(
             os.fsencode(self._script.relative_to(root)),
             os.fsencode(working.relative_to(root) if working.is_relative_to(root) else os.curdir),
             record.seed,
             outline,
-            "" if start is None else start.name,
+            b"" if start is None else os.fsencode(start.relative_to(root)),
         )
         return replace(program, script=pack(launch))

@@ -63,7 +63,7 @@ class ScriptProgram(Program):
             raise ProgramError(f"the script's description cannot be read: {error}") from error
         script = self.directory / os.fsdecode(launch.path)
         self.name, self._outline = script.name, launch.outline
-        self._start_file = self.directory / launch.start_file
+        self._start_file = self.directory / os.fsdecode(launch.start_file)
         working_directory = self.directory / os.fsdecode(launch.working_directory)
         working_directory.mkdir(parents=True, exist_ok=True)
         os.chdir(working_directory)

@@ -104,7 +104,7 @@ class ScriptLaunch(Record, frozen=True):
     working_directory: bytes
     seed: int
     outline: Outline
-    start_file: str = ""
+    start_file: bytes = b""
 
 
 def hyperparameters_of(optimizer: Optimizer) -> tuple[float, ...]:
