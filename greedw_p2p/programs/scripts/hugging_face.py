@@ -195,6 +195,7 @@ class _TrainerAdapter:
             hook = getattr(type(callback), "on_epoch_end", None)  # pyright: ignore[reportUnknownArgumentType]
             if hook is not None and not hook.__module__.startswith("transformers."):
                 periods.add(epoch)
+        has_scaler = self._trainer.accelerator.scaler is not None
         return ScriptSettings(
             steps=state.max_steps,
             batches=batches,
@@ -202,7 +203,7 @@ class _TrainerAdapter:
             first_step=state.global_step,
             keep_every=tuple(sorted(periods)),
             clip_norm=float(max(arguments.max_grad_norm or 0, 0)),
-            precision=Precision.FLOAT16 if arguments.fp16 else Precision.FLOAT32,
+            precision=Precision.FLOAT16 if has_scaler else Precision.FLOAT32,
         )
 
     # -- the loss ---------------------------------------------------------------------------------
