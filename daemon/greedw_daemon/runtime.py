@@ -486,6 +486,7 @@ class NodeRuntime:
         """Record the peer's name, and notify the evictor and the node."""
         self._names[member.node] = member.name
         self._evictor.peer_connected(member.id)
+        self.script_results.repeat_releases(lambda message: self._send_content(member.id, message))
         self.post(events.PeerConnected(member))
 
     def peer_disconnected(self, peer: MemberId, reason: str) -> None:

@@ -326,7 +326,7 @@ class Node:
         """Handle an event about the running job's worker, data or state."""
         match event:
             case events.StateApplied():
-                self._voting.on_applied(event)
+                self._voting.on_applied(event, self._checkpointing.write_kept_state)
                 self._checkpointing.advance()
                 return
             case events.JobLoaded():

@@ -89,6 +89,9 @@ class Program:
         self.script: ScriptSettings | None = None
         """Set if the functions come from a script of ``greedw run``."""
 
+        self.obstacle = ""
+        """A known reason why batches cannot be split, or empty."""
+
         self.directory: Final = path.parent
         self.launch: Final = launch or LaunchSettings.read(self.directory)
         self.files: Final = MissingFiles(self.directory, os.fsdecode(self.launch.origin))

@@ -6,8 +6,8 @@ import os
 import random
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from types import FunctionType, MethodType, ModuleType
@@ -129,6 +129,19 @@ class ProgramGenerators:
                 generator.seed(own & 0xFFFFFFFF)
             else:
                 generator.manual_seed(own)
+
+    @contextmanager
+    def restoring(self) -> Generator[None]:
+        """Restore the generators' states after the context."""
+        with ExitStack() as stack:
+            for one in self._generators:
+                if isinstance(one, np.random.Generator):
+                    stack.callback(setattr, one.bit_generator, "state", one.bit_generator.state)
+                elif not isinstance(one, random.Random):
+                    stack.callback(one.set_state, one.get_state())
+                elif not isinstance(one, random.SystemRandom):
+                    stack.callback(one.setstate, one.getstate())
+            yield
 
 
 def _is_generator(value: object) -> bool:

@@ -34,9 +34,10 @@ def run(greedw, pair):
     return lambda *words: greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
 
 
-def test_data_parallel_run_prints_and_saves_what_python_does(run, pair):
-    reference = Reference.start("own_loop.py", "alone")
-    done = run("--together", "own_loop.py", "out", "--exit-7")
+@pytest.mark.parametrize("loss", ["--weighted", "--summed"])
+def test_data_parallel_run_prints_and_saves_what_python_does(run, pair, loss):
+    reference = Reference.start("own_loop.py", "alone", loss)
+    done = run("--together", "own_loop.py", "out", "--exit-7", loss)
 
     assert done.code == 7, done
     assert "own_loop.py, data/points.txt, points.py" in done.err

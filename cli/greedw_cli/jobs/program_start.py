@@ -29,6 +29,9 @@ from greedw_p2p.record import pack as pack_record
 
 PANEL: Final = "Your own program"
 
+_SOURCE: Final = ".source"
+"""Directory for the source of a script that is outside the directory of its data."""
+
 PART_BYTES: Final = 45_000
 """Program bytes per control call. Base64 adds a third, and the daemon accepts 64 KiB per line."""
 
@@ -114,7 +117,10 @@ class PackedProgram:
         """
         source, directory = collect(path), Path(os.path.abspath(path)).parent
         origin = root or directory
-        names = {name: str((directory / name).relative_to(origin)) for name in source.files}
+        inside = (
+            directory.relative_to(origin) if directory.is_relative_to(origin) else Path(_SOURCE)
+        )
+        names = {name: str(inside / name) for name in source.files}
         source = Bundle(names[source.main], {names[n]: text for n, text in source.files.items()})
         given = _launch_settings(source, origin, arguments, variables := tuple(variables))
         words = *arguments, *map(os.fsdecode, given.variables.values())

@@ -16,17 +16,19 @@ from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList
 from greedw_cli.scripts.run_directory import RunDirectory
 from greedw_cli.status_details import JobDetails
+from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.script_results import ALL_STEPS, ScriptFiles
 from greedw_daemon.programs.files import DIRECTORY as PROGRAMS_DIRECTORY
 from greedw_p2p.errors import CheckpointError, DaemonError
+from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.programs.trained import read_model_file
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.scripts.outline import Outline
 from greedw_p2p.programs.settings import MODELS_DIRECTORY, ScriptSettings
 from greedw_p2p.snapshot import Snapshot
 
-_POLL_S: Final = 0.02
+_POLL_S: Final = 0.05
 _STATUS_INTERVAL_S: Final = 0.5
 _CALL_TIMEOUT_S: Final = 60.0
 _FETCH_TIMEOUT_S: Final = 24 * 3600.0
@@ -52,6 +54,8 @@ class RemoteJob:
         self._model_file: ModelFile | None = None
         self._notice = ""
         self._last_step = 0
+        self.is_abandoned = False
+        """Whether the script has given up waiting. The job and its states then stay, for a restart."""
 
     @property
     def settings(self) -> ScriptSettings:
@@ -66,7 +70,8 @@ class RemoteJob:
         """
         loss = self._wait_for("loss", step, lambda: self._files.loss_of(step))
         if not math.isfinite(loss):
-            causes = [skip.text for skip in getattr(self._status(), "skips", ())]
+            job = self._status()
+            causes = [] if job is None else [skip.text for skip in job.skips]
             raise DaemonError(
                 f"step {step:,} has failed: {'; '.join(causes) or 'its loss is not finite'}"
             )
@@ -95,14 +100,17 @@ class RemoteJob:
 
     def end(self) -> None:
         """Stop the job if the script has ended its training early."""
-        if self._last_step < self.settings.steps:
+        if self._last_step < self.settings.steps and not self.is_abandoned:
             self._last_step = self.settings.steps
-            try:
-                if (job := self._status()) is None or job.state not in ENDED:
-                    self._client.call("stop", job=self._job)
-            except DaemonError as error:
-                if (job := self._status()) is None or job.state not in ENDED:
-                    print_stderr(f"warning: {self._job} may still be running: {error}")
+            with contextlib.suppress(DaemonError):  # the job may have ended by itself
+                self._client.call("stop", job=self._job)
+                return
+            with contextlib.suppress(DaemonError):
+                if (job := self._status()) is None or job.state in ENDED:
+                    return
+            print_stderr(
+                f"warning: the job may still be running. To end it: greedw stop {self._job}"
+            )
 
     def close(self) -> None:
         """End the job, and release all its states, because the script has ended."""
@@ -116,57 +124,74 @@ class RemoteJob:
             snapshot = Snapshot(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
             snapshot.verify()
         except FileNotFoundError:
-            return None
+            return self._provisional_result() if step == self.settings.steps else None
         except CheckpointError as error:
             self._notify(f"warning: {path} is fetched again: {error}")
             path.unlink(missing_ok=True)
             return None
         return snapshot
 
+    def _provisional_result(self) -> Snapshot | None:
+        """Return the final state if this node has trained it and a quorum still lacks it."""
+        store = CheckpointStore(self._directory.state_dir)
+        for stored in store.list_checkpoints(
+            JobId(self._job), on_damaged=lambda _path, _error: None
+        ):
+            if stored.is_provisional:
+                with contextlib.suppress(CheckpointError):
+                    return store.open(stored)
+        return None
+
     def _wait_for(self, subject: str, step: int, read: Callable[[], ResultT | None]) -> ResultT:
         """Wait until ``read`` returns the loss or the state of a step."""
-        next_status_s, committed_s = time.monotonic() + _STATUS_INTERVAL_S, math.inf
+        next_status_s, missing_since_s = time.monotonic() + _STATUS_INTERVAL_S, math.inf
+        failures: list[str] | None = None
         while (found := read()) is None:
             time.sleep(_POLL_S)
             if (now_s := time.monotonic()) < next_status_s:
                 continue
-            job = self._status()
+            if not self._may_be_missed(step):
+                missing_since_s, failures = math.inf, None
+            elif failures is not None and now_s - missing_since_s > _MISSING_S_MAX:
+                self.is_abandoned = True
+                reasons = "; ".join(failures) or "no member that has it is connected"
+                raise DaemonError(f"the {subject} of step {step:,} cannot be fetched: {reasons}")
+            elif now_s - (missing_since_s := min(missing_since_s, now_s)) > _FETCH_DELAY_S:
+                failures = self._fetch(subject, step)
             next_status_s = time.monotonic() + _STATUS_INTERVAL_S
-            if job is not None and job.round < step:
-                self._check_running(job, step)
-            if job is None or job.round < step:  # a rollback may have undone the step
-                committed_s = math.inf
-            elif now_s - (committed_s := min(committed_s, now_s)) > _FETCH_DELAY_S:
-                self._fetch(subject, step, is_last_try=now_s - committed_s > _MISSING_S_MAX)
         return found
 
-    def _fetch(self, subject: str, step: int, *, is_last_try: bool) -> None:
+    def _may_be_missed(self, step: int) -> bool:
+        """Return whether the job may have passed a step; raises DaemonError if it never will."""
+        try:
+            job = self._status()
+        except DaemonError:
+            self._notify("The daemon on this machine is not running. The script waits for it.")
+            return False
+        # A node that was down does not learn the end of a job if another job has followed it.
+        if job is None or job.state == "interrupted" or job.round >= step:
+            return True
+        self._check_running(job, step)
+        return False
+
+    def _fetch(self, subject: str, step: int) -> list[str]:
         client = ControlClient(self._directory.state_dir, _FETCH_TIMEOUT_S, starting_s=0)
         try:
-            failures = client.call("script_fetch", job=self._job, step=step, subject=subject)
+            response = client.call("script_fetch", job=self._job, step=step, subject=subject)
         except DaemonError as error:
-            failures = {"failures": [str(error)]}
-        if is_last_try:
-            reasons = "; ".join(failures["failures"]) or "no member that has it is connected"
-            raise DaemonError(
-                f"the {subject} of step {step:,} cannot be fetched: {reasons}",
-                hint=f"greedw export --job {self._job} writes the job's newest weights",
-            )
+            return [str(error)]
+        return list(response["failures"])
 
     def _check_running(self, job: JobDetails, step: int) -> None:
-        if job.state in ENDED and job.state != "interrupted":
+        if job.state in ENDED:
             reason = f": {job.reason}" if job.reason else ""
             raise DaemonError(f"the job {self._job} is {job.state} before step {step:,}{reason}")
         if job.state not in {"running", "preparing"}:
             self._notify(f"The job {self._job} is {job.state}.")
 
     def _status(self) -> JobDetails | None:
-        """Return the job's status; None while the daemon is down or does not know the job."""
-        try:
-            jobs = convert(fetch_status(self._client), JobList).jobs
-        except DaemonError:
-            self._notify("The daemon on this machine is not running. The script waits for it.")
-            return None
+        """Return the job's status, or None if the daemon does not know it; raises DaemonError."""
+        jobs = convert(fetch_status(self._client), JobList).jobs
         return next((job for job in jobs if job.id == self._job), None)
 
     def _notify(self, text: str) -> None:

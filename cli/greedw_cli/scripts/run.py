@@ -132,7 +132,10 @@ def _start(directory: RunDirectory) -> subprocess.Popen[bytes] | None:
         return None
     options = {"state-dir": str(directory.state_dir)}
     interpreter = read_settings(collect_raw_settings(options)).worker_resources.interpreter
-    environment = os.environ | PYTHON_VARIABLES
+    record = directory.read()
+    given = dict(one.split(b"=", 1) for one in record.variables if b"=" in one) | record.environment
+    decoded = {os.fsdecode(name): os.fsdecode(value) for name, value in given.items()}
+    environment = os.environ | decoded | PYTHON_VARIABLES
     if sys.stderr.isatty():  # for progress bars, which write to a file
         columns = str(shutil.get_terminal_size().columns)
         environment = {
@@ -145,7 +148,7 @@ def _start(directory: RunDirectory) -> subprocess.Popen[bytes] | None:
         with directory.outputs[0].open("ab") as stdout, directory.outputs[1].open("ab") as stderr:
             return subprocess.Popen(  # noqa: S603 - interpreter from the local settings
                 [interpreter, "-P", "-m", _MODULE, directory.path],
-                cwd=directory.read().directory,
+                cwd=record.directory,
                 env=environment,
                 stdout=stdout,
                 stderr=stdout if is_one_stream else stderr,
@@ -183,7 +186,7 @@ def _show(
         return record.exit_code
     cause = "" if process is None else f" with status {process.returncode}"
     raise DaemonError(
-        f"the script's process has died{cause}",
+        f"the script's process has ended{cause} before the script was complete",
         hint=record.job
         and f"the job continues. greedw run --attach {record.job} restarts the script, and "
         f"greedw stop {record.job} ends the job",

@@ -25,6 +25,7 @@ RUNS_KEPT: Final = 20
 class RunRecord(Record, frozen=True):
     """A command line and its progress. Paths and arguments are bytes, as they need not be UTF-8.
 
+    ``environment`` has the variables that the script reads, for a restart from another shell.
     ``outline`` is the packed ``Outline`` that was submitted. ``resume_step`` and ``resume_path``
     are the script's newest ``ResumePoint``. ``exit_code`` is None until the script has ended.
     """
@@ -38,6 +39,7 @@ class RunRecord(Record, frozen=True):
     micro_batch: int | None = None
     together: bool = False
     without: tuple[str, ...] = ()
+    environment: dict[bytes, bytes] = msgspec.field(default_factory=dict[bytes, bytes])
     job: str = ""
     outline: bytes = b""
     resume_step: int = 0

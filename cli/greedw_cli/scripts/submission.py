@@ -33,17 +33,15 @@ _LEVELS_UP_MAX: Final = 2
 class ScriptSubmission:
     """Records the files that a script uses, and sends them with its job.
 
-    The job's directory corresponds to the working directory if that contains the script, and
-    otherwise to the script's directory. If the script reads a path such as ``../data``, it
-    corresponds to a parent of that directory.
+    The job's directory corresponds to the working directory, or to a parent of it if the script
+    is nearby or reads a path such as ``../data``.
     """
 
     def __init__(self, directory: RunDirectory, script: Path) -> None:
         """Start recording."""
         self._directory, self._record, self._script = directory, directory.read(), script
         working = self._working = Path(os.fsdecode(self._record.directory))
-        self._base = working if script.is_relative_to(working) else script.parent
-        self._recorded = (self._base, *self._base.parents)[: _LEVELS_UP_MAX + 1][-1]
+        self._recorded = (working, *working.parents)[: _LEVELS_UP_MAX + 1][-1]
         self._recorder = FileRecorder(self._recorded)
         self._recorder.start()
 
@@ -59,6 +57,8 @@ class ScriptSubmission:
         with self._start_file(recipe) as start:
             program = self._pack(outline, start)
             request: dict[str, object] = {**upload_program(client, program)}
+        names = *program.launch.inherited_variables(os.environ), *program.launch.variables
+        self._directory.update(environment={n: os.environb[n] for n in map(os.fsencode, names)})
         if note := program.shell_note(daemon_environment(self._directory.state_dir)):
             print_stderr(f"note: {note}")
         settings, orders = outline.settings, recipe.orders
@@ -66,7 +66,6 @@ class ScriptSubmission:
             "program_name": self._script.name,
             "steps": settings.steps,
             "batch": min(orders.batch_size * settings.accumulate, orders.samples),
-            "clip_norm": settings.clip_norm,
             "precision": settings.precision,
             "seed": outline.seed,
             "micro_batch": self._record.micro_batch,
@@ -89,12 +88,19 @@ class ScriptSubmission:
         if not recipe.settings.first_step:
             yield None
             return
-        path = self._base / f".greedw-start-{secrets.token_hex(4)}"
+        path = self._working / f".greedw-start-{secrets.token_hex(4)}"
         try:
             save_start(recipe, path)
             yield path
         finally:
             path.unlink(missing_ok=True)
+
+    def _is_nearby(self, directory: Path) -> bool:
+        """Return whether a directory shares a parent with the working directory, other than /."""
+        common = Path(os.path.commonpath([directory, self._working]))
+        return common == self._working or (
+            common.is_relative_to(self._recorded) and common.parent != common
+        )
 
     def _used_files(self) -> tuple[Path, FileAccesses]:
         """Return the directory that the members get a copy of, and the paths used in it."""
@@ -110,10 +116,17 @@ class ScriptSubmission:
             self._recorded / n for n in (*found.read, *found.tested, *named) if not os.path.isabs(n)
         )
         files = (path.parent for path in inputs if path.is_file() or any(path.glob("[!.]*")))
-        root = Path(os.path.commonpath([self._base, *files]))
+        own = [self._working, *filter(self._is_nearby, [self._script.parent])]
+        root = Path(os.path.commonpath([*own, *files]))
+
+        def is_sent(name: str) -> bool:
+            directories = (
+                [one for one in own if one.parent != one] if os.path.isabs(name) else [root]
+            )
+            return any(map((self._recorded / name).is_relative_to, directories))
 
         def rebased(names: Iterable[str]) -> frozenset[str]:
-            inside = (name for name in names if (self._recorded / name).is_relative_to(root))
+            inside = filter(is_sent, names)
             return frozenset(
                 n if os.path.isabs(n) else os.path.relpath(self._recorded / n, root) for n in inside
             )
@@ -144,8 +157,8 @@ class ScriptSubmission:
         except typer.BadParameter as error:
             raise DaemonError(f"--env: {error.message}") from error
         launch = ScriptLaunch(
-            os.fsencode(self._script.relative_to(root)),
-            os.fsencode(working.relative_to(root) if working.is_relative_to(root) else os.curdir),
+            os.fsencode(program.bundle.main),
+            os.fsencode(working.relative_to(root)),
             record.seed,
             outline,
             b"" if start is None else os.fsencode(start.relative_to(root)),

@@ -33,21 +33,25 @@ class _UserRun:
             self._job = ScriptSubmission(directory, self._script)
 
     def run(self) -> int:
-        """Run the script, end its job, and return its exit code."""
+        """Run the script, end its job, and record and return its exit code."""
         record = self._record
         point = ResumePoint(record.resume_step, os.fsdecode(record.resume_path))
         session = ScriptSession(False, self._begin, resume_point=point if point.step else None)
         sys.argv = list(map(os.fsdecode, record.command))
         code = _exit_code_of(lambda: run_script(session, self._script, record.seed), self._script)
+        if isinstance(self._job, RemoteJob) and self._job.is_abandoned:
+            return code
         if isinstance(self._job, RemoteJob):
             self._job.close()
         elif not code:
             print_stderr(f"warning: {self._script.name} has ended without starting a job")
+        self._directory.update(exit_code=code)
         return code
 
     def _begin(self, recipe: Recipe) -> Following:
         if isinstance(self._job, RemoteJob):
             self._job.outline.check_structure(recipe)
+            self._job.outline.check_samples(recipe)
             return Following(recipe, self._job)
         outline = Outline.of(recipe)
         settings = with_kept_steps(outline.settings, self._record.keep_every)
@@ -84,7 +88,4 @@ def _exit_code_of(run: Callable[[], None], script: Path) -> int:
 
 
 if __name__ == "__main__":
-    _directory = RunDirectory(Path(sys.argv[1]))
-    _code = _UserRun(_directory).run()
-    _directory.update(exit_code=_code)
-    sys.exit(_code)
+    sys.exit(_UserRun(RunDirectory(Path(sys.argv[1]))).run())

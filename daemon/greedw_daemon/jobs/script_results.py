@@ -32,6 +32,7 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.programs.settings import LossKind
 from greedw_p2p.snapshot import Snapshot
+from greedw_p2p.wire.messages import StatesReleased
 
 DIRECTORY: Final = "scripts"
 ALL_STEPS: Final = 2**40
@@ -85,7 +86,7 @@ class ScriptFiles:
 
     def add_state(self, step: int, source: Path) -> None:
         """Link or copy a state file, unless its step is released; raises OSError."""
-        if step < self._released_step():
+        if step < self.released_step():
             return
         self._create()
         temporary = self.directory / f".new-{step}"
@@ -99,13 +100,14 @@ class ScriptFiles:
 
     def release(self, step: int) -> None:
         """Delete the states before a step, now and when they are added; raises OSError."""
-        if step > self._released_step() and self.directory.is_dir():
+        if step > self.released_step() and self.directory.is_dir():
             self._released.write_text(str(step))
             for path in self.directory.glob("*.safetensors"):
                 if path.stem.isdecimal() and int(path.stem) < step:
                     path.unlink(missing_ok=True)
 
-    def _released_step(self) -> int:
+    def released_step(self) -> int:
+        """Return the step before which no state is needed."""
         try:
             return int(self._released.read_text())
         except (OSError, ValueError):
@@ -151,6 +153,17 @@ class ScriptResults:
         """Delete a job's states before a step."""
         self._served = None
         self._writer.submit(self._write, lambda: self._files(job).release(step))
+
+    def repeat_releases(self, send: Callable[[StatesReleased], None]) -> None:
+        """Send this node's releases to a peer that has connected, as it may have missed them."""
+        loop = asyncio.get_running_loop()
+
+        def read() -> None:
+            for path in (self._context.state_dir / DIRECTORY).glob("*"):
+                if step := self._files(JobId(path.name)).released_step():
+                    loop.call_soon_threadsafe(send, StatesReleased(JobId(path.name), step))
+
+        self._writer.submit(self._write, read)
 
     def content(self, name: bytes) -> Content | None:
         """Return the state or the block of losses that a peer requests, or None."""

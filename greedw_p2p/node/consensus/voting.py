@@ -185,11 +185,12 @@ class Voting:
         """Check again for missing results."""
         self._process_pending()
 
-    def on_applied(self, event: StateApplied) -> None:
-        """Record the digest of a state that the worker has computed."""
+    def on_applied(self, event: StateApplied, before_next: Callable[[], None]) -> None:
+        """Record a computed state's digest. ``before_next`` runs before a later entry commits."""
         if self._applying == event.entry_id:
             self._applying = None
             self._set_state(event.state)
+            before_next()
             self._unload_when_applied()
         self._process_pending()
 

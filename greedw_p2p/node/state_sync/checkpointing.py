@@ -111,6 +111,12 @@ class CheckpointScheduler:
         if not is_benchmark(job.spec.kind):
             self._write(ledger, state)
 
+    def write_kept_state(self) -> None:
+        """Write the pending checkpoint now if a script needs exactly the current state."""
+        job = None if self._context.ledger is None else self._context.ledger.job
+        if job is not None and job.spec.keeps_state_after(job.next_round):
+            self.advance()
+
     def write_fetched(self, state: StateDigest) -> None:
         """Write a state that was fetched from another member and belongs to the newest entry."""
         assert self._context.ledger is not None, "a fetched state requires a ledger"

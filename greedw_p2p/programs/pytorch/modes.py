@@ -16,17 +16,22 @@ from greedw_p2p.programs.pytorch.tensors import Module
 class ModuleModes:
     """Sets each submodule's mode for training, and restores it after an evaluation."""
 
-    def __init__(self, model: Module, *, keeps_evaluation: bool = True) -> None:
+    def __init__(
+        self, model: Module, *, keeps_evaluation: bool = True, is_script: bool = False
+    ) -> None:
         """Read the modes that ``model()`` has set.
 
         Without ``keeps_evaluation``, every submodule trains in training mode, as in version 0.2.0.
+        A script has set all modes itself, so none is switched.
         """
         self._model = model
         modules = list(model.modules())
         pretrained = [module for module in modules if _is_pretrained(module)]
         if not keeps_evaluation or not any(module.training for module in modules):
             pretrained = [model]
-        switched = {inner for module in pretrained for inner in module.modules()}
+        switched = {
+            inner for module in ([] if is_script else pretrained) for inner in module.modules()
+        }
         kept = [module for module in modules if not module.training and module not in switched]
         self._switched_names = _outermost(
             model, (module for module in switched if not module.training)

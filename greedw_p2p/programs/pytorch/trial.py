@@ -77,7 +77,9 @@ class ModelTrial:
         self._program, self._seed = program, seed
         self.device: Final = select_device()
         self.model: Final = place_model(program, model, self.device)
-        self.modes: Final = ModuleModes(self.model, keeps_evaluation=not is_from_0_2)
+        self.modes: Final = ModuleModes(
+            self.model, keeps_evaluation=not is_from_0_2, is_script=program.script is not None
+        )
         self.loss: Final = LossFunction(program, self.model, self.device, precision)
         with program.wrap_errors("collate()"):
             collate = program.collate or torch.utils.data.default_collate
@@ -92,6 +94,13 @@ class ModelTrial:
         with uncompiled():
             self.writes: Final = detect_writes(
                 program, self.model, self._collect_slots, self._run_loss, len(samples)
+            )
+        if program.script is not None and self.writes.unreplicated:
+            raise ProgramError(
+                f"the loss changes {format_names(self.writes.unreplicated)}, but each machine would "
+                "have its own copy, and the script's process none",
+                hint="keep such state in a buffer of the model: register_buffer(). Compute "
+                "statistics of the training from the losses that the script gets",
             )
         self.writes.initialises |= is_own_lazy
         self.modes.record()
@@ -204,7 +213,7 @@ class ModelTrial:
         return [slot for slot in constant if not slot.tensor.is_complex()]
 
     def _notes(self) -> list[str]:
-        notes, trained = self.modes.notes, set(self.trained)
+        notes, trained = [] if self._program.script else self.modes.notes, set(self.trained)
         constant = [s for s in self.guarded if s.role is Role.PARAMETER and s not in trained]
         if count := sum(slot.tensor.numel() for slot in constant if slot.is_in_model):
             notes.append(f"{count:,} frozen parameters are not sent: each machine loads them")

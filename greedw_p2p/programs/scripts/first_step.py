@@ -6,7 +6,8 @@ therefore refused before the job starts.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Final
 
 from greedw_p2p.programs.errors import ProgramError
@@ -14,10 +15,12 @@ from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.tensors import Tensor, projection, torch
 from greedw_p2p.programs.scripts.recipe import BatchPosition, Optimizer, Recipe
 from greedw_p2p.programs.scripts.side_effects import preserved
-from greedw_p2p.programs.seeding import seed_global_generators
 
 _TOLERANCE: Final = 0.02
 """Relative error of the gradient. In bfloat16, another order of scaling causes up to 1 %."""
+
+_ENLARGEMENT: Final = 2.0**16
+"""Factor on both gradients, so that any clipping by the script takes effect."""
 
 
 def check_first_step(recipe: Recipe, compute: Callable[[Optimizer], list[Batch]]) -> None:
@@ -30,16 +33,15 @@ def check_first_step(recipe: Recipe, compute: Callable[[Optimizer], list[Batch]]
     Raises:
         ProgramError: the gradients differ, or the step has written to a parameter.
     """
-    weights, norms = projection(recipe.trained), dict[int, Tensor]()
+    weights, norms = projection(recipe.trained), dict[int, float]()
 
     def record_norm(parameter: Tensor) -> None:  # clipping would hide a wrong scale
         norms[id(parameter)] = _norm([parameter.grad])
 
-    hooks = [p.register_post_accumulate_grad_hook(record_norm) for p in recipe.trained]
-    with preserved(recipe.module, recipe.owners):
+    with _enlarged_gradients(recipe), preserved(recipe.module, recipe.owners), ExitStack() as hooks:
+        for parameter in recipe.trained:
+            hooks.enter_context(parameter.register_post_accumulate_grad_hook(record_norm))
         batches = compute(recipe.optimizer)
-    for hook in hooks:
-        hook.remove()
     expected, expected_norm = _pop_gradients(recipe), math.hypot(*norms.values())
     if projection(recipe.trained) != weights:
         raise ProgramError(
@@ -47,11 +49,10 @@ def check_first_step(recipe: Recipe, compute: Callable[[Optimizer], list[Batch]]
             hint="initialize the model before the training call; or use greedw train, which "
             "supports a loss that writes to parameters",
         )
-    with preserved(recipe.module, recipe.owners):
+    with _enlarged_gradients(recipe), preserved(recipe.module, recipe.owners):
         _backward(recipe, batches)
     norm = _norm([parameter.grad for parameter in recipe.trained])
-    if recipe.settings.clip_norm:
-        torch.nn.utils.clip_grad_norm_(recipe.trained, recipe.settings.clip_norm)
+    recipe.clip()
     pairs = zip(_pop_gradients(recipe), expected, strict=True)
     distance = math.hypot(*(_norm([_difference(*pair)]) for pair in pairs))
     if not math.isfinite(expected_norm):
@@ -65,11 +66,20 @@ def check_first_step(recipe: Recipe, compute: Callable[[Optimizer], list[Batch]]
         )
 
 
+@contextmanager
+def _enlarged_gradients(recipe: Recipe) -> Generator[None]:
+    with ExitStack() as hooks:
+        for parameter in recipe.trained:
+            if parameter.dtype is not torch.float16:
+                hooks.enter_context(parameter.register_hook(lambda one: one * _ENLARGEMENT))  # pyright: ignore[reportUnknownLambdaType]
+        yield
+
+
 def _backward(recipe: Recipe, batches: Sequence[Batch]) -> None:
     """Accumulate the gradient of a step."""
     weights: list[float] = []
     for index, batch in enumerate(batches):
-        seed_global_generators(index)
+        recipe.seed(index)
         loss = recipe.loss(batch, BatchPosition(0, index))
         if isinstance(loss, tuple):  # a sum over tokens could overflow in half precision
             weights.append(float(loss[1]))

@@ -13,7 +13,6 @@ from greedw_p2p.programs.buffers import decode_buffer
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.flat_layout import PARAMETERS
 from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.program_optimizer import OPTIMIZER, load_optimizer
 from greedw_p2p.programs.pytorch.state_tree import decode_tree
 from greedw_p2p.programs.pytorch.tensor_io import read_into, read_tensor
@@ -61,13 +60,13 @@ class Following:
 
         self._outdated: Final = OutdatedParameters(recipe, lambda: self.step)
         self._schedule: Final = ScheduleGuard(recipe)
-        self._loss_guard: Final = LossGuard(recipe)
         self._loaded_step = self.step
         if self.step != job.settings.first_step:
             self._load()
+        self._loss_guard = LossGuard(recipe)
         self._hook = recipe.optimizer.register_step_post_hook(self._after_step)
 
-    def loss(self, batch: Batch) -> float:
+    def loss(self) -> float:
         """Wait for the loss of the current step, which is the total over its batches.
 
         Raises:
@@ -78,7 +77,6 @@ class Following:
                 f"the script continues after its {self.step:,} planned steps",
                 hint="set the number of steps or epochs before the training call",
             )
-        self._loss_guard.set_batch(batch)
         return self._job.loss_of(self.step + 1)
 
     def record_resume_point(self, path: str = "") -> None:
@@ -108,7 +106,7 @@ class Following:
         self._outdated.unlock()
         self._loss_guard.check(self._loaded_step, self.step)
         self._load()
-        self._loss_guard.record()
+        self._loss_guard = LossGuard(self._recipe)
 
     def _load(self) -> None:
         snapshot, model_file = self._job.state_after(self.step)
@@ -129,9 +127,9 @@ class Following:
             # The moments stay on the host, because the job's worker may use the same GPU.
             return read_tensor(snapshot, name, no_progress, "cpu")
 
-        parts = decode_tree(snapshot.metadata[OPTIMIZER], read)
-        if (found := parts[1]["steps_done"]) != self.step:
+        parts = decode_tree(snapshot.metadata[OPTIMIZER], read)  # those of member.py
+        if (found := parts[2]["steps_done"]) != self.step:
             raise CheckpointError(f"the state of step {self.step:,} has {found:,} optimizer steps")
-        self._schedule.check_job(self.step, parts[0]["param_groups"])
-        load_optimizer(optimizer, parts[0], keeps_rates=True)
+        self._schedule.check_job(self.step, parts[1]["param_groups"])
+        load_optimizer(optimizer, parts[1], keeps_rates=True)
         self._loaded_step = self.step

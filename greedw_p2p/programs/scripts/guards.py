@@ -5,27 +5,25 @@ weights that this process does not have, the script ends with an error instead o
 """
 
 import copy
-import math
-import sys
 import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.program import Batch
-from greedw_p2p.programs.pytorch.tensors import Tensor, flatten_arguments, torch
-from greedw_p2p.programs.scripts.outline import are_close, hyperparameters_in, hyperparameters_of
+from greedw_p2p.programs.pytorch.tensors import flatten_arguments, torch
+from greedw_p2p.programs.scripts.outline import (
+    are_close,
+    hyperparameters_in,
+    hyperparameters_of,
+    is_same_loss,
+)
 from greedw_p2p.programs.scripts.recipe import (
-    BatchPosition,
     Optimizer,
     PeriodicScheduler,
     Recipe,
     Scheduler,
     step_schedulers,
 )
-from greedw_p2p.programs.scripts.side_effects import preserved, seeded
-from greedw_p2p.programs.seeding import ProgramGenerators
 
 _METADATA: Final = frozenset({
     "__hash__", "__len__", "device", "dim", "dtype", "element_size", "get_device", "grad",
@@ -147,55 +145,22 @@ def _copy_scheduler(scheduler: Scheduler, optimizer: Optimizer) -> Scheduler:
 
 
 class LossGuard:
-    """Detects any change to the loss function or the weights between two kept steps.
+    """Detects any change to the loss, the data or the weights between two kept steps.
 
-    The weights in this process stay constant from one kept step to the next. The loss of a fixed
-    batch with a fixed seed must therefore be the same at both ends of that interval.
+    The weights in this process stay constant from one kept step to the next. ``Recipe.probe`` must
+    therefore return the same loss at both ends of that interval.
     """
 
     def __init__(self, recipe: Recipe) -> None:
         self._recipe = recipe
-        self._batch: Batch = None
-        self._recorded = math.nan
-        self._generators = ProgramGenerators()
-        self._generators.search(
-            [recipe.module, recipe.loss, *vars(sys.modules["__main__"]).values()]
-        )
-
-    def set_batch(self, batch: Batch) -> None:
-        """Use the first batch that is given."""
-        if self._batch is None:
-            self._batch = copy_batch(batch)
-            self.record()
-
-    def record(self) -> None:
-        """Record the loss with the current weights."""
-        self._recorded = self._loss()
+        self._recorded = recipe.probe()
 
     def check(self, first: int, last: int) -> None:
         """Raise ProgramError if the loss has changed between two steps."""
-        found = self._loss()
-        is_undefined = math.isnan(found) and math.isnan(self._recorded)
-        if not is_undefined and not math.isclose(found, self._recorded, rel_tol=_LOSS_TOLERANCE):
+        if not is_same_loss(self._recipe.probe(), self._recorded, _LOSS_TOLERANCE):
             raise ProgramError(
-                f"between the steps {first:,} and {last:,} the script has changed the weights or a "
-                "variable on which its loss depends, which the members do not repeat",
+                f"between the steps {first:,} and {last:,} the script has changed the weights, the "
+                "data or a variable of its loss, which the members do not repeat",
                 hint="compute such a value inside the loss, from the trainer's step or epoch, or "
                 "from a buffer of the model that counts the steps",
             )
-
-    def _loss(self) -> float:
-        try:
-            with torch.no_grad():
-                return self._compute()
-        except RuntimeError:  # the loss may differentiate the model itself
-            with torch.enable_grad():
-                return self._compute()
-
-    def _compute(self) -> float:
-        recipe = self._recipe
-        with seeded(0), preserved(recipe.module, recipe.owners):
-            self._generators.seed(0)
-            found = recipe.loss(copy_batch(self._batch), BatchPosition(0, 0))
-        loss: Tensor = found[0] if isinstance(found, tuple) else found
-        return float(loss.detach())

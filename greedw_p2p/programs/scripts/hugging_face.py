@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
 from greedw_p2p.programs.scripts.following import Following
@@ -26,12 +27,21 @@ from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders, che
 from greedw_p2p.programs.scripts.session import ScriptSession
 from greedw_p2p.programs.scripts.side_effects import assigned, preserved, seeded
 from greedw_p2p.programs.settings import Precision, ScriptSettings
+from greedw_p2p.programs.type_guards import is_mapping
 
 HuggingFaceTrainer = Any
 Package = Any
 
 _ONLINE_TRAINERS: Final = frozenset(
-    {"GKDTrainer", "GRPOTrainer", "OnlineDPOTrainer", "PPOTrainer", "RLOOTrainer"}
+    {
+        "AsyncGRPOTrainer",
+        "DistillationTrainer",
+        "GKDTrainer",
+        "GRPOTrainer",
+        "OnlineDPOTrainer",
+        "PPOTrainer",
+        "RLOOTrainer",
+    }
 )
 _UNSUPPORTED_ARGUMENTS: Final = ("auto_find_batch_size", "deepspeed", "fsdp", "ignore_data_skip")
 _MEMBER_ARGUMENTS: Final = {
@@ -133,7 +143,7 @@ class _TrainerAdapter:
             return self._own_step(model, inputs, num_items_in_batch)
         model.train()
         batches = self._recipe.settings.batches_in(self.following.step)
-        return torch.tensor(self.following.loss(inputs) / batches, device=self._trainer.args.device)
+        return torch.tensor(self.following.loss() / batches, device=self._trainer.args.device)
 
     def log(self, logs: dict[str, float], *args: object, **kwargs: object) -> None:
         """Log without the gradient norm, which would be 0 in this process."""
@@ -163,8 +173,15 @@ class _TrainerAdapter:
             self._loss,
             self._batch_factor,
             owners=[trainer],
+            clips_model_only=True,
+            obstacle="each data set has its own loss"
+            if is_mapping(getattr(trainer, "loss", None))
+            else "",
         )
         self._session.watch_optimizer(optimizer)
+        is_trl = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)  # pyright: ignore[reportUnknownArgumentType]
+        if is_trl and not self._session.is_member:
+            PROGRAM_HOST.warn("TRL's training metrics are not logged, and it counts no tokens")
 
     def _on_epoch_begin(self, *_: object, **__: object) -> None:
         recipe, following = self._recipe, self.following

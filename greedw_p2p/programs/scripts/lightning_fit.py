@@ -11,13 +11,14 @@ from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from importlib import import_module
+from itertools import zip_longest
 from typing import Any, Final
 
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import ProgramError, format_names
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.program import Batch
-from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.programs.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
 from greedw_p2p.programs.scripts.following import Following
 from greedw_p2p.programs.scripts.recipe import (
     BatchPosition,
@@ -59,7 +60,7 @@ def install(session: ScriptSession, package: Package) -> None:
         elif session.resume_point is not None:
             call.arguments["ckpt_path"] = session.resume_point.path
         adapter = _FitAdapter(session, trainer, module, package)
-        trainer.callbacks.append(adapter.callback)
+        trainer.callbacks.insert(0, adapter.callback)
         try:
             with adapter.replacements:
                 fit(*call.args, **call.kwargs)
@@ -97,9 +98,13 @@ def _check_supported(trainer: LightningTrainer, module: Module) -> None:
 def _silence(trainer: LightningTrainer, package: Package) -> None:
     """Keep a member's trainer from validating, logging and writing files."""
     trainer.num_sanity_val_steps = 0
-    trainer.loggers = [import_module(f"{package.__name__}.loggers.logger").DummyLogger()]
+    trainer.loggers = _dummy_loggers(package)
     own = (one for one in trainer.callbacks if "SaveConfigCallback" not in class_names(one))
     trainer.callbacks = [c for c in own if not type(c).__module__.startswith(package.__name__)]  # pyright: ignore[reportUnknownArgumentType]
+
+
+def _dummy_loggers(package: Package) -> list[object]:
+    return [import_module(f"{package.__name__}.loggers.logger").DummyLogger()]
 
 
 class _FitAdapter:
@@ -114,12 +119,17 @@ class _FitAdapter:
         self._is_overridden = import_module(
             f"{package.__name__}.utilities.model_helpers"
         ).is_overridden
-        hooks = {"on_train_start": self._on_train_start, "on_exception": self._on_exception}
+        hooks = {
+            "on_train_start": self._on_train_start,
+            "on_train_batch_start": self._on_batch_start,
+            "on_exception": self._on_exception,
+        }
         self.callback: Final = type("GreedwCallback", (package.Callback,), hooks)()
         self.replacements: Final = ExitStack()
         self.following: Following | None = None
         self._recipe: Recipe | None = None
-        self._has_begun = False
+        self._no_loggers, self._has_begun = _dummy_loggers(package), False
+        self._first_batch: Batch = None
         self._position = BatchPosition(0, 0)
         self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
         self._repeats: list[Callable[[Tensor], object]] = []
@@ -129,6 +139,7 @@ class _FitAdapter:
 
     def _on_train_start(self, *_: object) -> None:
         trainer = self._trainer
+        _check_supported(trainer, self._module)  # the module may have added callbacks
         loader, (optimizer,) = trainer.train_dataloader, trainer.optimizers
         check_loader(loader)
         settings = self._settings()
@@ -155,6 +166,9 @@ class _FitAdapter:
         self.replacements.enter_context(assigned(self._module, training_step=self._training_step))
         self.replacements.enter_context(assigned(trainer, save_checkpoint=self._save_checkpoint))
 
+    def _on_batch_start(self, _trainer: object, _module: object, batch: Batch, _index: int) -> None:
+        self._first_batch = None if self._has_begun else copy_batch(batch)
+
     def _on_exception(self, *_: object) -> None:
         if self.following is not None:
             self.following.allow_cleanup()
@@ -163,6 +177,11 @@ class _FitAdapter:
         assert self._recipe is not None, "on_train_start precedes the first step"
         if not self._has_begun:
             self._has_begun = True
+            if not _are_equal(batch, self._first_batch):
+                raise ProgramError(
+                    "on_train_batch_start changes the batch, which the members do not repeat",
+                    hint="move that code to on_after_batch_transfer or training_step",
+                )
             if not self._session.is_member:
                 self._find_repeats(batch)
             self.following = self._session.begin(self._recipe)
@@ -176,7 +195,7 @@ class _FitAdapter:
                 "not repeat",
                 hint="shorten the data set instead, or resume from the end of an epoch",
             )
-        mean = self.following.loss(batch) * settings.accumulate / settings.batches_in(step)
+        mean = self.following.loss() * settings.accumulate / settings.batches_in(step)
         loss = torch.tensor(mean, device=self._module.device, requires_grad=True)
         for repeat in self._repeats:
             repeat(loss.detach())
@@ -216,17 +235,19 @@ class _FitAdapter:
 
     # -- the loss ---------------------------------------------------------------------------------
 
-    def _prepare(self, batch: Batch) -> Batch:
+    def _prepare(self, batch: Batch, position: BatchPosition) -> Batch:
         trainer, hook = self._trainer, "on_before_batch_transfer"
         is_in_data = trainer.datamodule is not None and self._is_overridden(
             hook, trainer.datamodule
         )
-        batch = trainer.precision_plugin.convert_input(batch)
-        batch = getattr(trainer.datamodule if is_in_data else self._module, hook)(batch, 0)
-        return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+        with self._at(position):
+            batch = trainer.precision_plugin.convert_input(batch)
+            batch = getattr(trainer.datamodule if is_in_data else self._module, hook)(batch, 0)
+            return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
     def _loss(self, batch: Batch, position: BatchPosition) -> Tensor:
-        with self._at(position), self._without_metrics():
+        precision = self._trainer.precision_plugin.train_step_context()
+        with self._at(position), precision, self._without_metrics():
             return _loss_in(self._call_own_step(batch, position.index))
 
     def _call_own_step(self, batch: Batch, index: int) -> object:
@@ -234,14 +255,14 @@ class _FitAdapter:
 
     @contextmanager
     def _at(self, position: BatchPosition) -> Generator[None]:
-        """Make the trainer report a position, and apply its precision."""
-        own_class, self._position = self._trainer.__class__, position
-        self._trainer.__class__ = self._clocked_class
+        """Make the trainer report a position, and log nothing."""
+        trainer, self._position = self._trainer, position
+        own_class, own_loggers = trainer.__class__, trainer.loggers
+        trainer.__class__, trainer.loggers = self._clocked_class, self._no_loggers
         try:
-            with self._trainer.precision_plugin.train_step_context():
-                yield
+            yield
         finally:
-            self._trainer.__class__ = own_class
+            trainer.__class__, trainer.loggers = own_class, own_loggers
 
     def _with_clock(self, own_class: type) -> type:
         def epoch(_: object) -> int:
@@ -284,7 +305,7 @@ class _FitAdapter:
         def log(name: str, value: object, *args: object, **kwargs: object) -> None:
             logged.append((name, value, args, kwargs))
 
-        with seeded(0), preserved(module), assigned(module, log=log):
+        with seeded(0), preserved(module), assigned(module, log=log), self._at(BatchPosition(0, 0)):
             output = self._call_own_step(copy_batch(batch), 0)
             added = [
                 (n, v) for n, items in self._lists().items() for v in items[lengths.get(n, 0) :]
@@ -310,6 +331,14 @@ class _FitAdapter:
                 "training_step runs on the members, and only its loss is available here. "
                 f"{format_names(list(dict.fromkeys(missing)))} will not be recorded"
             )
+
+
+def _are_equal(batch: Batch, other: Batch) -> bool:
+    tensors = ([t for t in flatten_arguments(one) if torch.is_tensor(t)] for one in (batch, other))
+    return all(
+        one is not None and two is not None and are_same(one, two)
+        for one, two in zip_longest(*tensors)
+    )
 
 
 def _loss_in(output: Any) -> Tensor:  # noqa: ANN401

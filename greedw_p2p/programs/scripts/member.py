@@ -12,6 +12,7 @@ import signal
 import sys
 import threading
 import zlib
+from collections.abc import Callable
 from functools import cached_property, wraps
 from pathlib import Path
 from types import ModuleType
@@ -52,6 +53,9 @@ _MEMBER_VARIABLES: Final = {
     "WANDB_MODE": "disabled",
 }
 
+_CHECKED_EPOCHS: Final = 3
+"""Epochs after the first whose batch sizes are checked before the job starts."""
+
 
 class ScriptProgram(Program):
     """The program whose functions come from a script's recipe."""
@@ -82,7 +86,7 @@ class ScriptProgram(Program):
             self._outline.check_hyperparameters(recipe)
             size = recipe.orders.batch_size
         self.script = msgspec.structs.replace(self._outline.settings, batch_size=size)
-        self._position, self._scale = BatchPosition(0, 0), 1.0
+        self.obstacle, self._position, self._scale = recipe.obstacle, BatchPosition(0, 0), 1.0
         functions = ModuleType(script.stem)
         vars(functions).update(
             model=self._model,
@@ -124,6 +128,10 @@ class ScriptProgram(Program):
         """Compare this process with the user's, and the recipe's gradient with the framework's."""
         with self.wrap_errors("the first step"):
             self._outline.check_values(self._recipe)
+            settings = self._outline.settings
+            self._recipe.orders.of(
+                min((settings.steps - 1) // settings.steps_per_epoch, _CHECKED_EPOCHS)
+            )
             check_first_step(self._recipe, self._thread.compute_first_step)
 
     def _is_own(self, name: str) -> bool:
@@ -139,16 +147,30 @@ class ScriptProgram(Program):
         return self._recipe.module
 
     def _loss(self, _model: Module, batch: Batch) -> Loss:
-        found = self._recipe.loss(self._recipe.prepare(batch), self._position)
+        found = self._recipe.loss(self._recipe.prepare(batch, self._position), self._position)
         return found if isinstance(found, tuple) or self._scale == 1 else found * self._scale
 
-    def _optimizer(self, _model: Module, steps: int) -> tuple[Optimizer, "_Schedule"]:
+    def _optimizer(self, _model: Module, steps: int) -> tuple["_Clipping", Optimizer, "_Schedule"]:
         del steps
         if self._initial_state is None:
             load_start(self._recipe, self._start_file, with_model=False)
         else:
             set_optimizer_state(self._recipe, copy.deepcopy(self._initial_state))
-        return self._recipe.optimizer, _Schedule(self._recipe, self._outline.settings)
+        schedule = _Schedule(self._recipe, self._outline.settings)
+        return _Clipping(self._recipe), self._recipe.optimizer, schedule
+
+
+class _Clipping:
+    """Clips a step's gradient as the script would, as a part of ``optimizer()``."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self.step = recipe.clip
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        del state
 
 
 class _Schedule:
@@ -180,6 +202,7 @@ class _ScriptThread:
         self._may_continue = threading.Event()
         self._batches: list[Batch] = []
         self._hook: Any = None
+        self._seed_batch: Callable[[int], None] = seed_global_generators
 
     def start(self) -> Recipe:
         """Run the script until it is about to compute its first batch."""
@@ -194,7 +217,7 @@ class _ScriptThread:
     def compute_first_step(self, optimizer: Optimizer) -> list[Batch]:
         """Let the framework compute its first gradient, and return the batches that it used.
 
-        Before each batch, the global generators are seeded with the batch's index.
+        Before each batch, the generators are seeded with the batch's index.
         """
         self._watch_optimizer(optimizer)
         self._may_continue.set()
@@ -225,12 +248,13 @@ class _ScriptThread:
             self._events.put(ProgramError(f"{self._path.name} has ended without training"))
 
     def _begin(self, recipe: Recipe) -> None:
+        self._seed_batch = recipe.seed
         self._events.put(recipe)
         self._may_continue.wait()
 
     def _record_batch(self, batch: Batch) -> None:
         self._batches.append(copy_batch(batch))
-        seed_global_generators(len(self._batches) - 1)
+        self._seed_batch(len(self._batches) - 1)
 
     def _watch_optimizer(self, optimizer: Optimizer) -> None:
         self._hook = optimizer.register_step_pre_hook(self._suspend_before_step)

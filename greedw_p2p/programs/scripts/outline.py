@@ -15,12 +15,14 @@ from greedw_p2p.programs.pytorch.program_optimizer import load_optimizer
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, projection, torch
 from greedw_p2p.programs.scripts.recipe import Optimizer, Recipe
 from greedw_p2p.programs.scripts.side_effects import seeded
-from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.programs.settings import Fingerprint, ScriptSettings
 from greedw_p2p.record import Record
 
 _HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")
 _WEIGHTS_TOLERANCE: Final = 1e-3
+_LOSS_TOLERANCE: Final = 3e-3
+"""Relative difference of a loss in bfloat16 between processes with unequal numbers of threads."""
+
 _DIFFERENCE_HINT: Final = (
     "the members run the script with the same arguments. Pass the environment variables that it "
     "reads with --env, do not seed it from the time, and sort directory listings"
@@ -31,7 +33,8 @@ class Outline(Record, frozen=True):
     """A summary of the recipe in the user's process.
 
     ``names`` is a checksum of the trained parameters' names and shapes, and ``weights`` a scalar
-    projection of all parameters. ``seed`` is the script's PyTorch seed.
+    projection of all parameters. ``loss`` is the result of ``Recipe.probe``, and ``seed`` the
+    script's PyTorch seed.
     """
 
     settings: ScriptSettings
@@ -39,22 +42,34 @@ class Outline(Record, frozen=True):
     hyperparameters: tuple[float, ...]
     names: int
     weights: float
+    loss: float
     samples: int
     data: Fingerprint
     seed: int
 
     @classmethod
     def of(cls, recipe: Recipe) -> Self:
-        """Summarize a recipe before its first step."""
-        data = recipe.loader.dataset
-        with seeded(0):
-            data_fingerprint = fingerprint.fingerprint_of(partial(_read, data), len(data))
+        """Summarize a recipe before its first step.
+
+        Raises:
+            ProgramError: the loss of a batch is not repeatable.
+        """
+        data, loss = recipe.loader.dataset, recipe.probe()
+        if not is_same_loss(recipe.probe(), loss, _LOSS_TOLERANCE):
+            raise ProgramError(
+                "the loss of the same samples differs from one call to the next, with equal seeds",
+                hint="keep the loss's state in buffers of the model, and draw random numbers from "
+                "random, numpy or torch",
+            )
+        with seeded(0), recipe.generators.restoring():
+            data_fingerprint = fingerprint.fingerprint_of(partial(_read, recipe), len(data))
         return cls(
             recipe.settings,
             type(recipe.optimizer).__name__,
             hyperparameters_of(recipe.optimizer),
             _names_checksum(recipe),
             projection(recipe.module.parameters()),
+            loss,
             len(data),
             data_fingerprint,
             recipe.orders.seed,
@@ -80,16 +95,21 @@ class Outline(Record, frozen=True):
         if not are_close(hyperparameters_of(recipe.optimizer), self.hyperparameters):
             raise _difference_error("its learning rate or another optimizer setting differs")
 
-    def check_values(self, recipe: Recipe) -> None:
-        """Raise ProgramError if a recipe has other samples or other initial weights."""
-        data = recipe.loader.dataset
-        with seeded(0):
-            difference = fingerprint.difference(self.data, partial(_read, data), len(data))
+    def check_samples(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe has other samples."""
+        with seeded(0), recipe.generators.restoring():
+            difference = fingerprint.difference(self.data, partial(_read, recipe), self.samples)
         if difference > fingerprint.DECODING_TOLERANCE:
             raise _difference_error("its samples differ")
+
+    def check_values(self, recipe: Recipe) -> None:
+        """Raise ProgramError if a recipe has other samples, initial weights or losses."""
+        self.check_samples(recipe)
         weights = projection(recipe.module.parameters())
         if not math.isclose(weights, self.weights, abs_tol=_WEIGHTS_TOLERANCE):
             raise _difference_error("its initial weights differ")
+        if not is_same_loss(loss := recipe.probe(), self.loss, _LOSS_TOLERANCE):
+            raise _difference_error(f"the loss of a batch is {loss:.5g} instead of {self.loss:.5g}")
 
 
 class ScriptLaunch(Record, frozen=True):
@@ -123,6 +143,11 @@ def are_close(one: Sequence[float], other: Sequence[float]) -> bool:
     """Return whether two sets of hyperparameters are equal within rounding."""
     pairs = zip(one, other, strict=False)
     return len(one) == len(other) and all(math.isclose(a, b, rel_tol=1e-6) for a, b in pairs)
+
+
+def is_same_loss(one: float, other: float, tolerance: float) -> bool:
+    """Return whether two losses are equal within a relative tolerance, or both undefined."""
+    return math.isclose(one, other, rel_tol=tolerance) or (math.isnan(one) and math.isnan(other))
 
 
 def named_tensors(module: Module) -> dict[str, Tensor]:
@@ -170,11 +195,11 @@ def with_kept_steps(settings: ScriptSettings, period: int) -> ScriptSettings:
     return msgspec.structs.replace(settings, keep_every=periods)
 
 
-def _read(data: Any, numbers: Sequence[int]) -> list[Any]:  # noqa: ANN401
+def _read(recipe: Recipe, numbers: Sequence[int]) -> list[Any]:
     samples: list[Any] = []
     for number in numbers:
-        seed_global_generators(number)
-        samples.append(data[number])
+        recipe.seed(number)
+        samples.append(recipe.loader.dataset[number])
     return samples
 
 

@@ -9,6 +9,7 @@ import msgspec
 
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.tensors import Module, torch
 from greedw_p2p.programs.scripts.following import Following
@@ -62,7 +63,7 @@ def step_losses(
         settings,
         loss,
         lambda batches: 1 / batches,
-        lambda batch: to_device(batch, next(model.parameters()).device),
+        lambda batch, _: to_device(batch, next(model.parameters()).device),
     )
     optimizer.zero_grad()
     if session is None:
@@ -80,6 +81,10 @@ def _resumed(
         return msgspec.structs.replace(settings, first_step=0)
     if session.resume_point is None or session.resume_point.step <= settings.first_step:
         return settings
+    PROGRAM_HOST.warn(
+        "the script's own variables, such as its best loss so far, start again from their initial "
+        "values"
+    )
     with warnings.catch_warnings(action="ignore"):  # the optimizer has taken no step
         for step in range(settings.first_step, session.resume_point.step):
             step_schedulers(schedulers, step + 1)
@@ -99,10 +104,8 @@ def _checked(loss: Any) -> Loss:  # noqa: ANN401
 
 def _follow(recipe: Recipe, following: Following) -> Iterator[tuple[int, float]]:
     try:
-        data, first_batch = recipe.loader.dataset, next(recipe.orders.batches(0, 0))
-        batch = recipe.prepare(recipe.loader.collate_fn([data[index] for index in first_batch]))
         while following.step < recipe.settings.steps:
-            loss = following.loss(batch)
+            loss = following.loss()
             recipe.optimizer.step()
             step_schedulers(recipe.schedulers, following.step)
             yield following.step, loss
@@ -118,26 +121,31 @@ def _train_locally(recipe: Recipe, session: ScriptSession | None) -> Iterator[tu
         first = offset * settings.accumulate
         if step == settings.first_step or not offset:
             batches = _read_epoch(recipe, epoch, first)
-        count, total, weight = settings.batches_in(step), 0.0, None
-        for index, batch in enumerate(map(recipe.prepare, islice(batches, count)), first):
+        count, total, weight = settings.batches_in(step), 0.0, 0.0
+        for index, loaded in enumerate(islice(batches, count), first):
+            batch = recipe.prepare(loaded, position := BatchPosition(step, index))
             if session is not None:
                 session.record_batch(batch)
-            found = recipe.loss(batch, BatchPosition(step, index))
-            if isinstance(found, tuple):
-                loss, weight = found[0], (weight or 0.0) + found[1]
+            found = recipe.loss(batch, position)
+            if isinstance(found, tuple):  # keep the gradient equal to the weighted mean so far
+                factor = weight / ((weight := weight + found[1]) or 1.0)
+                _scale_gradients(recipe, factor)
+                loss, total = found[0] / (weight or 1.0), total * factor
             else:
                 loss = found / count
             loss.backward()
             total += float(loss.detach())
-        for parameter in recipe.trained if weight else ():
-            if parameter.grad is not None:
-                parameter.grad /= weight
-        if settings.clip_norm:
-            torch.nn.utils.clip_grad_norm_(recipe.trained, settings.clip_norm)
+        recipe.clip()
         recipe.optimizer.step()
         recipe.optimizer.zero_grad()
         step_schedulers(recipe.schedulers, step + 1)
-        yield step + 1, total / (weight or 1.0)
+        yield step + 1, total
+
+
+def _scale_gradients(recipe: Recipe, factor: float) -> None:
+    for parameter in recipe.trained:
+        if parameter.grad is not None:
+            parameter.grad *= factor
 
 
 def _read_epoch(recipe: Recipe, epoch: int, first: int) -> Iterator[Batch]:

@@ -1,5 +1,6 @@
 """The description of a script's training that an adapter builds."""
 
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -9,6 +10,8 @@ from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
 from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
+from greedw_p2p.programs.scripts.side_effects import preserved, seeded
+from greedw_p2p.programs.seeding import ProgramGenerators, seed_global_generators
 from greedw_p2p.programs.settings import ScriptSettings
 
 Optimizer = Any
@@ -47,11 +50,17 @@ class Recipe:
     batch_factor: Callable[[int], float]
     """Returns the factor on each batch's loss in a step of that many batches."""
 
-    prepare: Callable[[Batch], Batch] = lambda batch: batch
+    prepare: Callable[[Batch, BatchPosition], Batch] = lambda batch, _: batch
     """Converts a batch of the loader to the argument of ``loss``."""
 
     owners: Sequence[object] = ()
     """The objects other than the model in which ``loss`` may record metrics."""
+
+    clips_model_only: bool = False
+    """Whether clipping ignores the optimizer's parameters outside the model."""
+
+    obstacle: str = ""
+    """A reason why batches cannot be split that a test of the first samples may not show."""
 
     def __post_init__(self) -> None:
         for scheduler, _ in self.schedulers:
@@ -72,6 +81,43 @@ class Recipe:
     def trained(self) -> list[Tensor]:
         """The parameters that the optimizer updates."""
         return [parameter for parameter in self.optimized if parameter.requires_grad]
+
+    @cached_property
+    def generators(self) -> ProgramGenerators:
+        """The script's own random number generators."""
+        generators, script = ProgramGenerators(), vars(sys.modules["__main__"]).values()
+        generators.search([self.module, self.loss, self.loader.dataset, self.loader.collate_fn])
+        generators.search(script)
+        return generators
+
+    def seed(self, seed: int) -> None:
+        """Seed the global generators and the script's own."""
+        seed_global_generators(seed)
+        self.generators.seed(seed)
+
+    def clip(self) -> None:
+        """Clip the gradient of a step."""
+        if self.settings.clip_norm:
+            parameters = self.model.parameters() if self.clips_model_only else self.trained
+            torch.nn.utils.clip_grad_norm_(parameters, self.settings.clip_norm)
+
+    def probe(self) -> float:
+        """Return the loss of the data set's first samples with a fixed seed, without side effects."""
+        try:
+            with torch.no_grad():
+                return self._probe()
+        except RuntimeError:  # the loss may differentiate the model itself
+            with torch.enable_grad():
+                return self._probe()
+
+    def _probe(self) -> float:
+        data, position = self.loader.dataset, BatchPosition(0, 0)
+        numbers = range(min(self.orders.batch_size, len(data)))
+        with seeded(0), self.generators.restoring(), preserved(self.module, self.owners):
+            self.seed(0)
+            batch = self.loader.collate_fn([data[number] for number in numbers])
+            found = self.loss(self.prepare(batch, position), position)
+        return float((found[0] if isinstance(found, tuple) else found).detach())
 
     @property
     def optimized(self) -> list[Tensor]:

@@ -3,6 +3,7 @@
 import copy
 import zlib
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
 from typing import Any, Final
@@ -52,6 +53,17 @@ def check_loader(loader: Loader) -> None:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class _SamplerState:
+    """A batch sampler and its loader's generator.
+
+    ``ProgramGenerators`` does not search slots, so it does not reseed these.
+    """
+
+    sampler: Any
+    generator: Any
+
+
 class SamplerOrders:
     """Draws each epoch's order from a private copy of a loader's sampler.
 
@@ -74,7 +86,7 @@ class SamplerOrders:
         self.seed: Final[int] = torch.initial_seed() % 2**62
         self._dataset, self._batches, self._is_started = loader.dataset, batches, is_started
         self._is_exhausted: bool = batches == len(loader) and not is_started
-        self._initial = self._copy((loader.batch_sampler, loader.generator))
+        self._initial = self._copy(_SamplerState(loader.batch_sampler, loader.generator))
         self._state, self._next_epoch = self._copy(self._initial), 0
         self._orders: dict[int, NDArray[np.int64]] = {}
         self._sizes: list[int] = []
@@ -122,7 +134,7 @@ class SamplerOrders:
         return self._orders[epoch]
 
     def _draw(self, epoch: int) -> NDArray[np.int64]:
-        sampler, generator = self._state
+        sampler, generator = self._state.sampler, self._state.generator
         for part in (sampler, getattr(sampler, "sampler", None)):
             if set_epoch := getattr(part, "set_epoch", None):
                 set_epoch(epoch)
@@ -137,7 +149,8 @@ class SamplerOrders:
         if len(sizes) < self._batches or not is_regular or sizes != (self._sizes or sizes):
             raise ProgramError(
                 f"the sampler {name} is not supported, because its batches vary in size",
-                hint="use batches of one size; only the last of an epoch may be smaller",
+                hint="use batches of one size; only the last of an epoch may be smaller. With "
+                "Trainer, try dataloader_drop_last=True",
             )
         self._sizes, order = sizes, np.concatenate(batches)
         if order.dtype.kind not in "iu" or order.ndim != 1:
@@ -147,5 +160,5 @@ class SamplerOrders:
             )
         return order.astype(np.int64)
 
-    def _copy(self, state: tuple[Any, Any]) -> tuple[Any, Any]:
+    def _copy(self, state: _SamplerState) -> _SamplerState:
         return copy.deepcopy(state, {id(self._dataset): self._dataset})

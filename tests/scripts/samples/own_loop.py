@@ -19,12 +19,16 @@ smoothing = 0.0
 
 def loss_fn(model, batch):
     pause_members()
-    return cross_entropy(model(batch[0]), batch[1], label_smoothing=smoothing)
+    if has("--weighted"):
+        losses = cross_entropy(model(batch[0]), batch[1], reduction="none")
+        return (losses * (1 + batch[1])).sum(), (1 + batch[1]).sum()
+    reduction = "sum" if has("--summed") else "mean"
+    return cross_entropy(model(batch[0]), batch[1], reduction=reduction, label_smoothing=smoothing)
 
 
 for step in greedw.train(
     model,
-    DataLoader(train, 16, shuffle=True),
+    DataLoader(train, 16, shuffle=True, generator=torch.Generator() if has("--weighted") else None),
     optimizer,
     loss_fn,
     epochs=40 if has("--long") else 3,
@@ -36,7 +40,9 @@ for step in greedw.train(
     print(f"step {step.number} loss {step.loss:.6f}")
     if step.ends_epoch or has("--evaluate-always"):
         model.eval()
-        print(f"epoch {step.epoch} held-out {loss_fn(model, test.tensors).item():.6f}")
+        print(
+            f"epoch {step.epoch} held-out {cross_entropy(model(test.tensors[0]), test.tensors[1]).item():.6f}"
+        )
     if has("--set-rate"):
         optimizer.param_groups[0]["lr"] *= 0.5
     if has("--change-loss"):
