@@ -55,7 +55,7 @@ class RemoteJob:
         self._notice = ""
         self._last_step = 0
         self.is_abandoned = False
-        """Whether the script has given up waiting. The job and its states then stay, for a restart."""
+        """Whether the script has given up waiting. The job then continues, for a restart."""
 
     @property
     def settings(self) -> ScriptSettings:

@@ -97,8 +97,8 @@ class ModelTrial:
             )
         if program.script is not None and self.writes.unreplicated:
             raise ProgramError(
-                f"the loss changes {format_names(self.writes.unreplicated)}, but each machine would "
-                "have its own copy, and the script's process none",
+                f"the loss changes {format_names(self.writes.unreplicated)}, but each machine "
+                "would have its own copy, and the script's process none",
                 hint="keep such state in a buffer of the model: register_buffer(). Compute "
                 "statistics of the training from the losses that the script gets",
             )

@@ -102,7 +102,7 @@ class Recipe:
             torch.nn.utils.clip_grad_norm_(parameters, self.settings.clip_norm)
 
     def probe(self) -> float:
-        """Return the loss of the data set's first samples with a fixed seed, without side effects."""
+        """Return the loss of the first samples with a fixed seed, without side effects."""
         try:
             with torch.no_grad():
                 return self._probe()

@@ -40,9 +40,8 @@ for step in greedw.train(
     print(f"step {step.number} loss {step.loss:.6f}")
     if step.ends_epoch or has("--evaluate-always"):
         model.eval()
-        print(
-            f"epoch {step.epoch} held-out {cross_entropy(model(test.tensors[0]), test.tensors[1]).item():.6f}"
-        )
+        held_out = cross_entropy(model(test.tensors[0]), test.tensors[1]).item()
+        print(f"epoch {step.epoch} held-out {held_out:.6f}")
     if has("--set-rate"):
         optimizer.param_groups[0]["lr"] *= 0.5
     if has("--change-loss"):
