@@ -44,7 +44,7 @@ def test_data_parallel_run_prints_and_saves_what_python_does(run, pair, loss):
     assert_same_output(done.out, reference.output())
     assert_same_values("out", "alone")
     job = newest_job(pair.first)["id"]
-    assert pair.first.call("audit", job=job)["is_complete"]
+    assert pair.first.call("audit", job=job)["complete"]
     pair.wait_for(
         lambda: (
             not [p for d in pair.daemons.values() for p in d.state_dir.glob("scripts/*/*.safe*")]

@@ -88,7 +88,7 @@ class ScriptSubmission:
         if not recipe.settings.first_step:
             yield None
             return
-        path = self._working / f".greedw-start-{secrets.token_hex(4)}"
+        path = self._working / f".greedw-start-{secrets.token_hex(4)}.pt"
         try:
             save_start(recipe, path)
             yield path
