@@ -35,7 +35,7 @@ def run(greedw, pair):
 
 
 @pytest.mark.parametrize("loss", ["--weighted", "--summed"])
-def test_data_parallel_run_prints_and_saves_what_python_does(run, pair, loss):
+def test_data_parallel_run_prints_and_saves_what_python_does(run, greedw, pair, loss):
     reference = Reference.start("own_loop.py", "alone", loss)
     done = run("--together", "own_loop.py", "out", "--exit-7", loss)
 
@@ -44,7 +44,7 @@ def test_data_parallel_run_prints_and_saves_what_python_does(run, pair, loss):
     assert_same_output(done.out, reference.output())
     assert_same_values("out", "alone")
     job = newest_job(pair.first)["id"]
-    assert pair.first.call("audit", job=job)["complete"]
+    assert greedw("jobs", "audit", job, "--state-dir", pair.first.state_dir).code == 0
     pair.wait_for(
         lambda: (
             not [p for d in pair.daemons.values() for p in d.state_dir.glob("scripts/*/*.safe*")]

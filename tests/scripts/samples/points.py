@@ -22,7 +22,7 @@ def points():
 def network():
     middle = [torch.nn.BatchNorm1d(8)] if has("--norm") else []
     return torch.nn.Sequential(
-        torch.nn.Linear(4, 8), *middle, torch.nn.Tanh(), torch.nn.Linear(8, 2)
+        torch.nn.Linear(4, 8, bias=not middle), *middle, torch.nn.Tanh(), torch.nn.Linear(8, 2)
     )
 
 
