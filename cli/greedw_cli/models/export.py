@@ -1,5 +1,6 @@
-"""``greedw export``: write a trained model or a graph's ranks to a file."""
+"""``greedw export``: write a trained model or a graph's ranks to a file or a directory."""
 
+import os
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -9,6 +10,7 @@ from greedw_cli import formatting
 from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, load_checkpoint
+from greedw_cli.models.export_directory import export_directory
 from greedw_cli.models.export_program import export_program
 from greedw_cli.models.trained_program import DeviceOption
 from greedw_daemon.checkpoints.export import Format
@@ -45,17 +47,16 @@ def export(
         ),
     ] = None,
     *,
-    output: Annotated[
-        Path,
+    given_output: Annotated[
+        str,  # a Path would lose the trailing slash
         typer.Option(
             "--output",
             "-o",
-            metavar="FILE",
+            metavar="PATH",
             help=(
                 "File to write. The extension selects the format: .safetensors, or .npz for "
                 "numpy; .pt for a PyTorch program; for ranks also .tsv (unescaped names) or .csv "
-                "(for "
-                "spreadsheets)."
+                "(for spreadsheets). DIR/ writes a transformers or PEFT model for from_pretrained."
             ),
         ),
     ],
@@ -71,12 +72,21 @@ def export(
 
     Works without a running daemon.
     """
-    check_output(output)
+    output = Path(given_output)
+    is_directory = output.suffix not in list(Format) and (
+        given_output.endswith(os.sep) or os.path.isdir(given_output)
+    )
+    if is_directory:
+        _check_directory(output, with_optimizer_state=whole)
+    else:
+        check_output(output, ", or with / for a directory")
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
     loaded = load_checkpoint(directory, job)
     state = loaded.job
     node_names = names_of(state.spec, names)
-    if state.spec.kind == PROGRAM:
+    if is_directory:
+        arrays = export_directory(directory, loaded, output, device)
+    elif state.spec.kind == PROGRAM:
         arrays = export_program(
             directory, loaded, output, with_optimizer_state=whole, device=device
         )
@@ -132,13 +142,37 @@ def _model_labels_of(loaded: LoadedCheckpoint) -> ModelLabels | None:
         return None
 
 
-def check_output(output: Path) -> None:
+def check_output(output: Path, alternative: str = "") -> None:
     """Reject an output path with an unknown extension or no directory, before any work."""
     if output.suffix not in list(Format):
         known = ", ".join(Format)
         raise typer.BadParameter(
-            f"{path_text(output)} must end with one of {known}", param_hint="--output"
+            f"{path_text(output)} must end with one of {known}{alternative}", param_hint="--output"
         )
+    _check_parent(output)
+
+
+def _check_directory(output: Path, *, with_optimizer_state: bool) -> None:
+    """Reject an output directory that is neither new nor empty, before any work."""
+    if with_optimizer_state:
+        raise typer.BadParameter(
+            "a directory holds no optimizer state; export a .safetensors file for it",
+            param_hint="--optimizer-state",
+        )
+    _check_parent(output)
+    try:
+        entries = os.listdir(output) if os.path.lexists(output) else []
+    except OSError as error:
+        reason = f"{path_text(output)} cannot be used as a directory: {error.strerror}"
+        raise typer.BadParameter(reason, param_hint="--output") from error
+    if entries:
+        raise typer.BadParameter(
+            f"{path_text(output)} already contains {min(entries)!r}; give a new or empty directory",
+            param_hint="--output",
+        )
+
+
+def _check_parent(output: Path) -> None:
     if not path_of(absolute_text(str(output))).parent.is_dir():
         raise typer.BadParameter(
             f"the directory of {path_text(output)} does not exist", param_hint="--output"

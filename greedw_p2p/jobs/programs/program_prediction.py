@@ -13,12 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.programs.inspection import check_data
 from greedw_p2p.jobs.programs.trained import TrainedProgram
 from greedw_p2p.programs.batches import stack_samples, to_device
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.outputs import split_by_sample
 from greedw_p2p.programs.program import Batch, Program, format_samples
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
@@ -61,15 +58,7 @@ def predict(job: TrainedProgram, files: Sequence[str], path: str = "") -> Iterat
     spec, program = job.spec, job.program(path)
     if job.data_error is not None and not files:
         raise job.data_error
-    try:
-        if job.data_error is not None:
-            raise job.data_error
-        check_data(spec, program)
-    except DataSetError as error:
-        cause = str(error).partition("\n")[0]
-        PROGRAM_HOST.warn(
-            f"a vocabulary or class list made from the data may not be the job's: {cause}"
-        )
+    job.warn_if_data_differs(program)
     trained = _load_model(job, program)
     size = spec.micro_batch_size if spec.local is None else spec.local.micro_batch_size
     predictor = _choose_predictor(program, trained.model)

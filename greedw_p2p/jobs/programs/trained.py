@@ -11,12 +11,13 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
-from greedw_p2p.errors import DataSetError, MalformedMessageError
+from greedw_p2p.errors import CheckpointError, DataSetError, MalformedMessageError
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.programs.inspection import (
     DIGEST_LAYOUT,
     ModelRecipe,
     build_model,
+    check_data,
     trial_samples,
 )
 from greedw_p2p.jobs.spec import JobSpec
@@ -160,6 +161,18 @@ class TrainedProgram:
             self.data_error = error
         return program
 
+    def warn_if_data_differs(self, program: Program) -> None:
+        """Warn if the program's data is missing or is not the job's."""
+        try:
+            if self.data_error is not None:
+                raise self.data_error
+            check_data(self.spec, program)
+        except DataSetError as error:
+            cause = str(error).partition("\n")[0]
+            PROGRAM_HOST.warn(
+                f"a vocabulary or class list made from the data may not be the job's: {cause}"
+            )
+
     def model(self, program: Program, device: Any = "cpu") -> Any:  # noqa: ANN401
         """Return the program's model with the trained values, in evaluation mode.
 
@@ -201,6 +214,28 @@ class TrainedProgram:
                 f" that only the program can make; load it with strict=False. {error}"
             )
             return self._stored_arrays()
+
+    def save_pretrained(self, directory: Path) -> None:
+        """Write a transformers or PEFT model into an empty directory, for ``from_pretrained``.
+
+        Raises:
+            CheckpointError: the model is of another kind, or trained values would be lost.
+            DataSetError: the program fails, or its model differs from the job's.
+        """
+        if not self.file.is_torch:
+            raise CheckpointError(
+                f"a directory holds a transformers or PEFT model, but {self.spec.id} trains numpy "
+                "arrays",
+                hint="export a .safetensors or .npz file instead",
+            )
+        from greedw_p2p.programs.pytorch.pretrained import save_pretrained  # noqa: PLC0415
+
+        def rebuild() -> Any:  # noqa: ANN401
+            return self.program(seed=1).model(self.spec.seed + 1)
+
+        program = self.program()
+        self.warn_if_data_differs(program)
+        save_pretrained(program, self.model(program), self.file, directory, rebuild)
 
     def external_parameters(self) -> dict[str, Any]:
         """Return the trained parameters that are not in the model, such as those of the loss."""

@@ -80,6 +80,15 @@ def run_without_greedw(lines: str, directory: Path) -> str:
     return done.stdout.strip()
 
 
+def test_built_in_model_is_not_exported_as_a_directory(
+    digits: Path, greedw: Run, tmp_path: Path
+) -> None:
+    done = greedw("export", "-o", f"{tmp_path}/model/", "--state-dir", digits)
+    assert done.code == 1
+    assert "is a built-in job" in done.err
+    assert not (tmp_path / "model").exists()
+
+
 def test_eight_documented_lines_of_numpy_classify_digits_as_predict_does(
     digits: Path, greedw: Run, tmp_path: Path
 ) -> None:
