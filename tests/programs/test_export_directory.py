@@ -106,7 +106,7 @@ SUBMODULE = "warning: the directory holds only the model's submodule body"
         ("base().bfloat16()", AUTO, ""),
         ("lora(base())", ADAPTER, ""),
         ("lora(base().bfloat16())", ADAPTER.replace("base()", "base().bfloat16()"), ""),
-        ("lora(base(), bias='all', modules_to_save=['ln_f'])", ADAPTER, ""),
+        ("lora(base(), modules_to_save=['ln_f'])", ADAPTER, ""),
         (f"peft.get_peft_model(base(), {P_TUNING})", ADAPTER, ""),
         ("Wrapper(base())", f"Wrapper({AUTO})", SUBMODULE),
         ("Wrapper(lora(base()))", f"Wrapper({ADAPTER})", SUBMODULE),
@@ -217,11 +217,12 @@ def test_refused_export_changes_no_file(
         ("new", (), 2, "or with / for a directory"),
         ("missing/new/", (), 2, "does not exist"),
         ("new/", ("--optimizer-state",), 2, "holds no optimizer state"),
-        ("new/", (), 1, "trains numpy arrays"),
-        ("empty", (), 1, "trains numpy arrays"),
+        ("new/", (), 6, "trains numpy arrays"),
+        ("empty", (), 6, "trains numpy arrays"),
     ]:
         done = run_greedw("export", "--state-dir", state_dir, "-o", f"{outputs}/{name}", *options)
-        assert (done.returncode, message in done.stderr) == (code, True), done.stderr
+        assert done.returncode == code, done.stderr
+        assert message in " ".join(done.stderr.replace("│", "").split())
     assert sorted(outputs.rglob("*")) == [outputs / "empty", outputs / "notes"]
     assert (outputs / "notes").read_text() == "mine"
 

@@ -52,6 +52,7 @@ def save_pretrained(
     is_adapter = _is_instance(saved, _ADAPTER_CLASSES)
     with program.wrap_errors("save_pretrained() of the model", _FILE_HINT):
         saved.save_pretrained(str(directory))
+    _save_preprocessor(program, model, directory)  # rebuild() adds a second set of variables
     untrained = rebuild() if path or is_adapter else None
     with program.wrap_errors("from_pretrained() of the exported model", _FILE_HINT):
         if untrained is not None and is_adapter:
@@ -81,7 +82,6 @@ def save_pretrained(
     if program.is_own(_class_of(saved)):
         name = _class_of(saved).__name__
         PROGRAM_HOST.warn(f"load the directory with the program's class: {name}.from_pretrained()")
-    _save_preprocessor(program, model, directory)
 
 
 def _class_of(value: object) -> Any:  # noqa: ANN401
