@@ -2,6 +2,7 @@
 
 import os
 import runpy
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -21,17 +22,20 @@ from .tiny import TINY
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
+pytestmark = pytest.mark.slow
 
 HEAD = """
 import peft, torch, transformers
 from torch import nn
+torch.set_num_threads(1)
 
 def tokenizer():
     return transformers.BertTokenizer({"[UNK]": 0, "[CLS]": 1, "[SEP]": 2, "word": 3})
 
 def base(kind=transformers.GPT2LMHeadModel):
     config = transformers.GPT2Config(
-        vocab_size=12, n_positions=16, n_embd=8, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0
+        vocab_size=12, n_positions=16, n_embd=8, n_layer=1, n_head=2,
+        bos_token_id=0, eos_token_id=0, resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0,
     )
     with torch.random.fork_rng():  # like a pretrained model, it does not depend on the job's seed
         torch.manual_seed(0)
@@ -186,7 +190,6 @@ def test_processor_is_saved_although_its_parts_are_variables_too(save: Any, tmp_
     assert processor.feature_extractor.sampling_rate == 123
 
 
-@pytest.mark.slow
 def test_command_writes_a_model_with_tied_weights_and_its_tokenizer(
     train: Train, state_dir: Path, tmp_path: Path, run_greedw: RunCommand
 ) -> None:
@@ -225,6 +228,14 @@ def test_refused_export_changes_no_file(
         assert message in " ".join(done.stderr.replace("│", "").split())
     assert sorted(outputs.rglob("*")) == [outputs / "empty", outputs / "notes"]
     assert (outputs / "notes").read_text() == "mine"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
+def test_root_owns_the_files_that_another_user_wrote(tmp_path: Path) -> None:
+    with _staged(tmp_path / "out") as descriptor:
+        command = ["touch", f"/proc/self/fd/{descriptor}/weights"]
+        subprocess.run(command, pass_fds=[descriptor], user=65534, check=True)
+    assert (tmp_path / "out" / "weights").stat().st_uid == 0
 
 
 @pytest.mark.parametrize("exists", [False, True])

@@ -18,6 +18,7 @@ from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, are_same, torch
 from greedw_p2p.programs.pytorch.variables import variables_of
+from greedw_p2p.programs.type_guards import attributes_of
 
 _ADAPTER_CLASSES: Final = {"peft.PeftModel"}
 _MODEL_CLASSES: Final = {"transformers.PreTrainedModel", *_ADAPTER_CLASSES}
@@ -178,7 +179,7 @@ def _save_preprocessor(program: Program, model: Module, directory: Path) -> None
     for variable in variables_of(program, model):
         if _is_instance(variable.value, _PREPROCESSOR_CLASSES):
             found.setdefault(id(variable.value), (variable.name, variable.value))
-    parts = {id(part) for _, value in found.values() for part in vars(value).values()}
+    parts = {id(part) for _, value in found.values() for part in attributes_of(value).values()}
     whole = dict(entry for key, entry in found.items() if key not in parts)
     if len(whole) != 1:
         reason = f"several: {format_names(list(whole))}" if whole else "none"
