@@ -70,7 +70,9 @@ def step_losses(
         return _train_locally(recipe, None)
     session.watch_optimizer(optimizer)
     following = session.begin(recipe)
-    return _train_locally(recipe, session) if following is None else _follow(recipe, following)
+    if following is None:  # the member suspends this step, so no more of the script runs
+        return iter([next(_train_locally(recipe, session))])
+    return _follow(recipe, following)
 
 
 def _resumed(
