@@ -57,6 +57,17 @@ def test_cluster_recovers_from_corrupted_state_that_spreads_or_outlasts_its_job(
     assert (outcome.fault, outcome.progress_required) == ("", True)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("profile", "seed"),
+    [("unlike", 979), ("plots", 1031)],
+    ids=["tie between replicas that round differently", "hold for a leaving node"],
+)
+def test_job_does_not_stall(profile: str, seed: int) -> None:
+    outcome = run_seed(CampaignSpec(seed, seed + 1, profile=profile), seed)
+    assert (outcome.fault, outcome.progress_required) == ("", True)
+
+
 def test_trace_is_determined_by_the_seed() -> None:
     campaign = CampaignSpec(0, 100, profile="mixed")
     one = run_seed(campaign, 7).trace

@@ -4,7 +4,7 @@ A node cannot catch up with rounds whose results expire during its state transfe
 requests a hold in its heartbeats (``StateCatchUp``). Rules:
 
 1. The attempt in progress finishes, and config entries continue. The hold lasts until the node is a
-   capable member with the newest entry, withdraws its request, or becomes unreachable.
+   capable member with the newest entry, withdraws its request, leaves, or becomes unreachable.
 2. Only the time in which the leader could have started an attempt counts against a node. The holds
    of a node, over all its incarnations, share one budget. The budget is used up after
    ``hold_limit_us``, after ``STALL_US`` without progress, or after more than ``SEGMENTS_ENDED_MAX``
@@ -166,6 +166,8 @@ class Holds:
         if ledger is None or peer is None or heartbeat is None or not heartbeat.requests_hold:
             return False
         if budget.cooldown_until_us is not None or not context.peers.is_reachable(peer.member.id):
+            return False
+        if heartbeat.leaving:  # it will not be admitted, or is about to be removed
             return False
         remaining_us = self._remaining_us
         if remaining_us is not None and max(budget.transfer_us, budget.waited_us) > remaining_us:

@@ -10,7 +10,7 @@ differs has suffered a compute or memory error. Rules:
    own state. In that case it stays passive until the others have chosen an entry: it neither
    proposes, computes nor promises.
 4. If no state has a quorum because members are down, the proposer's state wins. A node that has
-   rejected it for ``MISMATCH_TIMEOUT_US`` discards its own.
+   rejected it for ``MISMATCH_TIMEOUT_US``, or ``ROUNDING_TIMEOUT_US``, discards its own.
 5. A node that has discarded its state fetches it from another member and rejoins, once per job.
    After a second mismatch the job ends on this node, and the daemon keeps running.
 6. A mismatch does not count as a hardware fault if the program has its own optimizer or a member's
@@ -35,6 +35,10 @@ from greedw_p2p.node.status import HealthWarning
 MISMATCH_TIMEOUT_US: Final = 24 * TICK_US
 """Time for which a node rejects the proposer's state if no state has a quorum. Even the least
 frequent heartbeats arrive within it."""
+
+ROUNDING_TIMEOUT_US: Final = 4 * TICK_US
+"""The same time if rounding can explain the mismatch. Every replica is then valid, so a node need
+not wait to learn which state most members have."""
 
 SIGNATURE_DIGITS: Final = 15
 """Number of hexadecimal digits of the node id in a node's unique signature (rule 6), which must be
@@ -116,8 +120,11 @@ class ReplicaChecker:
                     self._send_heartbeats()
             else:
                 self.discard_state(agreed)
-        elif agreed is None and entry.should_drop_state(context.now_us, MISMATCH_TIMEOUT_US):
-            self.discard_state(None)
+        elif agreed is None and entry.state_refusal is not None:
+            is_rounding = self._may_round_differently(ledger)
+            timeout_us = ROUNDING_TIMEOUT_US if is_rounding else MISMATCH_TIMEOUT_US
+            if entry.should_drop_state(context.now_us, timeout_us):
+                self.discard_state(None)
 
     def health_warnings(self) -> tuple[HealthWarning, ...]:
         """Return a health warning about a discarded state while its job is running."""
