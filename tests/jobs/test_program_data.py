@@ -251,6 +251,20 @@ def test_expired_data_is_deleted_with_its_working_copy_unless_a_job_uses_it(tmp_
     run(main())
 
 
+def test_needed_program_protects_its_packs_without_an_open_job(tmp_path: Path) -> None:
+    async def main() -> None:
+        a = Machine(tmp_path / "a")
+        needed, other = a.data(await a.upload(FILES)), a.data(await a.upload({"other": b"1"}))
+        a.limits = DataLimits(0, 10**18, 0)
+        with pytest.raises(DataSetError, match="no room"):
+            a.store.reserve(1, [needed.program])
+        a.store.clean([needed.program])
+        assert restore_stored_files(a.store, needed)
+        assert not restore_stored_files(a.store, other)
+
+    run(main())
+
+
 def test_upload_is_rejected_if_a_part_is_out_of_sequence_or_a_file_has_changed(
     tmp_path: Path,
 ) -> None:

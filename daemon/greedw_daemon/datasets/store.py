@@ -13,8 +13,8 @@ kinds::
     data/<digest>/manifest    the data files of a program, by the program's digest
                   copy        a link to the directory that has the program's working copy, if any
 
-A content is stored once, in any pack, however many programs use it. All methods block, and a lock
-serializes the changes.
+A content is stored once, in any pack, however many programs use it. A program that is ``needed``
+protects the packs with its contents. All methods block, and a lock serializes the changes.
 """
 
 import glob
@@ -150,6 +150,7 @@ class DataStore:
 
     def clean(self, needed: Collection[ContentDigest]) -> None:
         """Delete the entries unused for the retention period, except those in ``needed``."""
+        needed = self._with_packs(needed)
         self.mark_used(needed)
         with self._lock:
             oldest_s = time.time() - self._limits().retention_s
@@ -294,15 +295,22 @@ class DataStore:
             if (directory / _COMPLETE).exists()
         ]
 
+    def _with_packs(self, entries: Collection[ContentDigest]) -> set[ContentDigest]:
+        """Return the entries, and the packs that the programs among them use."""
+        contents = {file.content for entry in entries for file in self.manifest_of(entry).files}
+        locations = self.locate(contents).values() if contents else ()
+        return {*entries, *(location.pack for location in locations)}
+
     def _make_room(self, nbytes: int, needed: Collection[ContentDigest]) -> None:
         """Evict unused entries in LRU order until ``nbytes`` fit, or raise DataSetError.
 
         Unused working copies are always removed, because each version of a program has its own.
         """
-        unused = self._unused(needed)
-        for _, directory in unused:
+        for _, directory in self._unused(needed):
             _remove_copy(directory)
-        for _, directory in unused:
+        if self._free_bytes() >= nbytes + self._limits().free_bytes:
+            return
+        for _, directory in self._unused(self._with_packs(needed)):
             if self._free_bytes() >= nbytes + self._limits().free_bytes:
                 break
             self._remove(directory)
