@@ -1,6 +1,5 @@
 """Uploading, serving, fetching and storing the data files of programs."""
 
-import asyncio
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -242,7 +241,7 @@ def test_expired_data_is_deleted_with_its_working_copy_unless_a_job_uses_it(tmp_
         a.limits = DataLimits(0, 0, 0)
         for expected in (FILES | {"output": b""}, {"output": b""}):
             a.resolver.tick(CLEAN_EVERY_US)
-            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+            await a.resolver._tasks.finish()
             assert files_in(data.directory) == expected
             a.resolver.withdraw(JOB)
         assert list((a.state_dir / "data").iterdir()) == []
