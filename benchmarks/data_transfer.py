@@ -12,7 +12,6 @@ first machine. Memory is the largest growth of a daemon, and the peak of the com
 """
 
 import argparse
-import itertools
 import os
 import subprocess
 import sys
@@ -97,7 +96,7 @@ def main() -> int:
         if all(case)
     ]
     try:
-        found = [measure(*case, mbit) for case, mbit in itertools.product(cases, options.mbit)]
+        found = [measure(files, size, mbit) for files, size in cases for mbit in options.mbit]
     except (BedError, CommandError) as error:
         return failed(error)
     code = report(options, "transfers", lambda: found, print_table)

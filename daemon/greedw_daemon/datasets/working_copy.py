@@ -68,7 +68,7 @@ class WorkingCopy:
                 part = part[os.write(descriptor, part) :]
             if self.position < content.nbytes:
                 return True
-            os.utime(descriptor, ns=(_mtime_ns(content),) * 2)
+            os.utime(descriptor, ns=(_mtime_ns(content), _mtime_ns(content)))
         finally:
             os.close(descriptor)
         if self._hash.digest()[:DIGEST_BYTES] != content.digest:
