@@ -182,12 +182,8 @@ class NodeRuntime:
             self.post,
             is_busy=self._is_busy,
         )
-        self.programs = ProgramDistributor(
-            ProgramFiles(directory.path, identity.name, allows_programs),
-            self.data_sets,
-            self.fetch,
-            lambda: [member.node for member in self.mesh.members()],
-        )
+        files = ProgramFiles(directory.path, identity.name, allows_programs)
+        self.programs = ProgramDistributor(files, self.data_sets, self.fetch, self._peer_nodes)
         self._checkpoints = _cleaned_store(directory)
         self.provisional_results = ProvisionalResults(
             self._node, self._checkpoints, history, self._metrics_log, feed
@@ -553,6 +549,9 @@ class NodeRuntime:
 
     def _find_content(self, digest: bytes) -> Content | None:
         return self.programs.content(digest) or self._jobs.content(digest)
+
+    def _peer_nodes(self) -> list[NodeId]:
+        return [member.node for member in self.mesh.members()]
 
     def _is_busy(self) -> bool:
         """Return whether rounds may be using the network: several members have a job's data."""
