@@ -1,6 +1,5 @@
 """Uploading, serving, fetching and storing the data files of programs."""
 
-import asyncio
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -242,11 +241,25 @@ def test_expired_data_is_deleted_with_its_working_copy_unless_a_job_uses_it(tmp_
         a.limits = DataLimits(0, 0, 0)
         for expected in (FILES | {"output": b""}, {"output": b""}):
             a.resolver.tick(CLEAN_EVERY_US)
-            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+            await a.resolver._tasks.finish()
             assert files_in(data.directory) == expected
             a.resolver.withdraw(JOB)
         assert list((a.state_dir / "data").iterdir()) == []
         assert not restore_stored_files(a.store, data)
+
+    run(main())
+
+
+def test_needed_program_protects_its_packs_without_an_open_job(tmp_path: Path) -> None:
+    async def main() -> None:
+        a = Machine(tmp_path / "a")
+        needed, other = a.data(await a.upload(FILES)), a.data(await a.upload({"other": b"1"}))
+        a.limits = DataLimits(0, 10**18, 0)
+        with pytest.raises(DataSetError, match="no room"):
+            a.store.reserve(1, [needed.program])
+        a.store.clean([needed.program])
+        assert restore_stored_files(a.store, needed)
+        assert not restore_stored_files(a.store, other)
 
     run(main())
 
