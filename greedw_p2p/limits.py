@@ -130,6 +130,12 @@ STATE_TRANSFER_TIMEOUT_S: Final = 120
 The time to transfer a large state is added to it.
 """
 
+QUEUE_LENGTH_MAX: Final = 16
+"""Maximum number of jobs in the queue, including a running job that started from it.
+
+Every log entry repeats their specs, and every member stores their initial states.
+"""
+
 ENTRIES_KEPT: Final = 8
 """Number of recent committed entries that are kept for lagging peers."""
 

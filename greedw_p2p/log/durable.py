@@ -2,7 +2,7 @@
 
 A restarted node is a new incarnation and votes on no entry until it is readmitted, so only recovery
 uses this state. After a quorum has lost its in-memory state, the nodes use it to find the newest
-config and to agree on a single successor lineage.
+config and job queue, and to agree on a single successor lineage.
 """
 
 from typing import Annotated
@@ -13,6 +13,7 @@ from greedw_p2p.config import Config, Member
 from greedw_p2p.ids import Ballot, EntryIndex, EntryIndexField, LineageId, LineageIdField
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.checkpoint import Checkpoint
+from greedw_p2p.log.job_queue import JobQueue
 from greedw_p2p.record import Record
 
 ANCESTORS_MAX = 256
@@ -79,7 +80,8 @@ class DurableState(Record, frozen=True):
     that has not joined yet. ``accepted`` is a newer, accepted config change. ``promised`` and
     ``succession`` are this node's votes on the successor of ``lineage``. ``ancestors`` are the
     lineages that ``lineage`` replaced, newest last. ``excluded`` are the members that a forced
-    recovery excluded; they may still be running in a separate lineage.
+    recovery excluded; they may still be running in a separate lineage. ``queue`` is the job queue
+    as of entry ``index``.
     """
 
     lineage: LineageIdField
@@ -90,9 +92,10 @@ class DurableState(Record, frozen=True):
     succession: AcceptedSuccession | None = None
     ancestors: Ancestors = ()
     excluded: ExcludedMemberList = ()
+    queue: JobQueue = ()
 
-    def with_committed(self, index: EntryIndex, config: Config) -> "DurableState":
-        """Return the record after learning that ``config`` is committed as of entry ``index``.
+    def with_committed(self, index: EntryIndex, config: Config, queue: JobQueue) -> "DurableState":
+        """Return the record after learning the config and the queue of committed entry ``index``.
 
         Newer information is never discarded, because a restarted node may for a while follow the
         log at entries older than its previous incarnation's votes.
@@ -102,7 +105,9 @@ class DurableState(Record, frozen=True):
         accepted = self.accepted
         if accepted is not None and accepted.index <= index:
             accepted = None
-        return msgspec.structs.replace(self, index=index, config=config, accepted=accepted)
+        return msgspec.structs.replace(
+            self, index=index, config=config, accepted=accepted, queue=queue
+        )
 
     def with_vote(
         self, index: EntryIndex, config: Config, accepted: AcceptedConfig | None
@@ -112,7 +117,7 @@ class DurableState(Record, frozen=True):
         ``accepted`` is that entry's config change, or None if it has none. It replaces any change
         accepted for the same entry at a lower ballot.
         """
-        record = self.with_committed(index, config)
+        record = self.with_committed(index, config, self.queue)
         kept = record.accepted
         if accepted is None and kept is not None and kept.index > index + 1:
             accepted = kept
@@ -124,6 +129,7 @@ class DurableState(Record, frozen=True):
         index: EntryIndex,
         config: Config,
         ancestors: tuple[Ancestor, ...],
+        queue: JobQueue,
     ) -> "DurableState":
         """Return the record after switching to a later lineage, which voids all votes."""
         known = {member.node: member for member in self.excluded}
@@ -136,6 +142,7 @@ class DurableState(Record, frozen=True):
             config,
             ancestors=ancestors[-ANCESTORS_MAX:],
             excluded=excluded[-MEMBERS_MAX:],
+            queue=queue,
         )
 
     def was_forced_since(self, lineage: LineageId) -> bool:

@@ -20,6 +20,7 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.limits import MEMBERS_MAX
+from greedw_p2p.log.job_queue import JobQueue
 from greedw_p2p.record import Record, digest
 from greedw_p2p.reduction.parts import Contribution, Evaluation, MetricSums
 from greedw_p2p.view import ViewDelta
@@ -29,8 +30,8 @@ class EntryKind(StrEnum):
     """The kind of decision that an entry records."""
 
     CONFIG = "config"
-    """An entry without computation: a membership change, a job start or stop, or new measurements.
-    """
+    """An entry without computation: a membership change, a job start or stop, a change of the
+    job queue, or new measurements."""
 
     ROUND = "round"
     """A training round, whose result is applied to the state."""
@@ -79,7 +80,8 @@ class Entry(Record, frozen=True, dict=True):
     and is empty unless the program's loss returns weights.
 
     ``config`` and ``leader`` take effect after the entry; the leader owns ballot 0 of the next
-    entry.
+    entry. ``queue`` is the job queue after the entry. ``dropped`` is the final state of a waiting
+    job that the entry removes from the queue, because it was stopped or cannot start.
     """
 
     lineage: LineageIdField
@@ -97,6 +99,8 @@ class Entry(Record, frozen=True, dict=True):
     evaluations: Evaluations = ()
     losses: Losses = b""
     weights: Losses = b""
+    queue: JobQueue = ()
+    dropped: JobState | None = None
 
     def with_shared_config(self, config: Config) -> "Entry":
         """Return the entry with its config replaced by this object, if the two are equal.

@@ -10,6 +10,7 @@ from greedw_p2p.ids import (
     NO_STATE,
     EntryId,
     EntryIndex,
+    JobId,
     LineageId,
     StateDigest,
 )
@@ -18,6 +19,7 @@ from greedw_p2p.limits import ENTRIES_KEPT
 from greedw_p2p.log.audit import AuditTrail, trail_after
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, unwitnessed_after
+from greedw_p2p.log.job_queue import QueuedJob, without_job
 from greedw_p2p.log.workload import remaining_work, workload_after
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.mode import RemainingWork
@@ -59,6 +61,9 @@ class Ledger:
         self.job_changed_at = entry.index
         """The newest entry that changed the job: a round, an evaluation, its start or its end."""
 
+        self.queue_changed_at = entry.index
+        """The newest entry that changed the job queue, or that follows skipped entries."""
+
         self._next_view_cache: (
             tuple[Config, ViewDelta, Workload, RemainingWork | None, View] | None
         ) = None
@@ -94,6 +99,17 @@ class Ledger:
         self.running_job = job if is_running else None
         """The job in progress, if any."""
 
+        self.waiting_jobs = without_job(entry.queue, self.running_job)
+        """The queued jobs that have not started, in order."""
+
+    def queued(self, job: JobId) -> QueuedJob | None:
+        """Return a waiting job, or None if no job with this id is waiting."""
+        return next((queued for queued in self.waiting_jobs if queued.spec.id == job), None)
+
+    def has_job(self, job: JobId) -> bool:
+        """Return whether this node has seen a job start, or leave the queue without starting."""
+        return any(state.spec.id == job for state in self.jobs())
+
     def jobs(self) -> Iterator[JobState]:
         """Yield the jobs that this node has seen in the log, newest last."""
         for record in self.records():
@@ -128,6 +144,8 @@ class Ledger:
         self._record_job_change(entry)
         if not _is_same_job(self.entry, entry):
             self._unwitnessed = ()
+        if entry.queue != self.entry.queue:
+            self.queue_changed_at = entry.index
         self.trail = trail_after(self.trail, self.entry.job, entry)
         self.logged_state_digest = _logged_state_digest(self.logged_state_digest, entry)
         self.view = self.view_after(entry.config, entry.delta, entry.job)
@@ -141,6 +159,7 @@ class Ledger:
         self._record_job_change(entry)
         self._unwitnessed = unwitnessed_after(self._unwitnessed, self.entry.job, entry.job)
         self.trail = trail
+        self.queue_changed_at = entry.index
         self.logged_state_digest = _logged_state_digest(None, entry)
         self._set_newest(entry)
         self.view = view
@@ -155,12 +174,14 @@ class Ledger:
         return kept if complete else ()
 
     def _record_job_change(self, entry: Entry) -> None:
-        """Track job changes, and add the current job to the history if ``entry`` replaces it."""
+        """Track job changes, and add the jobs that ``entry`` replaces or drops to the history."""
         before = self.entry.job
         if entry.job != before:
             self.job_changed_at = entry.index
         if before is not None and not _is_same_job(self.entry, entry):
             self._job_history.append(JobRecord(before, self.trail, self._unwitnessed))
+        if entry.dropped is not None:
+            self._job_history.append(JobRecord(entry.dropped, None))
 
 
 def _logged_state_digest(before: StateDigest | None, entry: Entry) -> StateDigest | None:

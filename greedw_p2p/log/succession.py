@@ -21,6 +21,8 @@ Rules:
    every required config. These nodes need not know those configs themselves.
 6. In a forced recovery, any set of respondents qualifies, and a majority of the respondents chooses
    the value. An already accepted value is kept even then.
+7. A new value has the newest job queue on any respondent's disk, even if its state is older. A
+   queue is persisted like a config, so rule 3 ensures that it has every acknowledged job.
 """
 
 import hashlib
@@ -46,6 +48,7 @@ from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import AcceptedSuccession, DurableState, Succession
 from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.log.job_queue import JobQueue, without_ended
 from greedw_p2p.log.workload import workload_after
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.view import ViewDelta
@@ -276,7 +279,12 @@ class SuccessionBallot:
             leader=config.nodes[0],
             job=job,
             delta=ViewDelta(),
+            queue=without_ended(self._newest_queue(), job),
         )
+
+    def _newest_queue(self) -> JobQueue:
+        records = (self.promises[node].durable for node in sorted(self.promises))
+        return max(records, key=lambda record: (record.config is not None, record.index)).queue
 
 
 def _lineage_age(promise: SuccessorPromise) -> int:

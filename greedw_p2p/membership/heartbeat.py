@@ -24,7 +24,7 @@ from greedw_p2p.ids import (
     NodeIdField,
     StateDigestField,
 )
-from greedw_p2p.limits import HEARTBEATS_PER_TICK, MEMBERS_MAX
+from greedw_p2p.limits import HEARTBEATS_PER_TICK, MEMBERS_MAX, QUEUE_LENGTH_MAX
 from greedw_p2p.record import Record
 from greedw_p2p.view import Percent
 
@@ -91,6 +91,9 @@ class Heartbeat(Record, frozen=True):
 
     live: LiveProgress | None = None
     """The sender's progress as the solo trainer, ahead of the log. Diagnostic only."""
+
+    stored_jobs: Annotated[tuple[JobIdField, ...], msgspec.Meta(max_length=QUEUE_LENGTH_MAX)] = ()
+    """The queued jobs whose program, data and initial state are on the sender's disk."""
 
 
 def spacing_ticks(peers: int) -> int:

@@ -18,6 +18,8 @@ from greedw_p2p.ids import (
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import AcceptedConfig, DurableState
+from greedw_p2p.log.entry import Entry
+from greedw_p2p.log.job_queue import JobQueue
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.membership.heartbeat import DEVICE_CHARS_MAX, LiveProgress
@@ -108,6 +110,9 @@ class Context:
     held_for: NodeId | None = None
     """A node that this node, as the leader, is waiting for with no attempt running."""
 
+    stored_jobs: tuple[JobId, ...] = ()
+    """The queued jobs whose files are on this node's disk."""
+
     lost_job: JobId | None = None
     """The newest job whose state this node does not maintain, because its worker has failed or the
     job excludes this node."""
@@ -173,6 +178,11 @@ class Context:
     def config(self) -> Config | None:
         """The committed config, or None before the first entry is known."""
         return None if self.ledger is None else self.ledger.config
+
+    @property
+    def queue(self) -> JobQueue:
+        """The committed job queue, or the one on disk before the first entry is known."""
+        return self.durable.queue if self.ledger is None else self.ledger.entry.queue
 
     @property
     def is_member(self) -> bool:
@@ -343,9 +353,9 @@ class Context:
         known = (config.find(node) for config in (self.config, self.durable.config) if config)
         return next((member.name for member in known if member is not None), None)
 
-    def persist(self, index: EntryIndex, config: Config) -> None:
-        """Persist a committed config if it changed; the runtime syncs before the next effect."""
-        self._write_if_changed(self.durable.with_committed(index, config))
+    def persist(self, entry: Entry) -> None:
+        """Persist a committed entry's config and job queue, if either has changed."""
+        self._write_if_changed(self.durable.with_committed(entry.index, entry.config, entry.queue))
 
     def persist_vote(
         self, index: EntryIndex, config: Config, accepted: AcceptedConfig | None
@@ -355,7 +365,7 @@ class Context:
 
     def _write_if_changed(self, new: DurableState) -> None:
         old = self.durable
-        if (new.config, new.accepted) != (old.config, old.accepted):
+        if (new.config, new.accepted, new.queue) != (old.config, old.accepted, old.queue):
             # The index of an unchanged config need not be written, so normal rounds need no fsync.
             self.write(new)
 

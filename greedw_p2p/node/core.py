@@ -54,6 +54,7 @@ from greedw_p2p.wire import messages as m
 WorkerEvent = (
     events.JobLoaded
     | events.JobRefused
+    | events.JobStored
     | events.JobMayLoad
     | events.DataEvent
     | events.StateInstalled
@@ -101,7 +102,7 @@ class Node:
             follows_upgrade=boot.follows_upgrade,
             now_us=now_us,
         )
-        self._submission = JobSubmission(self._context)
+        self._submission = JobSubmission(self._context, self._is_saving)
         self.job_data = self._submission.data
         """The members that lack each job's data, exposed for the daemon to query."""
 
@@ -204,6 +205,12 @@ class Node:
         """Return only the job statuses, which is cheap enough for frequent polling."""
         self._context.now_us = max(now_us, self._context.now_us)
         return report_jobs(self._context, self._voting.open, self._submission)
+
+    def is_being_submitted(self, job: JobId) -> bool:
+        """Return whether a submission waits for transfers, which have their own timeouts."""
+        return self.job_data.is_being_fetched(job) or self._submission.queue_requests.is_pending(
+            job
+        )
 
     def save_status(self, job: JobId) -> SaveStatus:
         """Return the progress of a job's last checkpoint on this node."""
@@ -308,8 +315,9 @@ class Node:
             case events.Restart(after):
                 self._recovery.restart(after)
             case events.SubmitJob():
-                self._context.loaded_device = event.spec.id, event.device
-                self._replicas.record_arithmetic(event.spec.id, event.arithmetic)
+                if not self._submission.should_queue(event):
+                    self._context.loaded_device = event.spec.id, event.device
+                    self._replicas.record_arithmetic(event.spec.id, event.arithmetic)
                 self._submission.submit(event, submission_blocker(self._context, self._voting.open))
             case events.StopJob():
                 self._submission.stop(event, submission_blocker(self._context, self._voting.open))
@@ -338,6 +346,12 @@ class Node:
             case events.JobRefused():
                 self._submission.refused(event)
                 self._voting.on_worker_failed(event.job)
+            case events.JobStored():
+                self._submission.stored(event)
+            case events.WorkerLost(job) | events.WorkerFailed(job) if (
+                self._submission.is_beside_running_job(job)
+            ):
+                return  # the submission reports the error, and the running job is unaffected
             case events.JobMayLoad(job):
                 self._submission.lost_workers.retry_load(job)
             case DataMissing() | DataProgress() | DataNotFetched() | DataWaitEnded():
@@ -517,7 +531,7 @@ class Node:
     def _committed(self, entry: Entry) -> None:
         """Process a commit: departed members, completed requests and buffered messages."""
         context = self._context
-        self._submission.committed(entry.job)
+        self._submission.committed(entry)
         self.evictions.committed(entry)
         self._leading.committed(entry)
         self._checkpointing.committed(entry)
@@ -530,6 +544,11 @@ class Node:
         self._message_filter.replay()
         if entry.kind.trains and self._is_network_idle:
             self._link_monitor.probe(quiet=False)
+
+    def _is_saving(self) -> bool:
+        """Return whether this node is still fetching or writing the newest job's final state."""
+        job = None if self._context.ledger is None else self._context.ledger.job
+        return job is not None and bool(self.save_status(job.spec.id).pending)
 
     def _on_state_mismatch(self, entry: Entry) -> None:
         self._replicas.discard_state(entry.state)

@@ -25,6 +25,7 @@ from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import DurableState
 from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.log.job_queue import QueuedJob
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.reduction.parts import HeldOutLoss, UnitRun
 from greedw_p2p.view import Speed
@@ -85,6 +86,26 @@ class FetchData(msgspec.Struct, frozen=True):
     job: JobId
     holder: NodeId | None
     reason: str = ""
+
+
+class StoreJob(msgspec.Struct, frozen=True):
+    """Put a queued job's program, data and initial state on disk, and serve them to peers.
+
+    Files that are not on this machine are fetched from ``source``. If that is this node, the
+    initial state comes from the job's worker or from the disk. Answered by JobStored.
+    """
+
+    job: QueuedJob
+    source: NodeId
+
+
+class KeepJobs(msgspec.Struct, frozen=True):
+    """Protect these queued jobs' files from deletion; cancel and release all other stored jobs.
+
+    Until the first such effect, the jobs in the durable state's queue are protected.
+    """
+
+    jobs: tuple[QueuedJob, ...]
 
 
 class KeepState(msgspec.Struct, frozen=True):
@@ -290,6 +311,8 @@ Effect = (
     | LoadJob
     | UnloadJob
     | FetchData
+    | StoreJob
+    | KeepJobs
     | KeepState
     | InstallState
     | WriteCheckpoint

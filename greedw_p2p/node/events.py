@@ -195,6 +195,18 @@ class JobRefused(msgspec.Struct, frozen=True):
     reason: str
 
 
+class JobStored(msgspec.Struct, frozen=True):
+    """An attempt to store a queued job has ended; ``error`` is empty if it succeeded.
+
+    ``is_refusal`` means that another source would not help: for example, the program is not
+    permitted or the disk is full.
+    """
+
+    job: JobId
+    error: str = ""
+    is_refusal: bool = False
+
+
 class JobMayLoad(msgspec.Struct, frozen=True):
     """The reason for refusing a running job is resolved: for example, its program was permitted."""
 
@@ -310,7 +322,8 @@ class SubmitJob(msgspec.Struct, frozen=True):
     """A user submits a job. ``spec`` is complete, because the local worker has loaded it.
 
     ``round_us`` is the time of a round on this node alone, 0 if unknown. ``arithmetic`` and
-    ``device`` are the same as in ``JobLoaded``.
+    ``device`` are the same as in ``JobLoaded``. With ``may_queue``, a job that cannot start because
+    of other jobs is queued instead of refused.
     """
 
     request: int
@@ -319,10 +332,11 @@ class SubmitJob(msgspec.Struct, frozen=True):
     round_us: int = 0
     arithmetic: int = 0
     device: str = ""
+    may_queue: bool = False
 
 
 class StopJob(msgspec.Struct, frozen=True):
-    """A user asks to stop a job after the round in progress."""
+    """A user asks to stop a job after the round in progress, or to remove it from the queue."""
 
     request: int
     job: JobId
@@ -360,6 +374,7 @@ Event = (
     | ResultNotFetched
     | JobLoaded
     | JobRefused
+    | JobStored
     | JobMayLoad
     | DataEvent
     | WorkerFailed

@@ -39,13 +39,13 @@ def newest_state(context: Context) -> Checkpoint | None:
 
 
 def known_record(context: Context) -> DurableState:
-    """Return the durable record, updated with the configs of the checkpoint and the ledger."""
+    """Return the durable record, updated from the checkpoint and the ledger."""
     record = context.durable
     disk, ledger = context.boot.checkpoint, context.ledger
     if disk is not None and disk.lineage == context.lineage:
-        record = record.with_committed(disk.index, disk.entry.config)
+        record = record.with_committed(disk.index, disk.entry.config, disk.entry.queue)
     if ledger is not None:
-        record = record.with_committed(ledger.index, ledger.config)
+        record = record.with_committed(ledger.index, ledger.config, ledger.entry.queue)
     return record
 
 

@@ -151,12 +151,12 @@ class LiveStatus(msgspec.Struct, frozen=True):
 class JobStatus(msgspec.Struct, frozen=True):
     """One job. ``digests`` maps a node's name to its state digest after its latest round.
 
-    ``state`` is preparing, running, waiting, paused, finished, stopped, failed or interrupted (it
-    was running when this node stopped). A waiting job resumes automatically; a paused job resumes
-    at a user's request. ``reason`` explains why the job is not running, naming the peer, link and
-    phase. Rounds before ``first_round`` belong to the job ``resumed_from``. ``warnings`` holds the
-    members' warnings from job startup, known only on the submitting node, followed by the texts of
-    ``skips``.
+    ``state`` is queued, preparing, running, waiting, paused, finished, stopped, failed or
+    interrupted (it was running when this node stopped). A waiting job resumes automatically; a
+    paused job resumes at a user's request. ``reason`` explains why the job is not running, naming
+    the peer, link and phase. Rounds before ``first_round`` belong to the job ``resumed_from``.
+    ``warnings`` holds the members' warnings from job startup, known only on the submitting node,
+    followed by the texts of ``skips``.
     """
 
     id: JobId
@@ -201,6 +201,9 @@ class JobStatus(msgspec.Struct, frozen=True):
 
     live: LiveStatus | None = None
     """The solo trainer's progress beyond ``round``. It is lost if the trainer fails."""
+
+    position: int | None = None
+    """The job's position in the queue, from 1 for the next job to start; None if it has none."""
 
     @property
     def newest_round(self) -> int:

@@ -21,6 +21,7 @@ from greedw_p2p.ids import (
     ContentDigestField,
     Counter,
     EntryIdField,
+    EntryIndex,
     EntryIndexField,
     JobIdField,
     LineageIdField,
@@ -42,6 +43,7 @@ from greedw_p2p.links.probe import ELAPSED_US_MAX, ProbeConfidence
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import Ancestors, DurableState, Succession
 from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind
+from greedw_p2p.log.job_queue import JobQueue
 from greedw_p2p.membership.gossip_update import GossipUpdate as GossipUpdate
 from greedw_p2p.membership.heartbeat import Heartbeat as Heartbeat
 from greedw_p2p.record import Record
@@ -552,7 +554,7 @@ class NewLineage(Record, frozen=True):
     ``config`` is the newest committed config of ``new`` that the sender knows, as of entry
     ``index``. ``ancestors`` lists all lineages that ``new`` replaced, including ``old``.
     ``succession`` is the first entry of the new lineage; it is set only if the sender has committed
-    no later entry.
+    no later entry. ``queue`` is the job queue as of entry ``index``.
     """
 
     old: LineageIdField
@@ -561,6 +563,7 @@ class NewLineage(Record, frozen=True):
     config: Config
     ancestors: Ancestors
     succession: Succession | None
+    queue: JobQueue = ()
 
 
 # -- requests to the leader -------------------------------------------------------------------
@@ -572,6 +575,7 @@ class RequestKind(StrEnum):
     START_JOB = "start-job"
     STOP_JOB = "stop-job"
     FAIL_JOB = "fail-job"
+    QUEUE_JOB = "queue-job"
 
 
 class RequestFault(StrEnum):
@@ -587,7 +591,8 @@ class RequestFault(StrEnum):
 class Propose(Record, frozen=True):
     """Request to the leader for a change; repeated until it is in the log or is declined.
 
-    ``state`` is the digest of the job's initial state.
+    ``state`` is the digest of the job's initial state. In a request to queue a job, ``known`` is
+    the sender's newest committed entry.
     """
 
     request: Counter
@@ -596,6 +601,7 @@ class Propose(Record, frozen=True):
     spec: JobSpec | None
     state: StateDigestField
     reason: Text
+    known: EntryIndexField = EntryIndex(0)
 
 
 class Evict(Record, frozen=True):
@@ -618,7 +624,8 @@ class PrepareJob(Record, frozen=True):
 
     ``pending_members`` lists the members that have not responded yet. ``refusers`` lists the
     members that cannot run the job; if there are any, the job is declined once all members have
-    responded.
+    responded. With ``is_queued``, the job is the head of the queue: each member loads its own copy,
+    and the job starts without the refusers if the others are a quorum.
     """
 
     spec: JobSpec
@@ -626,6 +633,7 @@ class PrepareJob(Record, frozen=True):
     holder: NodeIdField
     pending_members: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     refusers: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    is_queued: bool = False
 
 
 class JobPrepared(Record, frozen=True):
@@ -634,6 +642,8 @@ class JobPrepared(Record, frozen=True):
     If it cannot, ``refusal`` gives the reason. ``note`` is a remark about the member for the user;
     the leader forwards it to the node where the job was submitted. ``round_us`` is the member's
     round time in single-node mode, 0 if unknown. ``reserved`` is unused.
+
+    A member also sends a refusal if it cannot store a job that is being queued.
     """
 
     job: JobIdField

@@ -96,7 +96,7 @@ class Machine:
     def persist(self, index: int, committed: Config, change: tuple[int, Config] | None) -> None:
         at = EntryIndex(index)
         if change is None:
-            self.disk = self.disk.with_committed(at, committed)
+            self.disk = self.disk.with_committed(at, committed, ())
         else:
             accepted_config = record(committed, index, change).accepted
             self.disk = self.disk.with_vote(at, committed, accepted_config)
@@ -362,9 +362,9 @@ def test_chosen_value_round_trips_through_the_codec(forced: bool) -> None:
 
 def test_record_keeps_newer_state_when_a_lagging_node_commits_older_entries() -> None:
     former = record(config(1, 2), 9, (12, config(2)))
-    assert former.with_committed(EntryIndex(7), config(1, 2, 3)) == former
-    assert former.with_committed(EntryIndex(11), config(1, 2)).accepted == former.accepted
-    later = former.with_committed(EntryIndex(12), config(1, 2))
+    assert former.with_committed(EntryIndex(7), config(1, 2, 3), ()) == former
+    assert former.with_committed(EntryIndex(11), config(1, 2), ()).accepted == former.accepted
+    later = former.with_committed(EntryIndex(12), config(1, 2), ())
     assert (later.index, later.accepted) == (12, None)
 
 
@@ -381,7 +381,7 @@ def test_record_keeps_a_bounded_number_of_ancestors_and_stays_decodable() -> Non
     for number in range(300):
         older = (*durable.ancestors, Ancestor(durable.lineage, forced=number == 299))
         lineage = LineageId(f"{number:032x}")
-        durable = durable.with_lineage(lineage, EntryIndex(0), config(1), older)
+        durable = durable.with_lineage(lineage, EntryIndex(0), config(1), older, ())
     assert unpack(pack(durable), DurableState) == durable
     assert durable.was_forced_since(LineageId(f"{297:032x}"))
     assert not durable.was_forced_since(durable.lineage)

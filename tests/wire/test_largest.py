@@ -10,17 +10,19 @@ from greedw_p2p.ids import (
     EntryId,
     EntryIndex,
     Incarnation,
+    JobId,
     LineageId,
     NodeId,
     StateDigest,
 )
-from greedw_p2p.jobs.spec import PlanStyle
+from greedw_p2p.jobs.spec import JobSpec, PlanStyle
 from greedw_p2p.limits import (
     CONTROL_HEADER_BYTES_MAX,
     ENTRIES_KEPT,
     ENTRY_LINKS_MAX,
     MEMBERS_MAX,
     NAME_CHARS_MAX,
+    QUEUE_LENGTH_MAX,
     TEXT_CHARS_MAX,
 )
 from greedw_p2p.links.cell import COST_CODE_MAX, LATENCY_CODE_MAX, LinkCell, Source
@@ -34,6 +36,7 @@ from greedw_p2p.log.entry import (
     Entry,
     EntryKind,
 )
+from greedw_p2p.log.job_queue import QueuedJob
 from greedw_p2p.record import pack
 from greedw_p2p.reduction.parts import (
     FAULT_CHARS_MAX,
@@ -69,6 +72,21 @@ BALLOT = Ballot(2**31, NODES[0])
 SUMS = MetricSums(COUNT, 1.0, COUNT, 1.0, COUNT, "f" * FAULT_CHARS_MAX, ((1.0, 1.0),) * METRICS_MAX)
 EVALUATIONS = (Evaluation(COUNT, SUMS),) * EVALUATIONS_MAX
 LOSSES = bytes(LOSS_BYTES * SEGMENT_ROUNDS_MAX)
+SPEC = JobSpec(
+    JobId("j" * 40),
+    "k" * 40,
+    "d" * TEXT_CHARS_MAX,
+    ContentDigest(b"d" * 16),
+    1,
+    0,
+    1,
+    1,
+    1.0,
+    0.0,
+    COUNT,
+    excluded_nodes=tuple(NODES[: MEMBERS_MAX // 2]),
+)
+QUEUE = (QueuedJob(SPEC, StateDigest(b"s" * 16), NODES[0]),) * QUEUE_LENGTH_MAX
 
 
 def largest() -> list[ControlMessage]:
@@ -105,6 +123,7 @@ def largest() -> list[ControlMessage]:
         config=CONFIG,
         leader=NODES[0],
         job=None,
+        queue=QUEUE,
         delta=ViewDelta(
             LINKS[:ENTRY_LINKS_MAX],
             tuple(RoundReport(node, COUNT, COUNT, COUNT, COUNT, COUNT, COUNT) for node in NODES),
@@ -112,7 +131,7 @@ def largest() -> list[ControlMessage]:
     )
     checkpoint = Checkpoint(entry, view, StateDigest(b"s" * 16), None)
     accepted = AcceptedConfig(EntryIndex(COUNT), BALLOT, CONFIG)
-    durable = DurableState(LINEAGE, EntryIndex(COUNT), CONFIG, accepted, BALLOT)
+    durable = DurableState(LINEAGE, EntryIndex(COUNT), CONFIG, accepted, BALLOT, queue=QUEUE)
     return [
         Entries((entry,), view),
         Entries((entry,) * ENTRIES_KEPT, None),

@@ -2,8 +2,8 @@
 
 Rules:
 
-1. Changes to the config or the job have priority, then the next round of the running job, then new
-   measurements. If there are none of these, no entry is proposed.
+1. Changes to the config, the job or the job queue have priority, then the next round of the running
+   job, then new measurements. If there are none of these, no entry is proposed.
 2. A leaving member is removed once the remaining members know that they are members and can
    continue without it. Evicted and long-unreachable members are removed too. Joining nodes are
    admitted when they are ready.
@@ -31,6 +31,7 @@ from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.limits import ENTRY_LINKS_MAX
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.log.job_queue import without_ended
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.gossip_update import Liveness
 from greedw_p2p.node.consensus.admissions import Admissions
@@ -38,6 +39,7 @@ from greedw_p2p.node.consensus.attempt_plan import validation_error
 from greedw_p2p.node.consensus.participants import ParticipantSelection
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.events import AttemptFinished
+from greedw_p2p.node.jobs.queue_changes import QueueChange
 from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
@@ -61,6 +63,7 @@ class Change(Record, frozen=True):
     removed: tuple[MemberId, ...] = ()
     joined: tuple[Member, ...] = ()
     job: JobState | None = None
+    queue: QueueChange | None = None
 
 
 class Proposals:
@@ -95,8 +98,9 @@ class Proposals:
         # A node admitted together with a job's start would not be ready for the first round.
         starts = job is not None and ledger.running_job is None
         joined = () if starts else self._admissions.ready(removed)
-        if removed or joined or job is not None:
-            return Change(removed, joined, job)
+        queue = None if starts else self._submission.queue_changes.pending_change(ledger)
+        if removed or joined or job is not None or queue is not None:
+            return Change(removed, joined, job, queue)
         return Change() if self._should_hand_over() or self._follower_reports() else None
 
     def should_publish_links(self) -> bool:
@@ -121,7 +125,7 @@ class Proposals:
             self._submission.first_reports(job) if job and starts_job else self._follower_reports()
         )
         delta = self._delta(config, reports)
-        return self._entry(entry, EntryKind.CONFIG, config, job, delta)
+        return self._entry(entry, EntryKind.CONFIG, config, job, delta, queue_change=change.queue)
 
     def skipped_round_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
         """Return an entry that skips a round: applying its result would corrupt the state."""
@@ -193,8 +197,11 @@ class Proposals:
         config: Config,
         job: JobState | None,
         delta: ViewDelta,
+        *,
+        queue_change: QueueChange | None = None,
     ) -> Entry:
         context, ledger = self._context, self._ledger()
+        queue = ledger.entry.queue if queue_change is None else queue_change.queue
         known = ledger.logged_state_digest if context.is_log_only else context.state
         return Entry(
             lineage=context.lineage,
@@ -209,6 +216,8 @@ class Proposals:
             leader=self._next_leader(ledger, kind, config, job, delta),
             job=job,
             delta=delta,
+            queue=without_ended(queue, job),
+            dropped=None if queue_change is None else queue_change.dropped,
         )
 
     def _next_leader(

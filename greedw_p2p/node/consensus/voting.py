@@ -302,7 +302,7 @@ class Voting:
             context.state, context.lacks_state = NO_STATE, False
         elif state_follows:
             context.lacks_state, context.awaits_state = False, True
-        context.persist(entry.index, entry.config)
+        context.persist(entry)
         self._on_commit(entry)
 
     @property
@@ -471,7 +471,7 @@ class Voting:
         context.slow_rounds.committed(entry, value, context.now_us)
         self.open = OpenEntry.after(ledger, context.id)
         context.out.emit(Committed(value))
-        context.persist(ledger.index, ledger.config)
+        context.persist(value)
         self._on_commit(value)
 
     def _start_or_end_job(self, before: JobState | None, value: Entry) -> None:

@@ -1,4 +1,4 @@
-"""Log events for the start and the end of a job."""
+"""Log events for the queueing, the start and the end of a job."""
 
 from greedw_p2p.config import Config
 from greedw_p2p.ids import JobId
@@ -16,6 +16,11 @@ def log_job_start(context: Context, spec: JobSpec, config: Config) -> None:
         rounds=spec.rounds,
         members=sum(node not in spec.excluded_nodes for node in config.nodes),
     )
+
+
+def log_job_queued(context: Context, job: JobId, position: int) -> None:
+    """Log that a job in the queue has been replicated."""
+    context.out.log(Severity.INFO, "job queued", job=job, position=position)
 
 
 def log_job_end(context: Context, ended: JobState | None) -> None:

@@ -303,6 +303,7 @@ class PeerConnections:
             held_for=context.held_for,
             device=context.device,
             live=context.live,
+            stored_jobs=context.stored_jobs,
         )
 
     def _gossip(self) -> None:

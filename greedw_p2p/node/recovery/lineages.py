@@ -148,7 +148,9 @@ class LineageTracker:
         )
         reported = context.reported_state
         job = genesis.entry.job
-        durable = context.durable.with_lineage(value.new, genesis.index, value.config, ancestors)
+        durable = context.durable.with_lineage(
+            value.new, genesis.index, value.config, ancestors, genesis.entry.queue
+        )
         before = self._member_names()
         self._leave(durable, keep_job=None if job is None else job.spec.id)
         self._succession = value
@@ -164,7 +166,7 @@ class LineageTracker:
     def _follow(self, message: NewLineage) -> None:
         """Switch to a lineage without its first entry; peers supply its log later."""
         durable = self._context.durable.with_lineage(
-            message.new, message.index, message.config, message.ancestors
+            message.new, message.index, message.config, message.ancestors, message.queue
         )
         before = self._member_names()
         self._leave(durable, keep_job=None)
@@ -230,9 +232,9 @@ class LineageTracker:
         last_us = self._answered_us.get(to.node)
         if last_us is not None and context.now_us - last_us < TICK_US:
             return
-        index, config = durable.index, durable.config
+        index, config, queue = durable.index, durable.config, durable.queue
         if ledger is not None and ledger.index >= index:
-            index, config = ledger.index, ledger.config
+            index, config, queue = ledger.index, ledger.config, ledger.entry.queue
         if config is None:
             return
         self._answered_us[to.node] = context.now_us
@@ -252,6 +254,7 @@ class LineageTracker:
                 config,
                 durable.ancestors,
                 succession if is_at_genesis else None,
+                queue,
             ),
         )
 

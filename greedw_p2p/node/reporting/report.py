@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import msgspec
 
 from greedw_p2p.config import Member
-from greedw_p2p.ids import NO_STATE, NodeId, StateDigest
+from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.peers import Condition, Peer
@@ -230,9 +230,10 @@ def _current_plan(ledger: Ledger, nodes: tuple[NodeId, ...]) -> Plan:
 
 
 def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobStatus, ...]:
-    ledger = context.ledger
+    """Return the job statuses. The last one is the job that is starting, running or newest."""
+    ledger, waiting = context.ledger, _waiting_jobs(context, submission)
     if ledger is None:
-        return ()
+        return tuple(waiting.values())
     states = list(ledger.jobs())
     jobs: list[JobStatus] = []
     for state in states:
@@ -241,17 +242,36 @@ def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobS
             state,
             pause,
             submission.data.describe_progress(state.spec.id),
-            newest=state is states[-1],
+            newest=state is ledger.job,
         )
         warnings = *submission.warnings_of(job.id), *job.warnings
         jobs.append(msgspec.structs.replace(job, warnings=warnings))
+    starting: list[JobStatus] = []
     for spec, missing in submission.preparing():
         wait_reason = f"waiting for {', '.join(missing)}" if missing else ""
         reason = submission.data.describe_progress(spec.id) or wait_reason
         if refusers := submission.refusers(spec.id):
             reason = "; ".join(filter(None, (f"{', '.join(refusers)} cannot run it", reason)))
-        jobs.append(job_status(spec, "preparing", None, {}, reason))
-    return tuple(jobs)
+        queued = waiting.pop(spec.id, None)
+        status = job_status(spec, "preparing", None, {}, reason)
+        starting.append(msgspec.structs.replace(status, position=queued and queued.position))
+    return (*jobs[:-1], *waiting.values(), *jobs[-1:], *starting)
+
+
+def _waiting_jobs(context: Context, submission: JobSubmission) -> dict[JobId, JobStatus]:
+    """Describe the waiting jobs in order, followed by local submissions that are not queued yet."""
+    jobs: dict[JobId, JobStatus] = {}
+    waiting = context.queue if context.ledger is None else context.ledger.waiting_jobs
+    for position, job in enumerate(waiting, start=1):
+        state, reason = "queued", f"position {position} in the queue"
+        if not job.is_replicated:
+            progress = submission.data.describe_progress(job.spec.id)
+            state, reason = "preparing", progress or "the members are storing it for the queue"
+        status = job_status(job.spec, state, None, {}, reason)
+        jobs[job.spec.id] = msgspec.structs.replace(status, position=position)
+    for spec in submission.queue_requests.specs:
+        jobs.setdefault(spec.id, job_status(spec, "preparing", None, {}, "it is being queued"))
+    return jobs
 
 
 def _job(
