@@ -185,6 +185,7 @@ class SimCluster:
         stealing: bool = True,
         alone: bool = False,
         data_dir: str = "",
+        may_queue: bool = False,
     ) -> JobId:
         """Submit a job on a host, and return its id."""
         self._last_request_id += 1
@@ -208,10 +209,10 @@ class SimCluster:
         host = self.hosts[number]
         host.load_for_submission(spec, INITIAL_STATE)
         round_us = measured_round_us(spec, host.unit_us)
+        request, rounding = self._last_request_id, host.program.rounding
+        self.oracle.queue.submissions[request] = spec.id
         host.deliver(
-            events.SubmitJob(
-                self._last_request_id, spec, INITIAL_STATE, round_us, host.program.rounding
-            )
+            events.SubmitJob(request, spec, INITIAL_STATE, round_us, rounding, may_queue=may_queue)
         )
         return spec.id
 
@@ -390,6 +391,12 @@ class SimCluster:
             host.data.on_fetch_failed(effect, "not connected")
             return
         self.transfers.fetch_data(host, holder, effect)
+
+    def serves_queued(self, host: SimHost, source: NodeId, job: JobId) -> bool:
+        """Return whether a host can fetch a queued job's files from ``source``."""
+        holder = self._by_node[source]
+        is_connected = holder.is_up and self.connections.is_connected(host.node_id, source)
+        return is_connected and job in holder.disk.queued_jobs
 
     def install(self, host: SimHost, effect: effects.InstallState) -> None:
         """Install a state from this host's own memory or disk, or else fetch it from a peer."""

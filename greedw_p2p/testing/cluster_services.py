@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Protocol
 
 from greedw_p2p.executor.events import FetchParameters, SegmentEnded
-from greedw_p2p.ids import EntryIndex, LineageId, MemberId, NodeId
+from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId
 from greedw_p2p.node import effects, events
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt
 from greedw_p2p.testing.outbox import SendToSelf
@@ -63,6 +63,10 @@ class ClusterServices(Protocol):
 
     def fetch_data(self, host: "SimHost", effect: effects.FetchData) -> None:
         """Fetch a job's data from its holder."""
+        ...
+
+    def serves_queued(self, host: "SimHost", source: NodeId, job: JobId) -> bool:
+        """Return whether a host can fetch a queued job's files from ``source``."""
         ...
 
     def install(self, host: "SimHost", effect: effects.InstallState) -> None:

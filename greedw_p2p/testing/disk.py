@@ -16,7 +16,7 @@ digest.
 import random
 from dataclasses import dataclass, field
 
-from greedw_p2p.ids import EntryIndex, LineageId, StateDigest
+from greedw_p2p.ids import EntryIndex, JobId, LineageId, StateDigest
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import DurableState
 
@@ -60,6 +60,9 @@ class Disk:
 
     incarnation: int = 0
     full: bool = False
+    queued_jobs: set[JobId] = field(default_factory=set[JobId])
+    """The queued jobs whose files are stored and synced."""
+
     _entries: dict[str, _DirectoryEntry] = field(default_factory=dict[str, _DirectoryEntry])
     _removed: dict[str, _DirectoryEntry] = field(default_factory=dict[str, _DirectoryEntry])
     _sequence: int = 0

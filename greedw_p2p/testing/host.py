@@ -3,6 +3,7 @@
 import random
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from greedw_p2p.config import Address, Member
 from greedw_p2p.executor import events as work
@@ -30,6 +31,7 @@ from greedw_p2p.testing.network import Agenda
 from greedw_p2p.testing.outbox import ObservedOutbox, SendToSelf
 from greedw_p2p.testing.process import FIXED_US as FIXED_US
 from greedw_p2p.testing.programs import SimProgram
+from greedw_p2p.testing.queue_files import SimQueueFiles
 from greedw_p2p.testing.states import SimStates
 from greedw_p2p.testing.worker import SimWorker
 from greedw_p2p.wire.messages import Heartbeat, StealingMessage
@@ -70,6 +72,7 @@ class SimHost:
         self.program = SimProgram()
         self.disk = Disk()
         self.data = SimData(self)
+        self.queue_files = SimQueueFiles(self, partial(services.serves_queued, self))
         self._member = Member(node_id, Incarnation(1), name, address)
         self.node: Node | None = None
         self.boot: Boot | None = None
@@ -473,6 +476,8 @@ class SimHost:
                 self.data.load(effect)
             case effects.FetchData():
                 self.data.fetch(effect)
+            case effects.StoreJob() | effects.KeepJobs():
+                self.queue_files.perform(effect)
             case effects.UnloadJob(job, _):
                 self._unload(job)
             case effects.EndSegment(job):
@@ -504,8 +509,8 @@ class SimHost:
                 self.notes.append(effect)
             case effects.Stopped():
                 self._stop(effect)
-            case effects.Committed():
-                pass
+            case effects.Committed(entry):
+                self._running_job = None if entry.job is None else entry.job.spec.id
 
     def _write_checkpoint(self, request: effects.WriteCheckpoint) -> None:
         def on_settled(is_saved: bool) -> None:  # noqa: FBT001 - a callback

@@ -32,6 +32,10 @@ class LivenessCheck:
         job = running_job(self._newest_entry())
         return None if job is None else job.spec.id
 
+    def queued_jobs(self) -> tuple[JobId, ...]:
+        """Return the jobs in the queue of the newest lineage."""
+        return tuple(job.spec.id for job in self._newest_entry().queue)
+
     def all_have_final_state(self) -> bool:
         """Return whether all members that could run the last job have its final checkpoint.
 

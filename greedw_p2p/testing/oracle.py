@@ -38,6 +38,7 @@ from greedw_p2p.testing.oracle_history import (
     state_after,
 )
 from greedw_p2p.testing.oracle_history import ViolationError as ViolationError
+from greedw_p2p.testing.queue_oracle import QueueOracle
 from greedw_p2p.testing.recovery_oracle import RecoveryOracle
 from greedw_p2p.testing.worker import SimWorker
 from greedw_p2p.wire import messages as m
@@ -77,7 +78,10 @@ class Oracle:
 
         self._has_checkpoint: set[NodeId] = set()
         self._durable: dict[NodeId, DurableState] = {}
-        self.recovery = RecoveryOracle(self._histories, hosts, self._require, self.id_of)
+        self.queue = QueueOracle(hosts, self._require)
+        self.recovery = RecoveryOracle(
+            self._histories, hosts, self._require, self.id_of, self.queue
+        )
         self.liveness = LivenessCheck(
             hosts, self._histories, self._committed, self.recovery, is_unreachable_pair
         )
@@ -95,6 +99,7 @@ class Oracle:
             m.Entries: self._check_entries_message,
             m.Heartbeat: self._check_heartbeat,
             m.Propose: self._check_propose,
+            m.JobPrepared: lambda _host, _history, message: self.queue.on_prepared(message),
             m.SnapshotOffer: self._check_snapshot,
             m.RecoveryPromise: self.recovery.check_promise,
             m.RecoveryAccept: self.recovery.check_accept,
@@ -109,6 +114,7 @@ class Oracle:
             effects.BeginAttempt: self._check_attempt_start,
             effects.WriteCheckpoint: self._check_checkpoint,
             effects.Stopped: self._check_stop,
+            effects.Reply: lambda _host, _history, reply: self.queue.on_reply(reply),
         }
 
     # -- observations from the cluster ---------------------------------------------------------
@@ -363,6 +369,7 @@ class Oracle:
         before_id = history.chosen[before.index]
         check_entry(self._require, before, before_id, entry)
         check_skipped_round(self._require, before, entry, self._non_finite_rounds)
+        self.queue.check_entry(before, entry, entry_id)
         history.chosen[entry.index] = entry_id
         history.newest = entry.index
         state = state_after(self._require, before, history.states[before_id], entry)

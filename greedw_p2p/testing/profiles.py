@@ -110,6 +110,9 @@ class RunProfile:
     solo_enabled: bool = False
     """Whether single-node mode is allowed."""
 
+    queues_jobs: bool = False
+    """Whether short jobs are submitted while other jobs run, and some queued ones are stopped."""
+
     batches: int = 5
     """Number of rounds per epoch, and thus between evaluations."""
 
@@ -201,6 +204,7 @@ _LONG_ROUNDS: Final = {"crashes": 5, "pauses": 5, "joins": 3, "workers": 3, "par
 _BAD_MEMORY: Final = {"bit-flips": 6, "resets": 3, "partial-writes": 3, "delays": 1}
 _LINKS: Final = {"resets": 3, "partial-writes": 3, "crashes": 2, "pauses": 2, "joins": 1}
 _UNLIKE: Final = {**_LINKS, "workers": 4, "slow-nodes": 1, "stops": 1}
+_QUEUE: Final = {**_MIXED, "crashes": 10, "power": 5, "workers": 1}
 
 _SOLO: Final = {**_MIXED, "slow-nodes": 8, CONGESTION: 6, "workers": 6}
 
@@ -376,6 +380,15 @@ PROFILES: Final = (
         spare_hosts=1,
         targeted_faults=(0, 2),
         roundings=(1, 1, 2, 3),
+    ),
+    RunProfile(
+        "queue",
+        "short jobs are queued and stopped while machines crash and lose power",
+        (1, 5),
+        _QUEUE,
+        spare_hosts=1,
+        horizon_us=25 * SECOND,
+        queues_jobs=True,
     ),
 )
 

@@ -36,6 +36,7 @@ from greedw_p2p.testing.oracle_history import (
     has_quorum_of_running_nodes,
     running_job,
 )
+from greedw_p2p.testing.queue_oracle import QueueOracle
 from greedw_p2p.wire import messages as m
 
 
@@ -71,11 +72,13 @@ class RecoveryOracle:
         hosts: list[SimHost],
         require: Require,
         id_of: Callable[[Entry], EntryId],
+        queue: QueueOracle,
     ) -> None:
         self._histories = histories
         self._hosts = hosts
         self._require = require
         self._id_of = id_of
+        self._queue = queue
         self._recoveries: dict[LineageId, _RecoveryInstance] = {}
         self._forced: set[LineageId] = set()
         self.newest = LineageId("")
@@ -221,6 +224,7 @@ class RecoveryOracle:
             return
         if not value.forced:
             self._check_old_quorum(history)
+            self._queue.check_recovery(value.genesis.entry, self._id_of(value.genesis.entry))
         recovery.chosen = value
         entry = value.genesis.entry
         successor = self._histories.setdefault(value.new, LineageHistory(value.new))

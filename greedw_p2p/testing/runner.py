@@ -28,6 +28,9 @@ SECOND: Final = 1_000_000
 POLL_INTERVAL_US: Final = 100_000
 REQUEST_INTERVAL_US: Final = 2 * SECOND
 EPOCHS: Final = 100_000
+QUEUED_EPOCHS_MAX: Final = 3
+STOP_PERCENT: Final = 15
+"""Percentage of the requests that stop a job, in a run that queues jobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +105,10 @@ class Run:
                 stalled_s = self._plan.profile.stall_us // SECOND
                 fault = self._describe_stall(f"stalled for {stalled_s} s")
             elif self._progress_required and not self._replicates_final_state():
-                stalled, fault = True, self._describe_stall("a member lacks the job's last state")
+                summary = "a member lacks the job's last state"
+                if self.cluster.oracle.liveness.queued_jobs():
+                    summary = "a queued job does not start"
+                stalled, fault = True, self._describe_stall(summary)
         except JobStalledError as stall:
             stalled, fault = True, self._describe_stall(str(stall))
         except ViolationError as violation:
@@ -148,8 +154,22 @@ class Run:
             cluster.agenda.now_us < profile.horizon_us
             or cluster.oracle.rounds < profile.train_rounds
         ):
-            self._submit_job_if_idle()
+            if profile.queues_jobs:
+                self._use_queue()
+            else:
+                self._submit_job_if_idle()
             self._advance()
+
+    def _use_queue(self) -> None:
+        """Submit a short job that may wait, or stop a queued job, at a limited rate."""
+        cluster, rng, number = self.cluster, self.cluster.rng, self._pick_member()
+        if number is None:
+            return
+        queued = cluster.oracle.liveness.queued_jobs()
+        if queued and rng.randrange(100) < STOP_PERCENT:
+            cluster.stop_job(number, rng.choice(queued))
+        else:
+            self._submit(number, rng.randint(1, QUEUED_EPOCHS_MAX), may_queue=True)
 
     def _advance(self) -> None:
         """Advance virtual time by one poll interval, and check that the job is not stalled."""
@@ -201,12 +221,12 @@ class Run:
         return False
 
     def _replicates_final_state(self) -> bool:
-        """Stop the job, and return whether all members obtain its final state in time."""
+        """Stop each job that starts; return whether all members get the last state in time."""
         cluster, liveness = self.cluster, self.cluster.oracle.liveness
         deadline_us = cluster.agenda.now_us + self._plan.profile.stall_us
         while cluster.agenda.now_us < deadline_us:
             job = liveness.running_job()
-            if job is None and liveness.all_have_final_state():
+            if job is None and not liveness.queued_jobs() and liveness.all_have_final_state():
                 return True
             number = None if job is None else self._pick_member()
             if job is not None and number is not None:
@@ -225,22 +245,26 @@ class Run:
         return members[cluster.agenda.now_us // TICK_US % len(members)] if members else None
 
     def _submit_job_if_idle(self) -> None:
-        """If no job is running, submit one on a running member, at a limited rate."""
-        cluster, plan = self.cluster, self._plan
-        if cluster.oracle.liveness.running_job() is not None:
+        """If no job is running or queued, submit one on a running member, at a limited rate."""
+        liveness = self.cluster.oracle.liveness
+        if liveness.running_job() is not None or liveness.queued_jobs():
             return
         number = self._pick_member()
         if number is not None:
-            samples = plan.batch * plan.profile.batches
-            cluster.submit(
-                number,
-                samples=samples,
-                epochs=EPOCHS,
-                batch=plan.batch,
-                style=plan.style,
-                micro_batch_size=plan.micro_batch_size,
-                alone=plan.profile.solo_enabled,
-            )
+            self._submit(number, EPOCHS, may_queue=False)
+
+    def _submit(self, number: int, epochs: int, *, may_queue: bool) -> None:
+        plan = self._plan
+        self.cluster.submit(
+            number,
+            samples=plan.batch * plan.profile.batches,
+            epochs=epochs,
+            batch=plan.batch,
+            style=plan.style,
+            micro_batch_size=plan.micro_batch_size,
+            alone=plan.profile.solo_enabled,
+            may_queue=may_queue,
+        )
 
 
 def run(plan: RunPlan) -> RunOutcome:

@@ -8,6 +8,7 @@ seeds of the budget reveals a gap in the oracle or in the injected faults.
 from greedw_p2p.testing.mutants.acceptors import ACCEPTORS
 from greedw_p2p.testing.mutants.durability import DURABILITY
 from greedw_p2p.testing.mutants.executor import EXECUTOR
+from greedw_p2p.testing.mutants.job_queue import JOB_QUEUE
 from greedw_p2p.testing.mutants.mutant import Mutant as Mutant
 from greedw_p2p.testing.mutants.programs import PROGRAMS
 from greedw_p2p.testing.mutants.proposers import PROPOSERS
@@ -26,9 +27,10 @@ MUTANTS: tuple[Mutant, ...] = (
     *PROGRAMS,
     *RECOVERY,
     *DURABILITY,
+    *JOB_QUEUE,
 )
 """All mutants: acceptors, proposers, rounds, work stealing, the executor, states, programs,
-recovery and durability."""
+recovery, durability and the job queue."""
 
 
 def mutant_named(name: str) -> Mutant | None:
