@@ -192,8 +192,7 @@ class NodeRuntime:
             self._node, self._checkpoints, history, self._metrics_log, feed
         )
         self._last_checkpoint = LastCheckpoint(self._node, self.provisional_results)
-        self._jobs = JobTable(self)
-        self._jobs.baselines.update(self._checkpoints.baselines())
+        self._jobs = self._create_job_table()
         self._checkpoint_writer = CheckpointWriter(self._checkpoints, self.post)
         requests = self._requests = Requests(self.post, lambda: self.transfer_allowance_s)
         self.removals = Removals(self._node, self._evictor, requests, self._alarm, self.ended)
@@ -213,6 +212,12 @@ class NodeRuntime:
         self._last_tick_us = monotonic_us()
         self._ticks = self._progress = 0
         self._active_peers: tuple[NodeId, ...] = ()
+
+    def _create_job_table(self) -> JobTable:
+        jobs = JobTable(self)
+        jobs.queue.keep(self.boot.durable.queue)
+        jobs.baselines.update(self._checkpoints.baselines())
+        return jobs
 
     # -- daemon interface ------------------------------------------------------------------------
 
@@ -279,6 +284,7 @@ class NodeRuntime:
             self._jobs.preparing_entries(listed),
         )
         jobs = [*past_jobs, *status["jobs"], *preparing]
+        jobs.sort(key=lambda job: job["state"] in {"running", "waiting"})  # the running job is last
         jobs = self.provisional_results.overlay_status(jobs, status["name"])
         status["jobs"] = [self._last_checkpoint.with_save_status(job) for job in jobs]
         for job in status["jobs"]:
@@ -402,6 +408,10 @@ class NodeRuntime:
                 raise AssertionError("NodeDriver performs Persist effects")
             case fx.LoadJob():
                 self._jobs.load(effect)
+            case fx.StoreJob():
+                self._jobs.store(effect)
+            case fx.KeepJobs(jobs):
+                self._jobs.queue.keep(jobs)
             case fx.FetchData():
                 self.data_sets.handle_fetch_request(effect)
             case fx.UnloadJob(job):
@@ -450,6 +460,10 @@ class NodeRuntime:
         """Update the job history and metrics; a failure in either does not stop the node."""
         entry = effect.entry
         history, records = self._history, self._node.records
+        if entry.job is not None:
+            self._jobs.set_running(entry.job.spec.id)
+        if entry.dropped is not None:
+            run_isolated("recording a dropped job", lambda: history.update(records()))
         run_isolated("recording the end of a job", lambda: history.on_commit(effect.job, records))
         run_isolated("writing metrics", lambda: self._metrics_log.on_commit(entry))
         run_isolated("counting rounds", lambda: self._totals.on_commit(entry, self.me.node))

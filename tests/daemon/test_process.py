@@ -220,7 +220,7 @@ def test_single_node_training_finishes_and_its_worker_exits(tmp_path: Path, star
     with pytest.raises(
         DaemonError, match=f"job {job} is running already; one job runs at a time"
     ) as busy:
-        a.call("train", kind="mnist-2nn")
+        a.call("train", kind="mnist-2nn", queue=False)
     assert busy.value.exit_code == 5
     assert a.call("stop", job=job)["job"] == job
     ended = a.call("jobs")["jobs"][-1]

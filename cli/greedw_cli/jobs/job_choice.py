@@ -26,7 +26,9 @@ def known_jobs(client: ControlClient) -> tuple[JobDetails, ...]:
 
 
 def choose_job(jobs: Sequence[JobDetails], given: str | None) -> JobDetails:
-    """Return the job whose id equals or starts with ``given``; by default, the active job.
+    """Return the job whose id equals or starts with ``given``; by default, the running job.
+
+    If no job is running, the default is the one that is starting, or else the only queued one.
 
     Raises:
         DaemonError: no job matches, or several do (exit code 2).
@@ -35,7 +37,9 @@ def choose_job(jobs: Sequence[JobDetails], given: str | None) -> JobDetails:
         active = [job for job in jobs if job.state not in ENDED]
         if not active:
             raise DaemonError("no job is running", hint=_LIST_HINT)
-        return _single_match(active, "more than one job is running")
+        started = [job for job in active if job.state not in {"queued", "preparing"}]
+        starting = [job for job in active if job.state == "preparing"]
+        return _single_match(started or starting or active, "more than one job is running")
     exact = [job for job in jobs if job.id == given]
     matches = exact or [job for job in jobs if given and job.id.startswith(given)]
     if not matches:

@@ -21,7 +21,11 @@ _DIGEST_CHARS: Final = 10
 
 
 def job_lines(jobs: Sequence[JobDetails]) -> list[str]:
-    """Return the table's lines; each job is followed by its metrics, data and messages."""
+    """Return the table's lines; each job is followed by its metrics, data and messages.
+
+    The queued jobs come last, in their order.
+    """
+    jobs = sorted(jobs, key=lambda job: job.position or 0)
     rows = [_row(job) for job in jobs]
     kinds = {terms_of(job.kind).loss for job in jobs}
     widths = {

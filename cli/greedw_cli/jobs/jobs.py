@@ -61,6 +61,10 @@ Without = Annotated[
 Detach = Annotated[
     bool, typer.Option("--detach", help="Print the job's id and return immediately.")
 ]
+NoQueue = Annotated[
+    bool,
+    typer.Option("--no-queue", help="Fail with exit code 5 instead of waiting behind other jobs."),
+]
 
 
 def resume(
@@ -129,6 +133,7 @@ def resume(
             help="Include the members that the job excluded, except those given by --without.",
         ),
     ] = False,
+    no_queue: NoQueue = False,
     detach: Detach = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -144,7 +149,9 @@ def resume(
         "without": without or [],
         "all_members": all_members,
     }
-    submission = Submission(connect(context, state_dir, PREPARE_TIMEOUT_S), "resume", request)
+    submission = Submission(
+        connect(context, state_dir, PREPARE_TIMEOUT_S), "resume", request, may_queue=not no_queue
+    )
     submission.run(detach=detach, as_json=as_json, embedded=False)
 
 
@@ -176,7 +183,7 @@ def jobs(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """List the jobs, newest last; or follow one: greedw jobs JOB.
+    """List the jobs, newest last, and then the queue; or follow one: greedw jobs JOB.
 
     The loss is the mean over about an epoch.
     """
@@ -219,12 +226,15 @@ def stop(
     *,
     state_dir: StateDir = None,
 ) -> None:
-    """Stop a job on every member, after the current round."""
+    """Stop a job on every member, after the current round; or remove it from the queue."""
     client = connect(context, state_dir, STOP_TIMEOUT_S)
-    job_id = choose_job(known_jobs(client), job).id
+    chosen = choose_job(known_jobs(client), job)
+    job_id = chosen.id
     client.call("stop", job=job_id)
     if any(known.id == job_id and known.state == "finished" for known in known_jobs(client)):
         print_line(f"The job {job_id} finished before it could be stopped.")
+    elif chosen.state == "queued":
+        print_line(f"The job {job_id} is removed from the queue.")
     else:
         print_line(f"The job {job_id} is stopped.")
 
@@ -240,11 +250,13 @@ def _reattach(client: ControlClient, job: JobDetails, *, as_json: bool) -> None:
 class Submission:
     """Submits a job to the daemon and follows it until it ends."""
 
-    def __init__(self, client: ControlClient, call: str, request: dict[str, Any]) -> None:
-        """Store the name and arguments of the control call."""
+    def __init__(
+        self, client: ControlClient, call: str, request: dict[str, Any], *, may_queue: bool = True
+    ) -> None:
+        """Store the control call. ``may_queue`` lets the job wait behind other jobs."""
         self._client = client
         self._call = call
-        self._request = request
+        self._request = request if may_queue else request | {"queue": False}
         self._job = ""
 
     def run(
@@ -300,6 +312,12 @@ class Submission:
         with contextlib.suppress(DaemonError):  # the job is running even if this call fails
             started = [job for job in known_jobs(self._client) if job.id == self._job]
             for job in started:
+                if job.position is not None:
+                    response["position"] = job.position
+                    print_stderr(
+                        f"The job {job.id} is queued at position {job.position}. It starts when "
+                        "the jobs before it have ended."
+                    )
                 if note := steps_note(job, self._request.get("steps")):
                     print_stderr(f"note: {note}")
                 skip_warnings = {
@@ -327,7 +345,8 @@ def _print_detached(response: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         print_json(response)
         return
-    print_stderr(f"The job is running; greedw jobs {response['job']} shows its progress.")
+    state = "queued" if "position" in response else "running"
+    print_stderr(f"The job is {state}; greedw jobs {response['job']} shows its progress.")
     print_line(str(response["job"]))
 
 
@@ -343,7 +362,7 @@ def _follow_and_report(
     console = make_console(stderr=as_json)
     with Reporter(console) as reporter:
         job = follow(client, job_id, reporter, ThroughputMeter())
-    elapsed_s = time.monotonic() - start_s
+    elapsed_s = time.monotonic() - max(start_s, reporter.queued_until_s)
     fields, lines = (
         extra_results(job) if extra_results is not None and job.state == "finished" else ({}, [])
     )
@@ -381,6 +400,8 @@ def _follow_and_report(
 
 def _failure_hint(job: JobDetails) -> str:
     """Return the hint for a failed job. A resumed job keeps its original program."""
+    if job.round == job.first_round and job.kind != PROGRAM:
+        return "once that is fixed, submit the job again"
     resume_hint = f"resume from the last checkpoint: greedw resume {job.id}"
     if job.kind != PROGRAM:
         return f"once that is fixed, {resume_hint}"

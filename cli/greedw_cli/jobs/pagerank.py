@@ -8,7 +8,7 @@ import typer
 
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
-from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, Submission
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, NoQueue, Submission
 from greedw_cli.models.export import Names, check_output, names_of
 from greedw_cli.status_details import JobDetails
 from greedw_cli.waiting import reporting_wait
@@ -92,6 +92,7 @@ def pagerank(
             "(.csv), or arrays (.npz, .safetensors).",
         ),
     ] = None,
+    no_queue: NoQueue = False,
     detach: Detach = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -132,7 +133,9 @@ def pagerank(
     def extra_results(job: JobDetails) -> tuple[dict[str, Any], list[str]]:
         return _results(store, job, top, names, output)
 
-    submission = Submission(connect(context, state_dir, PREPARE_TIMEOUT_S), "pagerank", request)
+    submission = Submission(
+        connect(context, state_dir, PREPARE_TIMEOUT_S), "pagerank", request, may_queue=not no_queue
+    )
     submission.run(detach=detach, as_json=as_json, embedded=False, extra_results=extra_results)
 
 

@@ -119,6 +119,8 @@ class Reporter:
         self._is_live = False
         self._next_line_s = 0.0
         self._last_shown = ("", "")
+        self.queued_until_s = 0.0
+        """The monotonic time at which the job was last shown as queued."""
 
     def __enter__(self) -> Self:
         return self
@@ -134,6 +136,8 @@ class Reporter:
 
     def show(self, job: JobDetails, meter: ThroughputMeter, now_s: float) -> None:
         """Display the job's current state."""
+        if job.state == "queued":
+            self.queued_until_s = now_s
         remaining_s = meter.seconds_left(job.rounds - job.newest_round)
         if job.saving or terms_of(job.kind).ends_on_convergence:
             remaining_s = None
@@ -148,7 +152,10 @@ class Reporter:
             return
         # Ignore digits, so that "7 s ago" changing to "8 s ago" does not print a new line.
         shown = job.state, _DIGITS.sub("", _progress_reason(job))
-        if shown != self._last_shown or now_s >= self._next_line_s:
+        is_due = now_s >= self._next_line_s
+        if job.state == "queued":  # a job may wait for days, so only a new position is printed
+            shown, is_due = (job.state, job.reason), False
+        if shown != self._last_shown or is_due:
             self._console.print(Text(round_text(job, remaining_s)), soft_wrap=True)
             self._next_line_s = now_s + LINE_INTERVAL_S
             self._last_shown = shown
@@ -158,6 +165,8 @@ def round_text(job: JobDetails, remaining_s: float | None) -> str:
     """Return a job's progress as one line of plain text."""
     if job.state == "preparing":
         return "loading data and compiling kernels on every member"
+    if job.state == "queued":
+        return f"queued: {job.reason}"
     parts = [f"round {job.newest_round:,} of {job.rounds:,}"]
     if job.loss is not None or live_loss_text(job):
         parts.append(loss_text(job))
@@ -178,6 +187,8 @@ def round_bar(job: JobDetails, remaining_s: float | None, width: int) -> Rendera
     """Return the progress line; the bar takes the columns that the text leaves free."""
     if job.state == "preparing":
         return Text("  loading data and compiling kernels on every member ...", no_wrap=True)
+    if job.state == "queued":
+        return Text("  waiting for the jobs before it ...", no_wrap=True)
     prefix = f"  round {job.newest_round:,}/{job.rounds:,}"
     parts = [f"{terms_of(job.kind).loss} {short_loss(job)}"]
     if newest := live_loss_text(job):

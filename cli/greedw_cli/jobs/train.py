@@ -13,7 +13,7 @@ from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
 from greedw_cli.dashboard_address import display_url
 from greedw_cli.isolation import daemon_environment
 from greedw_cli.jobs.job_options import PROGRAM_SUFFIX, build_request
-from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, Submission, Without
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, NoQueue, Submission, Without
 from greedw_cli.jobs.program_start import (
     PANEL,
     Arguments,
@@ -317,11 +317,14 @@ def train(
             ),
         ),
     ] = None,
+    no_queue: NoQueue = False,
     detach: Detach = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Train a model on the cluster, and follow the job until it ends.
+
+    If other jobs are running or queued, the job waits in the queue.
 
     Options that are not given default to values that suit the model. If a program defines
     optimizer(), that function replaces the optimizer and learning rate options, except --clip-norm.
@@ -378,7 +381,7 @@ def train(
         )
     if url := display_url(directory, is_private=sys.stderr.isatty()):
         print_stderr(f"Dashboard: {url}")
-    submission = Submission(client, "train", request)
+    submission = Submission(client, "train", request, may_queue=not no_queue)
     submission.run(detach=detach, as_json=as_json, embedded=uses_embedded_digits)
 
 

@@ -53,6 +53,7 @@ _FORMATS: Final = {
     "job goes on": "job {job} is running again",
     "job is loaded after all": "job {job} loaded on this machine after an earlier failure",
     "job paused": "job {job} paused after round {round:,}: {reason}",
+    "job queued": "job {job} queued at position {position}",
     "job started": "job {job} started, {rounds:,} rounds on {members} members",
     "job trained": "job {job} completed training after round {round:,}; replicating the result",
     "job waits": "job {job} is waiting: {reason}",

@@ -213,6 +213,7 @@ def status_lines(
                     node.members
                 ):  # the prediction assumes that all members take part
                     lines += _bottleneck_lines(bottleneck)
+    lines += _queue_lines(node.jobs)
     lines += _tree_lines(node.topology, node.jobs)
     lines += _checkpoint_lines(node)
     if node.last_event is not None:
@@ -434,6 +435,11 @@ def _last_seen_text(member: MemberStatus) -> str:
     return (
         "never seen" if member.heard_ms is None else f"last seen {formatting.ago(member.heard_ms)}"
     )
+
+
+def _queue_lines(jobs: Sequence[JobDetails]) -> list[Line]:
+    queued = [f"{job.position}. {job.id}" for job in jobs if job.state == "queued"]
+    return [("queue", "\n".join(queued))] if queued else []
 
 
 def _job_text(job: JobDetails) -> str:

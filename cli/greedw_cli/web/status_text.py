@@ -23,7 +23,7 @@ _TONES: Final = {
 _ROUTINE_LABELS: Final = frozenset(
     {
         "members", "outbound", "excluded", "job", "work", "balance", "tree", "checkpoint",
-        "devices", "last event", "next", "warning",
+        "devices", "last event", "next", "warning", "queue",
     }
 )  # fmt: skip
 """Labels of ``greedw status`` lines that report no problem or appear elsewhere on the page."""
@@ -77,7 +77,7 @@ def headline_of(node: NodeDetails) -> Headline:
         ended = headline(word, _ended_text(job))
         has_warnings = bool(job.lesson or job.skips)
         return ended._replace(tone="warn") if has_warnings and ended.tone == "good" else ended
-    if job.state == "preparing":
+    if job.state in {"preparing", "queued"}:
         activity = "the machines are loading data and compiling kernels"
         return headline("preparing", f"{display_name(job)} is starting: {activity}.")
     return headline(health, _running_text(node, job, members - unavailable, machines))

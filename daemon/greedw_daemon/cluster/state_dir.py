@@ -24,6 +24,7 @@ The directory has mode 0700 and its files have mode 0600::
     checkpoints     job checkpoints (package ``checkpoints``)
     data            job data fetched from other members (``datasets.store``)
     programs        the users' programs of jobs, by digest (``programs.files``)
+    queue           the initial states of queued jobs (``jobs.queue_store``)
 
 Files are replaced atomically: write a temporary file, sync it, rename it, and sync the directory. A
 crash therefore leaves either the old or the new content.

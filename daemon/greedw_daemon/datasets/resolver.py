@@ -102,6 +102,9 @@ class DataSetResolver:
         self._digests: dict[JobId, ContentDigest] = {}
         """Data set digest of each local job."""
 
+        self.kept: tuple[ContentDigest, ...] = ()
+        """The data sets of queued jobs, which are not deleted."""
+
         self._copy_paths: dict[JobId, str] = {}
         """Path of the fetched copy, for each job that uses one."""
 
@@ -182,7 +185,7 @@ class DataSetResolver:
         self._until_cleanup_us -= elapsed_us
         if self._until_cleanup_us <= 0:
             self._until_cleanup_us = CLEAN_EVERY_US
-            work = asyncio.to_thread(self._store.clean, tuple(self._digests.values()))
+            work = asyncio.to_thread(self._store.clean, (*self._digests.values(), *self.kept))
             self._tasks.start(work, "clean the data store")
 
     async def close(self) -> None:
@@ -243,7 +246,7 @@ class DataSetResolver:
         packed_listing = bytearray(LISTING_BYTES)
         await self._fetch(holder, listing_key(data), memoryview(packed_listing), was_available=True)
         listing = unpack_listing(spec.kind, bytes(packed_listing))
-        digests_in_use = tuple(self._digests.values())
+        digests_in_use = (*self._digests.values(), *self.kept)
         stored_bytes = await asyncio.to_thread(self._store.begin, data, listing, digests_in_use)
         self._post(DataProgress(spec.id, sum(stored_bytes.values()), listing.nbytes))
         window = FetchWindow()

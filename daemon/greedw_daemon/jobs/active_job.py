@@ -168,6 +168,15 @@ class ActiveJob:
         worker = await self.start(kind)
         return await worker.probe_data(kind, data_dir, use)
 
+    async def open_data(self, spec: JobSpec, holder: NodeId) -> None:
+        """Start the worker and open a job without a state, fetching its data if needed.
+
+        Raises:
+            WorkerError, DataSetError: the worker fails, or the data is unavailable.
+        """
+        await self.start(spec.kind)
+        await self._open(spec, holder, initialise=False)
+
     async def time_step(self, spec: JobSpec) -> int:
         """Return the duration of one local step of the submitted job, in nanoseconds.
 

@@ -12,6 +12,7 @@ from greedw_daemon.jobs.active_job import ActiveJob
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
 from greedw_daemon.jobs.prestart import PrestartedJob
+from greedw_daemon.jobs.queue_store import QueueStore
 from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.jobs.snapshots import SnapshotCache, SnapshotFuture, completed, obtain_state
 from greedw_daemon.network.content import Content
@@ -34,6 +35,7 @@ from greedw_p2p.node.effects import (
     FlipState,
     InstallState,
     LoadJob,
+    StoreJob,
 )
 from greedw_p2p.node.events import (
     AttemptFinished,
@@ -91,7 +93,8 @@ class JobTable:
 
         self._past_progress = 0
         self._running_job_id: JobId | None = None
-        self._cache = SnapshotCache(context.load_state)
+        self.queue: Final = QueueStore(context, self._create_job)
+        self._cache = SnapshotCache(self._load_state)
         self._output = OutputBuffer()
         self._prestarted = PrestartedJob()
         self._tasks = TaskSet()
@@ -220,6 +223,14 @@ class JobTable:
         ) or self._create_job(job)
         self._load_tasks[job] = self._tasks.start(self._load(active_job, request), f"load {job}")
 
+    def store(self, request: StoreJob) -> None:
+        """Store a queued job, with the help of its worker if it was submitted on this node."""
+        self.queue.store(request, self._jobs.get(request.job.spec.id))
+
+    def set_running(self, job: JobId) -> None:
+        """Record the job that runs in the log; jobs that are being queued have workers too."""
+        self._running_job_id = job
+
     def unload(self, job: JobId) -> None:
         """Stop a job's worker in the background, and cancel any fetch of its final state."""
         self._deferred_loads.pop(job, None)
@@ -259,6 +270,7 @@ class JobTable:
     async def close(self) -> None:
         """Stop all workers."""
         await self._tasks.close()
+        await self.queue.close()
         await self._prestarted.close()
         await asyncio.gather(*(active_job.stop() for active_job in self._jobs.values()))
         self._jobs.clear()
@@ -362,7 +374,7 @@ class JobTable:
 
     def content(self, digest: bytes) -> Content | None:
         """Return the content with a digest, or None. A result's bytes may change later."""
-        cached = self._cache.find(digest)
+        cached = self._cache.find(digest) or self.queue.content(digest)
         if cached is not None:
             return cached
         candidates = (active_job.content(digest) for active_job in self._jobs.values())
@@ -462,7 +474,11 @@ class JobTable:
     def _create_job(self, job: JobId) -> ActiveJob:
         return ActiveJob(job, self._context, self._cache, self._output)
 
+    async def _load_state(self, digest: StateDigest) -> Snapshot | None:
+        return self.queue.initial_state(digest) or await self._context.load_state(digest)
+
     async def _load(self, active_job: ActiveJob, request: LoadJob) -> None:
+        await self.queue.finish_storing(active_job.id)
         refusal = await active_job.load(request)
         self._load_tasks.pop(active_job.id, None)
         if not refusal:

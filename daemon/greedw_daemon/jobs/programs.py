@@ -72,6 +72,8 @@ class ProgramDistributor:
             maxlen=CACHED_PROGRAMS_MAX
         )
         self._write_lock = asyncio.Lock()
+        self.kept: tuple[ContentDigest, ...] = ()
+        """The programs of queued jobs, which are not deleted."""
 
     # -- local submission -----------------------------------------------------------------------
 
@@ -159,7 +161,7 @@ class ProgramDistributor:
 
     async def _make_room(self, incoming: ContentDigest) -> None:
         """Delete unused programs, except recent ones, whose jobs may have no checkpoint yet."""
-        needed = incoming, *(digest for digest, _ in self._recent_programs)
+        needed = incoming, *self.kept, *(digest for digest, _ in self._recent_programs)
         async with self._write_lock:
             await asyncio.to_thread(self._files.remove_unneeded, needed)
 

@@ -1,8 +1,12 @@
-"""Job submission: validate a user's job, prepare it locally and propose it to the log."""
+"""Job submission: validate a user's job, prepare it locally, and start or queue it.
+
+A node prepares one submission at a time. Its jobs therefore enter the queue in the order of their
+commands, and at most one job is loaded next to the running one.
+"""
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -39,16 +43,17 @@ from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import JobId, NodeId, StateDigest
 from greedw_p2p.jobs.registry import allows_solo, layout_of
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.limits import TICK_US
+from greedw_p2p.limits import QUEUE_LENGTH_MAX, TICK_US
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.node.jobs.lost_workers import exclusion_error
+from greedw_p2p.node.jobs.queue_requests import QUEUE_FULL
 from greedw_p2p.plan.stripe_selection import all_reduce_ns
 
 SUBMIT_TIMEOUT_S: Final = 240.0
 """Timeout for a new job to enter the log; every member may have to compile kernels first. The
-timeout is extended while the job's data is being sent to members."""
+timeout is extended while the job's data, or a queued job's files, are being sent to members."""
 
 NEW_LINKS_TIMEOUT_S: Final = 10.0
 """Maximum wait for the first measurements of new links before a job's mode is chosen."""
@@ -82,6 +87,7 @@ class JobSubmitter:
         self._provisional = provisional
         self._last_checkpoint = last_checkpoint
         self._status = status
+        self._turn = asyncio.Lock()
         self.mode_choice: ModeChoice | None = None
         """Mode choice for the newest job, or None unless it used ``--local-steps auto``."""
 
@@ -91,13 +97,16 @@ class JobSubmitter:
         self.data_description: tuple[str, ...] = ()
         """Lines that describe the data of the newest job."""
 
-    async def train(self, request: JobRequest | PageRankRequest) -> JobId:
-        """Start a job; return once it is in the log or has finished training on this node.
+    async def train(self, request: JobRequest | PageRankRequest, *, may_queue: bool) -> JobId:
+        """Start or queue a job; return once it is running, or is queued on a quorum.
 
         Raises:
-            DaemonError: a node cannot run the job, or another job is running.
+            DaemonError: a node cannot run the job, or it can neither start nor be queued.
         """
-        await self._require_idle()
+        async with self._take_turn(may_queue=may_queue):
+            return await self._train(request, may_queue=may_queue)
+
+    async def _train(self, request: JobRequest | PageRankRequest, *, may_queue: bool) -> JobId:
         self.mode_choice, self.local_sgd_speedup = None, 0.0
         if isinstance(request, JobRequest):
             excluded = self._resolve_excluded(request.without)
@@ -109,7 +118,7 @@ class JobSubmitter:
         self._history.set_data_description(spec.id, self.data_description)
         if isinstance(request, JobRequest) and request.local_steps is None:
             self.local_sgd_speedup = self._estimate_local_sgd_speedup(spec)
-        await self._submit(spec, state)
+        await self._submit(spec, state, may_queue=may_queue)
         return spec.id
 
     async def all_reduce(self, request: AllReduceRequest) -> tuple[JobId, list[str]]:
@@ -122,7 +131,7 @@ class JobSubmitter:
             DaemonError: the cluster has only one member, a member is not alive or cannot run the
                 job, or another job is running.
         """
-        await self._require_idle()
+        await self._require_room(may_queue=False)
         status = self._status()
         members: dict[str, str] = {m["name"]: m["state"] for m in status["members"]}
         _check_members(members)
@@ -131,17 +140,20 @@ class JobSubmitter:
         except DaemonError as error:
             message = f"{status['name']} cannot run it: {error}"
             raise DaemonError(message, hint=error.hint, exit_code=Exit.INCOMPATIBLE) from error
-        await self._submit(spec, state)
+        await self._submit(spec, state, may_queue=False)
         return spec.id, sorted(members)
 
-    async def resume(self, request: ResumeRequest) -> dict[str, Any]:
-        """Resume a job from a checkpoint on this node's disk; return once it is in the log.
+    async def resume(self, request: ResumeRequest, *, may_queue: bool) -> dict[str, Any]:
+        """Resume a job from a checkpoint on this node's disk; return as ``train`` does.
 
         Raises:
             DaemonError: the checkpoint is missing or damaged, no rounds remain, a node cannot run
-                the job, or another job is running.
+                the job, or it can neither start nor be queued.
         """
-        await self._require_idle()
+        async with self._take_turn(may_queue=may_queue):
+            return await self._resume(request, may_queue=may_queue)
+
+    async def _resume(self, request: ResumeRequest, *, may_queue: bool) -> dict[str, Any]:
         for job in self._status()["jobs"]:
             if job["saving"] and job["id"].startswith(request.job) and not request.checkpoint:
                 await self._last_checkpoint.wait(job["id"], monotonic_us())
@@ -153,6 +165,10 @@ class JobSubmitter:
             for path, reason in damaged.items():
                 event = "damaged checkpoint skipped"
                 self._feed.record(Severity.WARNING, event, path=path, reason=reason)
+        saved = stored.checkpoint.entry.job
+        for job in self._status()["jobs"]:
+            if saved is not None and job["id"] == saved.spec.id:
+                _require_ended(job)  # its newest checkpoint is not its last one
         spec, digest = resumed_spec(stored, request), stored.checkpoint.state
         previously_excluded = () if request.all_members else spec.excluded_nodes
         spec = msgspec.structs.replace(
@@ -169,7 +185,7 @@ class JobSubmitter:
             raise DaemonError(str(error)) from error
         spec = await self._jobs.resume(spec, snapshot)
         del snapshot  # the job keeps its own reference; this one would keep the file open
-        await self._submit(spec, digest)
+        await self._submit(spec, digest, may_queue=may_queue)
         return resume_reply(spec, stored, warnings)
 
     def output_after(self, job: str, after: int) -> dict[str, Any]:
@@ -177,7 +193,7 @@ class JobSubmitter:
         return self._jobs.output_after(JobId(job), after)
 
     async def stop(self, job: str) -> None:
-        """Stop a job after the current round, or before it starts.
+        """Stop a job after the current round, or before it starts or leaves the queue.
 
         If this member takes part in the job, the call returns once the job's final checkpoint is on
         the local disk.
@@ -284,17 +300,17 @@ class JobSubmitter:
             names_or_ids, previously_excluded, self._status()["members"], config
         )
 
-    async def _submit(self, spec: JobSpec, state: StateDigest) -> None:
+    async def _submit(self, spec: JobSpec, state: StateDigest, *, may_queue: bool) -> None:
         """Propose a prepared job to the log. On failure, make sure that it does not run."""
 
         def event(number: int) -> events.Event:
             round_us, device = self._jobs.round_us(spec.id), self._jobs.device_of(spec.id)
             arithmetic = self._jobs.arithmetic_of(spec.id)
-            return events.SubmitJob(number, spec, state, round_us, arithmetic, device)
+            return events.SubmitJob(number, spec, state, round_us, arithmetic, device, may_queue)
 
         try:
-            is_sending_data = partial(self._node.job_data.is_being_fetched, spec.id)
-            await self._requests.make(event, SUBMIT_TIMEOUT_S, is_sending_data)
+            is_progressing = partial(self._node.is_being_submitted, spec.id)
+            await self._requests.make(event, SUBMIT_TIMEOUT_S, is_progressing)
         except asyncio.CancelledError:
             # The leader may already have the job. The node stops the worker once the job is known
             # to have ended.
@@ -311,27 +327,47 @@ class JobSubmitter:
                 raise DaemonError(str(error), exit_code=Exit.INCOMPATIBLE) from error
             raise
 
-    async def _require_idle(self) -> None:
+    @contextlib.asynccontextmanager
+    async def _take_turn(self, *, may_queue: bool) -> AsyncGenerator[None]:
+        """Wait for this node's earlier submissions, which end at the latest with their commands."""
+        if self._turn.locked() and not may_queue:
+            await self._require_room(may_queue=False)
+        async with self._turn:
+            await self._require_room(may_queue=may_queue)
+            yield
+
+    async def _require_room(self, *, may_queue: bool) -> None:
         """Fail early, before any data is loaded, if a new job would be refused anyway."""
         await self._provisional.wait_for_commit()
         if stall_reason := self._node.submission_blocker(monotonic_us()):
             raise DaemonError(stall_reason, hint=SEE_STATUS, exit_code=Exit.UNREACHABLE)
-        for job in self._status()["jobs"]:
-            if job["handing_over"]:
-                raise DaemonError(
-                    f"job {job['id']} is finished: {job['reason']}",
-                    hint=(
-                        "wait for the other machines, or cancel the transfer: greedw stop "
-                        f"{job['id']}"
-                    ),
-                    exit_code=Exit.REFUSED,
-                )
-            if job["state"] in BUSY_STATES and not job["saving"]:
-                raise DaemonError(
-                    f"job {job['id']} is {job['state']} already; one job runs at a time",
-                    hint=f"wait for it, or end it: greedw stop {job['id']}",
-                    exit_code=Exit.REFUSED,
-                )
+        ledger = self._node.ledger
+        if not may_queue:
+            for job in reversed(self._status()["jobs"]):
+                _require_handed_over(job)
+                _require_ended(job)
+        elif ledger is not None and len(ledger.entry.queue) >= QUEUE_LENGTH_MAX:
+            raise DaemonError(QUEUE_FULL, hint="greedw jobs lists them", exit_code=Exit.REFUSED)
+
+
+def _require_handed_over(job: dict[str, Any]) -> None:
+    """Raise DaemonError (exit 5) if a job's result is still provisional."""
+    if job["handing_over"]:
+        raise DaemonError(
+            f"job {job['id']} is finished: {job['reason']}",
+            hint=f"wait for the other machines, or cancel the transfer: greedw stop {job['id']}",
+            exit_code=Exit.REFUSED,
+        )
+
+
+def _require_ended(job: dict[str, Any]) -> None:
+    """Raise DaemonError (exit 5) if a job is queued, starting or running."""
+    if job["state"] in {*BUSY_STATES, "queued"} and not job["saving"]:
+        raise DaemonError(
+            f"job {job['id']} is {job['state']} already; one job runs at a time",
+            hint=f"wait for it, or end it: greedw stop {job['id']}",
+            exit_code=Exit.REFUSED,
+        )
 
 
 def _check_members(members: dict[str, str]) -> None:

@@ -55,8 +55,9 @@ class NodeCalls:
         }
 
     async def _train(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        may_queue = _pop_queue_argument(arguments)
         request, submissions = JobRequest.parse(arguments), self._require_runtime().submissions
-        response: dict[str, Any] = {"job": await submissions.train(request)}
+        response: dict[str, Any] = {"job": await submissions.train(request, may_queue=may_queue)}
         response |= (
             {"about": list(submissions.data_description)} if submissions.data_description else {}
         )
@@ -75,13 +76,15 @@ class NodeCalls:
         return {}
 
     async def _pagerank(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        may_queue = _pop_queue_argument(arguments)
         request, submissions = PageRankRequest.parse(arguments), self._require_runtime().submissions
-        job = await submissions.train(request)
+        job = await submissions.train(request, may_queue=may_queue)
         return {"job": job, "about": list(submissions.data_description)}
 
     async def _resume(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        may_queue = _pop_queue_argument(arguments)
         request = ResumeRequest.parse(arguments)
-        return await self._require_runtime().submissions.resume(request)
+        return await self._require_runtime().submissions.resume(request, may_queue=may_queue)
 
     async def _all_reduce(self, arguments: dict[str, Any]) -> dict[str, Any]:
         request = AllReduceRequest.parse(arguments)
@@ -178,6 +181,14 @@ async def _environment(arguments: dict[str, Any]) -> dict[str, Any]:
     """Return the workers' environment, for commands that run a program as a worker would."""
     del arguments
     return {"variables": dict(os.environ)}
+
+
+def _pop_queue_argument(arguments: dict[str, Any]) -> bool:
+    """Remove ``queue`` from a submission's arguments, and return whether its job may wait."""
+    value = arguments.pop("queue", True)
+    if not isinstance(value, bool):
+        raise DaemonError(f"queue must be a boolean, not {value!r}", exit_code=Exit.WRONG_USAGE)
+    return value
 
 
 def _with_build_check(submit: Call) -> Call:
