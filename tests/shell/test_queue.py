@@ -48,12 +48,14 @@ def test_queued_program_and_data_run_in_order_after_their_submitter_is_killed(
     a, b, c = cluster.daemons.values()
     on_a, on_b = partial(command, greedw, a), partial(command, greedw, b)
     write_digits(tmp_path / "a" / "digits", 0)
-    (tmp_path / "tiny.py").write_text(TINY)
+    (tmp_path / "rows.bin").write_bytes(bytes(range(256)) * 80_000)
+    (tmp_path / "tiny.py").write_text(f"{TINY}\nassert open('rows.bin', 'rb').read()[-1] == 255\n")
     first = Training.start(cluster, b, epochs=ENDLESS)
 
     refused = on_a("train", "mnist-2nn", "--no-queue", code=5)
     assert f"job {first.id} is running already" in refused.err
-    submitted = on_a("train", tmp_path / "tiny.py", "--epochs", 1, "--detach")
+    files = tmp_path / "tiny.py", "--with", tmp_path / "rows.bin"
+    submitted = on_a("train", *files, "--epochs", 1, "--detach")
     assert "is queued at position 1" in submitted.err
     removed = on_a("train", "mnist-2nn", "--detach").out.strip()
     reply = on_a("train", "mnist-2nn", "--data", DIGITS, "--epochs", 1, "--detach", "--json").json()

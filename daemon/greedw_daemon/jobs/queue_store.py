@@ -2,7 +2,7 @@
 
 A queued job has no worker. Its program and data are in their usual stores, which do not delete them
 while the job is kept, and its initial state is ``queue/<job>/state.safetensors``. All three are
-served to peers. Only a job with a data set needs a worker briefly, to verify the data's digest.
+served to peers. Only a built-in job's data needs a worker briefly, to verify the data's digest.
 """
 
 import asyncio
@@ -11,7 +11,6 @@ import hashlib
 import os
 import shutil
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -22,7 +21,6 @@ from greedw_daemon.checkpoints.store import STATE
 from greedw_daemon.jobs.active_job import ActiveJob, refusal_reason
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.jobs.snapshots import fetch_snapshot
-from greedw_daemon.network.content import Content
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.snapshot_files import DISK_RESERVE_BYTES, open_snapshot
 from greedw_p2p.errors import CheckpointError, DataSetError, PeerError, WorkerError
@@ -39,14 +37,6 @@ from greedw_p2p.snapshot import Snapshot
 DIRECTORY: Final = "queue"
 
 
-@dataclass(frozen=True, slots=True)
-class _StoredJob:
-    """A stored job's initial state, and the content that is served for it, by name."""
-
-    state: Snapshot
-    content: dict[bytes, Content]
-
-
 class QueueStore:
     """Stores, serves and deletes the files of queued jobs."""
 
@@ -54,7 +44,9 @@ class QueueStore:
         self._context = context
         self._create_job = create_job
         self._kept: tuple[JobId, ...] = ()
-        self._stored: dict[JobId, _StoredJob] = {}
+        self._stored: dict[JobId, Snapshot] = {}
+        """The initial state of each job whose files are complete."""
+
         self._attempts: dict[JobId, asyncio.Task[None]] = {}
         self._disk_lock = asyncio.Lock()
         self._tasks = TaskSet()
@@ -64,7 +56,7 @@ class QueueStore:
         context, specs = self._context, [job.spec for job in jobs]
         self._kept = tuple(spec.id for spec in specs)
         context.programs.kept = tuple(spec.program.digest for spec in specs if spec.program)
-        context.data_sets.kept = tuple(spec.data_digest for spec in specs)
+        context.data_sets.kept = (*context.programs.kept, *(spec.data_digest for spec in specs))
         for job in (self._stored.keys() | self._attempts.keys()) - set(self._kept):
             self._stored.pop(job, None)
             context.data_sets.withdraw(_offer_id(job))
@@ -84,12 +76,12 @@ class QueueStore:
 
     def initial_state(self, digest: StateDigest) -> Snapshot | None:
         """Return the initial state of the first stored job that has this digest, or None."""
-        states = (self._stored[job].state for job in self._kept if job in self._stored)
+        states = (self._stored[job] for job in self._kept if job in self._stored)
         return next((state for state in states if state.state == digest), None)
 
-    def content(self, name: bytes) -> Content | None:
-        """Return a stored job's program or initial state for a peer, or None."""
-        found = (stored.content[name] for stored in self._stored.values() if name in stored.content)
+    def content(self, name: bytes) -> Snapshot | None:
+        """Return the initial state that a peer requests by its content name, or None."""
+        found = (state for job, state in self._stored.items() if _state_name(job) == name)
         return next(found, None)
 
     async def close(self) -> None:
@@ -110,7 +102,7 @@ class QueueStore:
         del self._attempts[job]
         self._context.post(outcome)
 
-    async def _gather(self, job: QueuedJob, source: NodeId, loaded: ActiveJob | None) -> _StoredJob:
+    async def _gather(self, job: QueuedJob, source: NodeId, loaded: ActiveJob | None) -> Snapshot:
         """Put a job's files on disk. The state is written last, so it marks a complete job."""
         context, spec = self._context, job.spec
         path = context.state_dir / DIRECTORY / spec.id
@@ -119,19 +111,27 @@ class QueueStore:
         state = await asyncio.to_thread(_read_state, path, job.initial_state)
         if state is None and loaded is None and source == context.me.node:
             raise PeerError("it is not on this machine")
-        content: dict[bytes, Content] = {}
         if spec.program is not None:
-            await context.programs.ensure_stored(spec, source)
-            await context.programs.localize_spec(spec)
-            if (packed := context.programs.content(spec.program.digest)) is not None:
-                content[spec.program.digest] = packed
+            await self._store_program(spec, source, is_open=loaded is not None)
         if has_transferable_data(spec):
             await self._offer_data(spec, source, is_open=loaded is not None)
         if state is None:
             obtained = await self._obtain_state(job, source, loaded)
             async with self._disk_lock:
                 state = await asyncio.to_thread(_write_state, path, obtained)
-        return _StoredJob(state, content | {_state_name(spec.id): state})
+        return state
+
+    async def _store_program(self, spec: JobSpec, source: NodeId, *, is_open: bool) -> None:
+        """Fetch a job's program and its data, which their stores serve without a worker."""
+        programs, data_sets = self._context.programs, self._context.data_sets
+        try:
+            if not is_open:
+                await programs.ensure_stored(spec, source)
+                await programs.prepare_directory(spec, source)
+            await data_sets.sync_program_data(spec.id)
+        finally:
+            if not is_open:
+                data_sets.withdraw(spec.id)
 
     async def _offer_data(self, spec: JobSpec, source: NodeId, *, is_open: bool) -> None:
         """Find or fetch a job's data, and serve it after its worker has exited."""
