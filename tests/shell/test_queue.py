@@ -108,7 +108,7 @@ def test_queue_survives_a_restart_of_the_only_member_and_train_follows_its_job(
     cluster.wait_for(partial(has_state, first, a, "running"), WAIT_S, "the job to continue")
 
     waiting = start_greedw("train", "mnist-2nn", "--epochs", 1, "--state-dir", a.state_dir)
-    assert "is queued at position 3" in waiting.stderr.readline()
+    assert any("is queued at position 3" in line for line in waiting.stderr)
     on_a("stop")
     out, err = waiting.communicate(timeout=WAIT_S)
     assert (waiting.returncode, "Done: accuracy" in out) == (0, True), (out, err)

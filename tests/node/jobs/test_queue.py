@@ -132,6 +132,7 @@ def test_queue_survives_a_power_failure_that_returns_to_an_older_checkpoint(host
         cluster.restart(number)
     wait_for_state(cluster, first, "running")
     assert wait_for_state(cluster, kept, "queued").position == 1
+    cluster.run_for(2 * SECOND_US)  # the job loads its checkpoint
     cluster.stop_job(0, first)
     wait_for_state(cluster, kept, "finished")
     assert started(cluster.hosts[0]) == [first, kept]
