@@ -78,13 +78,16 @@ def test_job_is_chosen_by_any_unique_id_prefix(make_job: Make) -> None:
             choose_job(jobs, wrong)
 
 
-def test_default_job_is_the_only_active_one(make_job: Make) -> None:
+def test_default_job_is_the_running_one_or_else_the_only_active_one(make_job: Make) -> None:
     ended = [make_job(id=state, state=state) for state in ("finished", "stopped", "failed")]
     with pytest.raises(DaemonError, match="no job is running"):
         choose_job(ended, None)
     assert choose_job([*ended, make_job(id="b", state="waiting")], None).id == "b"
+    others = [make_job(id="q", state="queued"), make_job(id="b", state="preparing")]
+    assert choose_job([*others, make_job(id="a")], None).id == "a"
+    assert choose_job(others, None).id == "b"
     with pytest.raises(DaemonError, match="more than one"):
-        choose_job([make_job(id="a"), make_job(id="b", state="preparing")], None)
+        choose_job([*others, make_job(id="c", state="preparing")], None)
 
 
 def test_data_description_is_shown_below_the_job(make_job: Callable[..., JobStatus]) -> None:
