@@ -107,18 +107,20 @@ class QueueChanges:
         self._waiting_ticks = {name: self._waiting_ticks.get(name, 0) + 1 for name in waiting}
         self._ticks_without_files = {
             name: self._ticks_without_files.get(name, 0) + 1
-            for name, job in waiting.items()
-            if (not job.is_replicated or job == self.next_job(ledger))
-            and not (self.holders(name) or self._storage.is_storing(name))
+            for name in waiting
+            if not (self.holders(name) or self._storage.is_storing(name))
         }
         for name, ticks in self._ticks_without_files.items():
-            if ticks >= FILES_WAIT_TICKS:
-                submitter = context.name_of(waiting[name].origin)
+            job = waiting[name]
+            if ticks >= FILES_WAIT_TICKS and (
+                not job.is_replicated or job == self.next_job(ledger)
+            ):
+                submitter = context.name_of(job.origin)
                 reason = (
                     f"no reachable machine has the job's files, which were submitted on "
                     f"{submitter}; submit the job again"
                 )
-                self.drop(waiting[name], JobPhase.FAILED, reason)
+                self.drop(job, JobPhase.FAILED, reason)
 
     def pending_change(self, ledger: Ledger) -> QueueChange | None:
         """Return the change that the next entry should make to the queue, or None."""
