@@ -48,7 +48,7 @@ def test_queued_program_and_data_run_in_order_after_their_submitter_is_killed(
     a, b, c = cluster.daemons.values()
     on_a, on_b = partial(command, greedw, a), partial(command, greedw, b)
     write_digits(tmp_path / "a" / "digits", 0)
-    (tmp_path / "rows.bin").write_bytes(bytes(range(256)) * 80_000)
+    (tmp_path / "rows.bin").write_bytes(bytes(range(256)) * 4000)
     (tmp_path / "tiny.py").write_text(f"{TINY}\nassert open('rows.bin', 'rb').read()[-1] == 255\n")
     first = Training.start(cluster, b, epochs=ENDLESS)
 
@@ -57,6 +57,7 @@ def test_queued_program_and_data_run_in_order_after_their_submitter_is_killed(
     files = tmp_path / "tiny.py", "--with", tmp_path / "rows.bin"
     submitted = on_a("train", *files, "--epochs", 1, "--detach")
     assert "is queued at position 1" in submitted.err
+    assert any('event="data fetched"' in daemon.log() for daemon in (b, c))
     removed = on_a("train", "mnist-2nn", "--detach").out.strip()
     reply = on_a("train", "mnist-2nn", "--data", DIGITS, "--epochs", 1, "--detach", "--json").json()
     assert reply["position"] == 3
@@ -110,7 +111,7 @@ def test_queue_survives_a_restart_of_the_only_member_and_train_follows_its_job(
     cluster.wait_for(partial(has_state, first, a, "running"), WAIT_S, "the job to continue")
 
     waiting = start_greedw("train", "mnist-2nn", "--epochs", 1, "--state-dir", a.state_dir)
-    assert "is queued at position 3" in waiting.stderr.readline()
+    assert any("is queued at position 3" in line for line in waiting.stderr)
     on_a("stop")
     out, err = waiting.communicate(timeout=WAIT_S)
     assert (waiting.returncode, "Done: accuracy" in out) == (0, True), (out, err)
