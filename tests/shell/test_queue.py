@@ -48,7 +48,7 @@ def test_queued_program_and_data_run_in_order_after_their_submitter_is_killed(
     a, b, c = cluster.daemons.values()
     on_a, on_b = partial(command, greedw, a), partial(command, greedw, b)
     write_digits(tmp_path / "a" / "digits", 0)
-    (tmp_path / "rows.bin").write_bytes(bytes(range(256)) * 4000)
+    (tmp_path / "rows.bin").write_bytes(bytes(range(256)) * 4200)  # too large for the bundle
     (tmp_path / "tiny.py").write_text(f"{TINY}\nassert open('rows.bin', 'rb').read()[-1] == 255\n")
     first = Training.start(cluster, b, epochs=ENDLESS)
 
