@@ -78,6 +78,9 @@ class DataSetResolver:
         self._entries: dict[JobId, Collection[ContentDigest]] = {}
         """The store's entries that each local job uses."""
 
+        self.kept: tuple[ContentDigest, ...] = ()
+        """The data sets and programs of queued jobs, whose data is not deleted."""
+
         self._copy_paths: dict[JobId, str] = {}
         """Path of the fetched copy, for each job that uses one."""
 
@@ -259,12 +262,17 @@ class DataSetResolver:
             self._end_wait(job)
         self._sync(copy)
 
+    async def sync_program_data(self, job: JobId) -> None:
+        """Wait until the data that was provided for a job would survive a power failure."""
+        await asyncio.to_thread(self._store.sync, self._entries.get(job, ()))
+
     # -- internals ------------------------------------------------------------------------------
 
     def _needed(self) -> set[ContentDigest]:
         """Return the store's entries that must not be deleted."""
         uploaded = () if self._upload is None else self._upload.entries
-        return {*uploaded, *(entry for entries in self._entries.values() for entry in entries)}
+        in_use = (entry for entries in self._entries.values() for entry in entries)
+        return {*uploaded, *in_use, *self.kept}
 
     async def _restore(self, job: JobId, data: ProgramData) -> ProgramDataCopy:
         """Copy a program's stored files into its working copy, and make room for the others."""
