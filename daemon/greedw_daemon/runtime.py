@@ -192,8 +192,9 @@ class NodeRuntime:
         )
         self._last_checkpoint = LastCheckpoint(self._node, self.provisional_results)
         self._jobs = self._create_job_table()
-        keep = self.script_results.keep_checkpoint
-        self._checkpoint_writer = CheckpointWriter(self._checkpoints, self.post, keep)
+        self._checkpoint_writer = CheckpointWriter(
+            self._checkpoints, self.post, self.script_results.keep_checkpoint
+        )
         requests = self._requests = Requests(self.post, lambda: self.transfer_allowance_s)
         self.removals = Removals(self._node, self._evictor, requests, self._alarm, self.ended)
         self.submissions = JobSubmitter(

@@ -1,7 +1,7 @@
 """Opens a job's main file, which is a program's source or the description of a script."""
 
 import os
-from functools import lru_cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 from greedw_p2p.programs.launch import LaunchSettings
@@ -11,11 +11,15 @@ from greedw_p2p.programs.settings import SCRIPT_FILE
 
 def open_program(path: Path, launch: LaunchSettings | None = None, seed: int = 0) -> Program:
     """Import a program, or run a script up to its first step. See ``Program`` for the arguments."""
-    if path.name != SCRIPT_FILE:
-        return Program(path, launch, seed)
+    return _open_script(path) if path.name == SCRIPT_FILE else Program(path, launch, seed)
+
+
+@cache
+def _open_script(path: Path) -> Program:
+    """Run a script. A process can do so only once, because the script never ends."""
     from greedw_p2p.programs.scripts.member import ScriptProgram  # noqa: PLC0415 - imports PyTorch
 
-    return ScriptProgram(path, launch, seed)
+    return ScriptProgram(path)
 
 
 @lru_cache(maxsize=1)
