@@ -60,8 +60,13 @@ def test_cluster_recovers_from_corrupted_state_that_spreads_or_outlasts_its_job(
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("profile", "seed"),
-    [("unlike", 979), ("plots", 1031)],
-    ids=["tie between replicas that round differently", "hold for a leaving node"],
+    [("unlike", 979), ("plots", 1031), ("unlike", 2279), ("programs", 2875)],
+    ids=[
+        "tie between replicas that round differently",
+        "hold for a leaving node",
+        "parameters of a restarted member",
+        "snapshot of a hung worker",
+    ],
 )
 def test_job_does_not_stall(profile: str, seed: int) -> None:
     outcome = run_seed(CampaignSpec(seed, seed + 1, profile=profile), seed)

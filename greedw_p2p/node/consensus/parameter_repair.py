@@ -9,6 +9,8 @@ Rules:
    a peer takes these parameters after its own step.
 3. Signatures come from heartbeats, which may be stale, and a fetch may fail. The comparison of
    state digests (``replicas.py``) detects the resulting differences.
+4. A member publishes only its newest parameters. A node that replays older entries therefore does
+   not ask a reference member that has restarted or is several entries ahead.
 """
 
 from greedw_p2p.ids import MemberId, NodeId
@@ -53,5 +55,7 @@ def repair_source(context: Context, value: Entry) -> NodeId | None:
     if reference == context.id:
         return None
     peer = context.peers.get(reference)
-    arithmetic = 0 if peer is None or peer.heartbeat is None else peer.heartbeat.arithmetic
+    if peer is None or peer.committed > value.index + 1:
+        return None
+    arithmetic = 0 if peer.heartbeat is None else peer.heartbeat.arithmetic
     return None if arithmetic == context.arithmetic else reference.node

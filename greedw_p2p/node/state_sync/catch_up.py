@@ -187,6 +187,8 @@ class StateCatchUp:
         others = [] if transfer is None or context.ledger is None else self._holders(context.ledger)
         if transfer is not None and others and not context.peers.is_reachable(transfer.holder):
             self._fail(transfer.holder, "it is no longer reachable")
+        elif transfer is not None and self._is_replaceable(transfer.holder, others):
+            self._fail(transfer.holder, "its worker has failed")
         if self._is_following and context.ledger is not None:
             # Ask on every tick: the entries since the last tick may be the only missing ones.
             self._request_entries(context.leader, context.ledger)
@@ -359,6 +361,19 @@ class StateCatchUp:
         # The leader's heartbeat also shows that it can serve the state after the newest entry.
         is_current = heartbeat.committed == ledger.index
         return not (has_ended and is_current) and context.now_us < wait.deadline_us
+
+    def _is_replaceable(self, holder: MemberId, others: list[MemberId]) -> bool:
+        """Return whether a holder has lost its worker, while an untried peer has one.
+
+        A worker that hangs never writes the requested snapshot.
+        """
+
+        def is_capable(member: MemberId) -> bool:
+            peer = self._context.peers.get(member)
+            return peer is None or peer.heartbeat is None or peer.heartbeat.capable
+
+        untried = (member for member in others if member not in self._failed_holders)
+        return not is_capable(holder) and any(map(is_capable, untried))
 
     def _has_timed_out(self, request: _SnapshotRequest) -> bool:
         """Return whether a holder has timed out. Computing the state extends its deadline."""
