@@ -9,8 +9,7 @@ Rules:
    a peer takes these parameters after its own step.
 3. Signatures come from heartbeats, which may be stale, and a fetch may fail. The comparison of
    state digests (``replicas.py``) detects the resulting differences.
-4. A member publishes only its newest parameters. A node that replays older entries therefore does
-   not ask a reference member that has restarted or is several entries ahead.
+4. A restarted member has lost its published parameters, so a lagging node does not wait for them.
 """
 
 from greedw_p2p.ids import MemberId, NodeId
@@ -55,7 +54,7 @@ def repair_source(context: Context, value: Entry) -> NodeId | None:
     if reference == context.id:
         return None
     peer = context.peers.get(reference)
-    if peer is None or peer.committed > value.index + 1:
+    if peer is None:
         return None
     arithmetic = 0 if peer.heartbeat is None else peer.heartbeat.arithmetic
     return None if arithmetic == context.arithmetic else reference.node
