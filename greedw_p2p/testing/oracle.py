@@ -160,9 +160,9 @@ class Oracle:
     ) -> None:
         """Check that a host has exactly the reference member's parameters after a chosen entry.
 
-        The rounding may differ only if the host could not fetch these parameters, or had not yet
-        received the reference member's signature. It then cannot vote on the next round
-        (``_check_memory``).
+        The rounding may differ only if the host could not fetch these parameters, as after that
+        member's restart, or had not yet received its signature. It then cannot vote on the next
+        round (``_check_memory``).
         """
         entry_id = event.entry_id
         history = next((h for h in self._histories.values() if entry_id in h.states), None)
@@ -483,7 +483,14 @@ class Oracle:
         self, host: SimHost, history: LineageHistory, effect: effects.ApplyResult
     ) -> None:
         entry = history.entries[effect.entry_id]
-        if entry.kind is EntryKind.ROUND and not host.signatures.get(reference_member(entry)):
+        if entry.kind is not EntryKind.ROUND:
+            return
+        reference = reference_member(entry)
+        has_restarted = any(
+            other.node_id == reference.node and other.member.id != reference
+            for other in self._hosts
+        )
+        if has_restarted or not host.signatures.get(reference):
             self._may_differ.add((host.member.id, effect.entry_id))
 
     def _check_state_flip(
