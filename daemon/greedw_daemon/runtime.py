@@ -124,7 +124,7 @@ class NodeRuntime:
         self.throttle = throttle
         self.worker_threads, self.worker_resources = worker_threads, worker_resources
         self.device_losses = device_losses
-        self.script_results = ScriptResults(self, lambda: [m.node for m in self.mesh.members()])
+        self.script_results = ScriptResults(self, self._peer_nodes)
         self._metrics_log = MetricsLog(directory.path, on_rounds=self.script_results.record_rounds)
         self._totals = RoundTotals()
         self.record = record

@@ -248,7 +248,7 @@ class _FitAdapter:
     def _loss(self, batch: Batch, position: BatchPosition) -> Tensor:
         precision = self._trainer.precision_plugin.train_step_context()
         with self._at(position), precision, self._without_metrics():
-            return _loss_in(self._call_own_step(batch, position.index))
+            return _loss_in(self._call_own_step(batch, position.batch))
 
     def _call_own_step(self, batch: Batch, index: int) -> object:
         return self._own_step(batch, index) if self._takes_index else self._own_step(batch)
@@ -325,7 +325,7 @@ class _FitAdapter:
         for name, value in added:
             if is_loss(value):
                 self._repeats.append(partial(_append_again, module, name, isinstance(value, float)))
-        missing += (one[0] for one in (*logged, *added) if not is_loss(one[1]))
+        missing += (str(one[0]) for one in (*logged, *added) if not is_loss(one[1]))
         if missing:
             PROGRAM_HOST.warn(
                 "training_step runs on the members, and only its loss is available here. "

@@ -117,7 +117,8 @@ def _follow(recipe: Recipe, following: Following) -> Iterator[tuple[int, float]]
 
 
 def _train_locally(recipe: Recipe, session: ScriptSession | None) -> Iterator[tuple[int, float]]:
-    settings, batches = recipe.settings, iter(())
+    settings = recipe.settings
+    batches: Iterator[Batch] = iter(())
     for step in range(settings.first_step, settings.steps):
         epoch, offset = divmod(step, settings.steps_per_epoch)
         first = offset * settings.accumulate
@@ -154,6 +155,4 @@ def _read_epoch(recipe: Recipe, epoch: int, first: int) -> Iterator[Batch]:
     """Read an epoch's batches with the loader's settings, in the order that a job would use."""
     options = {name: getattr(recipe.loader, name) for name in _LOADER_OPTIONS}
     sampler = list(recipe.orders.batches(epoch, first))
-    return iter(
-        torch.utils.data.DataLoader(recipe.loader.dataset, batch_sampler=sampler, **options)
-    )
+    yield from torch.utils.data.DataLoader(recipe.loader.dataset, batch_sampler=sampler, **options)

@@ -26,7 +26,7 @@ class BatchPosition(NamedTuple):
     """The number of earlier optimizer steps, and the index of a batch within its epoch."""
 
     step: int
-    index: int
+    batch: int
 
 
 class PeriodicScheduler(NamedTuple):
