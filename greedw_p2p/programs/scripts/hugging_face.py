@@ -20,6 +20,7 @@ from greedw_p2p.programs.scripts.recipe import (
     Loss,
     PeriodicScheduler,
     Recipe,
+    check_release,
     class_names,
     reinforcement_error,
 )
@@ -31,6 +32,8 @@ from greedw_p2p.programs.type_guards import is_mapping
 
 HuggingFaceTrainer = Any
 Package = Any
+
+OLDEST_RELEASE: Final = (4, 57)
 
 _ONLINE_TRAINERS: Final = frozenset(
     {
@@ -78,6 +81,7 @@ def install(session: ScriptSession, module: Package) -> None:
         **kwargs: object,
     ) -> object:
         session.claim("Trainer.train()")
+        check_release("transformers", OLDEST_RELEASE)
         _check_supported(trainer)
         if session.is_member:  # it gets the checkpoint's state with the job
             resume_from_checkpoint = None

@@ -25,6 +25,7 @@ from greedw_p2p.programs.scripts.recipe import (
     PeriodicScheduler,
     Recipe,
     adversarial_error,
+    check_release,
     class_names,
 )
 from greedw_p2p.programs.scripts.sample_orders import SamplerOrders, check_loader
@@ -35,6 +36,8 @@ from greedw_p2p.programs.type_guards import is_mapping
 
 LightningTrainer = Any
 Package = Any
+
+OLDEST_RELEASE: Final = (2, 4)
 
 _UNSUPPORTED_CALLBACKS: Final = frozenset({
     "BaseFinetuning", "BatchSizeFinder", "GradientAccumulationScheduler", "LearningRateFinder",
@@ -50,6 +53,7 @@ def install(session: ScriptSession, package: Package) -> None:
     @wraps(fit)
     def fit_as_job(*args: object, **kwargs: object) -> None:
         session.claim("Trainer.fit()")
+        check_release(package.__name__, OLDEST_RELEASE)
         call = inspect.signature(fit).bind(*args, **kwargs)
         trainer, model = call.arguments["self"], call.arguments["model"]
         module = getattr(model, "_orig_mod", model)  # the argument of torch.compile
