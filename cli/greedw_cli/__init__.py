@@ -1,5 +1,6 @@
 """The ``greedw`` command-line interface.
 
+- ``setup``: ``up`` and ``down``, which set up this machine and others in one step.
 - ``cluster``: Cluster membership, recovery and upgrades.
 - ``jobs``: Starting, following, listing and stopping jobs.
 - ``files``: ``check``, which validates a program or a data file.

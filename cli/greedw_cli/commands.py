@@ -29,9 +29,8 @@ EPILOG: Final = (
     + " · ".join(f"{code} {meaning}" for code, meaning in _EXIT_CODE_MEANINGS)
     + (
         ".\n\nGetting started: greedw demo trains on an emulated cluster on this machine. For a "
-        "real cluster, run greedwd --listen ADDRESS:PORT, greedw init and greedw invite on the "
-        "first machine; then greedwd --listen ADDRESS:PORT and greedw join TOKEN on each other "
-        "one."
+        "real cluster, run greedw up USER@HOST ... to set up other machines through ssh; or run "
+        "greedw up, and paste the line that it prints on each other machine."
     )
 )
 
@@ -44,6 +43,8 @@ _EXPERIMENTS: Final = "Experiments"
 
 # ``greedw --help`` lists the commands in this order.
 _COMMANDS: Final = {
+    "up": LazyCommand("setup.up:up", _CLUSTER),
+    "down": LazyCommand("setup.down:down", _CLUSTER),
     "init": LazyCommand("cluster.members:init", _CLUSTER),
     "invite": LazyCommand("cluster.members:invite", _CLUSTER),
     "invites": LazyCommand("cluster.members:invites", _CLUSTER),

@@ -1,7 +1,6 @@
 """Membership commands: ``init``, ``invite``, ``join``, ``leave``, ``evict`` and related ones."""
 
 import re
-import sys
 import time
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -13,7 +12,10 @@ from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect, convert
 from greedw_cli.diagnosis.links import dials_only_line
 from greedw_cli.files.token_files import read_token
+from greedw_cli.cluster.questions import can_ask, confirm
 from greedw_cli.waiting import WaitingClient, reporting_wait
+from greedw_daemon.cluster import join as join_protocol
+from greedw_daemon.cluster.state_dir import read_cluster
 from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
 from greedw_daemon.configuration.settings import collect_raw_settings
 from greedw_daemon.configuration.sources import DEFAULT
@@ -35,7 +37,7 @@ ProgramsOption = Annotated[
         show_default=False,
         help=(
             "Whether programs started by other members may run on this machine. Default: no; on a "
-            "terminal, join asks."
+            "terminal, up and join ask."
         ),
     ),
 ]
@@ -55,10 +57,10 @@ ADMISSION_WAIT_S: Final = 5.0
 _POLL_S: Final = 0.2
 _PENDING_HINT: Final = "Nothing more to do; greedw status shows when this machine is a member."
 
-_LOOPBACK_WARNING: Final = (
+LOOPBACK_WARNING: Final = (
     "warning: the daemon listens on loopback, so only this machine can use the token. For other "
-    "machines, start it with greedwd --listen ADDRESS:PORT, using an address that they can reach, "
-    "and invite again."
+    "machines, run greedw shutdown, then greedw up --listen ADDRESS with an address that they can "
+    "reach."
 )
 
 _TTL_S_MAX: Final = 30 * 86_400
@@ -112,7 +114,7 @@ def invite(
     print_stderr("On the other machine, whether or not its greedwd is running: greedw join TOKEN")
     token = str(response["token"])
     if all(is_loopback(address.host) for address in parse_token(token).addresses):
-        print_stderr(_LOOPBACK_WARNING)
+        print_stderr(LOOPBACK_WARNING)
     print_line(token)
 
 
@@ -145,9 +147,11 @@ def join(
     programs = prompt_program_permission(directory, programs)
     client = WaitingClient(directory, JOIN_S)
     if client.is_running():
+        if can_ask():
+            leave_unused_cluster(directory, text, assume_yes=False)
         response = client.call("join", token=text, programs=programs)
         cluster = str(response.get("cluster_name", ""))
-        status_line, next_step = admission_lines(cluster, _wait_admitted(client))
+        status_line, next_step = admission_lines(cluster, wait_admitted(client))
         print_line(status_line)
         if extra_line := dials_only_line(client):
             print_line(extra_line)
@@ -213,7 +217,7 @@ def admission_lines(cluster: str, node: NodeStatus) -> tuple[str, str]:
     )
 
 
-def _wait_admitted(client: ControlClient) -> NodeStatus:
+def wait_admitted(client: ControlClient) -> NodeStatus:
     """Return the node's status once it is a member, or after ``ADMISSION_WAIT_S``."""
     deadline_s = time.monotonic() + ADMISSION_WAIT_S
     with reporting_wait(lambda: "the members must admit this machine"):
@@ -256,13 +260,32 @@ def _require_nonempty(token: str, subject: str) -> str:
     return token
 
 
+def leave_unused_cluster(directory: Path, token: str, *, assume_yes: bool) -> None:
+    """Offer to leave a cluster other than the token's, if it has no other member and no job.
+
+    Raises:
+        DaemonError: the token is invalid, or the user declines.
+    """
+    record = read_cluster(directory)
+    if record is None or record.cluster == join_protocol.read_token(token).cluster:
+        return
+    client = WaitingClient(directory, LEAVE_S)
+    node = convert(client.call("status"), NodeStatus)
+    if node.state is NodeState.MEMBER and len(node.members) == 1 and not node.jobs:
+        confirm(
+            f'this machine is the only member of another cluster, "{record.name}", without jobs',
+            "Leave it and join the token's cluster?",
+            assume_yes=assume_yes,
+        )
+        client.call("leave")
+
+
 def prompt_program_permission(directory: Path, programs: bool | None) -> bool | None:
     """Return whether other members' programs may run here; None leaves the setting unchanged.
 
     Prompt on a terminal if neither ``programs`` nor a setting gives the answer.
     """
-    should_prompt = programs is None and sys.stdin.isatty() and sys.stderr.isatty()
-    if not should_prompt:
+    if programs is not None or not can_ask():
         return programs
     raw = collect_raw_settings({"state-dir": str(directory)})[SETTING]
     if raw is not None and raw.origin != DEFAULT:

@@ -32,6 +32,19 @@ def shutdown(context: typer.Context, *, state_dir: StateDir = None) -> None:
     instead of the daemon, use greedw stop.
     """
     directory = chosen_state_dir(context, state_dir)
+    prior_status = shut_down(directory)
+    print_line(f"The daemon of {directory} has stopped.")
+    for line in consequences(prior_status):
+        print_stderr(line)
+    print_stderr(f"To start it again: greedwd --state-dir {directory}, or systemctl start greedwd")
+
+
+def shut_down(directory: Path) -> dict[str, Any]:
+    """Stop a directory's daemon, wait for its exit, and return its prior status, if available.
+
+    Raises:
+        DaemonError: no daemon is running, or it does not stop in time.
+    """
     prior_status = _request_shutdown(directory)
     try:
         with reporting_wait(lambda: _WAIT_REASON):
@@ -39,10 +52,7 @@ def shutdown(context: typer.Context, *, state_dir: StateDir = None) -> None:
     except KeyboardInterrupt:
         print_stderr("greedwd continues to shut down; greedw status shows when it has stopped.")
         raise typer.Exit(Exit.INTERRUPTED) from None
-    print_line(f"The daemon of {directory} has stopped.")
-    for line in consequences(prior_status):
-        print_stderr(line)
-    print_stderr(f"To start it again: greedwd --state-dir {directory}, or systemctl start greedwd")
+    return prior_status
 
 
 def consequences(prior_status: dict[str, Any]) -> list[str]:

@@ -18,6 +18,7 @@ The directory has mode 0700 and its files have mode 0600::
     invites.json    issued invitations: hashes of their secrets, remaining uses, expiry
     evicted.json    nodes that were evicted from the cluster
     consent.json    permission to run other members' programs (``program_permission.py``)
+    daemon.log      the log of a daemon that ``greedw up`` started; daemon.log.1 is its older part
     events.jsonl    the event feed's history (``events.event_file``)
     web.secret      the secret in the URL of ``greedw web``; web.pem is its certificate
     control.sock    the control socket of the running daemon
@@ -76,6 +77,7 @@ HISTORY: Final = "history"
 INVITES: Final = "invites.json"
 EVICTED: Final = "evicted.json"
 PROGRAM_PERMISSION: Final = "consent.json"
+DAEMON_LOG: Final = "daemon.log"
 CONTROL_SOCKET: Final = "control.sock"
 AUTHORITY_KEY: Final = "ca.key"
 
@@ -205,7 +207,7 @@ class StateDir:
 
     def cluster(self) -> ClusterRecord | None:
         """Return the record of this node's cluster, or None if it is not in a cluster."""
-        return self._read_json(CLUSTER, ClusterRecord)
+        return read_cluster(self.path)
 
     def write_cluster(self, record: ClusterRecord, credentials: Credentials | None) -> None:
         """Store the cluster record and credentials, replacing those of any previous cluster."""
@@ -336,6 +338,12 @@ class StateDir:
             sync_directory(self.path)
         except OSError as error:
             raise StateDirError(f"cannot remove {path}: {error.strerror}") from error
+
+
+def read_cluster(directory: Path) -> ClusterRecord | None:
+    """Return a directory's cluster record, if any, without taking its lock."""
+    data = read_file(directory / CLUSTER)
+    return None if data is None else _parse_json(directory / CLUSTER, data, ClusterRecord)
 
 
 def default_name() -> str:

@@ -25,6 +25,7 @@ from greedw_daemon.network.addresses import (
     is_loopback,
     parse_advertised,
     parse_listen,
+    resolve_name,
 )
 from greedw_daemon.system.log_setup import FORMATS, LEVELS
 from greedw_daemon.system.throttle import Hours, parse_hours, parse_percent
@@ -90,12 +91,13 @@ def _directory(raw: RawSetting) -> Path:
 
 
 def _listen(raw: RawSetting) -> tuple[str, int]:
-    return parse_listen(raw.text, raw.subject)
+    return parse_listen(resolve_name(raw.text, raw.subject), raw.subject)
 
 
 def _advertised(raw: RawSetting) -> str:
-    parse_advertised(raw.text, raw.subject)
-    return raw.text
+    numeric = resolve_name(raw.text, raw.subject)
+    parse_advertised(numeric, raw.subject)
+    return numeric
 
 
 def _boolean(raw: RawSetting) -> bool:
@@ -211,8 +213,8 @@ class Settings:
         tuple[str, int],
         Setting(
             _listen,
-            "numeric address (or localhost) and TCP port to listen on; port 0 picks a free port "
-            "and reuses it after a restart if it is still free",
+            "address, host name or interface name, and TCP port to listen on; port 0 picks a free "
+            "port and reuses it after a restart if it is still free",
             "HOST:PORT",
             f"127.0.0.1:{DEFAULT_PORT}",
         ),
@@ -344,6 +346,15 @@ class Settings:
             "those started by other members",
             "|".join(ProgramPolicy),
             ProgramPolicy.OWN.value,
+            reloads=True,
+        ),
+    ]
+    install_packages: Annotated[
+        bool,
+        Setting(
+            _boolean,
+            "install the packages that a job needs into a separate, cached environment",
+            default="false",
             reloads=True,
         ),
     ]

@@ -18,10 +18,13 @@ from greedw_daemon.configuration.option_file import OptionFile
 from greedw_p2p.errors import ConfigError
 
 CONFIG_VARIABLE: Final = "GREEDW_CONFIG"
+JOIN_VARIABLE: Final = "GREEDW_JOIN"
+"""The token for ``greedw up``."""
+
 _PREFIX: Final = "GREEDW_"
 _OTHER_VARIABLES: Final = frozenset({
-    CONFIG_VARIABLE, "GREEDW_DIE_WITH_PARENT", "GREEDW_FUZZ", "GREEDW_HARNESS", "GREEDW_LAB",
-    "GREEDW_LAB_DIR", "GREEDW_TEST_WORKER_FAULT",
+    CONFIG_VARIABLE, JOIN_VARIABLE, "GREEDW_DIE_WITH_PARENT", "GREEDW_FUZZ", "GREEDW_HARNESS",
+    "GREEDW_LAB", "GREEDW_LAB_DIR", "GREEDW_TEST_WORKER_FAULT",
 })  # fmt: skip
 """Environment variables of greedw, its lab and its tests that are not settings."""
 

@@ -1,18 +1,70 @@
 """Listen and advertised addresses, which must be numeric and usable by peers.
 
-A host name can resolve differently on each machine and can change. A loopback, Docker, virtual
-bridge or tunnel address refers to a different machine, or to none, when a remote peer dials it.
+A host name can resolve differently on each machine and can change, so a name in a setting is
+resolved once, on this machine. A loopback, Docker, virtual bridge or tunnel address refers to a
+different machine, or to none, when a remote peer dials it.
 """
 
 import ipaddress
+import re
 import socket
+from functools import cache
 from typing import Final
 
-from greedw_daemon.network.interfaces import addresses_for_peers, supports_ipv6
+from greedw_daemon.network.interfaces import addresses_for_peers, all_addresses, supports_ipv6
 from greedw_p2p.config import Address
 from greedw_p2p.errors import ConfigError, DaemonError
 
 DEFAULT_PORT: Final = 7946
+
+_NAME: Final = re.compile(r"(?![0-9.]+$|0x[0-9a-f]+$)\w[\w.-]*", re.IGNORECASE)
+"""A host or interface name. It excludes mistyped addresses, which the resolver would accept."""
+
+
+class UnknownNameError(ConfigError):
+    """A host or interface name has no address, possibly because the network is not up yet."""
+
+
+def resolve_name(text: str, option: str) -> str:
+    """Replace the interface or host name in ``NAME[:PORT]`` by its address; keep any other text.
+
+    Raises:
+        UnknownNameError: the name has no address.
+    """
+    name, port = _split(text.strip())
+    if name == "localhost" or not _NAME.fullmatch(name):
+        return text
+    try:
+        host = _address_of(name)
+    except (OSError, UnicodeError):
+        interfaces = sorted({each.interface for each in (*all_addresses(4), *all_addresses(6))})
+        raise UnknownNameError(
+            f"{option}: {name!r} is neither an interface with an address nor a known host name",
+            hint=f"the interfaces with an address are: {', '.join(interfaces) or 'none'}",
+        ) from None
+    return f"{f'[{host}]' if ':' in host else host}{f':{port}' if port else ''}"
+
+
+@cache  # a reload of the settings must not depend on the name server
+def _address_of(name: str) -> str:
+    """Return the address of an interface or a host, preferring IPv4; raises OSError."""
+    of_interface = [
+        each for each in (*all_addresses(4), *all_addresses(6)) if each.interface == name
+    ]
+    found = [
+        each.address for each in sorted(of_interface, key=lambda each: not each.is_stable)
+    ] or [
+        ipaddress.ip_address(entry[4][0])
+        for entry in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+    ]
+    is_own_name = name.partition(".")[0] == socket.gethostname().partition(".")[0]
+    if is_own_name and all(address.is_loopback for address in found):
+        # Debian maps the machine's own name to 127.0.1.1, which is not what peers mean by it.
+        found = [each.address for each in addresses_for_peers(4)[:1]] or found
+    usable = [address for address in found if address.version == 4 or not address.is_link_local]
+    if not usable:
+        raise OSError(name)
+    return str(min(usable, key=lambda address: (address.is_loopback, address.version)))
 
 
 def parse_listen(text: str, option: str) -> tuple[str, int]:

@@ -17,11 +17,14 @@ _SIOCGIFCONF: Final = 0x8912
 _REQUEST_BYTES: Final = 40
 _REQUESTS_MAX: Final = 256
 
+_VPN: Final = ("tailscale", "wg", "zt")
+"""Name prefixes of the interfaces of Tailscale, WireGuard and ZeroTier."""
+
 _LOCAL_ONLY: Final = (
     "br-", "cali", "cni", "docker", "dummy", "flannel", "ip6tnl", "lo", "ppp", "sit", "tap",
-    "tailscale", "tun", "utun", "veth", "virbr", "vmnet", "wg", "zt",
+    "tun", "utun", "veth", "virbr", "vmnet", *_VPN,
 )  # fmt: skip
-"""Name prefixes of interfaces whose addresses are not usable from another machine."""
+"""Name prefixes of interfaces whose addresses are not usable from the machine's own network."""
 
 # From linux/if_addr.h.
 _TEMPORARY: Final = 0x01
@@ -44,6 +47,15 @@ class InterfaceAddress(NamedTuple):
 def addresses_for_peers(version: int) -> list[InterfaceAddress]:
     """Return the addresses of one IP version that peers could dial, the best one first."""
     return ranked(all_addresses(version), _default_source(version))
+
+
+def vpn_addresses() -> list[InterfaceAddress]:
+    """Return this machine's addresses in virtual private networks, IPv4 first."""
+    return [
+        each
+        for each in (*all_addresses(4), *all_addresses(6))
+        if each.interface.startswith(_VPN) and not each.address.is_link_local
+    ]
 
 
 def all_addresses(version: int) -> list[InterfaceAddress]:
@@ -115,10 +127,13 @@ def _ipv4_addresses() -> list[InterfaceAddress]:
 
 
 def _default_source(version: int) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Return the source address of the default route, without sending a packet."""
-    family, target = (
-        (socket.AF_INET, "192.0.2.1") if version == 4 else (socket.AF_INET6, "2001:db8::1")
-    )
+    """Return the source address of the default route."""
+    return route_source("192.0.2.1" if version == 4 else "2001:db8::1")
+
+
+def route_source(target: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Return the source address of the route to ``target``, if any, without sending a packet."""
+    family = socket.AF_INET6 if ":" in target else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((target, 9))

@@ -1,0 +1,1 @@
+"""``greedw up`` and ``greedw down``: set up this machine, and other machines through ssh."""

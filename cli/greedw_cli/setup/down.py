@@ -1,0 +1,85 @@
+"""``greedw down``: leave the cluster and stop the daemon."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from greedw_cli.cluster.questions import AssumeYes, confirm
+from greedw_cli.console import print_json, print_line, print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, chosen_state_dir
+from greedw_cli.setup.local_daemon import is_running, leave_cluster, stop_daemon
+from greedw_cli.setup.local_start import unfinished_jobs
+from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, take_down_hosts
+from greedw_cli.waiting import WaitingClient
+from greedw_daemon.cluster import state_dir as node_files
+from greedw_p2p.node.status import NodeState
+
+
+def down(
+    context: typer.Context,
+    hosts: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[[USER@]HOST...]",
+            show_default=False,
+            help="Hosts to take down through ssh, instead of this machine.",
+        ),
+    ] = None,
+    *,
+    assume_yes: AssumeYes = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Undo greedw up: leave the cluster and stop the daemon. Checkpoints and logs are kept.
+
+    To stop the daemon but stay in the cluster, use greedw shutdown.
+    """
+    if hosts:
+        check_hosts(hosts)
+        results = take_down_hosts(hosts)
+        if as_json:
+            print_json({"schema": 1, "hosts": results})
+        raise_failures(results)
+        return
+    directory = chosen_state_dir(context, state_dir)
+    record = node_files.read_cluster(directory)
+    if record is not None and is_running(directory):
+        _leave(directory, assume_yes=assume_yes)
+    was_running = stop_daemon(directory)
+    if node_files.read_cluster(directory) is not None:
+        with node_files.StateDir.open(directory) as opened:
+            opened.clear_cluster()
+        print_stderr(
+            "The other members, if any, were not notified. If greedw status still lists this "
+            "machine there, remove it with greedw evict."
+        )
+    if as_json:
+        print_json({"schema": 1, "left": record and record.name, "stopped": was_running})
+        return
+    if record is not None:
+        print_line(f'This machine left the cluster "{record.name}".')
+    print_line("The daemon has stopped." if was_running else "No daemon is running.")
+    if record is not None:
+        print_stderr(f"Checkpoints and logs remain in {directory}.")
+
+
+def _leave(directory: Path, *, assume_yes: bool) -> None:
+    """Leave by consensus. Without a quorum, only ask whether to discard the membership."""
+    status = WaitingClient(directory, CALL_TIMEOUT_S).call("status")
+    if status["state"] != NodeState.MEMBER or not status["hears_quorum"]:
+        confirm(
+            f'this machine cannot reach a quorum of "{status["cluster"]}", which may need its '
+            "vote to continue",
+            "Leave anyway?",
+            assume_yes=assume_yes,
+            alternative="To stop the daemon but stay in the cluster: greedw shutdown",
+        )
+        return
+    if len(status["members"]) == 1 and (jobs := unfinished_jobs(status)):
+        confirm(
+            f"this machine is the last member, so leaving ends the job {', '.join(jobs)}",
+            "Leave anyway?",
+            assume_yes=assume_yes,
+        )
+    leave_cluster(directory)

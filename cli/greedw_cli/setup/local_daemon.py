@@ -1,0 +1,177 @@
+"""Start and stop this machine's daemon, and let it found, join or leave a cluster."""
+
+import contextlib
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from greedw_cli.cluster.members import JOIN_S, LEAVE_S, wait_admitted
+from greedw_cli.daemon import CALL_TIMEOUT_S
+from greedw_cli.diagnosis.daemon_process import stderr_of
+from greedw_cli.machine.shutdown import shut_down
+from greedw_cli.waiting import START_TIMEOUT_S, WaitingClient
+from greedw_daemon.cluster.state_dir import DAEMON_LOG, StateDir
+from greedw_daemon.configuration.sources import CONFIG_VARIABLE, JOIN_VARIABLE, variable_of
+from greedw_p2p.errors import DaemonError, Exit, StateDirInUseError
+from greedw_p2p.node.status import NodeStatus
+
+TOKEN_TTL_S: Final = 3600
+
+_LOG_BYTES_MAX: Final = 16 * 1024 * 1024
+"""Size above which a start renames the log and begins a new one."""
+
+_QUOTED_LINES: Final = 10
+_POLL_S: Final = 0.05
+
+_PATH_VARIABLES: Final = (CONFIG_VARIABLE, variable_of("python"))
+"""Variables that may hold a path relative to the working directory, which the daemon leaves."""
+
+
+def is_running(directory: Path) -> bool:
+    """Return whether a daemon serves the state directory; wait for one that is starting."""
+    return WaitingClient(directory, CALL_TIMEOUT_S).is_running()
+
+
+def start_daemon(
+    directory: Path,
+    options: Mapping[str, str],
+    *,
+    ends_with_caller: bool = False,
+    logs_to_file: bool = True,
+) -> subprocess.Popen[bytes]:
+    """Start a daemon in its own session, so that it outlives the terminal, and wait until ready.
+
+    Args:
+        directory: the state directory, which is created if necessary.
+        options: settings by name, such as ``{"listen": "0.0.0.0:0"}``.
+        ends_with_caller: whether the daemon shuts down when the calling thread ends.
+        logs_to_file: whether the log goes to the state directory, or else to standard error.
+
+    Raises:
+        DaemonError: the daemon exits, or is not ready in time.
+        StateDirError: the directory is unusable.
+    """
+    directory = directory.absolute()
+    # The directory must be a node's before it gets a log. A concurrent start may hold the lock.
+    with contextlib.suppress(StateDirInUseError):
+        StateDir.open(directory, name=options.get("name")).close()
+    command = [sys.executable, "-P", "-m", "greedw_daemon", f"--state-dir={directory}"]
+    command += [f"--{name}={value}" for name, value in options.items()]
+    with _open_log(directory) if logs_to_file else contextlib.nullcontext() as log:
+        log_start = None if log is None else log.tell()
+        process = subprocess.Popen(  # noqa: S603 - greedwd
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            cwd=directory,
+            env=_environment(ends_with_caller=ends_with_caller),
+            start_new_session=True,
+        )
+    try:
+        _wait_until_ready(directory, process, log_start)
+    except BaseException:
+        process.terminate()
+        raise
+    return process
+
+
+def stop_daemon(directory: Path) -> bool:
+    """Stop the daemon after the current round and wait for its exit; return whether one ran."""
+    was_running = is_running(directory)
+    if was_running:
+        shut_down(directory)
+    return was_running
+
+
+def is_detached(directory: Path, pid: int) -> bool:
+    """Return whether ``start_daemon`` started a daemon, and not a service manager or a shell."""
+    try:
+        return stderr_of(pid).samefile(directory / DAEMON_LOG)
+    except OSError:
+        return False
+
+
+def found_or_join(
+    directory: Path, token: str | None, *, programs: bool | None, packages: bool | None
+) -> NodeStatus:
+    """Let the running daemon join with a token, or else found a cluster; return its status.
+
+    ``programs`` and ``packages`` are the owner's permissions; None leaves one unchanged. The state
+    is ``JOINING`` if the admission takes more than a few seconds.
+
+    Raises:
+        DaemonError: the node is in a cluster already, or the join fails.
+    """
+    client = WaitingClient(directory, JOIN_S)
+    if token is None:
+        client.call("init", programs=programs, packages=packages)
+    else:
+        client.call("join", token=token, programs=programs, packages=packages)
+    return wait_admitted(client)
+
+
+def leave_cluster(directory: Path) -> None:
+    """Remove the running daemon's node from its cluster; raises DaemonError without a quorum."""
+    WaitingClient(directory, LEAVE_S).call("leave")
+
+
+def create_token(directory: Path, *, uses: int, ttl_s: int = TOKEN_TTL_S) -> str:
+    """Return a new invitation token of the running daemon."""
+    client = WaitingClient(directory, CALL_TIMEOUT_S)
+    return str(client.call("invite", ttl_s=ttl_s, uses=uses)["token"])
+
+
+def _open_log(directory: Path) -> BinaryIO:
+    path = directory / DAEMON_LOG
+    try:
+        if path.exists() and path.stat().st_size > _LOG_BYTES_MAX:
+            path.replace(path.with_name(f"{DAEMON_LOG}.1"))
+        path.touch(0o600)
+        return path.open("ab")
+    except OSError as error:
+        raise DaemonError(f"cannot write the daemon's log {path}: {error.strerror}") from error
+
+
+def _environment(*, ends_with_caller: bool) -> dict[str, str]:
+    """Return the daemon's environment. It omits the token, because programs inherit it."""
+    environment = {name: value for name, value in os.environ.items() if name != JOIN_VARIABLE}
+    for name in _PATH_VARIABLES:
+        if environment.get(name):
+            environment[name] = str(Path(os.path.expanduser(environment[name])).absolute())
+    if ends_with_caller:
+        environment["GREEDW_DIE_WITH_PARENT"] = str(os.getpid())
+    return environment
+
+
+def _wait_until_ready(
+    directory: Path, process: subprocess.Popen[bytes], log_start: int | None
+) -> None:
+    """Wait for the daemon's first status; ``log_start`` is the offset of its first log line."""
+    deadline_s = time.monotonic() + START_TIMEOUT_S
+    while True:
+        has_exited = process.poll() is not None
+        try:
+            WaitingClient(directory, CALL_TIMEOUT_S).call("status")
+        except DaemonError as error:
+            if error.exit_code != Exit.NOT_RUNNING or time.monotonic() > deadline_s:
+                raise
+        else:
+            return
+        if has_exited:
+            raise DaemonError(
+                f"greedwd exited during its start, with the code {process.returncode}",
+                hint="" if log_start is None else _log_since(directory, log_start),
+            )
+        time.sleep(_POLL_S)
+
+
+def _log_since(directory: Path, offset: int) -> str:
+    with contextlib.suppress(OSError), (directory / DAEMON_LOG).open("rb") as log:
+        log.seek(offset)
+        return "\n".join(log.read().decode(errors="replace").splitlines()[-_QUOTED_LINES:])
+    return ""

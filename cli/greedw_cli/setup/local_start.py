@@ -1,0 +1,116 @@
+"""Start the daemon for ``greedw up``, or restart it if its settings must change."""
+
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from greedw_cli.cluster.questions import confirm
+from greedw_cli.console import print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S
+from greedw_cli.setup.local_address import choose_host, choose_listen, public_addresses
+from greedw_cli.setup.local_daemon import is_detached, is_running, start_daemon, stop_daemon
+from greedw_cli.waiting import WaitingClient
+from greedw_daemon.cluster.state_dir import read_cluster
+from greedw_daemon.configuration.last_start import ADDRESS
+from greedw_daemon.configuration.settings import Settings, collect_raw_settings, read_settings
+from greedw_daemon.configuration.sources import DEFAULT
+from greedw_daemon.network.addresses import address_for_peers, missing_address, parse_listen
+from greedw_p2p.config import Address
+from greedw_p2p.errors import DaemonError, Exit
+
+_UNFINISHED: Final = frozenset({"queued", "preparing", "running", "waiting", "paused"})
+
+
+def ensure_daemon(
+    directory: Path,
+    options: Mapping[str, str],
+    peers: Sequence[str],
+    *,
+    foreground: bool,
+    assume_yes: bool,
+) -> subprocess.Popen[bytes] | None:
+    """Make a daemon run with the given options; return its process, unless it ran already.
+
+    ``peers`` are the hosts that this machine must reach, and select the default address.
+
+    Raises:
+        DaemonError, ConfigError: a setting is invalid, the user declines a public address, or the
+            daemon cannot be started or restarted.
+    """
+    directory = directory.absolute()
+    is_automatic = "listen" not in options and _needs_address(directory)
+    host = {"listen": choose_host(peers)} if is_automatic else {}
+    settings = read_settings(collect_raw_settings({"state-dir": str(directory), **options, **host}))
+    must_stop = is_running(directory)
+    if must_stop:
+        status = WaitingClient(directory, CALL_TIMEOUT_S).call("status")
+        is_ours = is_detached(directory, status["pid"])
+        # A daemon that the user started in another way keeps the address that it was given.
+        changes = _changes(status, settings, [*options, *(host if is_ours else ())])
+        if not changes and not foreground:
+            return None
+        if foreground or not is_ours or unfinished_jobs(status):
+            raise _already_running(directory, changes)
+    if missing := missing_address(settings.listen, settings.advertise):
+        raise DaemonError(
+            f"greedwd cannot listen: {missing}",
+            hint="connect this machine to the network, or choose an address: greedw up --listen",
+        )
+    if (is_automatic or "listen" in options) and (public := public_addresses(settings.listen[0])):
+        _confirm_public(public, is_insecure=settings.insecure, assume_yes=assume_yes)
+    if must_stop:
+        print_stderr("Restarting greedwd with the new settings.")
+        stop_daemon(directory)
+    listen = {"listen": choose_listen(peers)} if is_automatic else {}
+    return start_daemon(
+        directory, {**options, **listen}, ends_with_caller=foreground, logs_to_file=not foreground
+    )
+
+
+def unfinished_jobs(status: Mapping[str, Any]) -> list[str]:
+    """Return the ids of a status's jobs that have not ended."""
+    return [job["id"] for job in status["jobs"] if job["state"] in _UNFINISHED]
+
+
+def _needs_address(directory: Path) -> bool:
+    """Return whether ``listen`` is unset. The previous address applies only within a cluster."""
+    raw = collect_raw_settings({"state-dir": str(directory)})["listen"]
+    assert raw is not None
+    is_previous = raw.origin == str(directory / ADDRESS)
+    return raw.origin == DEFAULT or (is_previous and read_cluster(directory) is None)
+
+
+def _changes(status: Mapping[str, Any], settings: Settings, names: Sequence[str]) -> list[str]:
+    """Return the named settings whose values differ from those of the running daemon."""
+    host, port = parse_listen(status["listening"], "the address")
+    is_equal = {
+        "listen": settings.listen in {(host, port), (host, 0)},
+        "name": settings.name == status["name"],
+        "advertise": settings.advertise is None
+        or str(address_for_peers(Address(host, port), settings.advertise)) == status["address"],
+    }
+    return [name for name in names if not is_equal[name]]
+
+
+def _already_running(directory: Path, changes: Sequence[str]) -> DaemonError:
+    difference = f", with another --{' and --'.join(changes)}" if changes else ""
+    return DaemonError(
+        f"a daemon is already running on {directory}{difference}",
+        hint="stop it with greedw shutdown, and repeat this command",
+        exit_code=Exit.INCOMPATIBLE,
+    )
+
+
+def _confirm_public(addresses: Sequence[str], *, is_insecure: bool, assume_yes: bool) -> None:
+    protection = (
+        "with the setting insecure, anyone can join"
+        if is_insecure
+        else "only members and holders of a token pass its TLS handshake"
+    )
+    confirm(
+        f"greedwd would listen on the public address {', '.join(addresses)}; {protection}",
+        "Listen on a public address?",
+        assume_yes=assume_yes,
+        alternative="To use a private network instead: greedw up --listen INTERFACE",
+    )

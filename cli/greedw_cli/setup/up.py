@@ -1,0 +1,267 @@
+"""``greedw up``: start the daemon, found or join a cluster, and set up other hosts."""
+
+import os
+import re
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from greedw_cli import formatting
+from greedw_cli.cluster.members import (
+    LOOPBACK_WARNING,
+    ProgramsOption,
+    admission_lines,
+    leave_unused_cluster,
+    prompt_program_permission,
+    wait_admitted,
+    warn_if_overridden,
+)
+from greedw_cli.cluster.questions import AssumeYes
+from greedw_cli.console import print_json, print_line, print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, chosen_state_dir, convert
+from greedw_cli.diagnosis.links import dials_only_line
+from greedw_cli.files.token_files import STANDARD_INPUT, read_token
+from greedw_cli.setup.local_daemon import (
+    create_token,
+    found_or_join,
+    is_running,
+    stop_daemon,
+)
+from greedw_cli.setup.local_foreground import exit_on_sigterm, supervise
+from greedw_cli.setup.local_start import ensure_daemon
+from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, set_up_hosts
+from greedw_cli.waiting import WaitingClient
+from greedw_daemon.cluster import join as join_protocol
+from greedw_daemon.cluster.state_dir import read_cluster
+from greedw_daemon.configuration.program_permission import ProgramPolicy
+from greedw_daemon.configuration.sources import JOIN_VARIABLE
+from greedw_daemon.network.addresses import is_loopback, parse_listen
+from greedw_daemon.network.interfaces import vpn_addresses
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.invitation import Invitation, extract_token
+from greedw_p2p.node.status import NodeState, NodeStatus
+
+TOKEN_USES: Final = 32
+"""Number of machines that may join with the printed line."""
+
+_TOKEN_START: Final = re.compile(r"gw[0-9](-[a-z0-9]{4}){2}[^@.]*|gw[0-9][^@.]{40,}", re.IGNORECASE)
+"""Matches a token, even a truncated one, but not a host such as gw1 or gw1-east."""
+
+
+def up(
+    context: typer.Context,
+    targets: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[TOKEN | - | [USER@]HOST...]",
+            show_default=False,
+            help=f"The token of a cluster to join (default: {JOIN_VARIABLE}; - reads it from "
+            "standard input), or the hosts to set up through ssh.",
+        ),
+    ] = None,
+    *,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="ADDRESS[:PORT]",
+            help="Address, host name or interface name to listen on. Default: the address by "
+            "which the cluster is reached, or that of the default route.",
+        ),
+    ] = None,
+    advertise: Annotated[
+        str | None,
+        typer.Option(
+            metavar="ADDRESS[:PORT]",
+            help="Address for other machines to dial, if a router or container forwards it.",
+        ),
+    ] = None,
+    name: Annotated[
+        str | None,
+        typer.Option("--name", metavar="NAME", help="Name of this node. Default: the host name."),
+    ] = None,
+    programs: ProgramsOption = None,
+    packages: Annotated[
+        bool | None,
+        typer.Option(
+            "--packages/--no-packages",
+            show_default=False,
+            help="Whether this machine may install the packages that a job needs.",
+        ),
+    ] = None,
+    foreground: Annotated[
+        bool,
+        typer.Option("--foreground", help="Log to standard error, and run until the daemon exits."),
+    ] = False,
+    assume_yes: AssumeYes = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Start the daemon in the background, and found or join a cluster.
+
+    Without arguments, it prints the line to paste on the other machines. With hosts, it installs
+    greedw on them through ssh and lets them join. It is safe to repeat; greedw down undoes it.
+    """
+    directory = chosen_state_dir(context, state_dir)
+    token, hosts = _split_targets(targets or [])
+    invitation = None if token is None else join_protocol.read_token(token)
+    if hosts:
+        check_hosts(hosts)
+    if foreground:
+        exit_on_sigterm()
+    if token is not None and invitation is not None:
+        _leave_other_cluster(directory, token, invitation, assume_yes=assume_yes)
+    is_new = read_cluster(directory) is None
+    if is_new and not hosts and not assume_yes:
+        programs, packages = _ask_permissions(directory, programs, packages)
+    given = {"listen": listen, "advertise": advertise, "name": name}
+    daemon = ensure_daemon(
+        directory,
+        {option: value for option, value in given.items() if value is not None},
+        [] if invitation is None else [address.host for address in invitation.addresses],
+        foreground=foreground,
+        assume_yes=assume_yes,
+    )
+    node = _enter_cluster(directory, token, daemon)
+    report = _apply_permissions(directory, programs, packages) | {
+        "node": node.node,
+        "name": node.name,
+        "address": node.address,
+        "cluster": node.cluster,
+        "state": node.state,
+        "started": daemon is not None,
+        "founded": is_new and token is None,
+        "joined": is_new and token is not None,
+        "token": None if token or hosts else create_token(directory, uses=TOKEN_USES),
+    }
+    results = []
+    if hosts:
+        results = set_up_hosts(
+            hosts, directory, programs=programs, packages=packages, assume_yes=assume_yes
+        )
+        node = convert(WaitingClient(directory, CALL_TIMEOUT_S).call("status"), NodeStatus)
+    if as_json:
+        print_json(report | {"members": len(node.members), "hosts": results})
+    else:
+        _print_report(directory, node, report)
+    raise_failures(results)
+    if foreground:
+        assert daemon is not None
+        raise typer.Exit(supervise(daemon))
+
+
+def _split_targets(targets: Sequence[str]) -> tuple[str | None, Sequence[str]]:
+    """Return the token, if any, and the hosts."""
+    if not targets:
+        return extract_token(os.environ.get(JOIN_VARIABLE, "")).strip() or None, ()
+    tokens = [
+        text
+        for text in targets
+        if text == STANDARD_INPUT or _TOKEN_START.fullmatch(extract_token(text).strip())
+    ]
+    if not tokens:
+        return None, targets
+    if len(targets) > 1:
+        raise typer.BadParameter("give either one token or hosts", param_hint="TOKEN")
+    return read_token(tokens[0]) if tokens == [STANDARD_INPUT] else extract_token(tokens[0]), ()
+
+
+def _leave_other_cluster(
+    directory: Path, token: str, invitation: Invitation, *, assume_yes: bool
+) -> None:
+    """Leave an unused cluster that is not the token's; raise DaemonError for any other one."""
+    record = read_cluster(directory)
+    if record is None or record.cluster == invitation.cluster:
+        return
+    if is_running(directory):
+        leave_unused_cluster(directory, token, assume_yes=assume_yes)
+    if read_cluster(directory) is not None:
+        raise DaemonError(
+            f'this machine belongs to another cluster, "{record.name}"',
+            hint="to leave that cluster: greedw down. Then repeat this command",
+            exit_code=Exit.INCOMPATIBLE,
+        )
+
+
+def _ask_permissions(
+    directory: Path, programs: bool | None, packages: bool | None
+) -> tuple[bool | None, bool | None]:
+    """Ask on a terminal for the permissions that neither an option nor a setting gives."""
+    answer = prompt_program_permission(directory, programs)
+    if answer and programs is None and packages is None:
+        question = "Install the packages that they need, in separate environments?"
+        packages = typer.confirm(question, default=True, err=True)
+    return answer, packages
+
+
+def _enter_cluster(
+    directory: Path, token: str | None, started: subprocess.Popen[bytes] | None
+) -> NodeStatus:
+    """Found or join a cluster if necessary. On failure, stop a daemon that was just started."""
+    try:
+        if read_cluster(directory) is None:
+            return found_or_join(directory, token, programs=None, packages=None)
+    except BaseException as error:
+        if read_cluster(directory) is None and started is not None:
+            stop_daemon(directory)
+        # A concurrent command may have done the same, in which case this one has nothing to do.
+        if not isinstance(error, DaemonError) or not _is_in_cluster(directory, token):
+            raise
+    return wait_admitted(WaitingClient(directory, CALL_TIMEOUT_S))
+
+
+def _is_in_cluster(directory: Path, token: str | None) -> bool:
+    record = read_cluster(directory)
+    return record is not None and (
+        token is None or record.cluster == join_protocol.read_token(token).cluster
+    )
+
+
+def _apply_permissions(
+    directory: Path, programs: bool | None, packages: bool | None
+) -> dict[str, Any]:
+    """Store the given permissions, and return the effective ones."""
+    client = WaitingClient(directory, CALL_TIMEOUT_S)
+    response = client.call("consent", programs=programs, packages=packages)
+    warn_if_overridden(response, programs)
+    if packages is not None and response.get("packages", packages) != packages:
+        print_stderr(
+            "warning: the setting install-packages takes precedence; greedw config show --origin "
+            "shows where it is set"
+        )
+    return response
+
+
+def _print_report(directory: Path, node: NodeStatus, report: Mapping[str, Any]) -> None:
+    members = formatting.plural(len(node.members), "member")
+    if report["founded"]:
+        print_line(
+            f'{node.name} at {node.address} founded the cluster "{node.cluster}" ({members}).'
+        )
+    elif node.state is NodeState.MEMBER:
+        print_line(f'{node.name} at {node.address} is a member of "{node.cluster}" ({members}).')
+    elif report["joined"]:
+        print_line(admission_lines(node.cluster, node)[0])
+    else:
+        print_line(f'{node.name} at {node.address} is waiting for "{node.cluster}": {node.pause}')
+    if report["joined"] and (line := dials_only_line(WaitingClient(directory, CALL_TIMEOUT_S))):
+        print_line(line)
+    if report["joined"] and report["programs"] != ProgramPolicy.MEMBERS:
+        print_stderr("Other members' programs do not run here. To allow them: greedw up --programs")
+    if report["token"] is None:
+        print_stderr("Next: greedw status, or greedw run SCRIPT")
+        return
+    host = parse_listen(node.address, "the address")[0]
+    if is_loopback(host):
+        print_stderr(LOOPBACK_WARNING)
+    elif (vpn := vpn_addresses()) and host not in [str(each.address) for each in vpn]:
+        print_stderr(
+            f"For machines in your VPN, use greedw up --listen {vpn[0].interface} instead."
+        )
+    print_stderr(
+        f"Run this line on the other machines. It is valid for {TOKEN_USES} machines, for 1 hour. "
+        "Anyone with it can join: share it carefully."
+    )
+    print_line(f"greedw up {report['token']}")
