@@ -8,11 +8,11 @@ from typing import Annotated, Any, Final
 import typer
 
 from greedw_cli import formatting
+from greedw_cli.cluster.questions import can_ask, confirm
 from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect, convert
 from greedw_cli.diagnosis.links import dials_only_line
 from greedw_cli.files.token_files import read_token
-from greedw_cli.cluster.questions import can_ask, confirm
 from greedw_cli.waiting import WaitingClient, reporting_wait
 from greedw_daemon.cluster import join as join_protocol
 from greedw_daemon.cluster.state_dir import read_cluster
