@@ -124,7 +124,7 @@ def up(
         foreground=foreground,
         assume_yes=assume_yes,
     )
-    node = _enter_cluster(directory, token, daemon)
+    node = _enter_cluster(directory, token, daemon, programs, packages)
     report = _apply_permissions(directory, programs, packages) | {
         "node": node.node,
         "name": node.name,
@@ -197,12 +197,16 @@ def _ask_permissions(
 
 
 def _enter_cluster(
-    directory: Path, token: str | None, started: subprocess.Popen[bytes] | None
+    directory: Path,
+    token: str | None,
+    started: subprocess.Popen[bytes] | None,
+    programs: bool | None,
+    packages: bool | None,
 ) -> NodeStatus:
     """Found or join a cluster if necessary. On failure, stop a daemon that was just started."""
     try:
         if read_cluster(directory) is None:
-            return found_or_join(directory, token, programs=None, packages=None)
+            return found_or_join(directory, token, programs=programs, packages=packages)
     except BaseException as error:
         if read_cluster(directory) is None and started is not None:
             stop_daemon(directory)
