@@ -19,6 +19,7 @@ from greedw_cli.daemon import (
     convert,
     fetch_status,
 )
+from greedw_cli.setup.remote_hosts import raise_failures, upgrade_hosts
 from greedw_cli.status_details import NodeDetails, newest_job
 from greedw_cli.waiting import WaitingClient, transfer_allowance_s
 from greedw_daemon.control.client import ControlClient
@@ -64,6 +65,14 @@ class _UpgradeResponse(msgspec.Struct, frozen=True):
 
 def upgrade(
     context: typer.Context,
+    hosts: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[HOST]...",
+            show_default=False,
+            help="Hosts that greedw up has set up, which first get this machine's build over SSH.",
+        ),
+    ] = None,
     *,
     check: Annotated[
         bool,
@@ -85,15 +94,21 @@ def upgrade(
             ),
         ),
     ] = False,
+    assume_yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Install on the hosts without asking.")
+    ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Restart all machines together into the greedw version that is installed on them.
 
-    Install the new version on each machine first; the daemons keep running meanwhile. Each machine
-    then test-starts it next to the running daemon and compiles its kernels. If that succeeds
-    everywhere, all daemons restart after the same round, and the job resumes with the next one.
+    Install the new version on each machine first, or install it here and name the others as hosts;
+    the daemons keep running meanwhile. Each machine then test-starts it next to the running daemon
+    and compiles its kernels. If that succeeds everywhere, all daemons restart after the same round,
+    and the job resumes with the next one.
     """
+    if hosts and check:
+        raise typer.BadParameter("it installs nothing, so it takes no hosts", param_hint="--check")
     directory = chosen_state_dir(context, state_dir)
     client = WaitingClient(directory, TEST_START_TIMEOUT_S)
     prior_status = client.call("status")
@@ -107,6 +122,11 @@ def upgrade(
             ),
             exit_code=Exit.INCOMPATIBLE,
         )
+    if hosts:
+        results = upgrade_hosts(hosts, assume_yes=assume_yes)
+        if not leave_out:
+            raise_failures(results)
+        prior_status = client.call("status")  # an installation can take minutes
     response = convert(client.call("upgrade", check=check, leave_out=leave_out), _UpgradeResponse)
     if not as_json:
         for line in lines_of(response.machines):
