@@ -10,6 +10,7 @@ import msgspec
 import typer
 
 from greedw_cli import formatting
+from greedw_cli.cluster.questions import AssumeYes
 from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import (
     CALL_TIMEOUT_S,
@@ -94,9 +95,7 @@ def upgrade(
             ),
         ),
     ] = False,
-    assume_yes: Annotated[
-        bool, typer.Option("--yes", "-y", help="Install on the hosts without asking.")
-    ] = False,
+    assume_yes: AssumeYes = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:

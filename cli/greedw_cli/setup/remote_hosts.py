@@ -5,25 +5,26 @@ These functions print only to standard error, and return a result for each host.
 
 import asyncio
 import contextlib
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final, Self
 
 import msgspec
-import typer
 
 from greedw_cli import formatting
+from greedw_cli.cluster.questions import can_ask, confirm
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.setup.build_wheel import own_wheel
+from greedw_cli.setup.local_daemon import create_token
 from greedw_cli.setup.remote_installation import RemoteInstallation
 from greedw_cli.setup.ssh_connection import PromptNeededError, SshConnection
 from greedw_cli.setup.ssh_connection import check_hosts as check_hosts
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import installed_build
-from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.errors import DaemonError
 from greedw_p2p.invitation import parse_token
+from greedw_p2p.node.status import NodeState
 
 DAEMON_S: Final = 900.0
 """Timeout of ``greedw up`` and ``greedw down`` on a host, and the lifetime of its token. It exceeds
@@ -39,6 +40,14 @@ class HostResult(msgspec.Struct, frozen=True):
     host: str
     ok: bool
     message: str
+
+
+class _JoinedNode(msgspec.Struct, frozen=True):
+    """The output of ``greedw up --json`` on a host."""
+
+    name: str
+    address: str
+    state: NodeState
 
 
 def set_up_hosts(
@@ -59,7 +68,6 @@ def set_up_hosts(
     programs = programs is not False
     packages = programs if packages is None else packages
     options = [f"--{'' if programs else 'no-'}programs", f"--{'' if packages else 'no-'}packages"]
-    client = ControlClient(directory, CALL_TIMEOUT_S)
     with _Hosts(hosts) as group:
         installer = _Installer(group)
         installer.confirm(
@@ -68,7 +76,7 @@ def set_up_hosts(
 
         async def set_up(installation: RemoteInstallation) -> str:
             await installer.install(installation)
-            return await _join(installation, client, options)
+            return await _join(installation, directory, options)
 
         group.on_each(set_up)
         return group.results()
@@ -96,7 +104,7 @@ def upgrade_hosts(hosts: Sequence[str], *, assume_yes: bool) -> list[HostResult]
         return group.results()
 
 
-def take_down_hosts(hosts: Sequence[str]) -> list[HostResult]:
+def take_down_hosts(hosts: Sequence[str], *, assume_yes: bool = False) -> list[HostResult]:
     """Run ``greedw down`` on each host. The environments stay, so that a later setup is quick.
 
     Raises:
@@ -104,19 +112,20 @@ def take_down_hosts(hosts: Sequence[str]) -> list[HostResult]:
     """
     # A departure needs a quorum of the remaining members, so the hosts leave one at a time.
     turn = asyncio.Lock()
+    options = ["--yes"] if assume_yes else []
 
     async def take_down(installation: RemoteInstallation) -> str:
         connection = installation.connection
-        exists = await installation.exists()
-        command = installation.greedw if exists else [connection.facts.greedw or ""]
-        if not command[0]:
+        if await installation.exists():
+            command, remains = installation.greedw, [f"{installation.directory} is kept."]
+        elif connection.facts.greedw is not None:
+            command, remains = [connection.facts.greedw], []
+        else:
             raise DaemonError(f"greedw is not installed: there is no {installation.directory}")
         async with turn:
-            result = await connection.run(*command, "down", timeout_s=DAEMON_S)
-        summary = " ".join(result.check("take the daemon down").splitlines())
-        return (
-            f"{summary} The installation stays in {installation.directory}." if exists else summary
-        )
+            result = await connection.run(*command, "down", *options, timeout_s=DAEMON_S)
+        lines = (result.check("take the daemon down") + result.err).splitlines()
+        return " ".join([*(line for line in lines if not line.startswith("Waiting: ")), *remains])
 
     with _Hosts(hosts) as group:
         group.on_each(take_down)
@@ -146,21 +155,27 @@ def _consequences(*, programs: bool, packages: bool) -> list[str]:
     return lines
 
 
-async def _join(
-    installation: RemoteInstallation, client: ControlClient, options: Sequence[str]
-) -> str:
+async def _join(installation: RemoteInstallation, directory: Path, options: Sequence[str]) -> str:
     """Start a host's daemon with a token of its own, which is invalid afterward."""
     connection = installation.connection
     print_stderr(f"{connection.host}: starting the daemon; a first start compiles its kernels ...")
-    token = str(client.call("invite", ttl_s=int(DAEMON_S), uses=1)["token"])
+    token = create_token(directory, uses=1, ttl_s=int(DAEMON_S))
     command = [*installation.greedw, "up", "-", "--yes", "--json", *options]
     try:
         result = await connection.run(*command, stdin=token, timeout_s=DAEMON_S)
     finally:
         with contextlib.suppress(DaemonError):  # the token has expired, or the daemon is down
+            client = ControlClient(directory, CALL_TIMEOUT_S)
             client.call("revoke", id=parse_token(token).token_id.hex())
-    result.check("join the cluster")
-    return "joined"
+    try:
+        node = msgspec.json.decode(result.check("join the cluster"), type=_JoinedNode)
+    except msgspec.DecodeError as error:
+        raise DaemonError(f"cannot read the output of greedw up on the host: {error}") from error
+    for line in result.err.splitlines():
+        if line.startswith("warning: "):
+            print_stderr(f"{connection.host}: {line}")
+    state = "is a member" if node.state is NodeState.MEMBER else "is waiting to be admitted"
+    return f"{node.name} at {node.address} {state}"
 
 
 class _Hosts:
@@ -214,7 +229,7 @@ class _Hosts:
             try:
                 await attempt
             except PromptNeededError:
-                if not _has_terminal():
+                if not can_ask():
                     raise
                 await connection.open(may_prompt=True)
             self.installations[connection.host] = await RemoteInstallation.on(connection)
@@ -263,16 +278,7 @@ class _Installer:
             print_stderr(f"  {host:<{width}}  {self._changes.get(host, 'is installed already')}")
         for line in consequences:
             print_stderr(line)
-        if assume_yes:
-            return
-        if not _has_terminal():
-            raise DaemonError(
-                "no host was changed, because there is no terminal to ask for confirmation",
-                hint="add --yes to confirm",
-                exit_code=Exit.WRONG_USAGE,
-            )
-        if not typer.confirm("Continue?", default=False, err=True):
-            raise DaemonError("no host was changed", exit_code=Exit.REFUSED)
+        confirm("no host has been changed yet", "Continue?", assume_yes=assume_yes)
 
     async def install(self, installation: RemoteInstallation) -> str:
         """Install the build on a host, unless the host has it."""
@@ -288,7 +294,3 @@ class _Installer:
             self._changes[host] = f"creates {directory}, with {installation.python_text()}"
         elif not await installation.has(self._wheel):
             self._changes[host] = f"replaces the build in {directory}"
-
-
-def _has_terminal() -> bool:
-    return sys.stdin.isatty() and sys.stderr.isatty()
