@@ -175,7 +175,7 @@ async def _join(installation: RemoteInstallation, directory: Path, options: Sequ
         if line.startswith("warning: "):
             print_stderr(f"{connection.host}: {line}")
     state = "is a member" if node.state is NodeState.MEMBER else "is waiting to be admitted"
-    return f"{node.name} at {node.address} {state}"
+    return f"the node {node.name} at {node.address} {state}"
 
 
 class _Hosts:
@@ -278,7 +278,7 @@ class _Installer:
             print_stderr(f"  {host:<{width}}  {self._changes.get(host, 'is installed already')}")
         for line in consequences:
             print_stderr(line)
-        confirm("no host has been changed yet", "Continue?", assume_yes=assume_yes)
+        confirm("these changes need your confirmation", "Make them?", assume_yes=assume_yes)
 
     async def install(self, installation: RemoteInstallation) -> str:
         """Install the build on a host, unless the host has it."""

@@ -46,8 +46,8 @@ class RemoteInstallation:
         self.connection: Final = connection
         self._home = PurePosixPath(connection.facts.home)
         name = f"greedw-{connection.facts.hostname}" if shares_home else "greedw"
-        self.directory: Final = self._home / ".local" / "share" / name / "environment"
-        state_options = ["--state-dir", f"{self._home}/.local/state/{name}"] if shares_home else []
+        self.directory: Final = self._home / ".local" / "lib" / name / "environment"
+        state_options = ["--state-dir", f"{self._home}/.local/share/{name}"] if shares_home else []
         self.greedw: Final = [str(self.directory / "bin" / "greedw"), *state_options]
         """The command that runs greedw for the host's node."""
 
@@ -127,7 +127,7 @@ class RemoteInstallation:
         await connection.write(uploads / wheel.file_name, wheel.archive())
         command = (
             *(installer, "pip", "install", "--python", self._python, "--only-binary", ":all:"),
-            *("--reinstall-package", DISTRIBUTION, (uploads / wheel.file_name).as_uri()),
+            *("--reinstall-package", DISTRIBUTION, "--directory", uploads, wheel.file_name),
         )
         result = await connection.run(
             *command, "--constraints", "-", stdin=_local_versions(), timeout_s=DOWNLOAD_S

@@ -9,6 +9,8 @@ import contextlib
 import json
 import re
 import shutil
+import socket
+import subprocess
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
@@ -115,6 +117,22 @@ def check_hosts(hosts: Sequence[str]) -> None:
             "this machine has no ssh command",
             hint="install OpenSSH's client (openssh-client on Debian and Ubuntu)",
         )
+
+
+def host_addresses(hosts: Sequence[str]) -> list[str]:
+    """Return an IP address of each host that ssh would dial directly, and whose name resolves."""
+    addresses: list[str] = []
+    for host in hosts:
+        with contextlib.suppress(OSError, UnicodeError, subprocess.SubprocessError):
+            command = ("ssh", "-G", "--", host)
+            output = subprocess.check_output(  # noqa: S603 - no shell
+                command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=LOGIN_S
+            )
+            settings = dict(line.partition(" ")[::2] for line in output.decode().splitlines())
+            if not settings.keys() & {"proxycommand", "proxyjump"}:
+                found = socket.getaddrinfo(settings.get("hostname", host), None)
+                addresses.append(str(min(found)[4][0]))  # IPv4 before IPv6
+    return addresses
 
 
 def cause_in(output: str) -> str:
