@@ -3,11 +3,13 @@
 import sys
 
 from greedw_cli.loading import loading
+from greedw_daemon.system.platforms import require_linux
 from greedw_p2p.errors import Exit
 
 
 def main() -> None:
     """Run one command and exit with its code; Ctrl-C during imports exits silently."""
+    require_linux("greedw", Exit.INCOMPATIBLE)
     try:
         with loading():
             from greedw_cli.commands import run  # noqa: PLC0415 - typer is slow to import

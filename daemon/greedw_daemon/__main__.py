@@ -1,5 +1,10 @@
 """``greedwd``: the entry point."""
 
+# ruff: noqa: E402 - the check of the system precedes the imports that fail on other systems
+from greedw_daemon.system.platforms import require_linux
+
+require_linux("greedwd", 78)
+
 import ctypes
 import errno
 import os
@@ -20,7 +25,7 @@ from greedw_daemon.configuration.settings import Settings, all_settings, read_se
 from greedw_daemon.configuration.sources import RawSetting, unknown_variables
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.daemon import Daemon
-from greedw_daemon.network.addresses import UnknownNameError
+from greedw_daemon.network.addresses import NetworkNotUpError
 from greedw_daemon.network.listener import check_port
 from greedw_daemon.process.address_wait import AddressWaiter
 from greedw_daemon.system import log_setup
@@ -62,7 +67,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         _print_error(error, error.hint)
         cause = error.__cause__
         is_transient = isinstance(cause, OSError) and cause.errno in _TRANSIENT_ERRNOS
-        sys.exit(1 if is_transient or isinstance(error, UnknownNameError) else CONFIG_EXIT)
+        sys.exit(1 if is_transient or isinstance(error, NetworkNotUpError) else CONFIG_EXIT)
     except DaemonError as error:
         _print_error(error, error.hint)
         sys.exit(1)

@@ -24,6 +24,7 @@ from greedw_daemon.control.client import (
     prepare_init,
     prepare_join,
     prepare_program_permission,
+    start_hint,
 )
 from greedw_daemon.network.addresses import is_loopback
 from greedw_p2p.errors import DaemonError, Exit
@@ -87,7 +88,7 @@ def init(
     else:
         prepare_init(directory, name, programs=programs)
         print_line(f'The cluster "{name}" is prepared in {directory}.')
-        print_stderr(f"Next: start it with greedwd --state-dir {directory}")
+        print_stderr(f"Next, {start_hint(directory)}")
 
 
 def invite(
@@ -111,7 +112,7 @@ def invite(
     print_stderr(
         f"Valid for {machines}, for {ttl}. Anyone with the token can join: share it carefully."
     )
-    print_stderr("On the other machine, whether or not its greedwd is running: greedw join TOKEN")
+    print_stderr("On the other machine: greedw up TOKEN, or greedw join TOKEN")
     token = str(response["token"])
     if all(is_loopback(address.host) for address in parse_token(token).addresses):
         print_stderr(LOOPBACK_WARNING)
@@ -161,7 +162,7 @@ def join(
         with reporting_wait(lambda: "contacting the machine that issued the invitation"):
             prepare_join(directory, text, programs=programs)
         print_line(f"The token was accepted; {directory} is prepared.")
-        print_stderr(f"Next: start it with greedwd --state-dir {directory}")
+        print_stderr(f"Next, {start_hint(directory)}")
 
 
 def leave(context: typer.Context, *, state_dir: StateDir = None) -> None:

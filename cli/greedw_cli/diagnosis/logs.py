@@ -14,7 +14,7 @@ from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
 from greedw_cli.diagnosis.daemon_process import is_user_service, stderr_of
 from greedw_cli.machine.service import UNIT, unit_path
 from greedw_cli.waiting import WaitingClient
-from greedw_daemon.cluster.state_dir import LOCK
+from greedw_daemon.cluster.state_dir import DAEMON_LOG, LOCK
 from greedw_p2p.errors import DaemonError, Exit
 
 _TAIL: Final = "tail"
@@ -39,6 +39,9 @@ def logs(
     # Read the PID from the lock file, because a hung daemon would not answer a control call.
     if WaitingClient(directory, CALL_TIMEOUT_S).is_running():
         command = daemon_log_command(int((directory / LOCK).read_text(encoding="ascii")))
+    elif os.path.exists(directory / DAEMON_LOG) and not _has_service():
+        print_stderr(f"No daemon is running on {directory}. Showing the log from greedw up:")
+        command = [_TAIL, str(directory.absolute() / DAEMON_LOG)]
     else:
         command = _service_log_command(directory)
     command += [f"--lines={lines}", *(["--follow"] if follow else [])]
@@ -92,6 +95,10 @@ def daemon_log_command(pid: int) -> list[str]:
         hint="greedw events shows what has happened. To keep the log, start the daemon with"
         " 2>>FILE, or as a service: greedw service install",
     )
+
+
+def _has_service() -> bool:
+    return any(unit_path(user=user).exists() for user in (True, False))
 
 
 def _service_log_command(directory: Path) -> list[str]:

@@ -12,6 +12,7 @@ from greedw_cli import formatting
 from greedw_cli.diagnosis.device import device_findings
 from greedw_cli.diagnosis.findings import Finding, fail, failure, ok, warn
 from greedw_cli.diagnosis.requirements import requirement_findings
+from greedw_cli.diagnosis.wsl import wsl_findings
 from greedw_cli.experiments.simulation_pool import SimulationPool
 from greedw_cli.measuring.bench_kernels import single_thread_throughput
 from greedw_daemon.process.kernels import allow_cache_in
@@ -45,6 +46,7 @@ def machine_findings(state_dir: Path) -> Iterator[Finding]:
     """Check versions, kernels, the device, system requirements, data and disk space."""
     allow_cache_in(state_dir)
     yield ok("versions", ", ".join(f"{name} {number}" for name, number in versions().items()))
+    yield from wsl_findings()
     yield from kernel_findings()
     yield from device_findings(state_dir)
     yield from requirement_findings(state_dir)

@@ -10,7 +10,7 @@ import typer
 from greedw_cli.console import print_line, print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
 from greedw_cli.waiting import WaitingClient, reporting_wait, transfer_allowance_s
-from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.client import ControlClient, start_hint
 from greedw_daemon.control.starting import is_starting
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import NodeState
@@ -36,7 +36,7 @@ def shutdown(context: typer.Context, *, state_dir: StateDir = None) -> None:
     print_line(f"The daemon of {directory} has stopped.")
     for line in consequences(prior_status):
         print_stderr(line)
-    print_stderr(f"To start it again: greedwd --state-dir {directory}, or systemctl start greedwd")
+    print_stderr(f"To {start_hint(directory)}; or as a service: systemctl start greedwd")
 
 
 def shut_down(directory: Path) -> dict[str, Any]:

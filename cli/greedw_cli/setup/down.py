@@ -44,16 +44,12 @@ def down(
         return
     directory = chosen_state_dir(context, state_dir)
     record = node_files.read_cluster(directory)
-    if record is not None and is_running(directory):
+    was_running = is_running(directory)
+    if record is not None and was_running:
         _leave(directory, assume_yes=assume_yes)
-    was_running = stop_daemon(directory)
+    stop_daemon(directory)
     if node_files.read_cluster(directory) is not None:
-        with node_files.StateDir.open(directory) as opened:
-            opened.clear_cluster()
-        print_stderr(
-            "The other members, if any, were not notified. If greedw status still lists this "
-            "machine there, remove it with greedw evict."
-        )
+        _discard_membership(directory, assume_yes=assume_yes or was_running)
     if as_json:
         print_json({"schema": 1, "left": record and record.name, "stopped": was_running})
         return
@@ -68,13 +64,7 @@ def _leave(directory: Path, *, assume_yes: bool) -> None:
     """Leave by consensus. Without a quorum, only ask whether to discard the membership."""
     status = WaitingClient(directory, CALL_TIMEOUT_S).call("status")
     if status["state"] != NodeState.MEMBER or not status["hears_quorum"]:
-        confirm(
-            f'this machine cannot reach a quorum of "{status["cluster"]}", which may need its '
-            "vote to continue",
-            "Leave anyway?",
-            assume_yes=assume_yes,
-            alternative="To stop the daemon but stay in the cluster: greedw shutdown",
-        )
+        _confirm_without_quorum(f'cannot reach a quorum of "{status["cluster"]}"', assume_yes)
         return
     if len(status["members"]) == 1 and (jobs := unfinished_jobs(status)):
         confirm(
@@ -83,3 +73,32 @@ def _leave(directory: Path, *, assume_yes: bool) -> None:
             assume_yes=assume_yes,
         )
     leave_cluster(directory)
+
+
+def _discard_membership(directory: Path, *, assume_yes: bool) -> None:
+    """Delete a stopped node's cluster state; ask first if other members may still count it."""
+    with node_files.StateDir.open(directory) as opened:
+        durable = opened.consensus_state()
+        config = None if durable is None else durable.config
+        is_counted = (
+            config is not None
+            and len(config.members) > 1
+            and config.find(opened.identity.node) is not None
+        )
+        if is_counted:
+            _confirm_without_quorum("has no running daemon to notify its cluster", assume_yes)
+        opened.clear_cluster()
+    if is_counted:
+        print_stderr(
+            "The other members were not notified. They remove this machine after two minutes if "
+            "they have a quorum; otherwise greedw status there shows what to do."
+        )
+
+
+def _confirm_without_quorum(problem: str, assume_yes: bool) -> None:
+    confirm(
+        f"this machine {problem}, which may need its vote to continue",
+        "Leave anyway?",
+        assume_yes=assume_yes,
+        alternative="To leave in agreement with the others: greedw up, wait for them, and repeat",
+    )

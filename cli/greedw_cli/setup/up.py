@@ -23,6 +23,7 @@ from greedw_cli.cluster.questions import AssumeYes
 from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, chosen_state_dir, convert
 from greedw_cli.diagnosis.links import dials_only_line
+from greedw_cli.diagnosis.wsl import wsl_findings
 from greedw_cli.files.token_files import STANDARD_INPUT, read_token
 from greedw_cli.setup.local_daemon import (
     create_token,
@@ -264,6 +265,8 @@ def _print_report(directory: Path, node: NodeStatus, report: Mapping[str, Any]) 
         print_stderr(
             f"For machines in your VPN, use greedw up --listen {vpn[0].interface} instead."
         )
+    for finding in wsl_findings():
+        print_stderr(f"{finding.text}. {finding.advice}")
     print_stderr(
         f"Run this line on the other machines. It is valid for {TOKEN_USES} machines, for 1 hour. "
         "Anyone with it can join: share it carefully."

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import shlex
 import socket
 import time
 from collections.abc import Generator
@@ -17,13 +18,14 @@ from greedw_daemon.cluster.state_dir import CONTROL_SOCKET, StateDir
 from greedw_daemon.configuration.program_permission import write_program_permission
 from greedw_daemon.configuration.settings import (
     collect_raw_settings,
+    default_state_dir,
     host_to_advertise,
     read_settings,
 )
 from greedw_daemon.control.server import BODY_PREFIX
 from greedw_daemon.control.starting import is_starting
 from greedw_daemon.network.authenticator import TlsAuthenticator
-from greedw_p2p.errors import DaemonError, Exit, StateDirError, StateDirInUseError
+from greedw_p2p.errors import ConfigError, DaemonError, Exit, StateDirError, StateDirInUseError
 
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 STARTING_S: Final = 20.0
@@ -154,7 +156,7 @@ class ControlClient:
             except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
                 raise DaemonError(
                     f"no daemon is running on {self._state_dir}",
-                    hint=f"start it: greedwd --state-dir {self._state_dir}",
+                    hint=start_hint(self._state_dir),
                     exit_code=Exit.NOT_RUNNING,
                 ) from None
             except PermissionError as error:
@@ -170,6 +172,15 @@ class ControlClient:
                     exit_code=Exit.NOT_RUNNING,
                 ) from error
             yield connection
+
+
+def start_hint(state_dir: Path) -> str:
+    """Return the commands that start a daemon on a state directory."""
+    option = f" --state-dir {shlex.quote(str(state_dir))}"
+    with contextlib.suppress(ConfigError):
+        if state_dir.absolute() == default_state_dir().absolute():
+            return f"start it: greedw up; or in the foreground: greedwd{option}"
+    return f"start it: greedw up{option}; or in the foreground: greedwd{option}"
 
 
 def prepare_init(

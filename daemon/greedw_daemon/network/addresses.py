@@ -11,7 +11,12 @@ import socket
 from functools import cache
 from typing import Final
 
-from greedw_daemon.network.interfaces import addresses_for_peers, all_addresses, supports_ipv6
+from greedw_daemon.network.interfaces import (
+    addresses_for_peers,
+    is_interface_name,
+    routable_addresses,
+    supports_ipv6,
+)
 from greedw_p2p.config import Address
 from greedw_p2p.errors import ConfigError, DaemonError
 
@@ -21,50 +26,46 @@ _NAME: Final = re.compile(r"(?![0-9.]+$|0x[0-9a-f]+$)\w[\w.-]*", re.IGNORECASE)
 """A host or interface name. It excludes mistyped addresses, which the resolver would accept."""
 
 
-class UnknownNameError(ConfigError):
-    """A host or interface name has no address, possibly because the network is not up yet."""
+class NetworkNotUpError(ConfigError):
+    """A name has no address yet, but may get one when DHCP, Wi-Fi or a VPN has connected."""
 
 
 def resolve_name(text: str, option: str) -> str:
     """Replace the interface or host name in ``NAME[:PORT]`` by its address; keep any other text.
 
     Raises:
-        UnknownNameError: the name has no address.
+        ConfigError: the name has no address.
     """
     name, port = _split(text.strip())
     if name == "localhost" or not _NAME.fullmatch(name):
         return text
     try:
         host = _address_of(name)
-    except (OSError, UnicodeError):
-        interfaces = sorted({each.interface for each in (*all_addresses(4), *all_addresses(6))})
-        raise UnknownNameError(
+    except (OSError, ValueError):
+        interfaces = sorted({each.interface for each in routable_addresses()})
+        is_early = is_interface_name(name) or not interfaces
+        raise (NetworkNotUpError if is_early else ConfigError)(
             f"{option}: {name!r} is neither an interface with an address nor a known host name",
-            hint=f"the interfaces with an address are: {', '.join(interfaces) or 'none'}",
+            hint=f"the network interfaces with an address are: {', '.join(interfaces) or 'none'}",
         ) from None
-    return f"{f'[{host}]' if ':' in host else host}{f':{port}' if port else ''}"
+    host = f"[{host}]" if ":" in host else host
+    return f"{host}:{port}" if port else host
 
 
 @cache  # a reload of the settings must not depend on the name server
 def _address_of(name: str) -> str:
-    """Return the address of an interface or a host, preferring IPv4; raises OSError."""
-    of_interface = [
-        each for each in (*all_addresses(4), *all_addresses(6)) if each.interface == name
-    ]
-    found = [
-        each.address for each in sorted(of_interface, key=lambda each: not each.is_stable)
-    ] or [
-        ipaddress.ip_address(entry[4][0])
-        for entry in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    ]
-    is_own_name = name.partition(".")[0] == socket.gethostname().partition(".")[0]
-    if is_own_name and all(address.is_loopback for address in found):
+    """Return an interface's or a host's address, preferring IPv4; raises OSError or ValueError."""
+    if name == "lo":
+        return "127.0.0.1"
+    if own := [each for each in routable_addresses() if each.interface == name]:
+        return str(min(own, key=lambda each: not each.is_stable).address)
+    entries = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+    found = [ipaddress.ip_address(entry[4][0]) for entry in entries]
+    if name.partition(".")[0] == socket.gethostname().partition(".")[0]:
         # Debian maps the machine's own name to 127.0.1.1, which is not what peers mean by it.
-        found = [each.address for each in addresses_for_peers(4)[:1]] or found
-    usable = [address for address in found if address.version == 4 or not address.is_link_local]
-    if not usable:
-        raise OSError(name)
-    return str(min(usable, key=lambda address: (address.is_loopback, address.version)))
+        found = [each for each in found if not each.is_loopback and not each.is_link_local]
+        found = found or [each.address for each in addresses_for_peers(4)]
+    return str(min(found, key=lambda address: address.version))
 
 
 def parse_listen(text: str, option: str) -> tuple[str, int]:
@@ -82,7 +83,7 @@ def parse_listen(text: str, option: str) -> tuple[str, int]:
         parsed = ipaddress.ip_address(host)
     except ValueError:
         raise ConfigError(
-            f"{option} takes a numeric address and a port, not {text!r}",
+            f"{option} takes a numeric address or a name, and a port, not {text!r}",
             hint=f"for example 127.0.0.1:{DEFAULT_PORT} or '[::1]:{DEFAULT_PORT}'",
         ) from None
     _reject_special(parsed, option)

@@ -12,6 +12,9 @@ import struct
 from pathlib import Path
 from typing import Final, NamedTuple
 
+INTERFACES: Final = Path("/sys/class/net")
+"""The directory with the link state of each interface."""
+
 _IPV6_TABLE: Final = Path("/proc/net/if_inet6")
 _SIOCGIFCONF: Final = 0x8912
 _REQUEST_BYTES: Final = 40
@@ -51,11 +54,21 @@ def addresses_for_peers(version: int) -> list[InterfaceAddress]:
 
 def vpn_addresses() -> list[InterfaceAddress]:
     """Return this machine's addresses in virtual private networks, IPv4 first."""
+    return [each for each in routable_addresses() if each.interface.startswith(_VPN)]
+
+
+def routable_addresses() -> list[InterfaceAddress]:
+    """Return all interface addresses except loopback and link-local ones, IPv4 first."""
     return [
         each
         for each in (*all_addresses(4), *all_addresses(6))
-        if each.interface.startswith(_VPN) and not each.address.is_link_local
+        if not (each.address.is_loopback or each.address.is_link_local)
     ]
+
+
+def is_interface_name(name: str) -> bool:
+    """Return whether an interface with this name exists, or is expected when a VPN connects."""
+    return name.startswith(_VPN) or (INTERFACES / name).exists()
 
 
 def all_addresses(version: int) -> list[InterfaceAddress]:

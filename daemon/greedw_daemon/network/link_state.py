@@ -10,18 +10,17 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_daemon.network.interfaces import all_addresses
+from greedw_daemon.network.interfaces import INTERFACES, all_addresses
 from greedw_p2p.node.status import HealthWarning
 
 SUBJECT: Final = "network"
 
-_INTERFACES: Final = Path("/sys/class/net")
 _REACHABLE_STATES: Final = frozenset({"alive", "leaving"})
 _RESUME_HINT: Final = "greedwd resumes automatically once the other members are reachable"
 
 
 def link_warnings(
-    host: str, members: Iterable[Mapping[str, Any]], interfaces: Path = _INTERFACES
+    host: str, members: Iterable[Mapping[str, Any]], interfaces: Path = INTERFACES
 ) -> Iterator[HealthWarning]:
     """Yield health warnings about the local link while any member is unreachable.
 

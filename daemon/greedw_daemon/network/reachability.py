@@ -51,8 +51,9 @@ def check_dialable(host: str, invitation: Invitation, *, is_running: bool) -> No
     else:
         detail = f"with the current settings, its daemon would be at {host}"
         hint = (
-            "set listen = '0.0.0.0' in greedw.toml (greedw paths shows its location) and join "
-            "again; or first start greedwd --listen 0.0.0.0"
+            "use greedw up TOKEN, which chooses an address; or set listen = '0.0.0.0' in "
+            "greedw.toml (greedw paths shows its location), or first start greedwd --listen "
+            "0.0.0.0, and join again"
         )
     inviter = ", ".join(map(str, invitation.addresses))
     raise DaemonError(
