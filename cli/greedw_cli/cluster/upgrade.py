@@ -20,7 +20,7 @@ from greedw_cli.daemon import (
     convert,
     fetch_status,
 )
-from greedw_cli.setup.remote_hosts import raise_failures, upgrade_hosts
+from greedw_cli.setup.remote_hosts import HostResult, raise_failures, upgrade_hosts
 from greedw_cli.status_details import NodeDetails, newest_job
 from greedw_cli.waiting import WaitingClient, transfer_allowance_s
 from greedw_daemon.control.client import ControlClient
@@ -121,6 +121,7 @@ def upgrade(
             ),
             exit_code=Exit.INCOMPATIBLE,
         )
+    results: list[HostResult] = []
     if hosts:
         results = upgrade_hosts(hosts, assume_yes=assume_yes)
         if not leave_out:
@@ -132,7 +133,7 @@ def upgrade(
             print_line(line)
     if response.after is None:
         if as_json:
-            print_json(_as_json(response, None))
+            print_json(_as_json(response, None, results))
         status = UpgradeStatus(response.target, response.machines)
         if check:
             check_trials(status, leave_out=leave_out)
@@ -147,7 +148,7 @@ def upgrade(
     node = _wait_for_rejoin(directory, int(prior_status["incarnation"]), ready, allowance_s)
     elapsed_s = time.monotonic() - started_s
     if as_json:
-        print_json(_as_json(response, elapsed_s))
+        print_json(_as_json(response, elapsed_s, results))
         return
     job = newest_job(node)
     job_suffix = "" if job is None or job.state != "running" else f"; {job.id} continues"
@@ -194,8 +195,10 @@ def _state_of(machine: MemberBuild) -> str:
     return f"{text}: {_READINESS_LABELS[machine.readiness]}"
 
 
-def _as_json(response: _UpgradeResponse, elapsed_s: float | None) -> dict[str, Any]:
-    return {"schema": SCHEMA, **msgspec.to_builtins(response), "seconds": elapsed_s}
+def _as_json(
+    response: _UpgradeResponse, elapsed_s: float | None, hosts: Sequence[HostResult]
+) -> dict[str, Any]:
+    return {"schema": SCHEMA, **msgspec.to_builtins(response), "seconds": elapsed_s, "hosts": hosts}
 
 
 def _wait_for_rejoin(

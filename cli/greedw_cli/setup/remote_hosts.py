@@ -48,6 +48,7 @@ class _JoinedNode(msgspec.Struct, frozen=True):
     name: str
     address: str
     state: NodeState
+    started: bool
 
 
 def set_up_hosts(
@@ -76,7 +77,12 @@ def set_up_hosts(
 
         async def set_up(installation: RemoteInstallation) -> str:
             await installer.install(installation)
-            return await _join(installation, directory, options)
+            node = await _join(installation, directory, options)
+            state = "a member" if node.state is NodeState.MEMBER else "waiting to be admitted"
+            message = f"the node {node.name} at {node.address} is {state}"
+            if installation.connection.host in installer.changes and not node.started:
+                return f"{message}. Its daemon ran before the installation: see greedw upgrade"
+            return message
 
         group.on_each(set_up)
         return group.results()
@@ -155,7 +161,9 @@ def _consequences(*, programs: bool, packages: bool) -> list[str]:
     return lines
 
 
-async def _join(installation: RemoteInstallation, directory: Path, options: Sequence[str]) -> str:
+async def _join(
+    installation: RemoteInstallation, directory: Path, options: Sequence[str]
+) -> _JoinedNode:
     """Start a host's daemon with a token of its own, which is invalid afterward."""
     connection = installation.connection
     print_stderr(f"{connection.host}: starting the daemon; a first start compiles its kernels ...")
@@ -174,8 +182,7 @@ async def _join(installation: RemoteInstallation, directory: Path, options: Sequ
     for line in result.err.splitlines():
         if line.startswith("warning: "):
             print_stderr(f"{connection.host}: {line}")
-    state = "is a member" if node.state is NodeState.MEMBER else "is waiting to be admitted"
-    return f"the node {node.name} at {node.address} {state}"
+    return node
 
 
 class _Hosts:
@@ -260,7 +267,9 @@ class _Installer:
         self._group = group
         self._wheel = own_wheel()
         self._build = f"greedw {installed_build()}"
-        self._changes: dict[str, str] = {}
+        self.changes: dict[str, str] = {}
+        """A description of the change on each host that lacks the build."""
+
         group.on_each(self._inspect)
 
     def confirm(self, consequences: Sequence[str], *, assume_yes: bool) -> None:
@@ -270,12 +279,12 @@ class _Installer:
             DaemonError: the user declines, or cannot be asked.
         """
         hosts = list(self._group.installations)
-        if not hosts or not (self._changes or consequences):
+        if not hosts or not (self.changes or consequences):
             return
         print_stderr(f"To install: {self._build} from this machine, and its dependencies.")
         width = max(map(len, hosts))
         for host in hosts:
-            print_stderr(f"  {host:<{width}}  {self._changes.get(host, 'is installed already')}")
+            print_stderr(f"  {host:<{width}}  {self.changes.get(host, 'is installed already')}")
         for line in consequences:
             print_stderr(line)
         confirm("these changes need your confirmation", "Make them?", assume_yes=assume_yes)
@@ -283,7 +292,7 @@ class _Installer:
     async def install(self, installation: RemoteInstallation) -> str:
         """Install the build on a host, unless the host has it."""
         host = installation.connection.host
-        if host in self._changes:
+        if host in self.changes:
             print_stderr(f"{host}: installing ...")
             await installation.install(self._wheel)
         return f"{self._build} is installed"
@@ -291,6 +300,6 @@ class _Installer:
     async def _inspect(self, installation: RemoteInstallation) -> None:
         host, directory = installation.connection.host, installation.directory
         if not await installation.exists():
-            self._changes[host] = f"creates {directory}, with {installation.python_text()}"
+            self.changes[host] = f"creates {directory}, with {installation.python_text()}"
         elif not await installation.has(self._wheel):
-            self._changes[host] = f"replaces the build in {directory}"
+            self.changes[host] = f"replaces the build in {directory}"

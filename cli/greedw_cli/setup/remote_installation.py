@@ -7,7 +7,6 @@ from the package index that is configured on the host.
 import asyncio
 import contextlib
 import platform
-import secrets
 import subprocess
 import sys
 import tempfile
@@ -96,7 +95,7 @@ class RemoteInstallation:
         Raises:
             DaemonError: a step failed; the message names it.
         """
-        uploads = self.directory.with_name(f"upload-{secrets.token_hex(4)}")
+        uploads = self.directory.with_name("upload")
         try:
             await self._install_from(uploads, wheel)
         except DaemonError:
