@@ -269,7 +269,10 @@ def test_call_without_a_daemon_explains_how_to_start_one(tmp_path: Path, place: 
     with pytest.raises(DaemonError, match=f"no daemon is running on {tmp_path / place}") as caught:
         ControlClient(tmp_path / place, 1).call("status")
     assert caught.value.exit_code == 3
-    assert caught.value.hint == f"start it: greedwd --state-dir {tmp_path / place}"
+    option = f"--state-dir {tmp_path / place}"
+    assert (
+        caught.value.hint == f"start it: greedw up {option}; or in the foreground: greedwd {option}"
+    )
 
 
 def test_unparsable_response_is_reported_as_a_version_mismatch(tmp_path: Path) -> None:

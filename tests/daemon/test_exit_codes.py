@@ -29,7 +29,7 @@ def test_invalid_setting_exits_with_78_and_is_logged_at_error_priority(
         found = os.fstat(journal.fileno())
         variables = {"JOURNAL_STREAM": f"{found.st_dev}:{found.st_ino}"}
         ended = subprocess.run(
-            [*GREEDWD, "--state-dir", tmp_path / "a", "--listen", "example.org"],
+            [*GREEDWD, "--state-dir", tmp_path / "a", "--listen", "1.2.3"],
             env=os.environ | variables, stderr=journal, timeout=WAIT_S, check=False,
         )  # fmt: skip
         journal.seek(0)

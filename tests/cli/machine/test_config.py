@@ -55,7 +55,7 @@ def test_check_validates_the_current_settings_or_a_given_file(file: Path, greedw
     answer = greedw("config", "check", bad)
     assert answer.code == 1
     assert "bad.toml:2: advertise 0.0.0.0:7946 is not an address that a peer can dial" in answer.err
-    bad.write_text("name = 'two words'\nthreads = 0\nlisten = 'x'\n", encoding="utf-8")
+    bad.write_text("name = 'two words'\nthreads = 0\nlisten = '?'\n", encoding="utf-8")
     errors = greedw("config", "check", bad).err
     assert [f"bad.toml:{line}: " in errors for line in (1, 2, 3)] == [True] * 3
     bad.write_text("nam = 'attic'\nthread = 2\n", encoding="utf-8")

@@ -98,8 +98,8 @@ def test_explicit_settings_file_must_exist_and_is_the_only_one_read(
         ("\nkeep-checkpoints = 0", ":2: keep-checkpoints '0' is not an integer from 1 to 1000"),
         ("threads = 'all'", ":1: threads 'all' is not an integer from 1 to 256 or auto"),
         ("listen = ['::1']", ":1: listen takes a string, a number, true or false"),
-        ("listen = 'example.org'", ":1: listen takes a numeric address and a port, not 'exam"),
-        ("advertise = 'example.org'", ":1: advertise takes a numeric address"),
+        ("listen = '1.2.3'", ":1: listen takes a numeric address or a name, and a port, not '1.2"),
+        ("advertise = '1.2.3'", ":1: advertise takes a numeric address"),
         ("state-dir = ''", ":1: state-dir is empty"),
         (
             "state-dir = '~nobody9/x'",
