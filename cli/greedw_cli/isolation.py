@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -61,6 +62,7 @@ def run_isolated(
     owner: Path | None = None,
     state_dir: Path | None = None,
     environment: Mapping[str, str] = os.environ,
+    python: str = "",
 ) -> bytes:
     """Run a module that calls ``serve`` in a subprocess, and return its JSON response.
 
@@ -76,6 +78,7 @@ def run_isolated(
             the owner's code gains no privileges.
         state_dir: the state directory of the daemon whose settings apply; None for the default.
         environment: the daemon's environment, or a substitute for it.
+        python: the interpreter of a job environment, which replaces that of the settings.
 
     Raises:
         ConfigError: a setting is invalid.
@@ -84,6 +87,8 @@ def run_isolated(
     options = {} if state_dir is None else {"state-dir": str(state_dir)}
     settings = read_settings(collect_raw_settings(options))
     resources = settings.worker_resources
+    if python not in {"", resources.interpreter}:
+        resources = replace(resources, python=python)
     read_fd, write_fd = os.pipe()
     try:
         arguments = str(write_fd), msgspec.json.encode(request).decode(), resources.device

@@ -1,5 +1,6 @@
 """Print the reason for a long wait on standard error, which keeps standard output parsable."""
 
+import math
 import threading
 import time
 from collections.abc import Callable, Generator, Mapping
@@ -11,6 +12,7 @@ from greedw_cli.console import print_stderr
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.node.jobs.installations import INSTALLING
 from greedw_p2p.plan.costs.snapshots import transfer_allowance_us
 
 REPORT_AFTER_S: Final = 3.0
@@ -102,6 +104,8 @@ class WaitingClient(ControlClient):
     """Whether the daemon is too old to report which build it runs."""
 
     _wait_reason = _STARTING
+    _progress_s = -math.inf
+    """The time at which a submission was last seen to transfer data or to install packages."""
 
     def is_running(self) -> bool:
         """Return whether a daemon serves the directory; wait for one that is starting."""
@@ -128,7 +132,7 @@ class WaitingClient(ControlClient):
             return super().call(name, **arguments)
 
     def _reason(self) -> str:
-        """Return the current reason for the wait, with the progress of any data transfer."""
+        """Return the current reason for the wait, with the progress of transfers or installations."""
         if self._wait_reason is not _PREPARING:
             return self._wait_reason
         try:
@@ -138,7 +142,15 @@ class WaitingClient(ControlClient):
         if any(job.get("handing_over") for job in jobs):
             return _TRANSFERRING
         reasons = [str(job["reason"]) for job in jobs if job["state"] == "preparing"]
-        return next((reason for reason in reasons if _DATA_TRANSFER_MARKER in reason), _PREPARING)
+        for reason in reasons:
+            if _DATA_TRANSFER_MARKER in reason or INSTALLING in reason:
+                self._progress_s = time.monotonic()
+                return reason
+        return _PREPARING
+
+    def _keeps_waiting(self) -> bool:
+        """Return whether a submission has made progress; transfers and installations time out."""
+        return time.monotonic() - self._progress_s < self._timeout_s
 
     def _wait_until_ready(self) -> None:
         """Wait until the daemon has started and compiled its kernels.

@@ -17,7 +17,6 @@ import msgspec
 
 from greedw_daemon.cluster.setup import found_cluster, join_cluster
 from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, HISTORY, StateDir
-from greedw_daemon.configuration.program_permission import ProgramPolicy
 from greedw_daemon.configuration.settings import Settings
 from greedw_daemon.configuration.sources import RawSetting, handle_settings
 from greedw_daemon.control.server import ControlServer
@@ -279,7 +278,7 @@ class Daemon:
     def _on_reload(self) -> None:
         self._settings = reload(self._settings, self._read_settings, self._directory.identity.name)
         self._throttle.settings = self._settings
-        self._program_permission.programs = ProgramPolicy(self._settings.programs)
+        self._program_permission.apply(self._settings)
         if self._runtime is not None:
             self._runtime.checkpoints_kept = self._settings.keep_checkpoints
 
@@ -313,6 +312,7 @@ class Daemon:
             worker_resources=self._settings.worker_resources,
             device_losses=self._device_losses,
             allows_programs=self._program_permission.allows_members,
+            installs_packages=lambda: self._program_permission.installs_packages,
             data_limits=lambda: self._settings.data_limits,
         )
         self._tasks.start(self._watch(runtime), "watch the node")
@@ -478,7 +478,7 @@ class Daemon:
             response = found_cluster(self._directory, name)
             self._program_permission.update(arguments)
             await self._start_first_incarnation()
-            return response | {"programs": self._program_permission.programs.value}
+            return response | self._program_permission.fields()
 
     async def _join(self, arguments: dict[str, Any]) -> dict[str, Any]:
         token = str(arguments.get("token") or "")
@@ -491,7 +491,7 @@ class Daemon:
             )
             self._program_permission.update(arguments)
             await self._start_first_incarnation()
-            return response | {"programs": self._program_permission.programs.value}
+            return response | self._program_permission.fields()
 
     async def _leave(self, arguments: dict[str, Any]) -> dict[str, Any]:
         del arguments

@@ -1,6 +1,7 @@
 """User requests to the node's state machine, matched to their replies by request number."""
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Final
 
@@ -9,6 +10,7 @@ from greedw_p2p.node.effects import Reply
 from greedw_p2p.node.events import Event
 from greedw_p2p.wire.messages import RequestFault
 
+_POLL_S: Final = 1.0
 REQUEST_S: Final = 60.0
 """Timeout of a request to the cluster, which may have to wait for the round in progress."""
 
@@ -43,8 +45,8 @@ class Requests:
     ) -> Reply:
         """Post the event built from a new request number, and return the node's reply.
 
-        The timeout ``timeout_s`` is extended as long as ``is_progressing`` reports progress. Its
-        default is ``REQUEST_S`` plus the allowance.
+        The timeout ``timeout_s`` restarts whenever ``is_progressing`` reports progress. Its default
+        is ``REQUEST_S`` plus the allowance.
 
         Raises:
             DaemonError: the reply is an error or does not arrive in time.
@@ -57,8 +59,11 @@ class Requests:
         self._pending_replies[number] = pending_reply
         self._post(event(number))
         try:
-            while not (await asyncio.wait((pending_reply,), timeout=timeout_s))[0]:
-                if not is_progressing():
+            deadline_s = time.monotonic() + timeout_s
+            while not (await asyncio.wait((pending_reply,), timeout=min(timeout_s, _POLL_S)))[0]:
+                if is_progressing():
+                    deadline_s = time.monotonic() + timeout_s
+                elif time.monotonic() >= deadline_s:
                     raise DaemonError(
                         f"the cluster did not complete the request within {timeout_s:.0f} s",
                         hint="greedw status shows what it is waiting for",

@@ -105,6 +105,7 @@ class NodeRuntime:
         worker_resources: WorkerResources,
         device_losses: dict[JobId, list[DeviceLost]],
         allows_programs: Callable[[], bool],
+        installs_packages: Callable[[], bool],
         data_limits: Callable[[], DataLimits],
     ) -> None:
         """Start a new incarnation, whose number is on disk when this returns.
@@ -112,8 +113,9 @@ class NodeRuntime:
         ``process`` is a random id that all incarnations in this process share. ``checkpoint`` is
         the latest checkpoint to resume from. ``history`` holds the jobs of all incarnations, and
         ``device_losses`` the rounds in which their workers lost the device. ``allows_programs``
-        returns whether programs submitted by other members may run on this node, and
-        ``data_limits`` returns the configured limits for their data.
+        returns whether programs submitted by other members may run on this node,
+        ``installs_packages`` whether their packages may be installed, and ``data_limits``
+        returns the configured limits for their data.
         """
         self._directory, self._feed = directory, feed
         self._alarm = IdentityAlarm(feed)
@@ -123,6 +125,7 @@ class NodeRuntime:
         """Number of checkpoints kept on disk per job; may be changed at any time."""
         self.throttle = throttle
         self.worker_threads, self.worker_resources = worker_threads, worker_resources
+        self.installs_packages, self.data_limits = installs_packages, data_limits
         self.device_losses = device_losses
         self.script_results = ScriptResults(self, self._peer_nodes)
         self._metrics_log = MetricsLog(directory.path, on_rounds=self.script_results.record_rounds)

@@ -57,6 +57,7 @@ WorkerEvent = (
     | events.JobStored
     | events.JobMayLoad
     | events.DataEvent
+    | events.InstallProgress
     | events.StateInstalled
     | events.StateNotInstalled
     | events.StateApplied
@@ -207,10 +208,9 @@ class Node:
         return report_jobs(self._context, self._voting.open, self._submission)
 
     def is_being_submitted(self, job: JobId) -> bool:
-        """Return whether a submission waits for transfers, which have their own timeouts."""
-        return self.job_data.is_being_fetched(job) or self._submission.queue_requests.is_pending(
-            job
-        )
+        """Return whether a submission waits for transfers or installations, which have timeouts."""
+        submission = self._submission
+        return bool(submission.describe_progress(job)) or submission.queue_requests.is_pending(job)
 
     def save_status(self, job: JobId) -> SaveStatus:
         """Return the progress of a job's last checkpoint on this node."""
@@ -357,6 +357,9 @@ class Node:
             case DataMissing() | DataProgress() | DataNotFetched() | DataWaitEnded():
                 self._submission.data.handle(event)
                 return
+            case events.InstallProgress():
+                self._submission.installations.report(event)
+                return
             case events.StateInstalled():
                 self._catch_up.installed(event)
                 self._lost_state.state_installed(event)
@@ -498,6 +501,8 @@ class Node:
                 self.evictions.on_evict(message)
             case m.Declined() | m.PrepareJob() | m.JobPrepared() | m.DataFetchStatus():
                 self._submission.on_message(sender, message)
+            case m.InstallStatus():
+                self._submission.installations.on_status(sender, message)
             case m.Prepare() | m.Promise() | m.Nack() | m.AttemptFailureReport():
                 self._message_filter.on_message(sender, message)
 

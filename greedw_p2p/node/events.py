@@ -251,6 +251,14 @@ class DataWaitEnded(msgspec.Struct, frozen=True):
 DataEvent = DataMissing | DataProgress | DataNotFetched | DataWaitEnded
 
 
+class InstallProgress(msgspec.Struct, frozen=True):
+    """The daemon is installing a job's packages; the fields are those of ``InstallStatus``."""
+
+    job: JobId
+    activity: str
+    failure: str = ""
+
+
 class WorkerFailed(msgspec.Struct, frozen=True):
     """The worker failed and will not be restarted; ``reason`` includes its last output."""
 
@@ -377,6 +385,7 @@ Event = (
     | JobStored
     | JobMayLoad
     | DataEvent
+    | InstallProgress
     | WorkerFailed
     | StateApplied
     | StateInstalled

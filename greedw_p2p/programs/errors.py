@@ -1,5 +1,6 @@
 """Errors in user programs, with hints and with tracebacks limited to the user's files."""
 
+import os
 import re
 import shlex
 import sys
@@ -37,6 +38,9 @@ replace the loops over epochs and batches, with their backward() and step(), by 
 
 _USAGE_ERROR: Final = 2
 """The exit code of argparse and click."""
+
+BASE_FILE: Final = "greedw-base"
+"""File in a job environment that names the interpreter whose packages the environment extends."""
 
 _UV_FIELDS: Final = frozenset({"name", "extras", "specifier", "directory", "path", "url"})
 
@@ -90,6 +94,9 @@ def install_command(requirements: Sequence[str], python: str = sys.executable) -
     packages that were not added with its own command.
     """
     prefix = Path(python).parent.parent
+    if (prefix / BASE_FILE).is_file():  # a job environment is only a cache
+        python = os.fsdecode((prefix / BASE_FILE).read_bytes())
+        prefix = Path(python).parent.parent
     try:
         settings = (prefix / "pyvenv.cfg").read_text(errors="replace")
     except OSError:  # no virtual environment

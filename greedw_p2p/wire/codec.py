@@ -114,6 +114,7 @@ KIND_OF: Final[dict[type[Record], int]] = {
     # Further control messages, because 16 to 63 are all taken: 80 to 127.
     messages.DataFetchStatus: 80,
     messages.JobExpected: 81,
+    messages.InstallStatus: 82,
     messages.StatesReleased: 90,
 }
 """The wire number of each message type.

@@ -755,6 +755,18 @@ class DataFetchStatus(Record, frozen=True):
     is_missing: bool
 
 
+class InstallStatus(Record, frozen=True):
+    """Report of the sender's installation of a job's packages.
+
+    ``activity`` is the current step, or empty once the installation has ended. ``failure`` is set
+    if the sender cannot run the job for lack of packages.
+    """
+
+    job: JobIdField
+    activity: Text
+    failure: Text
+
+
 class TraceRequest(Record, frozen=True):
     """Request that a peer trace the next ``rounds`` rounds and report its clock.
 
@@ -887,6 +899,7 @@ ControlMessage = (
     | PrepareJob
     | JobPrepared
     | DataFetchStatus
+    | InstallStatus
 )
 """Messages that the node's state machine sends and receives."""
 

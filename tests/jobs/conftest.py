@@ -73,10 +73,11 @@ class FakeNode:
         self.me = ME
         self.state_dir = folder
         self.device_losses: dict[JobId, list[DeviceLost]] = {}
-        self.data_limits = DataLimits(10**9, 0, 10**6)
+        self.data_limits = lambda: DataLimits(10**9, 0, 10**6)
         self.throttle = CpuThrottle(FakeThrottleSettings())
         self.worker_threads = 1
         self.worker_resources = WorkerResources()
+        self.installs_packages = lambda: False
         self.events: list[Event] = []
         self.contents: dict[bytes, bytes] = {}
         self.sent: list[tuple[MemberId, StealingMessage]] = []
@@ -92,7 +93,7 @@ class FakeNode:
             on_finished=self._finished,
             on_aborted=self.post,
         )
-        store = DataStore(folder, "lab-2", lambda: self.data_limits)
+        store = DataStore(folder, "lab-2", self.data_limits)
         server = DataServer(lambda _to, _message, _body: None)
         self.data_sets = DataSetResolver(
             store, server, self.fetch, self.post, is_busy=lambda: False

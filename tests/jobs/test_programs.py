@@ -24,7 +24,7 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import LoadJob
 from greedw_p2p.node.events import JobLoaded, JobMayLoad, JobRefused, WorkerFailed
 from greedw_p2p.programs.bundle import Bundle, digest_of, pack
-from greedw_p2p.programs.packages import PACKAGE_LIST_FILE, with_packages
+from greedw_p2p.programs.packages import PACKAGE_LIST_FILE
 from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.daemon.snapshots import write_state
@@ -36,7 +36,7 @@ COMMAND = "greedw join --programs"
 
 
 def packed_of(source: str) -> bytes:
-    return pack(with_packages(Bundle("tiny.py", {"tiny.py": source.encode()})))
+    return pack(Bundle("tiny.py", {"tiny.py": source.encode()}))
 
 
 class ProgramNode(FakeNode):

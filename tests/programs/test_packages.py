@@ -7,13 +7,13 @@ import pytest
 
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.programs.bundle import Bundle
+from greedw_p2p.programs.package_listing import list_packages
 from greedw_p2p.programs.packages import (
     PACKAGE_LIST_FILE,
     PACKAGES_MAX,
     Package,
     check_installed,
     missing_packages,
-    packages_of,
     version_mismatches,
 )
 
@@ -21,7 +21,7 @@ from greedw_p2p.programs.packages import (
 def test_package_list_contains_installed_third_party_imports() -> None:
     source = b"import json, numpy.linalg, helps\ntry:\n    import rarelib\nexcept ImportError: pass"
     files = {"a.py": source, "helps.py": b"import msgspec", "unused.py": b"print 'Python 2'"}
-    found = packages_of(Bundle("a.py", files))
+    found = list_packages(Bundle("a.py", files)).imported
     assert [str(one) for one in found] == [
         f"msgspec=={version('msgspec')}",
         f"numpy=={version('numpy')}",

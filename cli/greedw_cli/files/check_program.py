@@ -15,7 +15,6 @@ from greedw_cli.jobs.program_start import PackedProgram
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.optim.settings import OptimizerKind
 from greedw_p2p.programs.bundle import unpack, write
-from greedw_p2p.programs.packages import packages_of
 from greedw_p2p.programs.settings import ProgramOptions
 
 SCHEMA: Final = 1
@@ -78,7 +77,9 @@ def _run_trial(
             raise DataSetError(f"the program cannot be copied to {directory}: {error}") from error
         trial = RoundTrial(str(path), options, optimizer)
         module = "greedw_cli.files.check_round"
-        response = run_isolated(module, trial, state_dir=state_dir, environment=environment)
+        response = run_isolated(
+            module, trial, state_dir=state_dir, environment=environment, python=program.python
+        )
     result, note = (
         msgspec.json.decode(response, type=TrialResult),
         program.shell_note(daemon_variables),
@@ -101,7 +102,7 @@ def check_program(
     Raises:
         DataSetError: the program cannot be trained.
     """
-    packed, packages = program.pack(), packages_of(program.bundle)
+    packed, packages = program.pack(), program.packages.imported
     result = _run_trial(program, packed, options, optimizer, state_dir)
     notes, files = [*program.data.notes, *result.notes], program.files
     if packages:

@@ -1,6 +1,6 @@
-"""Find the files that a program reads, by running it in its own directory in a subprocess.
+"""Find the files and packages that a program uses, by running it in a subprocess.
 
-The subprocess imports the program, calls ``data()`` and ``model()``, and reads some samples. It
+The subprocess imports the program in its own directory, calls ``data()`` and ``model()``, and reads some samples. It
 reports no errors and prints nothing, because the program's next run, from a copy of the files, does
 both. Usage: ``program_reads DESCRIPTOR REQUEST DEVICE``.
 """
@@ -17,12 +17,19 @@ import msgspec
 from greedw_cli.isolation import daemon_environment, run_isolated, serve
 from greedw_cli.waiting import reporting_wait
 from greedw_p2p.errors import DaemonError, GreedwError
+from greedw_p2p.programs.bundle import collect
+from greedw_p2p.programs.declared_requirements import read_declaration
 from greedw_p2p.programs.file_access import FileAccesses, FileRecorder
 from greedw_p2p.programs.file_selection import has_other_files
 from greedw_p2p.programs.launch import LaunchSettings
+from greedw_p2p.programs.package_listing import list_packages, third_party_imports
+from greedw_p2p.programs.packages import PackageList
 
 SAMPLES_READ: Final = 32
 """Number of evenly spaced samples that are read from each data set."""
+
+_SELF_CONTAINED: Final = frozenset({"numpy", "torch"})
+"""Modules that need no packages besides their declared dependencies."""
 
 
 class _Request(msgspec.Struct, frozen=True):
@@ -35,6 +42,7 @@ class _Response(msgspec.Struct, frozen=True):
 
     paths: tuple[tuple[bytes, ...], ...]
     started_ns: int | None
+    packages: PackageList
 
 
 def program_environment(
@@ -47,34 +55,45 @@ def program_environment(
     return {n: v for n, v in os.environ.items() if n not in launch.referenced_variables}
 
 
-def find_accesses(path: Path, launch: LaunchSettings, state_dir: Path) -> FileAccesses:
-    """Return the paths that a program uses before training; none if its process dies.
+def find_uses(
+    path: Path, launch: LaunchSettings, state_dir: Path, python: str
+) -> tuple[FileAccesses, PackageList | None]:
+    """Return the paths and packages that a program uses before training, in the given interpreter.
 
-    The program is not run if its directory has only Python files. If this command runs as root, the
-    program runs as the owner of its directory.
+    The result is empty if the process dies, or if a run can find nothing: the directory has only
+    Python files, and this process can list the packages. If this command runs as root, the program
+    runs as the owner of its directory.
     """
-    if not has_other_files(path.parent):
-        return FileAccesses()
+    may_read_files = has_other_files(path.parent)
+    is_plain = python == sys.executable and third_party_imports(collect(path)) <= _SELF_CONTAINED
+    if is_plain and not may_read_files:
+        return FileAccesses(), None
     # The variables are not in the request, because other users can see a command line.
     variables = {name: os.fsdecode(value) for name, value in launch.variables.items()}
     environment = {**program_environment(launch, daemon_environment(state_dir)), **variables}
     request = _Request(os.fsencode(path), launch.arguments)
     try:
-        with reporting_wait(lambda: f"running {path.name} to find the files that it reads"):
+        with reporting_wait(lambda: f"running {path.name} to find the files that it uses"):
             encoded = run_isolated(
-                __name__, request, owner=path.parent, state_dir=state_dir, environment=environment
+                __name__,
+                request,
+                owner=path.parent,
+                state_dir=state_dir,
+                environment=environment,
+                python=python,
             )
     except DaemonError:
-        return FileAccesses()
+        return FileAccesses(), None
     response = msgspec.json.decode(encoded, type=_Response)
     read, listed, written, tested, sampled = (
         frozenset(map(os.fsdecode, paths)) for paths in response.paths
     )
-    return FileAccesses(read, listed, written, tested, sampled, response.started_ns)
+    accesses = FileAccesses(read, listed, written, tested, sampled, response.started_ns)
+    return accesses if may_read_files else FileAccesses(), response.packages
 
 
 def main(encoded_request: bytes) -> _Response:
-    """Run the program, and return the paths that it used until the end or until an error."""
+    """Run the program, and return what it used until the end or until an error."""
     # Imported lazily: it loads numpy, which the parent command does not need.
     from greedw_p2p.programs.program import Program  # noqa: PLC0415
 
@@ -82,6 +101,7 @@ def main(encoded_request: bytes) -> _Response:
     path, sys.dont_write_bytecode = Path(os.fsdecode(request.path)), True
     for output in (sys.stdout, sys.stderr):
         os.dup2(os.open(os.devnull, os.O_WRONLY), output.fileno())
+    source, declared = collect(path), read_declaration(path).requirements
     os.chdir(path.parent)
     with FileRecorder(path.parent) as recorder, suppress(GreedwError):
         program = Program(path, LaunchSettings(request.arguments))
@@ -96,7 +116,8 @@ def main(encoded_request: bytes) -> _Response:
         program.model(0)
     found = recorder.accesses
     sets = found.read, found.listed, found.written, found.tested, found.sampled
-    return _Response(tuple(tuple(map(os.fsencode, paths)) for paths in sets), found.started_ns)
+    encoded = tuple(tuple(map(os.fsencode, paths)) for paths in sets)
+    return _Response(encoded, found.started_ns, list_packages(source, declared, sys.modules))
 
 
 if __name__ == "__main__":

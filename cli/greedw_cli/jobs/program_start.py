@@ -3,7 +3,7 @@
 import base64
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Final, Self
 
@@ -11,19 +11,22 @@ import typer
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
-from greedw_cli.jobs.program_reads import find_accesses
+from greedw_cli.jobs.program_environment import interpreter_for
+from greedw_cli.jobs.program_reads import find_uses
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.server import BODY_BYTES_MAX
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.limits import MIB
 from greedw_p2p.programs.bundle import FILES_MAX, Bundle, collect, digest_of, pack, read_file
+from greedw_p2p.programs.declared_requirements import read_declaration
 from greedw_p2p.programs.errors import ProgramError, format_names
 from greedw_p2p.programs.file_access import FileAccesses
 from greedw_p2p.programs.file_selection import FileSelection, select_files
 from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.manifest import MANIFEST_FILE, DataManifest, DataStream, Ranges
-from greedw_p2p.programs.packages import with_packages
+from greedw_p2p.programs.package_listing import list_packages
+from greedw_p2p.programs.packages import PACKAGE_LIST_FILE, PackageList
 from greedw_p2p.programs.settings import SCRIPT_FILE
 from greedw_p2p.record import pack as pack_record
 
@@ -88,6 +91,10 @@ class PackedProgram:
     bundle: Bundle
     launch: LaunchSettings
     data: FileSelection
+    packages: PackageList
+    python: str = ""
+    """The interpreter in which this machine has run the program; empty for the default."""
+
     script: bytes = b""
     """For ``greedw run``: the content of ``SCRIPT_FILE``, which becomes the main file."""
 
@@ -100,6 +107,7 @@ class PackedProgram:
         variables: Iterable[str],
         accesses: FileAccesses | None = None,
         root: Path | None = None,
+        packages: PackageList | None = None,
     ) -> Self:
         """Read a program, and select the files to send with it (``file_selection`` has the rules).
 
@@ -110,6 +118,7 @@ class PackedProgram:
             variables: the values of ``--env``.
             accesses: the paths that a run of the program used, from a ``FileRecorder``.
             root: the directory that members get a copy of; by default that of the main file.
+            packages: the program's packages; by default those that are installed for this process.
 
         Raises:
             ProgramError: the program cannot be read, or has too many files.
@@ -130,7 +139,8 @@ class PackedProgram:
         bundle = Bundle(source.main, {**source.files, **files})
         sizes = {name: size for name, size in selection.sizes.items() if name not in files}
         data = FileSelection(sizes, selection.directories, selection.notes)
-        return cls(bundle, _launch_settings(bundle, origin, arguments, variables), data)
+        packages = packages or list_packages(bundle, read_declaration(path).requirements)
+        return cls(bundle, _launch_settings(bundle, origin, arguments, variables), data, packages)
 
     @classmethod
     def from_run(
@@ -141,11 +151,13 @@ class PackedProgram:
         variables: Iterable[str],
         state_dir: Path,
     ) -> Self:
-        """Like ``of``, but first run the program in a subprocess to find the files that it uses."""
+        """Like ``of``, but first run the program in a subprocess to find what it uses."""
         origin, variables = Path(os.path.abspath(path)).parent, tuple(variables)
         launch = _launch_settings(collect(path), origin, arguments, variables)
-        accesses = find_accesses(origin / path.name, launch, state_dir)
-        return cls.of(path, extra, arguments, variables, accesses)
+        python = interpreter_for(origin / path.name, state_dir)
+        accesses, packages = find_uses(origin / path.name, launch, state_dir, python)
+        program = cls.of(path, extra, arguments, variables, accesses, packages=packages)
+        return replace(program, python=python)
 
     @property
     def origin(self) -> Path:
@@ -160,7 +172,8 @@ class PackedProgram:
 
     def pack(self, manifest: DataManifest | None = None) -> bytes:
         """Return the bytes that members receive; raises ProgramError if they are too many."""
-        bundle = self.launch.added_to(with_packages(self.bundle))
+        files = {**self.bundle.files, PACKAGE_LIST_FILE: pack_record(self.packages)}
+        bundle = self.launch.added_to(Bundle(self.bundle.main, files))
         if manifest is not None:
             bundle = Bundle(bundle.main, {**bundle.files, MANIFEST_FILE: pack_record(manifest)})
         if self.script:

@@ -29,12 +29,14 @@ from greedw_cli.jobs.job_text import (
     terms_of,
     work_text,
 )
+from greedw_cli.jobs.member_notices import MemberNotices
 from greedw_cli.jobs.program_output import ProgramOutput
 from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.status_details import JobDetails, unavailable_members
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.kinds import PROGRAM
+from greedw_p2p.node.jobs.installations import INSTALLING
 from greedw_p2p.node.status import MemberStatus, NodeState
 
 LINE_INTERVAL_S: Final = 10.0
@@ -164,7 +166,11 @@ class Reporter:
 def round_text(job: JobDetails, remaining_s: float | None) -> str:
     """Return a job's progress as one line of plain text."""
     if job.state == "preparing":
-        return "loading data and compiling kernels on every member"
+        return (
+            job.reason
+            if INSTALLING in job.reason
+            else "loading data and compiling kernels on every member"
+        )
     if job.state == "queued":
         return f"queued: {job.reason}"
     parts = [f"round {job.newest_round:,} of {job.rounds:,}"]
@@ -229,7 +235,7 @@ def follow(
     missing_until_s = time.monotonic() + _MISSING_S_MAX
     interrupted_until_s = time.monotonic() + _INTERRUPTED_S_MAX
     has_live_peers, shown_mode = False, None
-    devices = DeviceLines()
+    devices, notices = DeviceLines(), MemberNotices()
     output, warnings = ProgramOutput(client, job_id), SkipWarnings()
     while True:
         try:
@@ -266,6 +272,7 @@ def follow(
                 job.state != "interrupted" or now_s > interrupted_until_s
             )
             if job.kind == PROGRAM:
+                notices.print_warnings(job)
                 if job.state != "preparing" and job.id == response["jobs"][-1]["id"]:
                     has_trained = job.newest_round > job.first_round
                     reporter.print_lines(devices.due(members, has_trained=has_trained))

@@ -21,7 +21,7 @@ from greedw_daemon.configuration.sources import RawSetting
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.datasets.program_data import ProgramData, restore_stored_files
 from greedw_daemon.datasets.store import DataStore
-from greedw_daemon.programs.files import ProgramFiles
+from greedw_daemon.programs.files import DIRECTORY, ENVIRONMENT_LINK, ProgramFiles
 from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.data.paths import path_of
 from greedw_p2p.errors import CheckpointError, ConfigError, DaemonError, DataSetError, GreedwError
@@ -69,6 +69,8 @@ class ProgramRequest(msgspec.Struct, frozen=True, kw_only=True):
     state_bytes: int
     program: str = ""
     device: str = ""
+    digest: str = ""
+    """The stored program's digest in hexadecimal."""
 
 
 class ProgramResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -99,6 +101,7 @@ def request_fields(
     ):  # ask the daemon, whose command line may override the settings
         response = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0).call("consent")
         allowed = response["programs"] == ProgramPolicy.MEMBERS
+    program = loaded.job.spec.program
     with contextlib.ExitStack() as stack:
         try:
             file = stack.enter_context(open(memfd_create("checkpoint", MFD_CLOEXEC), "wb", 0))
@@ -113,7 +116,21 @@ def request_fields(
             "checkpoint": file.fileno(),
             "state_bytes": len(loaded.state),
             "device": device,
+            "digest": "" if program is None else program.digest.hex(),
         }
+
+
+def _job_interpreter(state_dir: Path, digest: str, *, as_owner: bool) -> str:
+    """Return the interpreter of a program's job environment; empty if it has none.
+
+    Another user's directory must not supply the interpreter of this user's process.
+    """
+    link = state_dir / DIRECTORY / digest / ENVIRONMENT_LINK
+    with contextlib.suppress(OSError):
+        is_trusted = state_dir.stat().st_uid == os.geteuid() or (as_owner and os.geteuid() == 0)
+        if is_trusted and link.exists():
+            return os.readlink(link)
+    return ""
 
 
 def run_request(
@@ -145,6 +162,7 @@ def run_request(
         owner=owner,
         state_dir=state_dir,
         environment=environment,
+        python=_job_interpreter(state_dir, request.digest, as_owner=owner is not None),
     )
     response = msgspec.json.decode(encoded, type=kind)
     if response.error:

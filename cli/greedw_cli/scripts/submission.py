@@ -3,6 +3,7 @@
 import os
 import re
 import secrets
+import sys
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import replace
@@ -16,9 +17,12 @@ from greedw_cli.isolation import daemon_environment
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Submission
 from greedw_cli.jobs.program_start import PackedProgram, upload_program
 from greedw_cli.scripts.run_directory import RunDirectory
-from greedw_daemon.control.client import ControlClient
+from greedw_cli.waiting import WaitingClient
 from greedw_p2p.errors import DaemonError
+from greedw_p2p.programs.bundle import collect
+from greedw_p2p.programs.declared_requirements import read_declaration
 from greedw_p2p.programs.file_access import FileAccesses, FileRecorder
+from greedw_p2p.programs.package_listing import list_packages
 from greedw_p2p.programs.scripts.outline import Outline, ScriptLaunch, save_start
 from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.programs.scripts.side_effects import seeded
@@ -53,7 +57,7 @@ class ScriptSubmission:
         """
         self._read_samples(recipe)
         self._recorder.stop()
-        client = ControlClient(self._directory.state_dir, PREPARE_TIMEOUT_S)
+        client = WaitingClient(self._directory.state_dir, PREPARE_TIMEOUT_S)
         with self._start_file(recipe) as start:
             program = self._pack(outline, start)
             request: dict[str, object] = {**upload_program(client, program)}
@@ -142,17 +146,18 @@ class ScriptSubmission:
         )
 
     def _pack(self, outline: Outline, start: Path | None) -> PackedProgram:
-        record, working = self._record, self._working
+        record, working, script = self._record, self._working, self._script
         root, accesses = self._used_files()
         extra = [Path(os.fsdecode(path)) for path in record.extra]
         try:
             program = PackedProgram.of(
-                self._script,
+                script,
                 extra if start is None else [*extra, start],
                 list(map(os.fsdecode, record.command[1:])),
                 map(os.fsdecode, record.variables),
                 accesses,
                 root,
+                list_packages(collect(script), read_declaration(script).requirements, sys.modules),
             )
         except typer.BadParameter as error:
             raise DaemonError(f"--env: {error.message}") from error

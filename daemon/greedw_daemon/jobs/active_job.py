@@ -11,6 +11,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from math import ceil
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from greedw_daemon.jobs.attempts import (
     segment_finished_event,
 )
 from greedw_daemon.jobs.context import JobContext
+from greedw_daemon.jobs.job_environment import JobEnvironment
 from greedw_daemon.jobs.job_snapshots import JobSnapshots
 from greedw_daemon.jobs.job_tracer import JobTracer
 from greedw_daemon.jobs.snapshots import SnapshotCache, SnapshotFuture, fetch_snapshot, obtain_state
@@ -92,6 +94,7 @@ class ActiveJob:
         self.arithmetic = 0
         """Signature of the optimizer's floating-point rounding (``Replica.arithmetic``)."""
 
+        self.environment = JobEnvironment(job, context)
         self._load_request: LoadJob | None = None
         self._machine_warning = ""
         """Warning about this machine for the job's user, displayed after the machine's name."""
@@ -165,6 +168,8 @@ class ActiveJob:
         Raises:
             WorkerError, DataSetError, JobError: the worker fails, or the data is unusable.
         """
+        if kind == PROGRAM:
+            await self._provide_packages(Path(data_dir).parent)
         worker = await self.start(kind)
         return await worker.probe_data(kind, data_dir, use)
 
@@ -239,6 +244,9 @@ class ActiveJob:
             if self.lacks_program and isinstance(error, DataSetError):
                 message = f"{error}, so packages and data were not checked yet"
                 refusal = refusal_reason(DataSetError(message, hint=error.hint))
+            elif isinstance(error, DataSetError):
+                refusal = refusal_reason(self.environment.explain(error))
+            self.environment.report_refusal(refusal)
         else:
             if request.state in {NO_STATE, local_state}:
                 self.dispatch(ev.Loaded(request.state))
@@ -549,9 +557,20 @@ class ActiveJob:
     async def _open(self, spec: JobSpec, holder: NodeId, *, initialise: bool) -> StateDigest | None:
         """Load and compile a job, fetching its data if needed; see ``Worker.prepare``."""
         if spec.kind == PROGRAM:
-            await self._context.programs.prepare_directory(spec, holder)
+            directory = self._context.programs.working_directory(spec)
+            try:
+                await self._context.programs.prepare_directory(spec, holder)
+            except DataSetError as error:
+                raise await self.environment.with_missing_packages(error, directory) from error
+            await self._provide_packages(directory)
+            await self.start(spec.kind)
         prepare = partial(self._prepare, spec, initialise=initialise)
         return await self._context.data_sets.open_with_data(spec, holder, prepare)
+
+    async def _provide_packages(self, directory: Path) -> None:
+        """Install a program's packages, and stop a worker that was started without them."""
+        if await self.environment.provide(directory) and self._worker is not None:
+            await self._worker.stop()
 
     async def _prepare(self, spec: JobSpec, *, initialise: bool) -> StateDigest | None:
         assert self._worker is not None, "the worker was started"
@@ -562,7 +581,9 @@ class ActiveJob:
             directory=self._context.state_dir,
             device_losses=self._device_losses,
         )
-        self._machine_warning = self._worker.warning
+        self._machine_warning = "; ".join(
+            filter(None, (self._worker.warning, self.environment.warning))
+        )
         if self._machine_warning:
             log.warning("this machine differs", job=self.id, text=self._machine_warning)
         self._context.data_sets.offer(spec)
@@ -586,7 +607,7 @@ class ActiveJob:
         return self._context.data_sets.localize_spec(spec)
 
     async def _start_worker(self, memory: JobMemory, kind: str) -> Worker:
-        resources = self._context.worker_resources if kind == PROGRAM else None
+        resources = self.environment.resources if kind == PROGRAM else None
         return await Worker.start(self.id, self, memory, self._context.worker_threads, resources)
 
     async def _restart_worker(self) -> None:

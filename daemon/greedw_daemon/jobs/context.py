@@ -1,9 +1,10 @@
 """The interface through which a job uses the services of its node."""
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Protocol
 
+from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.datasets.resolver import DataSetResolver
 from greedw_daemon.jobs.programs import ProgramDistributor
@@ -30,6 +31,10 @@ class JobContext(Protocol):
     worker_resources: WorkerResources
     """The resources of this machine that workers of programs may use."""
 
+    installs_packages: Callable[[], bool]
+    """Returns whether the machine's owner allows installing the packages of programs."""
+
+    data_limits: Callable[[], DataLimits]
     device_losses: dict[JobId, list[DeviceLost]]
     """Rounds in which a worker's device became unusable, across this process's incarnations."""
 

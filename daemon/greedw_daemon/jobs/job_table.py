@@ -46,6 +46,7 @@ from greedw_p2p.node.events import (
     StateNotInstalled,
     WorkerFailed,
 )
+from greedw_p2p.node.jobs.installations import INSTALLING
 from greedw_p2p.node.status import JobStatus
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected, StealingMessage
@@ -76,8 +77,8 @@ class JobTable:
 
         self._ending_jobs: set[JobId] = set()
         self._recheck_tasks: dict[JobId, asyncio.Task[None]] = {}
-        """Recheck tasks of running jobs that this node refused because the program or the
-        permission to run it was missing. Both can still arrive while the job runs."""
+        """Recheck tasks of running jobs that this node refused because the program, or the
+        permission to run it or to install its packages, was missing. These can still arrive."""
 
         self._deferred_loads: dict[JobId, LoadJob] = {}
         """Load requests for jobs whose previous worker is still shutting down."""
@@ -450,8 +451,11 @@ class JobTable:
             if isinstance(error, TimeoutError) and timeout.when() is not None:
                 raise DaemonError(f"job {job} was stopped by a user before it began") from None
             if isinstance(error, DataSetError):
-                message = f"{error}{self._output_tail(job)}"
-                raise DaemonError(message, hint=error.hint, exit_code=Exit.INCOMPATIBLE) from error
+                explained = active_job.environment.explain(error)
+                message = f"{explained}{self._output_tail(job)}"
+                raise DaemonError(
+                    message, hint=explained.hint, exit_code=Exit.INCOMPATIBLE
+                ) from error
             if isinstance(error, WorkerError):
                 raise DaemonError(str(error), hint=error.detail) from error
             if isinstance(error, JobError):
@@ -485,8 +489,9 @@ class JobTable:
         if not refusal:
             return
         self._jobs.pop(active_job.id, None)
-        if active_job.lacks_program:
-            work = self._recheck(request)
+        needs_packages = active_job.environment.awaits_permission
+        if active_job.lacks_program or needs_packages:
+            work = self._recheck(request, needs_packages=needs_packages)
             self._recheck_tasks[active_job.id] = self._tasks.start(work, f"recheck {active_job.id}")
         self._context.post(
             JobRefused(active_job.id, refusal)
@@ -509,11 +514,13 @@ class JobTable:
         if task is not None:
             task.cancel()
 
-    async def _recheck(self, request: LoadJob) -> None:
+    async def _recheck(self, request: LoadJob, *, needs_packages: bool) -> None:
         """Notify the node once a refused program can run. Unloading the job cancels this."""
         job = request.spec.id
         while True:
             await asyncio.sleep(RECHECK_INTERVAL_S)
+            if needs_packages and not self._context.installs_packages():
+                continue
             with contextlib.suppress(DataSetError):
                 await self._context.programs.ensure_stored(request.spec, request.holder)
                 break
@@ -542,7 +549,7 @@ class JobTable:
 
 
 def _preparing_status(active_job: ActiveJob, kind: str) -> dict[str, Any]:
-    spec = active_job.spec
+    spec, activity = active_job.spec, active_job.environment.activity
     status = JobStatus(
         id=active_job.id,
         kind=kind,
@@ -557,7 +564,7 @@ def _preparing_status(active_job: ActiveJob, kind: str) -> dict[str, Any]:
         accuracy=None,
         accuracy_round=0,
         digests={},
-        reason=active_job.stage,
+        reason=f"{INSTALLING} on this machine: {activity}" if activity else active_job.stage,
     )
     entry: dict[str, Any] = msgspec.to_builtins(status)
     return entry

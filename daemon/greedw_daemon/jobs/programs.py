@@ -14,6 +14,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
 from typing import Annotated, Any, Final, Self
 
 import msgspec
@@ -189,6 +190,10 @@ class ProgramDistributor:
                 data is unavailable or exceeds this machine's limits.
         """
         await self._prepare_directory(spec.id, self._files.check(spec), holder)
+
+    def working_directory(self, spec: JobSpec) -> Path:
+        """Return the directory of a job's program; raises DataSetError if it is not permitted."""
+        return self._files.working_directory(self._files.check(spec))
 
     async def localize_spec(self, spec: JobSpec) -> JobSpec:
         """Return the spec for a local worker, with the path of the program's main file.

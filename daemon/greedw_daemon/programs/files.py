@@ -5,6 +5,7 @@ Each program has a directory in the state directory::
     programs/<digest>/packed      the bundle (its files, serialized), as sent between members
                       own         marks a program that was uploaded on this machine
                       files/      the working directory: the unpacked bundle, and a copy of its data
+                      python      a link to the interpreter of its job environment, if it has one
                       models/     one file per job, which export needs besides a checkpoint
 
 All methods block.
@@ -29,6 +30,7 @@ from greedw_p2p.programs.settings import MODELS_DIRECTORY
 from greedw_p2p.record import DIGEST_BYTES
 
 DIRECTORY: Final = "programs"
+ENVIRONMENT_LINK: Final = "python"
 _PACKED: Final = "packed"
 _LOCAL_MARKER: Final = "own"
 _FILES: Final = "files"
@@ -82,7 +84,8 @@ class ProgramFiles:
             return
         raise DataSetError(
             f"{self._name} does not run programs submitted on other machines",
-            hint=f"If its owner trusts the members, run on {self._name}: greedw join --programs",
+            hint=f"If its owner trusts the members, run on {self._name}: greedw join --programs "
+            "(to also install missing packages: greedw up --programs --packages)",
         )
 
     def digests(self) -> list[ContentDigest]:
@@ -117,15 +120,15 @@ class ProgramFiles:
         except StateDirError as error:
             raise DataSetError(str(error), hint=error.hint) from error
 
+    def working_directory(self, digest: ContentDigest) -> Path:
+        """Return the directory into which ``extract`` puts a program's files."""
+        return self._directory / digest.hex() / _FILES
+
     def main_path(self, digest: ContentDigest) -> str:
         """Return the path at which ``extract`` puts a program's main file, without writing."""
         packed = self.read_packed(digest)
-        return str(
-            self._directory
-            / digest.hex()
-            / _FILES
-            / ("main.py" if packed is None else unpack_program(packed).main)
-        )
+        main = "main.py" if packed is None else unpack_program(packed).main
+        return str(self.working_directory(digest) / main)
 
     def extract(self, digest: ContentDigest) -> ExtractedProgram:
         """Write the files of a program's bundle that are missing or have changed.
@@ -139,7 +142,7 @@ class ProgramFiles:
                 f"the program {digest.hex()} is not on {self._name}",
                 hint="start the job again from the program's file: greedw train FILE",
             )
-        bundle, directory = unpack_program(packed), self._directory / digest.hex() / _FILES
+        bundle, directory = unpack_program(packed), self.working_directory(digest)
         try:
             main = str(write(bundle, directory))
             main.encode()

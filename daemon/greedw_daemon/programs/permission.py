@@ -1,6 +1,7 @@
 """The program permission: whether this machine runs programs that other members submit.
 
-The permission comes from the settings or from a command by the machine's owner.
+A second permission lets this machine install the packages of programs. Each comes from the settings
+or from a command by the machine's owner.
 """
 
 from collections.abc import Callable
@@ -19,9 +20,18 @@ class ProgramPermission:
 
     def __init__(self, settings: Settings, read: Callable[[], Settings]) -> None:
         """Initialize from the settings; ``read`` reloads them."""
-        self.programs = ProgramPolicy(settings.programs)
+        self.apply(settings)
         self._state_dir = settings.state_dir
         self._read = read
+
+    def apply(self, settings: Settings) -> None:
+        """Take both permissions from the settings."""
+        self.programs = ProgramPolicy(settings.programs)
+        self.installs_packages = settings.install_packages
+
+    def fields(self) -> dict[str, Any]:
+        """Return the effective permissions, for the response to a call."""
+        return {"programs": self.programs.value, "packages": self.installs_packages}
 
     def allows_members(self) -> bool:
         """Return whether programs started by other members may run on this machine."""
@@ -30,21 +40,26 @@ class ProgramPermission:
     def reload(self) -> None:
         """Reload the permission; if the settings are unreadable, deny other members' programs."""
         try:
-            self.programs = ProgramPolicy(self._read().programs)
+            self.apply(self._read())
         except ConfigError as error:
-            self.programs = ProgramPolicy.OWN
+            self.programs, self.installs_packages = ProgramPolicy.OWN, False
             log.warning("programs of members do not run here", reason=str(error), hint=error.hint)
 
     def update(self, arguments: dict[str, Any]) -> None:
         """Store the permission given in a call, if any. An explicit setting takes precedence."""
-        allowed = arguments.get("programs")
-        if allowed is None:
+        allowed, packages = (
+            None if arguments.get(key) is None else arguments[key] is True
+            for key in ("programs", "packages")
+        )
+        if allowed is None and packages is None:
             return
-        write_program_permission(self._state_dir, allowed=allowed is True)
+        write_program_permission(self._state_dir, allowed=allowed, packages=packages)
         self.reload()
-        log.info("programs that may run here", of=self.programs.value)
+        log.info(
+            "programs that may run here", of=self.programs.value, packages=self.installs_packages
+        )
 
     async def handle_call(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """Handle the ``consent`` call: apply any change and return the effective permission."""
         self.update(arguments)
-        return {"programs": self.programs.value}
+        return self.fields()

@@ -159,13 +159,16 @@ def open_job(
     spec = request.spec
     is_program, warnings = spec.kind == kinds.PROGRAM, list[str]()
     if is_program:
-        from greedw_p2p.programs.packages import check_installed  # noqa: PLC0415 - takes 0.1 s
+        from greedw_p2p.programs import packages  # noqa: PLC0415 - takes 0.1 s
 
         gc.collect()  # free the model that was built to analyze or time the program
         check_vectors(spec)
-        warnings.append(check_installed(Path(spec.data_dir).parent))
+        warnings.append(packages.check_installed(directory := Path(spec.data_dir).parent))
         PROGRAM_HOST.warn = warnings.append
-    replica = _load(spec, threads, report)
+        with packages.naming_indirect_packages(directory):
+            replica = _load(spec, threads, report)
+    else:
+        replica = _load(spec, threads, report)
     labels = pop_cached_labels(spec.data_digest)
     memory = SharedMemory.allocate(descriptor, replica.layout, labels)
     memory.prefault()

@@ -150,10 +150,6 @@ class JobDataFetcher:
         """Return whether a member is fetching a job's data."""
         return member in self._reports.get(job, {})
 
-    def is_being_fetched(self, job: JobId) -> bool:
-        """Return whether any node is fetching a job's data."""
-        return bool(self._reports.get(job))
-
     def describe_progress(self, job: JobId) -> str:
         """Describe which nodes lack a job's data and their progress; empty if none does."""
         reports = self._reports.get(job, {})

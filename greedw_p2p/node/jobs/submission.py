@@ -43,6 +43,7 @@ from greedw_p2p.node.events import (
     SubmitJob,
     WorkerFailed,
 )
+from greedw_p2p.node.jobs.installations import Installations
 from greedw_p2p.node.jobs.job_data import DATA_WAIT_US, JobDataFetcher
 from greedw_p2p.node.jobs.job_logging import log_job_end, log_job_queued
 from greedw_p2p.node.jobs.lost_workers import LostWorkers, exclusion_error
@@ -137,6 +138,7 @@ class JobSubmission:
 
         self.lost_workers = LostWorkers(context)
         self.data = JobDataFetcher(context, self._is_running)
+        self.installations = Installations(context)
         self._requests: dict[int, _Request] = {}
         self._pending_start: _PendingStart | None = None
         self._stop_reasons: dict[JobId, str] = {}
@@ -362,7 +364,12 @@ class JobSubmission:
 
     def warnings_of(self, job: JobId) -> tuple[str, ...]:
         """Return the members' warnings about a job that was submitted on this node."""
-        return tuple(self._warnings.get(job, ()))
+        return *self._warnings.get(job, ()), *self.installations.warnings_of(job)
+
+    def describe_progress(self, job: JobId) -> str:
+        """Describe the data transfers and installations for a job; empty if there are none."""
+        texts = self.data.describe_progress(job), self.installations.describe_progress(job)
+        return "; ".join(filter(None, texts))
 
     def _forward_warning(self, message: JobPrepared) -> None:
         """Store a member's warning for the user, or forward it to the submitting node."""
@@ -417,6 +424,7 @@ class JobSubmission:
                 self._drop(job, RequestFault.UNREACHABLE, "no leader is preparing the job anymore")
         self.lost_workers.tick()
         self.data.tick()
+        self.installations.tick()
         self.queue_changes.tick(is_leader=is_leader)
         self.queue_requests.tick()
         self._storage.tick()

@@ -241,7 +241,7 @@ def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobS
             context,
             state,
             pause,
-            submission.data.describe_progress(state.spec.id),
+            submission.describe_progress(state.spec.id),
             newest=state is ledger.job,
         )
         warnings = *submission.warnings_of(job.id), *job.warnings
@@ -249,7 +249,7 @@ def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobS
     starting: list[JobStatus] = []
     for spec, missing in submission.preparing():
         wait_reason = f"waiting for {', '.join(missing)}" if missing else ""
-        reason = submission.data.describe_progress(spec.id) or wait_reason
+        reason = submission.describe_progress(spec.id) or wait_reason
         if refusers := submission.refusers(spec.id):
             reason = "; ".join(filter(None, (f"{', '.join(refusers)} cannot run it", reason)))
         queued = waiting.pop(spec.id, None)
@@ -265,7 +265,7 @@ def _waiting_jobs(context: Context, submission: JobSubmission) -> dict[JobId, Jo
     for position, job in enumerate(waiting, start=1):
         state, reason = "queued", f"position {position} in the queue"
         if not job.is_replicated:
-            progress = submission.data.describe_progress(job.spec.id)
+            progress = submission.describe_progress(job.spec.id)
             state, reason = "preparing", progress or "the members are storing it for the queue"
         status = job_status(job.spec, state, None, {}, reason)
         jobs[job.spec.id] = msgspec.structs.replace(status, position=position)
@@ -275,15 +275,15 @@ def _waiting_jobs(context: Context, submission: JobSubmission) -> dict[JobId, Jo
 
 
 def _job(
-    context: Context, state: JobState, pause: str, missing_data: str, *, newest: bool
+    context: Context, state: JobState, pause: str, progress: str, *, newest: bool
 ) -> JobStatus:
-    """Describe a job in the log; ``missing_data`` names the members that lack its data."""
+    """Describe a job in the log; ``progress`` names the members that lack data or packages."""
     running = state.phase is JobPhase.RUNNING
     # A stalled non-member does not stall the job.
     is_waiting = running and bool(pause) and context.is_member
     digests = state_digests(context) if newest else context.final_digests.get(state.spec.id, {})
     name = "waiting" if is_waiting else state.phase.value
-    reason = pause if is_waiting else state.reason or (missing_data if running else "")
+    reason = pause if is_waiting else state.reason or (progress if running else "")
     status = job_status(state.spec, name, state, digests, reason)
     if not newest or not running:
         return status

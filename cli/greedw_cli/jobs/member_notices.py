@@ -1,0 +1,42 @@
+"""Notices about members that load a job after its submission: late joiners, and queued jobs."""
+
+import contextlib
+import time
+from collections.abc import Callable
+from typing import Final
+
+from greedw_cli.console import print_stderr
+from greedw_cli.status_details import JobDetails
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.node.jobs.installations import INSTALLING
+
+_INTERVAL_S: Final = 3.0
+
+
+class MemberNotices:
+    """Prints each new warning of a job once. Warnings from the submission are already printed."""
+
+    def __init__(self) -> None:
+        self._known: set[str] | None = None
+        self._progress = ""
+        self._next_poll_s = 0.0
+
+    def print_warnings(self, job: JobDetails) -> None:
+        """Print the members' warnings that are new since the previous call."""
+        known = set(job.warnings) if self._known is None else self._known
+        self._known = known | set(job.warnings)
+        for warning in job.warnings:
+            if warning not in known and all(warning != skip.text for skip in job.skips):
+                print_stderr(f"warning: {warning}")
+
+    def poll(self, status: Callable[[], JobDetails | None]) -> None:
+        """Print new warnings and the progress of installations, at most once per interval."""
+        if time.monotonic() < self._next_poll_s:
+            return
+        self._next_poll_s = time.monotonic() + _INTERVAL_S
+        with contextlib.suppress(DaemonError):  # the caller reports a missing daemon
+            if (job := status()) is not None:
+                self.print_warnings(job)
+                if INSTALLING in job.reason and job.reason != self._progress:
+                    print_stderr(f"note: {job.reason}")
+                self._progress = job.reason

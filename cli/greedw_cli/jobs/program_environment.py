@@ -1,0 +1,66 @@
+"""The interpreter in which a command runs a user's file, with the packages that it declares."""
+
+import asyncio
+import contextlib
+import os
+from pathlib import Path
+from typing import Final
+
+from greedw_cli.console import print_stderr
+from greedw_cli.waiting import reporting_wait
+from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.programs.environments.client import DIRECTORY, BuildRequest, build_environment
+from greedw_p2p.errors import DaemonError, DataSetError
+from greedw_p2p.programs.declared_requirements import read_declaration
+from greedw_p2p.programs.distributions import Inventory
+from greedw_p2p.programs.errors import format_names, install_command
+
+_CALL_TIMEOUT_S: Final = 2.0
+
+
+def interpreter_for(program: Path, state_dir: Path) -> str:
+    """Return the interpreter for a file, after installing its declared packages if that is allowed.
+
+    If they cannot be installed, the result is the interpreter for programs, because the file may
+    not need all of them.
+
+    Raises:
+        ProgramError: the declaration is unreadable or invalid.
+    """
+    settings = read_settings(collect_raw_settings({"state-dir": str(state_dir)}))
+    base, declaration = settings.worker_resources.interpreter, read_declaration(program)
+    if not declaration.requirements:
+        return base
+    is_allowed = settings.install_packages
+    with contextlib.suppress(DaemonError):  # the daemon's command line may override the settings
+        response = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0).call("consent")
+        is_allowed = bool(response.get("packages"))
+    # Another user's directory must not supply the interpreter of this user's process.
+    if not is_allowed or not state_dir.exists() or state_dir.stat().st_uid != os.geteuid():
+        lacking = [] if settings.python else Inventory().unsatisfied(declaration.requirements)
+        if names := sorted(f"{one.name}{one.specifier}" for one in lacking):
+            other = "" if is_allowed else ", or let greedw install them: greedw up --packages"
+            print_stderr(
+                f"note: this machine lacks packages of {declaration.source}. Install them with "
+                f"`{install_command(names)}`{other}"
+            )
+        return base
+    activities: list[str] = []
+
+    def report(activity: str) -> None:
+        if not activities:
+            print_stderr(f"Installing the packages of {declaration.source} ...")
+            if declaration.ignored:
+                names = format_names(list(map(repr, declaration.ignored)))
+                print_stderr(f"note: options, paths and URLs are ignored: {names}")
+        activities[:] = [activity]
+
+    cache, declared = os.fsencode(state_dir / DIRECTORY), map(str, declaration.requirements)
+    request = BuildRequest(cache, settings.data_limits.free_bytes, declared=tuple(declared))
+    try:
+        with reporting_wait(lambda: "".join(activities)):
+            return asyncio.run(build_environment(base, request, report)) or base
+    except DataSetError as error:
+        print_stderr(f"warning: the packages of {declaration.source} are not installed: {error}")
+        return base

@@ -1,0 +1,111 @@
+"""The Python environment in which this node runs one job's program."""
+
+import asyncio
+import contextlib
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from greedw_daemon.jobs.context import JobContext
+from greedw_daemon.programs.environments.client import DIRECTORY, BuildRequest, build_environment
+from greedw_daemon.programs.files import ENVIRONMENT_LINK
+from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.errors import DataSetError
+from greedw_p2p.ids import JobId
+from greedw_p2p.node.events import InstallProgress
+from greedw_p2p.programs.packages import INSTALL_HINT
+
+_PERMISSION_HINT: Final = "Or let greedw install packages, by running there: greedw up --packages"
+
+log = get_logger()
+
+
+class JobEnvironment:
+    """Installs a program's packages if the machine's owner allows it.
+
+    A failed installation does not refuse the job, because the base environment may still run the
+    program. Its cause is added to the job's refusal, or else to this machine's warning.
+    """
+
+    def __init__(self, job: JobId, context: JobContext) -> None:
+        self._job, self._context = job, context
+        self._is_decided = False
+        """Whether the interpreter is chosen. A later permission must not replace a loaded worker."""
+
+        self._may_install = False
+        self._failure = ""
+        self.resources = context.worker_resources
+        """The resources of the job's workers, including their interpreter."""
+
+        self.activity = ""
+        """The current step of the installation; empty if none is in progress."""
+
+        self.awaits_permission = False
+        """Whether the job was refused for packages that this machine may not install."""
+
+    @property
+    def warning(self) -> str:
+        """The failure of the installation, worded to follow the machine's name; usually empty."""
+        return self._failure and f"could not install the job's packages: {self._failure}"
+
+    async def provide(self, directory: Path) -> bool:
+        """Install the packages of an unpacked program; return whether the interpreter changed."""
+        context = self._context
+        is_first_call, self._is_decided = not self._is_decided, True
+        if not is_first_call or not context.installs_packages():
+            return False
+        self._may_install = True
+        cache, free_bytes = context.state_dir / DIRECTORY, context.data_limits().free_bytes
+        request = BuildRequest(os.fsencode(cache), free_bytes, os.fsencode(directory))
+        try:
+            python = await build_environment(self.resources.interpreter, request, self._report)
+        except DataSetError as error:
+            log.warning("packages not installed", job=self._job, reason=str(error))
+            self._failure, python = str(error), ""
+        finally:
+            if self.activity:
+                self._report("")
+        await asyncio.to_thread(_link_interpreter, directory.parent / ENVIRONMENT_LINK, python)
+        if python:
+            self.resources = replace(self.resources, python=python)
+        return bool(python)
+
+    async def with_missing_packages(self, error: DataSetError, directory: Path) -> DataSetError:
+        """Add the missing packages to an error that has kept a worker from checking them."""
+        if self._context.installs_packages():
+            return error
+        request = BuildRequest(b"", program=os.fsencode(directory))
+        try:
+            await build_environment(self.resources.interpreter, request)
+        except DataSetError as missing:
+            hint = f"{error.hint}\nIt also has {missing}. {missing.hint}".strip()
+            return DataSetError(str(error), hint=hint) if missing.hint else error
+        return error
+
+    def explain(self, error: DataSetError) -> DataSetError:
+        """Add the state of the installation to the reason for refusing the job."""
+        if self._failure:
+            return DataSetError(f"it {self.warning}. Without them: {error}", hint=error.hint)
+        if INSTALL_HINT in error.hint and not self._may_install:
+            self.awaits_permission = True
+            return DataSetError(str(error), hint=f"{error.hint}\n{_PERMISSION_HINT}")
+        return error
+
+    def report_refusal(self, reason: str) -> None:
+        """Notify all members if packages are the cause, since the job may run without this node."""
+        if self._failure or self.awaits_permission:
+            self._context.post(InstallProgress(self._job, "", reason))
+
+    def _report(self, activity: str) -> None:
+        if not self.activity:
+            log.info("installing packages", job=self._job)
+        self.activity = activity
+        self._context.post(InstallProgress(self._job, activity))
+
+
+def _link_interpreter(link: Path, python: str) -> None:
+    with contextlib.suppress(OSError):  # export and predict then name the missing packages
+        link.unlink(missing_ok=True)
+        if python:
+            link.symlink_to(python)

@@ -1,0 +1,161 @@
+"""The process that finds or builds a job environment. Its interpreter is the base.
+
+A member installs the submitting machine's version of each package. If that is impossible, as with
+an older Python, it takes the newest older version, and the job's user gets a warning. It never takes
+a newer one: a public package with a high version must not replace a private one of the same name.
+PyTorch and greedw stay as they are. So do their dependencies, unless the program declares one or
+another package needs a different version.
+"""
+
+import hashlib
+import os
+import select
+import shutil
+import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from packaging.requirements import InvalidRequirement, Requirement
+
+from greedw_daemon.programs.environments.cache import (
+    EnvironmentCache,
+    python_of,
+    site_directory_of,
+)
+from greedw_daemon.programs.environments.client import BuildReport, BuildRequest
+from greedw_daemon.programs.environments.installer import Choice, Installer
+from greedw_p2p.errors import DataSetError
+from greedw_p2p.programs.distributions import GREEDW, PYTORCH, Inventory, name_of
+from greedw_p2p.programs.packages import (
+    Package,
+    PackageList,
+    Pin,
+    check_installed,
+    read_package_list,
+)
+from greedw_p2p.sizes import format_size
+
+_POLL_S: Final = 0.1
+
+
+class _Build:
+    def __init__(self, request: BuildRequest) -> None:
+        self._request, self._base = request, Inventory()
+        self._cache = EnvironmentCache(Path(os.fsdecode(request.cache)).absolute())
+        self._activity = ""
+        program = request.program
+        listed = read_package_list(Path(os.fsdecode(program))) if program else PackageList()
+        own = self._base.closure({GREEDW, *PYTORCH}) | {GREEDW}
+        fixed = own - self._base.closure({GREEDW}) | {GREEDW}
+        imported = _pins((package for package in listed.imported if package.is_installable), own)
+        self._constraints = _pins(listed.dependencies, own)
+        self._choices = [
+            *(Choice((self._declared(text),)) for text in request.declared),
+            *(Choice(_candidates(p)) for p in imported),
+            *(Choice(_candidates(pin), is_optional=True) for pin in _pins(listed.indirect, fixed)),
+        ]
+        self._best = [choice.candidates[0] for choice in self._choices]
+        self._base_key = _key(sys.executable, sys.version, *sorted(self._base.versions.items()))
+        self._key = f"{self._base_key}-{_key(*self._best, '', *self._constraints)}"
+
+    def provide(self) -> Path | None:
+        """Return an environment with the packages, or None if the base has them."""
+        if not self._base.unsatisfied(self._best):
+            return None
+        if found := self._find():
+            return found
+        with self._cache.locked(lambda: self._wait("waiting for another installation")) as lock:
+            if found := self._find():
+                return found
+            with self._cache.creating(self._key) as environment:
+                installer = Installer(
+                    environment, self._base, self._cache.downloads, lock, self._wait
+                )
+                installer.install(self._choices, self._constraints)
+            return environment
+
+    def _declared(self, text: str) -> Requirement:
+        requirement = Requirement(text)
+        is_own = name_of(requirement) in PYTORCH & self._base.versions.keys()
+        return Requirement(requirement.name) if is_own else requirement
+
+    def _find(self) -> Path | None:
+        """Return the environment that was built for the same request, or another that suits it."""
+        for environment in self._cache.complete():
+            if environment.name == self._key or (
+                environment.name.startswith(self._base_key)
+                and _suits(environment, self._best, self._constraints)
+            ):
+                self._cache.mark_used(environment)
+                return environment
+        return None
+
+    def _wait(self, activity: str) -> None:
+        """Report an activity and pause. End the build if it is canceled or the disk is too full."""
+        if activity != self._activity:
+            self._activity = activity
+            _send(BuildReport(activity))
+        if select.select([sys.stdin], [], [], _POLL_S)[0]:
+            sys.exit(1)
+        if shutil.disk_usage(self._cache.directory).free < self._request.free_bytes:
+            raise DataSetError(
+                f"less than {format_size(self._request.free_bytes)} would stay free on the disk of "
+                f"{self._cache.directory} (setting free-disk)"
+            )
+
+
+def _pins(packages: Iterable[Package | Pin], excluded: set[str]) -> list[Requirement]:
+    parsed = (Requirement(str(package)) for package in packages)
+    return [pin for pin in parsed if name_of(pin) not in excluded]
+
+
+def _candidates(pin: Requirement) -> tuple[Requirement, ...]:
+    """Return a pin and its fallback. PyTorch's parts must match each other and the machine."""
+    older = "" if name_of(pin) in PYTORCH else str(pin.specifier).replace("==", "<=")
+    return pin, Requirement(pin.name + older)
+
+
+def _suits(
+    environment: Path, best: Sequence[Requirement], constraints: Sequence[Requirement]
+) -> bool:
+    """Return whether an environment has the requested versions of all packages that it added."""
+    added = Inventory([str(site_directory_of(environment))]).versions
+    exact = (*best, *constraints)
+    return not Inventory([str(site_directory_of(environment)), *sys.path]).unsatisfied(
+        best
+    ) and all(
+        one.specifier.contains(added[name_of(one)], prereleases=True)
+        for one in exact
+        if name_of(one) in added
+    )
+
+
+def _key(*values: object) -> str:
+    text = "\n".join(map(str, values))
+    return hashlib.blake2b(os.fsencode(text), digest_size=6).hexdigest()
+
+
+def _send(report: BuildReport) -> None:
+    os.write(sys.stdout.fileno(), msgspec.json.encode(report) + b"\n")
+
+
+def main() -> None:
+    """Handle the request on standard input."""
+    request = msgspec.json.decode(sys.stdin.buffer.readline(), type=BuildRequest)
+    try:
+        if request.cache:
+            environment = _Build(request).provide()
+            _send(BuildReport(python="" if environment is None else str(python_of(environment))))
+        else:
+            check_installed(Path(os.fsdecode(request.program)))
+            _send(BuildReport())
+    except DataSetError as error:
+        _send(BuildReport(error=str(error), hint=error.hint))
+    except (OSError, InvalidRequirement) as error:
+        _send(BuildReport(error=str(error)))
+
+
+if __name__ == "__main__":
+    main()

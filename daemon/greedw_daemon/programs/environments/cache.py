@@ -1,0 +1,118 @@
+"""The directory of job environments::
+
+    environments/.lock      held during a build, so that one build runs at a time
+                 .cache/    uv's downloads, of which the environments have hard links
+                 <key>/     a virtual environment. It is complete once it has ``BASE_FILE``
+
+The modification time of ``BASE_FILE`` is the environment's last use. An incomplete environment is
+never used, and the next build deletes it.
+"""
+
+import fcntl
+import os
+import shutil
+import site
+import sys
+import sysconfig
+import venv
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from greedw_p2p.limits import MIB
+from greedw_p2p.programs.errors import BASE_FILE
+
+ENVIRONMENTS_MAX: Final = 4
+"""Number of environments that are kept, in addition to older ones that a process still uses."""
+
+DOWNLOADS_BYTES_MAX: Final = 1024 * MIB
+"""Size of the downloads that no environment uses, above which all downloads are deleted."""
+
+
+def python_of(environment: Path) -> Path:
+    """Return an environment's interpreter."""
+    return environment / "bin" / "python"
+
+
+def site_directory_of(environment: Path) -> Path:
+    """Return the directory of an environment's packages."""
+    return Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)}))
+
+
+class EnvironmentCache:
+    """The job environments of one node. All methods block, and may raise OSError."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory: Final = directory
+        self.downloads: Final = directory / ".cache"
+
+    def complete(self) -> list[Path]:
+        """Return the complete environments, the most recently used first."""
+        used_ns: dict[Path, int] = {}
+        for marker in self.directory.glob(f"*/{BASE_FILE}"):
+            with suppress(FileNotFoundError):  # another build is deleting it
+                used_ns[marker.parent] = marker.stat().st_mtime_ns
+        return sorted(used_ns, key=lambda environment: -used_ns[environment])
+
+    def mark_used(self, environment: Path) -> None:
+        """Make an environment the last one to be deleted."""
+        os.utime(environment / BASE_FILE)
+
+    @contextmanager
+    def locked(self, wait: Callable[[], None]) -> Generator[int]:
+        """Hold the build lock and yield its descriptor. Call ``wait`` while it is taken."""
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with (self.directory / ".lock").open("wb") as lock:
+            while True:
+                try:
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                except BlockingIOError:
+                    wait()
+            yield lock.fileno()
+
+    @contextmanager
+    def creating(self, key: str) -> Generator[Path]:
+        """Yield an empty environment, then make it an overlay on this interpreter. Needs the lock."""
+        self._remove_environments(kept=ENVIRONMENTS_MAX - 1)
+        environment = self.directory / key
+        try:
+            venv.create(environment, symlinks=True)
+            yield environment
+            base_directories = [*site.getsitepackages(), site.getusersitepackages()]
+            (site_directory_of(environment) / "greedw-base.pth").write_text(
+                "".join(
+                    f"import site; site.addsitedir({path!a})\n"
+                    for path in sys.path
+                    if path in base_directories
+                )
+            )
+            os.sync()  # after a power failure, a marked environment must have all its files
+            (environment / BASE_FILE).write_bytes(os.fsencode(sys.executable))
+        except BaseException:
+            shutil.rmtree(environment, ignore_errors=True)
+            raise
+        finally:
+            self._remove_downloads()
+
+    def _remove_environments(self, kept: int) -> None:
+        """Delete the incomplete environments, and the least recently used ones that are idle."""
+        complete = self.complete()
+        commands = (process.info["cmdline"] for process in psutil.process_iter(["cmdline"]))
+        running = {command[0] for command in commands if command}
+        for environment in self.directory.glob("[!.]*"):
+            if environment not in complete[:kept] and str(python_of(environment)) not in running:
+                (environment / BASE_FILE).unlink(missing_ok=True)
+                shutil.rmtree(environment, ignore_errors=True)
+
+    def _remove_downloads(self) -> None:
+        files = (
+            os.lstat(Path(root, n)) for root, _, names in os.walk(self.downloads) for n in names
+        )
+        with suppress(OSError):
+            if sum(file.st_size for file in files if file.st_nlink == 1) > DOWNLOADS_BYTES_MAX:
+                # An interruption must not leave uv a cache with incomplete packages.
+                shutil.rmtree(self.downloads.rename(self.directory / "downloads"))

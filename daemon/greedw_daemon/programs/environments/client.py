@@ -1,0 +1,111 @@
+"""Runs the builder of job environments in a process, for the daemon and for commands.
+
+The builder reads one ``BuildRequest`` from standard input, and writes ``BuildReport`` lines to
+standard output. It cleans up and exits when its standard input is closed, so it also ends when this
+process dies.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from greedw_daemon.system.terminal_text import plain
+from greedw_p2p.errors import DataSetError
+
+DIRECTORY: Final = "environments"
+
+BUILD_TIMEOUT_S: Final = 3 * 3600.0
+"""Timeout of a build, enough for a CUDA build of PyTorch at 3 Mbit/s. uv ends a stalled download
+much earlier."""
+
+_MODULE: Final = "greedw_daemon.programs.environments.builder"
+_REPORT_INTERVAL_S: Final = 1.0
+_EXIT_TIMEOUT_S: Final = 5.0
+
+
+class BuildRequest(msgspec.Struct, frozen=True):
+    """The packages to provide. Paths are bytes because they need not be valid UTF-8."""
+
+    cache: bytes
+    """The directory of the environments. If empty, the builder only checks the program's list."""
+
+    free_bytes: int = 0
+    """Disk space that must stay free."""
+
+    program: bytes = b""
+    """The directory of an unpacked program, which has a package list."""
+
+    declared: tuple[str, ...] = ()
+    """The requirements that a file of this machine's user declares."""
+
+
+class BuildReport(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The builder's current ``activity``; or, if that is empty, the outcome of the build."""
+
+    activity: str = ""
+    python: str = ""
+    """The environment's interpreter; empty if the base has all packages."""
+
+    error: str = ""
+    hint: str = ""
+
+
+async def build_environment(
+    base: str, request: BuildRequest, report: Callable[[str], None] = lambda _: None
+) -> str:
+    """Return the interpreter of an environment with the packages; empty if ``base`` has them.
+
+    ``report`` receives the builder's activity when it changes, and at least every second. It is not
+    called if nothing has to be installed.
+
+    Raises:
+        DataSetError: the packages cannot be installed.
+    """
+    pipe = asyncio.subprocess.PIPE
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *(base, "-P", "-m", _MODULE),
+            stdin=pipe,
+            stdout=pipe,
+            stderr=asyncio.subprocess.STDOUT,
+            start_new_session=True,
+        )
+    except OSError as error:
+        raise DataSetError(f"{base} cannot be run: {error.strerror}") from error
+    assert process.stdin is not None
+    assert process.stdout is not None
+    try:
+        process.stdin.write(msgspec.json.encode(request) + b"\n")
+        outcome = await _read_outcome(process.stdout, report)
+    finally:
+        process.stdin.close()
+        with contextlib.suppress(TimeoutError):  # the builder is still deleting files
+            await asyncio.wait_for(process.wait(), _EXIT_TIMEOUT_S)
+    if outcome.error:
+        raise DataSetError(outcome.error, hint=outcome.hint)
+    return outcome.python
+
+
+async def _read_outcome(output: asyncio.StreamReader, report: Callable[[str], None]) -> BuildReport:
+    deadline_s, activity, other_line = time.monotonic() + BUILD_TIMEOUT_S, "", "it was killed"
+    while time.monotonic() < deadline_s:
+        with contextlib.suppress(TimeoutError):
+            line = await asyncio.wait_for(output.readline(), _REPORT_INTERVAL_S)
+            if not line:
+                return BuildReport(error=f"the installer has failed: {other_line}")
+            try:
+                received = msgspec.json.decode(line, type=BuildReport)
+            except ValueError:  # a warning or a traceback
+                other_line = plain(line.decode(errors="replace").strip())
+                continue
+            if not (activity := received.activity):
+                return received
+        if activity:
+            report(activity)
+    return BuildReport(
+        error=f"the installation did not end within {BUILD_TIMEOUT_S / 3600:g} hours"
+    )
