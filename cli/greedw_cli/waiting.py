@@ -132,7 +132,7 @@ class WaitingClient(ControlClient):
             return super().call(name, **arguments)
 
     def _reason(self) -> str:
-        """Return the current reason for the wait, with the progress of transfers or installations."""
+        """Return the reason for the wait, with the progress of transfers or installations."""
         if self._wait_reason is not _PREPARING:
             return self._wait_reason
         try:

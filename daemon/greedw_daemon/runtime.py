@@ -120,7 +120,6 @@ class NodeRuntime:
         self._directory, self._feed = directory, feed
         self._alarm = IdentityAlarm(feed)
         self._history = history
-        self._allows_programs = allows_programs
         self.checkpoints_kept = checkpoints_kept
         """Number of checkpoints kept on disk per job; may be changed at any time."""
         self.throttle = throttle

@@ -28,7 +28,7 @@ class _Metadata(msgspec.Struct, frozen=True):
 class Declaration:
     """The requirements in the file ``source`` that apply to this machine.
 
-    ``ignored`` holds the entries that are not a package name with versions: options, paths and URLs.
+    ``ignored`` holds the options, paths and URLs, which greedw never installs.
     """
 
     source: str = ""

@@ -1,8 +1,8 @@
 """Find the files and packages that a program uses, by running it in a subprocess.
 
-The subprocess imports the program in its own directory, calls ``data()`` and ``model()``, and reads some samples. It
-reports no errors and prints nothing, because the program's next run, from a copy of the files, does
-both. Usage: ``program_reads DESCRIPTOR REQUEST DEVICE``.
+The subprocess imports the program in its own directory, calls ``data()`` and ``model()``, and reads
+some samples. It reports no errors and prints nothing, because the program's next run, from a copy
+of the files, does both. Usage: ``program_reads DESCRIPTOR REQUEST DEVICE``.
 """
 
 import os

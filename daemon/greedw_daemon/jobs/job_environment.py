@@ -31,7 +31,7 @@ class JobEnvironment:
     def __init__(self, job: JobId, context: JobContext) -> None:
         self._job, self._context = job, context
         self._is_decided = False
-        """Whether the interpreter is chosen. A later permission must not replace a loaded worker."""
+        """Whether the interpreter is chosen. A later permission must not replace a worker."""
 
         self._may_install = False
         self._failure = ""

@@ -53,7 +53,7 @@ from greedw_p2p.plan.stripe_selection import all_reduce_ns
 
 SUBMIT_TIMEOUT_S: Final = 240.0
 """Timeout for a new job to enter the log; every member may have to compile kernels first. The
-timeout restarts while members install packages, or receive the job's data or a queued job's files."""
+timeout restarts while members install packages, or receive data or a queued job's files."""
 
 NEW_LINKS_TIMEOUT_S: Final = 10.0
 """Maximum wait for the first measurements of new links before a job's mode is chosen."""

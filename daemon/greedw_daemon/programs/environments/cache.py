@@ -1,4 +1,6 @@
-"""The directory of job environments::
+"""The directory of job environments.
+
+It is part of the state directory::
 
     environments/.lock      held during a build, so that one build runs at a time
                  .cache/    uv's downloads, of which the environments have hard links
@@ -76,7 +78,7 @@ class EnvironmentCache:
 
     @contextmanager
     def creating(self, key: str) -> Generator[Path]:
-        """Yield an empty environment, then make it an overlay on this interpreter. Needs the lock."""
+        """Yield an empty environment, then make it an overlay on the base. Needs the lock."""
         self._remove_environments(kept=ENVIRONMENTS_MAX - 1)
         environment = self.directory / key
         try:
