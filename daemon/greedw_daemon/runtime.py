@@ -119,12 +119,12 @@ class NodeRuntime:
         """
         self._directory, self._feed = directory, feed
         self._alarm = IdentityAlarm(feed)
-        self._history = history
+        self._history, self.data_limits = history, data_limits
+        self._allows_programs, self.installs_packages = allows_programs, installs_packages
         self.checkpoints_kept = checkpoints_kept
         """Number of checkpoints kept on disk per job; may be changed at any time."""
         self.throttle = throttle
         self.worker_threads, self.worker_resources = worker_threads, worker_resources
-        self.installs_packages, self.data_limits = installs_packages, data_limits
         self.device_losses = device_losses
         self.script_results = ScriptResults(self, self._peer_nodes)
         self._metrics_log = MetricsLog(directory.path, on_rounds=self.script_results.record_rounds)

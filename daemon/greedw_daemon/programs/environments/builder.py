@@ -2,9 +2,9 @@
 
 A member installs the submitting machine's version of each package. If that is impossible, as with
 an older Python, it takes the newest older version, and the job's user gets a warning. It never
-takes a newer one: a public package with a high version must not replace a private one of the same name.
-PyTorch and greedw stay as they are. So do their dependencies, unless the program declares one or
-another package needs a different version.
+takes a newer one: a public package with a high version must not replace a private one of the same
+name. PyTorch and greedw stay as they are. So do their dependencies, unless the program declares one
+or another package needs a different version.
 """
 
 import hashlib
