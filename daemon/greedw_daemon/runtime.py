@@ -105,6 +105,7 @@ class NodeRuntime:
         worker_resources: WorkerResources,
         device_losses: dict[JobId, list[DeviceLost]],
         allows_programs: Callable[[], bool],
+        installs_packages: Callable[[], bool],
         data_limits: Callable[[], DataLimits],
     ) -> None:
         """Start a new incarnation, whose number is on disk when this returns.
@@ -112,13 +113,14 @@ class NodeRuntime:
         ``process`` is a random id that all incarnations in this process share. ``checkpoint`` is
         the latest checkpoint to resume from. ``history`` holds the jobs of all incarnations, and
         ``device_losses`` the rounds in which their workers lost the device. ``allows_programs``
-        returns whether programs submitted by other members may run on this node, and
-        ``data_limits`` returns the configured limits for their data.
+        returns whether programs submitted by other members may run on this node,
+        ``installs_packages`` whether their packages may be installed, and ``data_limits``
+        returns the configured limits for their data.
         """
         self._directory, self._feed = directory, feed
         self._alarm = IdentityAlarm(feed)
-        self._history = history
-        self._allows_programs = allows_programs
+        self._history, self.data_limits = history, data_limits
+        self._allows_programs, self.installs_packages = allows_programs, installs_packages
         self.checkpoints_kept = checkpoints_kept
         """Number of checkpoints kept on disk per job; may be changed at any time."""
         self.throttle = throttle
