@@ -1,5 +1,6 @@
 """The distributions that are installed for an interpreter, and the dependencies among them."""
 
+import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -52,6 +53,12 @@ class Inventory:
                 if applies and not (extra and always):
                     found.append(requirement)
         return found
+
+    def optional_dependencies_of(self, name: str) -> set[str]:
+        """Return the names of the distributions that any extra of a distribution requires."""
+        distribution = self.distributions.get(name)
+        texts = (distribution.requires if distribution else None) or ()
+        return {canonicalize_name(re.split(r"[^\w.-]", t)[0]) for t in texts if "extra" in t}
 
     def with_extras(self, requirements: Iterable[Requirement]) -> Iterator[Requirement]:
         """Yield requirements, and the requirements that their extras add."""

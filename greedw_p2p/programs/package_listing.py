@@ -68,14 +68,17 @@ def list_packages(
     everything = inventory.closure(direct | used | named)
     listed = everything - direct - (inventory.closure({GREEDW, *PYTORCH}) - PYTORCH)
     listed = {name for name in listed if not inventory.is_local(name)}
-    dependencies = listed - PYTORCH & {
+    required = {
         name_of(requirement)
-        for name in listed | direct & everything
+        for name in everything
+        if not inventory.is_local(name)
         for requirement in inventory.with_extras(inventory.requirements_of(name))
-        if name_of(requirement) != name and not inventory.is_local(name)
+        if name_of(requirement) != name
     }
-
-    listed |= named & inventory.closure({GREEDW}) - {GREEDW}
+    # These must not depend on the installation of an optional package that happens to require them.
+    offered = {name for one in direct for name in inventory.optional_dependencies_of(one)}
+    dependencies = (listed & required) - PYTORCH - ((used & offered) - inventory.closure(direct))
+    listed |= (named & inventory.closure({GREEDW})) - {GREEDW}
 
     def pins(names: set[str]) -> tuple[Pin, ...]:
         return tuple(Pin(n, inventory.versions[n].public) for n in sorted(names)[:PACKAGES_MAX])
@@ -88,7 +91,7 @@ def _loaded_distributions(
 ) -> set[str]:
     """Return the distributions of loaded modules, except private ones such as startup hooks."""
     found: set[str] = set()
-    for module in loaded & providers.keys() - sys.stdlib_module_names:
+    for module in (loaded & providers.keys()) - sys.stdlib_module_names:
         if module.startswith("_"):
             continue
         for name in providers[module]:
