@@ -9,6 +9,7 @@ directory of wheels, because the network has no route to a package index.
 import contextlib
 import os
 import pty
+import re
 import select
 import shlex
 import shutil
@@ -49,6 +50,9 @@ class Machine:
     is_bare: bool = True
     has_pip: bool = False
     variables: dict[str, str] = field(default_factory=dict)
+    prefix: Sequence[str] = ()
+    """A command that runs all of the machine's processes, such as one that joins a cgroup."""
+
     files: Path = field(init=False)
     _enter: list[str] = field(init=False)
 
@@ -102,7 +106,23 @@ class Machine:
         variables = {"HOME": self.home, "LANG": "C.UTF-8", "TERM": "dumb", **self.variables}
         assignments = [f"{name}={value}" for name, value in variables.items()]
         script = f'cd; PATH="$HOME/.local/bin:$PATH"; {line}'
-        return [*self._enter, "env", "-i", *assignments, "bash", "--norc", "-c", script]
+        return [
+            *self.prefix,
+            *self._enter,
+            "env",
+            "-i",
+            *assignments,
+            "bash",
+            "--norc",
+            "-c",
+            script,
+        ]
+
+
+def tutorial_commands() -> list[tuple[str, str]]:
+    """Return the tutorial's commands, each after the name of its machine."""
+    text = (ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8")
+    return re.findall(r"^(\w+)\$ (.+)$", text, re.MULTILINE)
 
 
 @contextlib.contextmanager
@@ -195,7 +215,7 @@ def _booted(
 ) -> Iterator[None]:
     unshare = ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
     script = _boot_script(directory, machine, wheels)
-    prefix = [*network.prefix_of(machine.name), "setpriv", "--pdeathsig=KILL"]
+    prefix = [*machine.prefix, *network.prefix_of(machine.name), "setpriv", "--pdeathsig=KILL"]
     command = [*prefix, *unshare, "bash", "-c", script]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
         try:

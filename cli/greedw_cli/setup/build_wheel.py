@@ -18,6 +18,8 @@ from importlib import metadata
 from pathlib import Path
 from typing import Final
 
+from packaging.requirements import Requirement
+
 import greedw_cli
 import greedw_daemon
 import greedw_p2p
@@ -82,7 +84,7 @@ def own_wheel() -> Wheel:
         f"Name: {DISTRIBUTION}",
         f"Version: {distribution.version}",
         f"Requires-Python: {distribution.metadata['Requires-Python']}",
-        *(f"Requires-Dist: {requirement}" for requirement in requirements),
+        *(f"Requires-Dist: {one}" for one in sorted(str(Requirement(r)) for r in requirements)),
     ]
     scripts = sorted(f"{point.name} = {point.value}" for point in distribution.entry_points)
     files[".dist-info/METADATA"] = "\n".join([*fields, ""]).encode()
@@ -107,8 +109,8 @@ def _requirements(distribution: metadata.Distribution, project_file: Path) -> li
     if project_file.exists():
         project = tomllib.loads(project_file.read_text(encoding="utf-8")).get("project", {})
         if project.get("name") == DISTRIBUTION:
-            return sorted(project["dependencies"])
-    return sorted(one for one in distribution.requires or () if "extra ==" not in one)
+            return list(project["dependencies"])
+    return [one for one in distribution.requires or () if "extra ==" not in one]
 
 
 def _hash(content: bytes) -> str:
