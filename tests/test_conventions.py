@@ -35,6 +35,17 @@ ORDER_DOES_NOT_MATTER = {
     "all", "any", "bool", "frozenset", "len", "max", "min", "set", "sorted", "sum",
 }  # fmt: skip
 
+LINUX_NAME = re.compile(
+    r"memfd_create|pidfd_\w+|prctl|syscall|malloc_trim|sched_.et\w+|posix_fa\w+|fdatasync"
+    r"|epoll|unshare|setns|splice|(CLONE|MADV|MFD|F_SEAL|EPOLL|TIOC|SIOC)_?[A-Z_]+|F_ADD_SEALS"
+    r"|O_(TMPFILE|PATH|DIRECT|NOATIME)|SOCK_(CLOEXEC|NONBLOCK|SEQPACKET)|SO_PEERCRED|POLLRDHUP"
+    r"|MSG_CMSG_CLOEXEC|MAP_POPULATE|CLOCK_BOOTTIME|RUSAGE_THREAD|TCP_(INFO|CORK|QUICKACK)"
+)
+LINUX_PATH = re.compile(r"/(proc|sys)(/|$)")
+SYSTEM_PACKAGE = ROOT / "daemon/greedw_daemon/system"
+LINUX_IN_LIBRARY = {"greedw_p2p/kernels/cache.py", "greedw_p2p/programs/pytorch/devices.py"}
+"""The library cannot import the daemon. Each of these files works without its one Linux path."""
+
 Finding = tuple[int, str]
 
 
@@ -215,6 +226,30 @@ def _in_order_free_calls(tree: ast.Module) -> Iterator[ast.expr]:
                 pass
 
 
+def linux_only(tree: ast.Module) -> Iterator[Finding]:
+    """Find Linux-only names and paths, except for the wrappers of the package ``system``."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(value=ast.Name(id="system_calls")):
+                continue
+            case (
+                ast.Attribute(attr=name)
+                | ast.Call(
+                    func=ast.Name(id="getattr" | "hasattr"),
+                    args=[_, ast.Constant(value=str(name)), *_],
+                )
+            ):
+                names = [name]
+            case ast.ImportFrom(module=str(module)) if not module.startswith("greedw_"):
+                names = [alias.name for alias in node.names]
+            case ast.Constant(value=str(text)) if LINUX_PATH.match(text):
+                yield node.lineno, f"uses {text}"
+                continue
+            case _:
+                continue
+        yield from ((node.lineno, f"uses {name}") for name in names if LINUX_NAME.fullmatch(name))
+
+
 def long_functions(tree: ast.Module) -> Iterator[Finding]:
     """Find functions longer than ``FUNCTION_LINES_MAX`` lines, excluding the docstring."""
     for node in ast.walk(tree):
@@ -365,6 +400,12 @@ def test_no_code_executes_data() -> None:
     assert check(python_files(*PACKAGES), executes_data) == []
 
 
+def test_only_the_system_package_makes_linux_only_calls() -> None:
+    files = [path for path in python_files(*PACKAGES) if path.parent != SYSTEM_PACKAGE]
+    found = check(files, linux_only)
+    assert sorted(line.partition(":")[0] for line in found) == sorted(LINUX_IN_LIBRARY), found
+
+
 def test_core_uses_only_seeded_random_generators() -> None:
     assert check(core_files(), unseeded_randomness) == []
 
@@ -428,6 +469,10 @@ def test_short_file_with_one_user_is_a_fragment() -> None:
         (executes_data, "import concurrent.futures, dill"),
         (executes_data, "eval(text)"),
         (executes_data, "numpy.load(path, allow_pickle=True)"),
+        (linux_only, "cpus = os.sched_getaffinity(0)"),
+        (linux_only, "from socket import SO_PEERCRED"),
+        (linux_only, "flag = getattr(mmap, 'MAP_POPULATE', 0)"),
+        (linux_only, "open(f'/proc/{pid}/status')"),
         (unseeded_randomness, "random.shuffle(nodes)"),
         (unseeded_randomness, "from random import choice"),
         (unseeded_randomness, "rng = random.Random()"),
@@ -458,6 +503,7 @@ def test_rule_violation_is_found(
     ("rule", "source"),
     [
         (executes_data, "evaluate(text)\nimport codecs"),
+        (linux_only, "system_calls.memfd_create(name, system_calls.MFD_CLOEXEC)"),
         (unseeded_randomness, "def node(rng: random.Random): return rng.random()"),
         (unseeded_randomness, "rng = random.Random(seed)"),
         (depends_on_the_process, "entry.id()"),

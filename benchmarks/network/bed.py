@@ -25,7 +25,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import IO, Any, Final, Self
 
-from greedw_daemon.harness.cpu_group import V1_ROOT, V2_ROOT, CpuGroup
+from greedw_daemon.system.cpu_group import V1_ROOT, V2_ROOT, CpuGroup
 from network.commands import BedError, check_requirements, run
 from network.delay import DelayLine
 from network.topology import Node, Topology

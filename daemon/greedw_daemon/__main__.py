@@ -5,7 +5,6 @@ from greedw_daemon.system.platforms import require_linux
 
 require_linux("greedwd", 78)
 
-import ctypes
 import errno
 import os
 import signal
@@ -30,6 +29,7 @@ from greedw_daemon.network.listener import check_port
 from greedw_daemon.process.address_wait import AddressWaiter
 from greedw_daemon.system import log_setup
 from greedw_daemon.system.notify import Notifier
+from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.system.terminal_text import escape_controls
 from greedw_p2p.errors import ConfigError, DaemonError, StateDirInUseError
 from greedw_p2p.kernels import cache_dirs
@@ -46,7 +46,6 @@ LOCK_S: Final = 10.0
 _LOCK_POLL_S: Final = 0.02
 
 DIE_WITH_PARENT: Final = "GREEDW_DIE_WITH_PARENT"
-_PR_SET_PDEATHSIG: Final = 1
 _STDERR: Final = 2
 
 
@@ -138,10 +137,10 @@ def _exit_with_parent() -> None:
     requested = os.environ.pop(DIE_WITH_PARENT, "")
     if not requested:
         return
-    parent = str(os.getppid()) if requested == "1" else requested
-    ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-    if str(os.getppid()) != parent:  # the parent died before the prctl call
-        sys.exit(1)
+    # Under Slurm, the daemon starts with SIGTERM blocked. It handles SIGINT in the same way.
+    is_blocked = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    parent = os.getppid() if requested == "1" else int(requested) if requested.isdecimal() else 0
+    die_with_parent(parent, signal.SIGINT if is_blocked else signal.SIGTERM)
 
 
 def _fill_closed_streams() -> None:

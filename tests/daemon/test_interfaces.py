@@ -4,7 +4,7 @@ import ipaddress
 
 import pytest
 
-from greedw_daemon.network.interfaces import InterfaceAddress, ipv6_addresses, ranked
+from greedw_daemon.system.interfaces import InterfaceAddress, ipv6_addresses, ranked
 
 STABLE, TEMPORARY = "2001:db8::1", "2001:db8::c0de"
 

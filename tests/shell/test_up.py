@@ -162,7 +162,7 @@ def test_up_is_repeatable_and_replaces_only_an_unused_cluster(
     token = form("a").daemons["a"].call("invite")["token"]
     refused = greedw(*up, token)
     assert (refused.code, "add --yes" in refused.err) == (Exit.REFUSED, True)
-    joined = greedw(*up, "-", "--yes", "--json", given=token).json()
+    joined = greedw(*up, "-", *LOOPBACK, "--yes", "--json", given=token).json()
     assert (joined["joined"], joined["members"], joined["programs"]) == (True, 2, "own")
     assert not greedw(*up, token, "--json").json()["joined"]
     refused = greedw(*up, first["token"], "--yes")
@@ -174,7 +174,7 @@ def test_up_is_repeatable_and_replaces_only_an_unused_cluster(
     os.kill(status_of(directory)["pid"], signal.SIGKILL)
     assert "daemon started" in greedw("--state-dir", directory, "logs").out
     assert greedw(*down).code == Exit.REFUSED, "the other member may need its vote"
-    assert greedw(*down, "--yes", "--json").json()["left"] == "greedw"
+    assert greedw(*down, "--yes", "--json").json()["left"] == joined["cluster"]
     assert greedw(*down, "--json").json() == {"schema": 1, "left": None, "stopped": False}
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.configuration.options import parse_settings
-from greedw_daemon.worker.cgroup_limits import default_threads, free_bytes, processors
+from greedw_daemon.system.cgroup_limits import default_threads, free_bytes, processors
 from greedw_daemon.worker.hosting.process import worker_environment
 from greedw_daemon.worker.resources import WorkerResources, resolve_threads
 from greedw_p2p.errors import ConfigError

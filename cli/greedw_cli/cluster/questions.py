@@ -8,9 +8,7 @@ import typer
 from greedw_cli.console import print_stderr
 from greedw_p2p.errors import DaemonError, Exit
 
-AssumeYes = Annotated[
-    bool, typer.Option("--yes", "-y", help="Confirm without asking. This grants no permissions.")
-]
+AssumeYes = Annotated[bool, typer.Option("--yes", "-y", help="Confirm without asking.")]
 
 
 def can_ask() -> bool:

@@ -4,8 +4,9 @@ import os
 import shutil
 import stat
 import subprocess
-from pathlib import Path
 from typing import Any, Final
+
+from greedw_daemon.system import proc_files
 
 LOG_BYTES: Final = 512 * 1024
 """Bytes to read from the end of the log: several thousand lines."""
@@ -13,7 +14,6 @@ LOG_BYTES: Final = 512 * 1024
 _JOURNAL_LINES: Final = 3000
 _JOURNAL_S: Final = 10.0
 _PREFIX: Final = "GREEDW_"
-_STDERR: Final = 2
 
 
 def launch_info(pid: int | None) -> dict[str, Any]:
@@ -21,31 +21,19 @@ def launch_info(pid: int | None) -> dict[str, Any]:
     if pid is None:
         own = {name: text for name, text in os.environ.items() if name.startswith(_PREFIX)}
         return {"missing": "no daemon is running", "environment_of_command": own}
-    process = Path("/proc") / str(pid)
     try:
-        command, environment = (
-            _read_nul_separated(process / name) for name in ("cmdline", "environ")
-        )
+        command, variables = proc_files.arguments_of(pid), proc_files.environment_of(pid)
     except OSError as error:
         return {"missing": f"cannot inspect process {pid}: {error.strerror}"}
-    return {"command": command, "environment": [t for t in environment if t.startswith(_PREFIX)]}
-
-
-def stderr_of(pid: int) -> Path:
-    """Return the /proc path of a daemon's standard error, which receives its log."""
-    return Path("/proc") / str(pid) / "fd" / str(_STDERR)
-
-
-def is_user_service(pid: int) -> bool:
-    """Return whether a process belongs to a systemd user instance, not the system one."""
-    return "/user@" in (Path("/proc") / str(pid) / "cgroup").read_text(encoding="utf-8")
+    environment = [f"{name}={text}" for name, text in variables.items() if name.startswith(_PREFIX)]
+    return {"command": command, "environment": environment}
 
 
 def log_of(pid: int | None) -> str:
     """Return the end of a daemon's log, or the reason why it is unavailable."""
     if pid is None:
         return "(no daemon is running)\n"
-    target = stderr_of(pid)
+    target = proc_files.stderr_of(pid)
     try:
         if not stat.S_ISREG(target.stat().st_mode):
             return _journal_of(pid)
@@ -72,7 +60,3 @@ def _journal_of(pid: int) -> str:
     except subprocess.TimeoutExpired:
         return f"(journalctl did not respond within {_JOURNAL_S:.0f} s)\n"
     return (result.stdout + result.stderr)[-LOG_BYTES:].decode(errors="replace")
-
-
-def _read_nul_separated(path: Path) -> list[str]:
-    return [text for text in path.read_bytes().decode(errors="replace").split("\0") if text]

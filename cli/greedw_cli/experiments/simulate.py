@@ -10,8 +10,9 @@ from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line
 from greedw_cli.daemon import AsJson
 from greedw_cli.experiments.interruptions import Interrupted, InterruptHandler
-from greedw_cli.experiments.simulation_pool import SimulationPool, available_cpus
+from greedw_cli.experiments.simulation_pool import SimulationPool
 from greedw_cli.experiments.simulation_progress import SimulationProgress
+from greedw_daemon.system.cgroup_limits import processors
 from greedw_p2p.errors import Exit
 from greedw_p2p.testing.campaign import (
     CampaignSpec,
@@ -131,7 +132,7 @@ def simulate(
     mutant_names = (
         _parse_mutants(mutant) if mutant else tuple(m.name for m in MUTANTS) if mutants else ()
     )
-    campaign = _Campaign(jobs or available_cpus(), as_json=as_json)
+    campaign = _Campaign(jobs or processors(), as_json=as_json)
     with InterruptHandler(on_repeat=lambda: None) as interrupts:
         with contextlib.suppress(Interrupted):
             try:

@@ -17,11 +17,6 @@ IN_FLIGHT_PER_PROCESS = 4
 """Number of items in flight per process, so that no process waits for work."""
 
 
-def available_cpus() -> int:
-    """Return the number of CPUs that this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-
-
 class SimulationPool:
     """A pool of ``jobs`` processes. If ``jobs`` is 1, the calling process does the work.
 

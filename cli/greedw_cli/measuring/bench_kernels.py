@@ -7,11 +7,9 @@ import platform
 import statistics
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from importlib.metadata import version
 from itertools import cycle
-from pathlib import Path
 from typing import Annotated, Any, Final
 
 import numpy as np
@@ -21,7 +19,8 @@ from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson
 from greedw_cli.measuring.torch_models import Batch, torch_step, torch_version
 from greedw_daemon.configuration.settings import THREADS_MAX
-from greedw_daemon.worker.cgroup_limits import default_threads
+from greedw_daemon.system import proc_files
+from greedw_daemon.system.cgroup_limits import default_threads
 from greedw_p2p.data.images.mnist import load_digits
 from greedw_p2p.jobs.kinds import DEFAULTS, TEXT_CNN, training_kinds
 from greedw_p2p.jobs.registry import open_model
@@ -260,21 +259,13 @@ def _machine_info(torch: str | None) -> dict[str, Any]:
     from greedw_p2p.kernels.simd import LANES  # noqa: PLC0415
 
     return {
-        "processor": _processor(),
+        "processor": proc_files.processor_name(),
         "lanes": LANES,
         "python": platform.python_version(),
         "numpy": version("numpy"),
         "numba": version("numba"),
         "torch": torch,
     }
-
-
-def _processor() -> str:
-    with suppress(OSError):
-        for line in Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines():
-            if line.startswith("model name"):
-                return line.partition(":")[2].strip()
-    return platform.machine()
 
 
 def _as_json(results: Sequence[StepTimes]) -> dict[str, Any]:

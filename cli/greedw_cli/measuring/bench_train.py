@@ -1,6 +1,5 @@
 """The ``bench train`` command: an ablation of plans, shares, work stealing and overlap."""
 
-import contextlib
 import os
 import platform
 import time
@@ -27,6 +26,7 @@ from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import common_slowdown, set_conditions
 from greedw_daemon.harness.lab_profile import PROFILES, load_profile
+from greedw_daemon.system import proc_files
 from greedw_p2p.jobs.kinds import PAGERANK, training_kinds
 from greedw_p2p.jobs.spec import Shares
 from greedw_p2p.limits import MEMBERS_MAX
@@ -240,14 +240,8 @@ def _parse_choices(text: str, allowed: Iterable[str] | None, option: str) -> lis
 
 def machine_info() -> dict[str, str]:
     """Return the machine details needed to interpret the results."""
-    cpu = ""
-    with contextlib.suppress(OSError):
-        for line in Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines():
-            if line.startswith("model name"):
-                cpu = line.partition(":")[2].strip()
-                break
     return {
-        "cpu": cpu or platform.machine(),
+        "cpu": proc_files.processor_name(),
         "cores": str(os.cpu_count()),
         "kernel": platform.release(),
         "python": platform.python_version(),

@@ -21,6 +21,7 @@ from greedw_cli.models.trained_program import (
     run_request,
     trained_program_of,
 )
+from greedw_daemon.system import proc_files
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.jobs.kinds import PROGRAM
 
@@ -111,7 +112,7 @@ def main(encoded_request: bytes) -> _DirectoryResponse:
 
 
 def _write_model(request: _DirectoryRequest) -> _DirectoryResponse:
-    directory = Path(f"/proc/self/fd/{request.descriptor}")
+    directory = proc_files.descriptor_path(request.descriptor)
     trained_program_of(request).save_pretrained(directory)
     arrays: list[str] = []
     for path in sorted(directory.rglob("*.safetensors")):

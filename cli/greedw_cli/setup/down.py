@@ -37,7 +37,7 @@ def down(
     """
     if hosts:
         check_hosts(hosts)
-        results = take_down_hosts(hosts)
+        results = take_down_hosts(hosts, assume_yes=assume_yes)
         if as_json:
             print_json({"schema": 1, "hosts": results})
         raise_failures(results)

@@ -4,13 +4,13 @@ import ipaddress
 from collections.abc import Sequence
 
 from greedw_daemon.network.addresses import DEFAULT_PORT
-from greedw_daemon.network.interfaces import (
+from greedw_daemon.network.listener import check_port
+from greedw_daemon.system.interfaces import (
     addresses_for_peers,
     all_addresses,
     route_source,
     vpn_addresses,
 )
-from greedw_daemon.network.listener import check_port
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError
 

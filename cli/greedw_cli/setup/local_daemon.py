@@ -11,11 +11,11 @@ from typing import BinaryIO, Final
 
 from greedw_cli.cluster.members import JOIN_S, LEAVE_S, wait_admitted
 from greedw_cli.daemon import CALL_TIMEOUT_S
-from greedw_cli.diagnosis.daemon_process import stderr_of
 from greedw_cli.machine.shutdown import shut_down
 from greedw_cli.waiting import START_TIMEOUT_S, WaitingClient
 from greedw_daemon.cluster.state_dir import DAEMON_LOG, StateDir
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, JOIN_VARIABLE, variable_of
+from greedw_daemon.system.proc_files import stderr_of
 from greedw_p2p.errors import DaemonError, Exit, StateDirInUseError
 from greedw_p2p.node.status import NodeStatus
 

@@ -1,6 +1,9 @@
-"""Start the daemon for ``greedw up``, or restart it if its settings must change."""
+"""The daemon of ``greedw up``: start it, restart it with new settings, or stay as its parent."""
 
+import os
+import signal
 import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +23,9 @@ from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit
 
 _UNFINISHED: Final = frozenset({"queued", "preparing", "running", "waiting", "paused"})
+
+_SIGNAL_EXIT: Final = 128
+"""Base of the exit code for a process that a signal ended, as in a shell."""
 
 
 def ensure_daemon(
@@ -66,6 +72,26 @@ def ensure_daemon(
     return start_daemon(
         directory, {**options, **listen}, ends_with_caller=foreground, logs_to_file=not foreground
     )
+
+
+def exit_on_sigterm() -> None:
+    """Let SIGTERM end the setup. A container's first process ignores signals without a handler."""
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(_SIGNAL_EXIT + number))
+
+
+def supervise(daemon: subprocess.Popen[bytes]) -> int:
+    """Forward signals to the daemon until it exits, and return its exit code."""
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda received, _: os.kill(daemon.pid, received))
+    # The daemon has no terminal, so it would reload its settings when this one closes.
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        on_hangup = signal.SIGTERM if sys.stderr.isatty() else signal.SIGHUP
+        signal.signal(signal.SIGHUP, lambda *_: os.kill(daemon.pid, on_hangup))
+    while daemon.returncode is None:
+        pid, status = os.wait()  # a container's first process also inherits all orphans
+        if pid == daemon.pid:
+            daemon.returncode = os.waitstatus_to_exitcode(status)
+    return daemon.returncode if daemon.returncode >= 0 else _SIGNAL_EXIT - daemon.returncode
 
 
 def unfinished_jobs(status: Mapping[str, Any]) -> list[str]:

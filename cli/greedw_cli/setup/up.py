@@ -31,8 +31,7 @@ from greedw_cli.setup.local_daemon import (
     is_running,
     stop_daemon,
 )
-from greedw_cli.setup.local_foreground import exit_on_sigterm, supervise
-from greedw_cli.setup.local_start import ensure_daemon
+from greedw_cli.setup.local_start import ensure_daemon, exit_on_sigterm, supervise
 from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, set_up_hosts
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster import join as join_protocol
@@ -40,7 +39,7 @@ from greedw_daemon.cluster.state_dir import read_cluster
 from greedw_daemon.configuration.program_permission import ProgramPolicy
 from greedw_daemon.configuration.sources import JOIN_VARIABLE
 from greedw_daemon.network.addresses import is_loopback, parse_listen
-from greedw_daemon.network.interfaces import vpn_addresses
+from greedw_daemon.system.interfaces import vpn_addresses
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.invitation import Invitation, extract_token
 from greedw_p2p.node.status import NodeState, NodeStatus

@@ -12,6 +12,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
+from greedw_daemon.system import proc_files
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.limits import MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
 from greedw_p2p.snapshot import Snapshot
@@ -122,7 +123,7 @@ def _link(path: Path, snapshot: Snapshot, on_step: OnStep) -> bool:
     on_step(DiskStep.OPEN, path)
     try:
         # With a directory descriptor, Python calls linkat, which can follow the link in /proc.
-        source = f"/proc/self/fd/{snapshot.descriptor}"
+        source = proc_files.descriptor_path(snapshot.descriptor)
         os.link(source, path, src_dir_fd=snapshot.descriptor, follow_symlinks=True)
     except OSError:  # the file is in memory or deleted, or the file system has no hard links
         return False

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from greedw_daemon.cluster.state_files import chown_to_directory_owner
+from greedw_daemon.system import proc_files
 from greedw_p2p.errors import StateDirError, StateDirInUseError
 
 LOCK: Final = "lock"
@@ -176,7 +177,6 @@ def _acquire(descriptor: int, directory: Path, kind: int = fcntl.LOCK_EX) -> Non
 def _namespace_id() -> str:
     """Return an id of this PID namespace that is unique across machines and containers."""
     try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-        return f"{boot} {os.readlink('/proc/self/ns/pid')}"
+        return proc_files.pid_namespace_id()
     except OSError:  # without /proc, fall back to the host name
         return socket.gethostname()

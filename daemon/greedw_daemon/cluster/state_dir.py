@@ -24,6 +24,7 @@ The directory has mode 0700 and its files have mode 0600::
     control.sock    the control socket of the running daemon
     checkpoints     job checkpoints (package ``checkpoints``)
     data            job data fetched from other members (``datasets.store``)
+    environments    the packages that were installed for jobs (``programs.environments``)
     programs        the users' programs of jobs, by digest (``programs.files``)
     queue           the initial states of queued jobs (``jobs.queue_store``)
 

@@ -27,9 +27,9 @@ from greedw_daemon.network.addresses import (
     parse_listen,
     resolve_name,
 )
+from greedw_daemon.system.cgroup_limits import processors
 from greedw_daemon.system.log_setup import FORMATS, LEVELS
 from greedw_daemon.system.throttle import Hours, parse_hours, parse_percent
-from greedw_daemon.worker.cgroup_limits import processors
 from greedw_daemon.worker.resources import AUTO, WorkerResources
 from greedw_p2p.errors import ConfigError
 from greedw_p2p.limits import CHECKPOINTS_KEPT

@@ -7,7 +7,7 @@ import os
 import shlex
 import socket
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -25,6 +25,7 @@ from greedw_daemon.configuration.settings import (
 from greedw_daemon.control.server import BODY_PREFIX
 from greedw_daemon.control.starting import is_starting
 from greedw_daemon.network.authenticator import TlsAuthenticator
+from greedw_daemon.system.proc_files import descriptor_path
 from greedw_p2p.errors import ConfigError, DaemonError, Exit, StateDirError, StateDirInUseError
 
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -79,7 +80,7 @@ class ControlClient:
         with self._connect() as connection:
             try:
                 connection.sendall(request)
-                response = _read_line(connection, name)
+                response = _read_line(connection, name, self._keeps_waiting)
             except TimeoutError:
                 raise self._timeout_error(name) from None
             except OSError as error:
@@ -96,6 +97,10 @@ class ControlClient:
             )
         except DaemonError:
             return ""
+
+    def _keeps_waiting(self) -> bool:
+        """Return whether to restart the timeout of the current call."""
+        return False
 
     def _timeout_error(self, name: str) -> DaemonError:
         progress = "" if name == STARTING else self.startup_progress()
@@ -147,12 +152,10 @@ class ControlClient:
             try:
                 directory = os.open(self._state_dir, os.O_DIRECTORY | os.O_CLOEXEC)
                 stack.callback(os.close, directory)
-                connection = stack.enter_context(
-                    socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
-                )
+                connection = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
                 connection.settimeout(self._timeout_s)
-                # Socket paths are limited to 107 bytes; the /proc/self/fd path is always short.
-                connection.connect(f"/proc/self/fd/{directory}/{CONTROL_SOCKET}")
+                # Socket paths are limited to 107 bytes; the descriptor's path is always short.
+                connection.connect(str(descriptor_path(directory) / CONTROL_SOCKET))
             except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
                 raise DaemonError(
                     f"no daemon is running on {self._state_dir}",
@@ -275,10 +278,15 @@ def _open_state_dir(state_dir: Path, name: str | None) -> Generator[StateDir]:
         raise DaemonError(str(error), hint=error.hint) from error
 
 
-def _read_line(connection: socket.socket, call: str) -> bytes:
+def _read_line(connection: socket.socket, call: str, keeps_waiting: Callable[[], bool]) -> bytes:
     data = bytearray()
     while not data.endswith(b"\n"):
-        piece = connection.recv(65_536)
+        try:
+            piece = connection.recv(65_536)
+        except TimeoutError:
+            if keeps_waiting():
+                continue
+            raise
         if not piece:
             raise _disconnect_error(call)
         data += piece

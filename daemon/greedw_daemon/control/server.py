@@ -12,13 +12,14 @@ import contextlib
 import json
 import os
 import socket
-import struct
 from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Any, Final, cast
 
 from greedw_daemon.cluster.state_dir import CONTROL_SOCKET
+from greedw_daemon.system import proc_files
 from greedw_daemon.system.log_setup import get_logger
+from greedw_daemon.system.system_calls import peer_uid
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.errors import ConfigError, DaemonError, Exit, GreedwError, StateDirError
 
@@ -42,7 +43,6 @@ _TRANSFER_CALLS: Final = frozenset({"stop", "leave", "evict", "audit"})
 """Calls that get keepalives although a disconnect does not cancel them. They may wait for a state
 transfer, and the daemon derives their timeout from the state's size."""
 
-_PEER_CREDENTIALS: Final = struct.Struct("3i")  # pid, uid, gid: struct ucred
 
 Handler = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
@@ -78,7 +78,7 @@ class ControlServer:
         except OSError as error:
             raise StateDirError(
                 f"cannot create the control socket {self._path}: {error.strerror}",
-                hint=_proc_hint(),
+                hint=proc_files.mount_hint(),
             ) from error
         self._server = await asyncio.start_unix_server(
             self._on_connection, sock=listening, limit=LINE_BYTES_MAX
@@ -98,7 +98,7 @@ class ControlServer:
         return self._file is not None and _file_id(self._path) == self._file
 
     def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        uid = _uid_of(writer)
+        uid = peer_uid(writer.get_extra_info("socket"))
         if uid not in {os.geteuid(), ROOT}:
             log.warning("control connection refused", uid=uid)
             writer.close()
@@ -227,13 +227,6 @@ def _error_response(error: GreedwError) -> bytes:
     return json.dumps({"ok": False, "error": described}).encode() + b"\n"
 
 
-def _uid_of(writer: asyncio.StreamWriter) -> int:
-    """Return the peer's user id, as reported by the kernel."""
-    connection: Any = writer.get_extra_info("socket")
-    data = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
-    return int(_PEER_CREDENTIALS.unpack(data)[1])
-
-
 def _file_id(path: Path) -> tuple[int, int] | None:
     try:
         found = path.stat()
@@ -242,19 +235,15 @@ def _file_id(path: Path) -> tuple[int, int] | None:
     return found.st_dev, found.st_ino
 
 
-def _proc_hint() -> str:
-    return "" if Path("/proc/self/fd").exists() else "mount /proc, which greedw needs"
-
-
 def _bind(path: Path) -> socket.socket:
     """Bind the socket with mode 0600 from the start, regardless of the length of its path."""
     directory = os.open(path.parent, os.O_DIRECTORY | os.O_CLOEXEC)
-    listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
+    listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         path.unlink(missing_ok=True)
         # On Linux, the socket file inherits the mode of the socket.
         os.fchmod(listening.fileno(), 0o600)
-        listening.bind(f"/proc/self/fd/{directory}/{path.name}")
+        listening.bind(str(proc_files.descriptor_path(directory) / path.name))
     except OSError:
         listening.close()
         raise

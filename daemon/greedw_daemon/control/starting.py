@@ -12,6 +12,7 @@ from typing import Final
 
 from greedw_daemon.cluster.state_dir import LOCK
 from greedw_daemon.configuration.settings import default_state_dir, parse_directory
+from greedw_daemon.system import proc_files
 from greedw_p2p.errors import ConfigError
 
 _OPTION: Final = "--state-dir"
@@ -21,7 +22,7 @@ _DAEMON_COMMANDS: Final = frozenset({"greedwd", "greedw_daemon"})
 def is_starting(directory: Path) -> bool:
     """Return whether the directory is locked or a ``greedwd`` process exists for it."""
     return _is_locked(directory) or any(
-        _is_daemon_of(process, directory) for process in Path("/proc").glob("[0-9]*")
+        _is_daemon_of(pid, directory) for pid in proc_files.process_ids()
     )
 
 
@@ -43,18 +44,20 @@ def _is_locked(directory: Path) -> bool:
     return False
 
 
-def _is_daemon_of(process: Path, directory: Path) -> bool:
+def _is_daemon_of(pid: int, directory: Path) -> bool:
     """Return whether a process is a ``greedwd`` for the directory, even before it locks it."""
     # The process may have exited, belong to another user, or be about to fail on an invalid file.
     with contextlib.suppress(OSError, ConfigError):
-        arguments = process.joinpath("cmdline").read_bytes().decode(errors="replace").split("\0")
+        arguments = proc_files.arguments_of(pid)
         if not any(os.path.basename(a) in _DAEMON_COMMANDS for a in arguments):
             return False
         chosen = _state_dir_option(arguments)
         state_dir = (
-            parse_directory(chosen, _OPTION) if chosen else default_state_dir(_environment(process))
+            parse_directory(chosen, _OPTION)
+            if chosen
+            else default_state_dir(proc_files.environment_of(pid))
         )
-        cwd = process.joinpath("cwd").readlink()
+        cwd = proc_files.working_directory_of(pid)
         return (cwd / state_dir).resolve() == directory.resolve()
     return False
 
@@ -66,8 +69,3 @@ def _state_dir_option(arguments: list[str]) -> str:
         if argument.startswith(f"{_OPTION}="):
             return argument.partition("=")[2]
     return ""
-
-
-def _environment(process: Path) -> dict[str, str]:
-    lines = process.joinpath("environ").read_bytes().decode(errors="replace").split("\0")
-    return {name: value for name, _, value in (line.partition("=") for line in lines)}

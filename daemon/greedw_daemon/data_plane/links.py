@@ -16,18 +16,15 @@ immediately, so all chunks of the send window would otherwise be copied three ti
 caches, before any of them is sent.
 """
 
-import array
 import asyncio
 import contextlib
-import fcntl
 import socket
-import termios
 from collections import deque
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Any, Final, Protocol, TypeAlias, cast
 
-from greedw_daemon.system.tcp_info import TcpInfo, tcp_info_of
+from greedw_daemon.system.tcp_info import TcpInfo, tcp_info_of, unacknowledged_bytes
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import KIB
@@ -159,7 +156,7 @@ class BulkLink(asyncio.BufferedProtocol):
         if sock is None:
             return False
         pending_bytes = (
-            self._unsent_bytes + transport.get_write_buffer_size() + _unacknowledged_bytes(sock)
+            self._unsent_bytes + transport.get_write_buffer_size() + unacknowledged_bytes(sock)
         )
         delivered = self.sent_bytes - pending_bytes
         if not pending_bytes or self._delivered_us is None or delivered != self._delivered_bytes:
@@ -445,10 +442,3 @@ def _shut_down(sock: socket.socket) -> None:
             same.shutdown(socket.SHUT_RDWR)
         finally:
             same.detach()
-
-
-def _unacknowledged_bytes(sock: socket.socket) -> int:
-    """Return the number of bytes in the kernel's send queue that are not yet acknowledged."""
-    count = array.array("i", [0])
-    fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, count)
-    return count[0]

@@ -28,6 +28,7 @@ from greedw_daemon.harness.process import (
     DaemonProcess,
     Popen,
 )
+from greedw_daemon.system import proc_files
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit
 
@@ -263,12 +264,11 @@ class LocalCluster:
 
     def strays(self) -> list[int]:
         """Return the PIDs of this harness's running processes, including workers."""
-        marker = f"{TAG_VARIABLE}={self._tag}".encode()
         found: list[int] = []
-        for path in Path("/proc").glob("[0-9]*/environ"):
+        for pid in proc_files.process_ids():
             with contextlib.suppress(OSError):  # the process exited or belongs to another user
-                if marker in path.read_bytes().split(b"\0"):
-                    found.append(int(path.parent.name))
+                if proc_files.environment_of(pid).get(TAG_VARIABLE) == self._tag:
+                    found.append(pid)
         return found
 
     def leftovers(self) -> list[str]:

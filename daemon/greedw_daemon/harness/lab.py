@@ -12,10 +12,10 @@ from typing import Final
 
 from greedw_daemon.emulation.conditions import VARIABLE, Conditions, NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.cpu_group import CpuGroup
 from greedw_daemon.harness.lab_profile import LabProfile
 from greedw_daemon.harness.namespace_network import NamespaceNetwork
 from greedw_daemon.harness.process import DaemonProcess
+from greedw_daemon.system.cpu_group import CpuGroup
 
 CONDITIONS_FILE: Final = "conditions"
 """Name of the conditions file in the cluster's directory."""

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, variable_of
 from greedw_daemon.control.client import STARTING_S, ControlClient
+from greedw_daemon.system import proc_files
 from greedw_p2p.errors import DaemonError, Exit
 
 CALL_TIMEOUT_S: Final = 10.0
@@ -36,7 +37,7 @@ _ONE_THREAD: Final = {variable_of("threads"): "1"}
 Popen = Callable[..., subprocess.Popen[bytes]]
 """A function with the signature of ``subprocess.Popen``."""
 
-_WORKER_MODULE: Final = b"greedw_daemon.worker.main"
+_WORKER_MODULE: Final = "greedw_daemon.worker.main"
 
 _NOT_INHERITED: Final = frozenset({"NOTIFY_SOCKET", "WATCHDOG_USEC", "GREEDW_STATE_DIR"})
 
@@ -182,9 +183,7 @@ class DaemonProcess:
 
     def children(self) -> list[int]:
         """Return the PIDs of the daemon's workers, excluding its other child processes."""
-        path = Path(f"/proc/{self.pid}/task/{self.pid}/children")
-        found = [int(word) for word in path.read_text(encoding="ascii").split()]
-        return [pid for pid in found if _is_worker(pid)]
+        return [pid for pid in proc_files.children_of(self.pid) if _is_worker(pid)]
 
     def log(self) -> str:
         """Return the daemon's complete log."""
@@ -213,7 +212,7 @@ class DaemonProcess:
 
 def _is_worker(pid: int) -> bool:
     try:
-        return _WORKER_MODULE in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        return _WORKER_MODULE in proc_files.arguments_of(pid)
     except OSError:  # the process has exited
         return False
 

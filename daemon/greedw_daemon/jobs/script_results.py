@@ -25,6 +25,7 @@ from greedw_daemon.history.metrics_log import JOBS_KEPT, RoundMetrics
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.jobs.snapshots import fetch_snapshot
 from greedw_daemon.network.content import Content
+from greedw_daemon.system import proc_files
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import CheckpointError, PeerError
 from greedw_p2p.ids import JobId, NodeId
@@ -214,7 +215,7 @@ class ScriptResults:
                 failures.append(str(error))
                 continue
             await self._run(
-                self._files(job).add_state, step, Path(f"/proc/self/fd/{found.descriptor}")
+                self._files(job).add_state, step, proc_files.descriptor_path(found.descriptor)
             )
             return []
         return failures

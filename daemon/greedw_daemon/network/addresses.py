@@ -11,7 +11,7 @@ import socket
 from functools import cache
 from typing import Final
 
-from greedw_daemon.network.interfaces import (
+from greedw_daemon.system.interfaces import (
     addresses_for_peers,
     is_interface_name,
     routable_addresses,

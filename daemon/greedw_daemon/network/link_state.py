@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_daemon.network.interfaces import INTERFACES, all_addresses
+from greedw_daemon.system.interfaces import INTERFACES, all_addresses
 from greedw_p2p.node.status import HealthWarning
 
 SUBJECT: Final = "network"

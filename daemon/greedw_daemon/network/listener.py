@@ -209,7 +209,7 @@ def check_port(host: str, port: int) -> None:
 def _bind(host: str, port: int) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        listening = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
+        listening = socket.socket(family, socket.SOCK_STREAM)
     except OSError as error:
         raise _cannot_listen(error, host, port) from error
     try:

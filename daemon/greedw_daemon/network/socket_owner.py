@@ -7,14 +7,13 @@ gives the owner of each socket, as used by identd (RFC 1413).
 import ipaddress
 import os
 import pwd
-from pathlib import Path
 from typing import Final
 
 from greedw_daemon.network.handshake import HandshakeStream
+from greedw_daemon.system.proc_files import TCP_TABLES
 from greedw_p2p.config import Address
 from greedw_p2p.errors import HandshakeError
 
-_TABLES: Final = (Path("/proc/self/net/tcp"), Path("/proc/self/net/tcp6"))
 _UID_FIELD: Final = 4
 """Index among the fields that follow the two addresses."""
 
@@ -36,7 +35,7 @@ def owner_of(local: Address, remote: Address) -> int | None:
     Return None if the socket does not exist or no process holds it. The kernel attributes a closed
     or not yet accepted socket to root.
     """
-    for table in _TABLES:
+    for table in TCP_TABLES:
         is_tcp6 = table.name == "tcp6"
         pattern = (
             f" {_format_address(local, is_tcp6=is_tcp6)} "

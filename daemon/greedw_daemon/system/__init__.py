@@ -1,1 +1,1 @@
-"""The daemon's interfaces to the operating system and to asyncio."""
+"""Interfaces to the operating system and to asyncio. Only this package makes Linux-only calls."""

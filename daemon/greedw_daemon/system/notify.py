@@ -60,7 +60,7 @@ class Notifier:
 
 
 def _connect(target: str) -> socket.socket:
-    notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
+    notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         notify.settimeout(0)
         # "@" stands for the zero byte of an abstract address.

@@ -1,10 +1,18 @@
-"""System calls that the standard library provides only if built against a recent glibc.
+"""Linux-only system calls for memory files, processes and Unix sockets.
 
-conda-forge and older standalone Python builds lack them. The kernel has had them since Linux 5.3.
+The standard library provides ``memfd_create`` and ``pidfd_open`` only if it is built against a
+recent glibc, which conda-forge's and older standalone builds are not. Both need Linux 5.3.
 """
 
 import ctypes
+import fcntl
+import mmap
 import os
+import select
+import socket
+import struct
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 MFD_CLOEXEC: Final = 0x1
@@ -14,6 +22,11 @@ F_SEAL_SEAL: Final = 0x1
 F_SEAL_SHRINK: Final = 0x2
 F_SEAL_GROW: Final = 0x4
 
+MAP_PREFAULT: Final[int] = getattr(mmap, "MAP_POPULATE", 0)
+RECEIVE_CLOEXEC: Final = socket.MSG_CMSG_CLOEXEC
+"""Flag of ``recvmsg`` that keeps received descriptors from being inherited."""
+
+_PEER_CREDENTIALS: Final = struct.Struct("3i")  # pid, uid, gid: struct ucred
 _MEMFD_CREATE: Final = {"x86_64": 319, "aarch64": 279}
 _PIDFD_OPEN: Final = {"x86_64": 434, "aarch64": 434}
 
@@ -27,6 +40,50 @@ def memfd_create(name: str, flags: int) -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, flags)
     return _call(_MEMFD_CREATE, ctypes.c_char_p(name.encode()), ctypes.c_uint(flags))
+
+
+def seal_size(descriptor: int) -> None:
+    """Fix the size of a memory file that was created with ``MFD_ALLOW_SEALING``."""
+    fcntl.fcntl(descriptor, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL)
+
+
+def reserve(descriptor: int, nbytes: int) -> None:
+    """Allocate a file's first bytes, so that a later write cannot fail; raises OSError."""
+    os.posix_fallocate(descriptor, 0, nbytes)
+
+
+def punch_hole(mapping: mmap.mmap, start: int, nbytes: int) -> None:
+    """Free pages of a shared mapping, which then read as zeros; raises OSError."""
+    mapping.madvise(mmap.MADV_REMOVE, start, nbytes)
+
+
+def open_unnamed(directory: Path) -> int:
+    """Create a file without a name, which can be linked later; raises OSError, as on NFS."""
+    return os.open(directory, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
+
+
+def trim_heap() -> None:
+    """Return the allocator's free memory to the system, if the C library is glibc."""
+    with suppress(AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+def packet_socket_pair() -> tuple[socket.socket, socket.socket]:
+    """Return two connected sockets that preserve message boundaries."""
+    return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+
+def wait_for_hangup(channel: socket.socket) -> None:
+    """Block until the other end of a socket is closed, without reading from it."""
+    poller = select.poll()
+    poller.register(channel, select.POLLRDHUP)
+    poller.poll()
+
+
+def peer_uid(connection: socket.socket) -> int:
+    """Return the user id of the process at the other end of a Unix socket."""
+    data = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+    return int(_PEER_CREDENTIALS.unpack(data)[1])
 
 
 def pidfd_open(process: int) -> int:

@@ -4,9 +4,12 @@ Other systems have no equivalent, and very old kernels return a shorter struct. 
 result is None.
 """
 
+import array
 import asyncio
+import fcntl
 import socket
 import struct
+import termios
 from typing import Any, Final, NamedTuple
 
 _OPTION: Final[int | None] = getattr(socket, "TCP_INFO", None)
@@ -68,3 +71,10 @@ def tcp_info_of(transport: asyncio.Transport) -> TcpInfo | None:
     # uvloop returns a proxy that has the methods of a socket but not its type.
     sock: Any = transport.get_extra_info("socket")
     return emulated if emulated is not None or sock is None else read_tcp_info(sock)
+
+
+def unacknowledged_bytes(sock: socket.socket) -> int:
+    """Return the number of bytes in the kernel's send queue that are not yet acknowledged."""
+    count = array.array("i", [0])
+    fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, count)
+    return count[0]

@@ -15,6 +15,7 @@ import threadpoolctl
 
 from greedw_daemon.emulation.conditions import current_lab_node, job_hash
 from greedw_daemon.emulation.slow_job import with_slowdown
+from greedw_daemon.system.system_calls import trim_heap
 from greedw_daemon.worker.calibration import (
     calibrate_job,
     compute_for_timing,
@@ -35,7 +36,6 @@ from greedw_daemon.worker.programs.program_memory import (
     check_micro_batch,
     check_vectors,
     memory_headroom,
-    trim_heap,
 )
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_daemon.worker.shared_memory import SharedMemory, read_model_labels

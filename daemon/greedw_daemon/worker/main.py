@@ -17,7 +17,6 @@ only when a job needs it.
 
 import faulthandler
 import os
-import select
 import signal
 import socket
 import sys
@@ -29,6 +28,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
+from greedw_daemon.system import proc_files, system_calls
+from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.worker.job_loading import open_data, open_job, preload, reopen_job, time_step
 from greedw_daemon.worker.live_state import LiveState
 from greedw_daemon.worker.messages import (
@@ -64,7 +65,6 @@ from greedw_daemon.worker.messages import (
     send_message,
     truncate_text,
 )
-from greedw_daemon.worker.parent_death import die_with_parent
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.share_computer import ShareComputer, share_report
 from greedw_daemon.worker.solo_trainer import SoloTrainer
@@ -75,7 +75,7 @@ from greedw_p2p.jobs.replica import SpeculativeReplica
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, HeldOutLoss
 from greedw_p2p.snapshot import Snapshot
 
-_OOM_SCORE: Final = "500"
+_OOM_SCORE: Final = 500
 """OOM score adjustment: adds half of the host's memory to the process's usage. The default is 0."""
 
 _NICENESS: Final = 5
@@ -93,7 +93,7 @@ def main() -> None:
     die_with_parent(parent)
     if threads > 1:
         _lower_priority()
-    _raise_oom_score()
+    proc_files.set_oom_score(_OOM_SCORE)
     _ensure_valid_cwd()
     # A service manager that stops the daemon also sends SIGTERM to the worker, but the current
     # round must finish. Only the daemon decides when its workers exit.
@@ -118,16 +118,7 @@ def main() -> None:
 def _lower_priority() -> None:
     """Lower this process's CPU priority below the daemon's and the user's programs'."""
     os.nice(_NICENESS)
-    with suppress(OSError):  # without autogroups, the process's niceness is sufficient
-        # With autogroup scheduling, the kernel uses the session's niceness. The worker has its own
-        # session.
-        Path("/proc/self/autogroup").write_text(str(_NICENESS), encoding="ascii")
-
-
-def _raise_oom_score() -> None:
-    """Make the OOM killer choose this process instead of the daemon."""
-    with suppress(OSError):  # best effort: a sandbox may deny access to /proc
-        Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
+    proc_files.set_session_niceness(_NICENESS)  # the worker has its own session
 
 
 def _ensure_valid_cwd() -> None:
@@ -140,9 +131,7 @@ def _ensure_valid_cwd() -> None:
 
 def _exit_on_hangup(channel: socket.socket) -> None:
     """Exit the process when the daemon closes its end of the socket."""
-    poller = select.poll()
-    poller.register(channel, select.POLLRDHUP)
-    poller.poll()
+    system_calls.wait_for_hangup(channel)
     os._exit(0)  # nothing to clean up: the shared memory is anonymous, and the kernel frees it
 
 

@@ -18,6 +18,7 @@ from typing import Annotated, Final, Protocol
 
 import msgspec
 
+from greedw_daemon.system.system_calls import RECEIVE_CLOEXEC
 from greedw_daemon.worker.snapshot_files import open_snapshot
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.executor.reports import Applied as Applied
@@ -293,9 +294,7 @@ def receive_packet(channel: socket.socket, flags: int = 0) -> tuple[bytes, Snaps
         CheckpointError: the snapshot cannot be read.
     """
     space = socket.CMSG_LEN(_DESCRIPTOR_BYTES)
-    packet, ancillary, _, _ = channel.recvmsg(
-        PACKET_BYTES_MAX, space, flags | socket.MSG_CMSG_CLOEXEC
-    )
+    packet, ancillary, _, _ = channel.recvmsg(PACKET_BYTES_MAX, space, flags | RECEIVE_CLOEXEC)
     data = ancillary[0][2] if ancillary else b""
     return packet, open_snapshot(int.from_bytes(data, sys.byteorder)) if data else None
 

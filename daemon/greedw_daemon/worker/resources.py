@@ -4,7 +4,7 @@ import sys
 from dataclasses import dataclass
 from typing import Final
 
-from greedw_daemon.worker.cgroup_limits import default_threads
+from greedw_daemon.system.cgroup_limits import default_threads
 
 AUTO: Final = "auto"
 

@@ -8,8 +8,9 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
+
+from greedw_daemon.system.proc_files import schedstat_path
 
 CONTENTION_PERCENT: Final = 25
 """A process competes for its cores if its run-queue wait exceeds this percentage of its working
@@ -35,7 +36,7 @@ class RunQueueWait:
         self._total_at_begin_ns = 0
         if is_counted:
             with suppress(OSError):
-                self._schedstat = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
+                self._schedstat = os.open(schedstat_path(), os.O_RDONLY | os.O_CLOEXEC)
 
     def begin(self) -> int:
         """Mark the start of some work, and return the time from ``time.perf_counter_ns``."""
@@ -72,7 +73,7 @@ class CpuContention:
 
     def __init__(self, pid: int, slowdown: Callable[[], float] = lambda: 1.0) -> None:
         self._slowdown = slowdown
-        self._schedstat = Path(f"/proc/{pid}/schedstat")
+        self._schedstat = schedstat_path(pid)
         self._cpu_ns = 0
         self._run_queue_ns = 0
 

@@ -22,7 +22,6 @@ for the regions that it uses.
 """
 
 import errno
-import fcntl
 import mmap
 import os
 import sys
@@ -30,17 +29,16 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum, auto
-from pathlib import Path
 from typing import Final, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_daemon.system import system_calls
-from greedw_daemon.worker.cgroup_limits import free_bytes
+from greedw_daemon.system import proc_files, system_calls
+from greedw_daemon.system.cgroup_limits import free_bytes
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import Gradient, JobLayout
-from greedw_p2p.limits import ENTRIES_KEPT, KIB, MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
+from greedw_p2p.limits import ENTRIES_KEPT, MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
 
 REGION_ALIGNMENT: Final = mmap.PAGESIZE
 """Bytes; regions never share a page or a cache line, and kernels may rely on 64-byte alignment."""
@@ -55,8 +53,6 @@ RESULTS_BYTES: Final = 256 * MIB
 
 PREFAULTED_VECTOR_BYTES_MAX: Final = 16 * MIB
 """Size of a gradient up to which the memory is prefaulted, whatever the size of the state."""
-
-_SEALS: Final = system_calls.F_SEAL_SHRINK | system_calls.F_SEAL_GROW | system_calls.F_SEAL_SEAL
 
 assert REGION_ALIGNMENT % 64 == 0
 
@@ -152,7 +148,7 @@ class SharedMemory:
         """Punch a hole into the memory. The hole reads as zeros."""
         if start < stop:
             with suppress(OSError):  # a sandbox may lack the call; the pages then stay allocated
-                self._mapping.madvise(mmap.MADV_REMOVE, start, stop - start)
+                system_calls.punch_hole(self._mapping, start, stop - start)
 
     @classmethod
     def allocate(cls, descriptor: int, layout: JobLayout, model_labels: str = "") -> Self:
@@ -172,13 +168,13 @@ class SharedMemory:
             if is_large(layout):
                 os.ftruncate(descriptor, total)
             else:
-                os.posix_fallocate(descriptor, 0, total)
+                system_calls.reserve(descriptor, total)
         except OSError as error:
             if error.errno not in {errno.ENOMEM, errno.ENOSPC, errno.EFBIG}:
                 raise
             raise JobError(f"{message}: {error.strerror}") from error
         os.pwrite(descriptor, encoded_labels, labels_offset)
-        fcntl.fcntl(descriptor, system_calls.F_ADD_SEALS, _SEALS)
+        system_calls.seal_size(descriptor)
         return cls(descriptor, layout)
 
 
@@ -192,14 +188,8 @@ def read_model_labels(descriptor: int, layout: JobLayout) -> str:
 
 def available_bytes() -> int:
     """Return how much can be allocated without swapping, as the kernel estimates it."""
-    allowed = free_bytes()
-    # Kernels before 3.14 do not report MemAvailable. Only the reservation can fail then.
-    available = sys.maxsize if allowed is None else allowed
-    for line in Path("/proc/meminfo").read_text().splitlines():
-        name, _, value = line.partition(":")
-        if name == "MemAvailable":
-            return min(available, int(value.split()[0]) * KIB)
-    return available
+    limits = (free_bytes(), proc_files.available_memory_bytes())
+    return min((limit for limit in limits if limit is not None), default=sys.maxsize)
 
 
 def _page_starts(sizes: tuple[int, ...]) -> Iterator[int]:

@@ -156,7 +156,7 @@ def _create_on_disk(directory: Path, nbytes: int) -> int:
     if shutil.disk_usage(directory).free < nbytes + DISK_RESERVE_BYTES:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     try:
-        return os.open(directory, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
+        return system_calls.open_unnamed(directory)
     except OSError:  # some file systems, such as NFS, lack O_TMPFILE
         descriptor, path = tempfile.mkstemp(prefix=".snapshot-", dir=directory)
         Path(path).unlink()

@@ -16,14 +16,14 @@ from collections.abc import Callable
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, Final, cast
 
-from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
+from greedw_daemon.system.system_calls import MAP_PREFAULT, MFD_CLOEXEC, memfd_create
 from greedw_p2p.programs.program import Batch
 
 _ALIGNMENT: Final = 64
 """Array alignment in bytes, as in PyTorch and numpy. Kernels may take another path without it."""
 
 _COUNT: Final = struct.Struct("<Q")
-_FLAGS: Final = mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0)
+_FLAGS: Final = mmap.MAP_SHARED | MAP_PREFAULT
 
 
 def write(batch: Batch) -> int:

@@ -14,12 +14,12 @@ import warnings
 from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
 import threadpoolctl
 
-from greedw_daemon.worker.parent_death import die_with_parent
+from greedw_daemon.system import proc_files, system_calls
+from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.worker.programs import batch_memory
 from greedw_daemon.worker.snapshot_files import release_inherited_snapshots
 from greedw_p2p.programs.program import Batch
@@ -28,7 +28,7 @@ from greedw_p2p.programs.reading import MicroBatch, Read
 _REQUEST: Final = struct.Struct("<qqq")
 _MESSAGE_BYTES: Final = 1000
 
-_OOM_SCORE: Final = "700"
+_OOM_SCORE: Final = 700
 """Higher than the worker's OOM score, because the worker can continue without loaders."""
 
 
@@ -51,7 +51,7 @@ class Loader:
         self._read_start_s = 0.0
         """Latest possible start time of the loader's current micro-batch."""
 
-        self._channel, child_channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._channel, child_channel = system_calls.packet_socket_pair()
         parent = os.getpid()
         with child_channel, warnings.catch_warnings():
             # Python warns about forking with threads. A worker's threads hold no locks that the
@@ -151,8 +151,7 @@ def _run_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
     try:
         die_with_parent(parent)
         gc.freeze()  # a collection would copy all pages that are shared with the worker
-        with suppress(OSError):  # a sandbox may hide /proc
-            Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
+        proc_files.set_oom_score(_OOM_SCORE)
         release_inherited_snapshots()
         _reopen_files()
         threadpoolctl.threadpool_limits(1)
@@ -187,13 +186,12 @@ def _reopen_files() -> None:
 
     Otherwise two processes that read samples from one file would get each other's bytes.
     """
-    for name in os.listdir("/proc/self/fd"):
-        number = int(name)
+    for number in proc_files.open_descriptors():
         with suppress(OSError):  # the listing's own descriptor is already closed
             if not stat.S_ISREG(os.fstat(number).st_mode):
                 continue
             flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
-            reopened = os.open(f"/proc/self/fd/{number}", flags | os.O_CLOEXEC)
+            reopened = os.open(proc_files.descriptor_path(number), flags | os.O_CLOEXEC)
             os.lseek(reopened, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
             os.dup2(reopened, number, inheritable=False)
             os.close(reopened)

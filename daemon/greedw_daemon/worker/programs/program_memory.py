@@ -5,18 +5,17 @@ job's parameters, gradients and optimizer state follows from the model's size. T
 of a micro-batch is known only by computing one, so it is extrapolated from a few samples.
 """
 
-import ctypes
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
+from greedw_daemon.system import proc_files
+from greedw_daemon.system.system_calls import trim_heap
 from greedw_daemon.worker.footprint import footprint_bytes
 from greedw_daemon.worker.shared_memory import available_bytes
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.limits import KIB, MIB
+from greedw_p2p.limits import MIB
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.machine import PROGRAM_HOST
 
@@ -105,12 +104,6 @@ def memory_headroom(work: Callable[[], object]) -> float:
     return available_bytes() / max(_peak_growth(work), 1)
 
 
-def trim_heap() -> None:
-    """Return the allocator's free memory to the system, if the C library is glibc."""
-    with suppress(AttributeError):
-        ctypes.CDLL(None).malloc_trim(0)
-
-
 def _too_large(needed_bytes: int, available: int, hint: str) -> ProgramError:
     free = f"{available / MIB:,.0f} MiB are free"
     return ProgramError(
@@ -121,16 +114,7 @@ def _too_large(needed_bytes: int, available: int, hint: str) -> ProgramError:
 def _peak_growth(work: Callable[[], object]) -> int:
     """Return the peak memory growth during ``work``, or 0 if the kernel does not report it."""
     trim_heap()  # reuse of freed memory would hide the growth
-    with suppress(OSError):
-        Path("/proc/self/clear_refs").write_text("5", encoding="ascii")  # reset the peak RSS
-    before = _peak_rss_bytes()
+    proc_files.reset_peak_rss()
+    before = proc_files.peak_rss_bytes()
     work()
-    return _peak_rss_bytes() - before
-
-
-def _peak_rss_bytes() -> int:
-    with suppress(OSError):
-        for line in Path("/proc/self/status").read_text(encoding="utf-8").splitlines():
-            if line.startswith("VmHWM:"):
-                return int(line.split()[1]) * KIB
-    return 0
+    return proc_files.peak_rss_bytes() - before

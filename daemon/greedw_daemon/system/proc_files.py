@@ -1,0 +1,132 @@
+"""Linux's /proc file system: descriptors, processes, memory and the processor."""
+
+import os
+import platform
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from greedw_p2p.limits import KIB
+
+_PROC: Final = Path("/proc")
+_SELF: Final = _PROC / "self"
+
+TCP_TABLES: Final = (_SELF / "net" / "tcp", _SELF / "net" / "tcp6")
+"""The TCP sockets of this network namespace, with their owners."""
+
+
+def descriptor_path(descriptor: int) -> Path:
+    """Return a short path that opens the file or directory of a descriptor, even an unnamed one."""
+    return _SELF / "fd" / str(descriptor)
+
+
+def open_descriptors() -> list[int]:
+    """Return this process's descriptors. One of them, which read the list, is already closed."""
+    return [int(name) for name in os.listdir(_SELF / "fd")]
+
+
+def mount_hint() -> str:
+    """Return the advice for a machine without /proc; empty on any other machine."""
+    return "" if (_SELF / "fd").exists() else f"mount {_PROC}, which greedw needs"
+
+
+def process_ids() -> list[int]:
+    """Return the ids of all visible processes."""
+    return [int(path.name) for path in _PROC.glob("[0-9]*")]
+
+
+def children_of(pid: int) -> list[int]:
+    """Return the children of a process's main thread; raises OSError."""
+    path = _PROC / str(pid) / "task" / str(pid) / "children"
+    return [int(word) for word in path.read_text(encoding="ascii").split()]
+
+
+def arguments_of(pid: int) -> list[str]:
+    """Return a process's command line; raises OSError."""
+    return _read_list(pid, "cmdline")
+
+
+def environment_of(pid: int) -> dict[str, str]:
+    """Return the environment with which a process started; raises OSError."""
+    lines = (line.partition("=") for line in _read_list(pid, "environ"))
+    return {name: value for name, _, value in lines}
+
+
+def _read_list(pid: int, name: str) -> list[str]:
+    text = (_PROC / str(pid) / name).read_bytes().decode(errors="replace")
+    return [item for item in text.split("\0") if item]
+
+
+def working_directory_of(pid: int) -> Path:
+    """Return a process's working directory; raises OSError."""
+    return (_PROC / str(pid) / "cwd").readlink()
+
+
+def stderr_of(pid: int) -> Path:
+    """Return a path that opens a process's standard error."""
+    return _PROC / str(pid) / "fd" / "2"
+
+
+def is_user_service(pid: int) -> bool:
+    """Return whether a process belongs to a systemd user instance, not the system one."""
+    return "/user@" in (_PROC / str(pid) / "cgroup").read_text(encoding="utf-8")
+
+
+def schedstat_path(pid: int | None = None) -> Path:
+    """Return the scheduler statistics of a process's main thread, or else the calling thread."""
+    return _PROC / ("thread-self" if pid is None else str(pid)) / "schedstat"
+
+
+def pid_namespace_id() -> str:
+    """Return an id of this PID namespace that is unique across machines; raises OSError."""
+    boot = (_PROC / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    return f"{boot} {os.readlink(_SELF / 'ns/pid')}"
+
+
+def set_oom_score(adjustment: int) -> None:
+    """Make the OOM killer prefer this process, by thousandths of the memory, if permitted."""
+    _try_write("oom_score_adj", adjustment)
+
+
+def set_session_niceness(niceness: int) -> None:
+    """Set the niceness of this process's session, which counts under autogroup scheduling."""
+    _try_write("autogroup", niceness)
+
+
+def reset_peak_rss() -> None:
+    """Lower the peak resident set size to the current one, if permitted."""
+    _try_write("clear_refs", 5)
+
+
+def _try_write(name: str, value: int) -> None:
+    with suppress(OSError):  # the kernel may lack the file, or a sandbox may deny access
+        (_SELF / name).write_text(str(value), encoding="ascii")
+
+
+def peak_rss_bytes() -> int:
+    """Return this process's peak resident set size, or 0 if the kernel does not report it."""
+    return _size_in(_SELF / "status", "VmHWM") or 0
+
+
+def available_memory_bytes() -> int | None:
+    """Return the kernel's estimate of the memory that is available without swapping, if any."""
+    return _size_in(_PROC / "meminfo", "MemAvailable")
+
+
+def processor_name() -> str:
+    """Return the processor's model name, or else the machine's architecture."""
+    return _field_in(_PROC / "cpuinfo", "model name") or platform.machine()
+
+
+def _size_in(path: Path, name: str) -> int | None:
+    text = _field_in(path, name)
+    return int(text.split()[0]) * KIB if text else None
+
+
+def _field_in(path: Path, name: str) -> str:
+    with suppress(OSError):
+        for line in path.read_text(encoding="utf-8", errors="replace").splitlines():
+            key, _, value = line.partition(":")
+            if key.strip() == name:
+                return value.strip()
+    return ""
