@@ -170,6 +170,7 @@ def test_up_is_repeatable_and_replaces_only_an_unused_cluster(
 
     renamed = greedw(*up, "--name", "attic", "--json").json()
     assert (renamed["started"], renamed["name"], renamed["members"]) == (True, "attic", 2)
+    assert renamed["token"] is None
 
     os.kill(status_of(directory)["pid"], signal.SIGKILL)
     assert "daemon started" in greedw("--state-dir", directory, "logs").out

@@ -156,9 +156,7 @@ def print_summary(console: Console, outcome: DemoOutcome, *, kept: Path | None) 
         else f"State and logs are kept in {kept}."
     )
     console.print(Text(cleanup), soft_wrap=True)
-    console.print(
-        Text("Next: greedw init and greedw invite here, then greedw join on another machine.")
-    )
+    console.print(Text("Next: greedw up here, and the line that it prints on another machine."))
 
 
 def _duration(outcome: DemoOutcome) -> str:

@@ -134,7 +134,7 @@ def up(
         "started": daemon is not None,
         "founded": is_new and token is None,
         "joined": is_new and token is not None,
-        "token": None if token or hosts else create_token(directory, uses=TOKEN_USES),
+        "token": None if token or hosts else _founder_token(directory),
     }
     results = []
     if hosts:
@@ -238,6 +238,16 @@ def _apply_permissions(
     return response
 
 
+def _founder_token(directory: Path) -> str | None:
+    """Return a token on the founder only, so that restarting a member opens no invitation."""
+    record = read_cluster(directory)
+    try:
+        return create_token(directory, uses=TOKEN_USES) if record and record.founder else None
+    except DaemonError as error:  # too many invitations are open, but the machine is up
+        print_stderr(f"warning: no new token: {error}")
+        return None
+
+
 def _print_report(directory: Path, node: NodeStatus, report: Mapping[str, Any]) -> None:
     members = formatting.plural(len(node.members), "member")
     if report["founded"]:
@@ -255,7 +265,7 @@ def _print_report(directory: Path, node: NodeStatus, report: Mapping[str, Any]) 
     if report["joined"] and report["programs"] != ProgramPolicy.MEMBERS:
         print_stderr("Other members' programs do not run here. To allow them: greedw up --programs")
     if report["token"] is None:
-        print_stderr("Next: greedw status, or greedw run SCRIPT")
+        print_stderr("Next: greedw run SCRIPT trains, and greedw invite adds a machine.")
         return
     host = parse_listen(node.address, "the address")[0]
     if is_loopback(host):
