@@ -16,7 +16,7 @@ from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList
 from greedw_cli.scripts.run_directory import RunDirectory
 from greedw_cli.status_details import JobDetails
-from greedw_daemon.checkpoints.store import CheckpointStore
+from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.script_results import ALL_STEPS, ScriptFiles
 from greedw_daemon.programs.files import DIRECTORY as PROGRAMS_DIRECTORY
@@ -53,7 +53,7 @@ class RemoteJob:
         self._files = ScriptFiles(directory.state_dir, job)
         self._model_file: ModelFile | None = None
         self._notice = ""
-        self._last_step = 0
+        self._last_step = outline.settings.first_step
         self.is_abandoned = False
         """Whether the script has given up waiting. The job then continues, for a restart."""
 
@@ -68,7 +68,7 @@ class RemoteJob:
         Raises:
             DaemonError: the job has ended before the step, or has skipped it.
         """
-        loss = self._wait_for("loss", step, lambda: self._files.loss_of(step))
+        loss = self._wait_for("loss", step, lambda: self._read_loss(step))
         if not math.isfinite(loss):
             job = self._status()
             causes = [] if job is None else [skip.text for skip in job.skips]
@@ -98,6 +98,11 @@ class RemoteJob:
         with contextlib.suppress(DaemonError):  # the next release includes this one
             self._client.call("script_release", job=self._job, step=step)
 
+    def requested_checkpoint(self, step: int) -> str:
+        """Return "", because this job continues if its script is interrupted."""
+        del step
+        return ""
+
     def end(self) -> None:
         """Stop the job if the script has ended its training early."""
         if self._last_step < self.settings.steps and not self.is_abandoned:
@@ -118,29 +123,35 @@ class RemoteJob:
         with contextlib.suppress(DaemonError):
             self._client.call("script_release", job=self._job, step=ALL_STEPS)
 
+    def _read_loss(self, step: int) -> float | None:
+        return self._files.loss_of(step)
+
     def _open_state(self, step: int) -> Snapshot | None:
         path = self._files.state_path(step)
         try:
             snapshot = Snapshot(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
             snapshot.verify()
         except FileNotFoundError:
-            return self._provisional_result() if step == self.settings.steps else None
+            return self._open_checkpoint(step)
         except CheckpointError as error:
             self._notify(f"warning: {path} is fetched again: {error}")
             path.unlink(missing_ok=True)
             return None
         return snapshot
 
-    def _provisional_result(self) -> Snapshot | None:
-        """Return the final state if this node has trained it and a quorum still lacks it."""
+    def _open_checkpoint(self, step: int) -> Snapshot | None:
         store = CheckpointStore(self._directory.state_dir)
         for stored in store.list_checkpoints(
             JobId(self._job), on_damaged=lambda _path, _error: None
         ):
-            if stored.is_provisional:
+            if self._has_state_after(stored, step):
                 with contextlib.suppress(CheckpointError):
                     return store.open(stored)
         return None
+
+    def _has_state_after(self, stored: StoredCheckpoint, step: int) -> bool:
+        """Return whether a checkpoint is the final state, which a quorum still lacks."""
+        return stored.is_provisional and step == self.settings.steps
 
     def _wait_for(self, subject: str, step: int, read: Callable[[], ResultT | None]) -> ResultT:
         """Wait until ``read`` returns the loss or the state of a step."""

@@ -4,7 +4,6 @@ import contextlib
 import os
 import secrets
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -20,16 +19,14 @@ from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
 from greedw_cli.jobs.jobs import Without
 from greedw_cli.jobs.program_start import Extra, Variables
 from greedw_cli.scripts.run_directory import RunDirectory, RunRecord
-from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
-from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
+from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
+from greedw_cli.setup.local_daemon import is_running
+from greedw_cli.slurm.allocation import JOB_VARIABLE, Task, run_with_srun
+from greedw_cli.slurm.tasks import run_task
 from greedw_p2p.errors import DaemonError, Exit
 
-_MODULE: Final = "greedw_cli.scripts.user_process"
-_POLL_S: Final = 0.05
 _ATTACH_BYTES: Final = 4096
 """Size of the earlier output that ``--attach`` shows."""
-
-_READ_BYTES: Final = 2**20
 
 
 def run(
@@ -51,6 +48,13 @@ def run(
             help="Show the output of an earlier run. If its script has died, restart the script.",
         ),
     ] = None,
+    resume: Annotated[
+        bool,
+        typer.Option(
+            "--resume",
+            help="In a Slurm job: continue the run that an ended job has saved, if there is one.",
+        ),
+    ] = False,
     keep_every: Annotated[
         int,
         typer.Option(
@@ -86,17 +90,17 @@ def run(
     """Run a training script as python would, with the cluster computing its steps.
 
     The script may use transformers.Trainer, Lightning's Trainer.fit, or greedw.train. It keeps
-    running after Ctrl-C or a closed terminal; greedw stop ends it.
+    running after Ctrl-C or a closed terminal; greedw stop ends it. In a Slurm job, the job's tasks
+    form a temporary cluster.
     """
     directory = chosen_state_dir(context, state_dir)
     if attach is not None:
-        if command or keep_every or micro_batch or together or without or extra or variables:
+        if any((command, resume, keep_every, micro_batch, together, without, extra, variables)):
             raise typer.BadParameter("takes no script and no other option", param_hint="--attach")
         raise typer.Exit(_attach(RunDirectory.of_job(directory, attach)))
     if not command or not Path(command[0]).is_file():
         problem = f"{command[0]} is not a file" if command else "name a Python file"
         raise typer.BadParameter(problem, param_hint="SCRIPT")
-    member_status(connect(context, state_dir))
     record = RunRecord(
         os.getcwdb(),
         tuple(map(os.fsencode, command)),
@@ -108,8 +112,15 @@ def run(
         together,
         tuple(without or ()),
     )
+    if JOB_VARIABLE in os.environ and state_dir is None:
+        task = Task.from_environment()
+        if (task is not None and task.tasks > 1) or not is_running(directory):
+            raise typer.Exit(run_task(task or run_with_srun(), record, resume=resume))
+    if resume:
+        raise typer.BadParameter("applies only to Slurm jobs; see --attach", param_hint="--resume")
+    member_status(connect(context, state_dir))
     created = RunDirectory.create(directory, record)
-    raise typer.Exit(_show(created, _start(created), (0, 0)))
+    raise typer.Exit(_show(created, start_script(created), (0, 0)))
 
 
 run.context_settings = {"allow_interspersed_args": False}  # type: ignore[attr-defined]
@@ -121,64 +132,25 @@ def _attach(directory: RunDirectory) -> int:
     if record.exit_code is None and not directory.is_running():
         script = shlex.join(map(os.fsdecode, record.command))
         print_stderr(f"Restarting {script}, which continues after step {record.resume_step:,}.")
-        process = _start(directory)
+        process = start_script(directory)
     shown = 0 if process else _ATTACH_BYTES
     return _show(directory, process, (max(sizes[0] - shown, 0), max(sizes[1] - shown, 0)))
-
-
-def _start(directory: RunDirectory) -> subprocess.Popen[bytes] | None:
-    """Start the script in its own session. Return None if another command has just done so."""
-    if (lock := directory.lock()) is None:
-        return None
-    options = {"state-dir": str(directory.state_dir)}
-    interpreter = read_settings(collect_raw_settings(options)).worker_resources.interpreter
-    record = directory.read()
-    given = dict(one.split(b"=", 1) for one in record.variables if b"=" in one) | record.environment
-    decoded = {os.fsdecode(name): os.fsdecode(value) for name, value in given.items()}
-    environment = os.environ | decoded | PYTHON_VARIABLES
-    if sys.stderr.isatty():  # for progress bars, which write to a file
-        columns = str(shutil.get_terminal_size().columns)
-        environment = {
-            "TTY_COMPATIBLE": "1",
-            "COLUMNS": columns,
-            "TQDM_NCOLS": columns,
-        } | environment
-    is_one_stream = os.path.sameopenfile(1, 2)
-    try:
-        with directory.outputs[0].open("ab") as stdout, directory.outputs[1].open("ab") as stderr:
-            return subprocess.Popen(  # noqa: S603 - interpreter from the local settings
-                [interpreter, "-P", "-m", _MODULE, directory.path],
-                cwd=record.directory,
-                env=environment,
-                stdout=stdout,
-                stderr=stdout if is_one_stream else stderr,
-                pass_fds=(lock,),
-                start_new_session=True,
-            )
-    except OSError as error:
-        raise DaemonError(f"the script cannot be started: {error}") from error
-    finally:
-        os.close(lock)
 
 
 def _show(
     directory: RunDirectory, process: subprocess.Popen[bytes] | None, offsets: tuple[int, int]
 ) -> int:
     """Copy the script's output until it ends, and return its exit code."""
-    is_running: Callable[[], bool] = (
+    is_alive: Callable[[], bool] = (
         directory.is_running if process is None else lambda: process.poll() is None
     )
     try:
-        with directory.outputs[0].open("rb") as stdout, directory.outputs[1].open("rb") as stderr:
-            stdout.seek(offsets[0])
-            stderr.seek(offsets[1])
+        with ScriptOutput(directory, offsets) as output:
             has_ended = False
             while not has_ended:
-                has_ended = not is_running()
-                for source, target in ((stdout, sys.stdout.buffer), (stderr, sys.stderr.buffer)):
-                    shutil.copyfileobj(source, target, _READ_BYTES)
-                    target.flush()
-                time.sleep(0 if has_ended else _POLL_S)
+                has_ended = not is_alive()
+                output.copy_to((sys.stdout.buffer, sys.stderr.buffer))
+                time.sleep(0 if has_ended else POLL_S)
     except KeyboardInterrupt:
         return _detach(directory, process)
     record = directory.read()

@@ -28,6 +28,7 @@ class RunRecord(Record, frozen=True):
     ``environment`` has the variables that the script reads, for a restart from another shell.
     ``outline`` is the packed ``Outline`` that was submitted. ``resume_step`` and ``resume_path``
     are the script's newest ``ResumePoint``. ``exit_code`` is None until the script has ended.
+    ``shared`` is the directory that outlasts the cluster of a Slurm job, and otherwise empty.
     """
 
     directory: bytes
@@ -45,6 +46,7 @@ class RunRecord(Record, frozen=True):
     resume_step: int = 0
     resume_path: bytes = b""
     exit_code: int | None = None
+    shared: bytes = b""
 
 
 class RunDirectory:

@@ -2,18 +2,22 @@
 
 import os
 import sys
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 
 from greedw_cli.console import print_stderr, report_error
+from greedw_cli.scripts.preemption import CHECKPOINT_PREFIX, PLAIN_SUFFIX, PreemptibleJob
 from greedw_cli.scripts.remote_job import RemoteJob
 from greedw_cli.scripts.run_directory import RunDirectory
 from greedw_cli.scripts.submission import ScriptSubmission
+from greedw_daemon.worker.parent_death import die_with_parent
 from greedw_p2p.errors import GreedwError
+from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.scripts.following import Following
-from greedw_p2p.programs.scripts.outline import Outline, with_kept_steps
+from greedw_p2p.programs.scripts.outline import Outline, load_start, with_kept_steps
 from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.programs.scripts.running import run_script
 from greedw_p2p.programs.scripts.session import ResumePoint, ScriptSession
@@ -35,6 +39,9 @@ class _UserRun:
     def run(self) -> int:
         """Run the script, end its job, and record and return its exit code."""
         record = self._record
+        if record.shared:
+            die_with_parent(os.getppid())
+            warnings.filterwarnings("ignore", "The `srun` command is available")  # from Lightning
         point = ResumePoint(record.resume_step, os.fsdecode(record.resume_path))
         session = ScriptSession(False, self._begin, resume_point=point if point.step else None)
         sys.argv = list(map(os.fsdecode, record.command))
@@ -43,7 +50,7 @@ class _UserRun:
             return code
         if isinstance(self._job, RemoteJob):
             self._job.close()
-        elif not code:
+        elif not code and not record.resume_step:
             print_stderr(f"warning: {self._script.name} has ended without starting a job")
         self._directory.update(exit_code=code)
         return code
@@ -53,17 +60,38 @@ class _UserRun:
             self._job.outline.check_structure(recipe)
             self._job.outline.check_samples(recipe)
             return Following(recipe, self._job)
+        if self._record.resume_step:  # a new job continues a run of an earlier Slurm job
+            self._load_checkpoint(recipe)
         outline = Outline.of(recipe)
         settings = with_kept_steps(outline.settings, self._record.keep_every)
         outline = msgspec.structs.replace(outline, settings=settings)
-        job = self._job.submit(recipe, outline)
+        is_trained = 0 < self._record.resume_step == settings.steps
+        job = "" if is_trained else self._job.submit(recipe, outline)
         self._directory.update(job=job, outline=pack(outline))
-        return Following(recipe, self._follow(job, outline))
+        return Following(recipe, self._follow(job, outline, recipe))
 
-    def _follow(self, job: str, outline: Outline) -> RemoteJob:
+    def _load_checkpoint(self, recipe: Recipe) -> None:
+        """Check that the run is unchanged. Load a plain loop's state; a framework loads its own."""
+        earlier = unpack(self._record.outline, Outline)
+        path = Path(os.fsdecode(self._record.resume_path))
+        try:
+            earlier.check_structure(recipe)
+            earlier.check_samples(recipe)
+        except ProgramError as error:
+            raise ProgramError(
+                f"the saved run cannot be continued, because {error}",
+                hint=f"undo the change, or delete {os.fsdecode(self._record.shared)}",
+            ) from error
+        if path.name.startswith(CHECKPOINT_PREFIX) and path.suffix == PLAIN_SUFFIX:
+            load_start(recipe, path, with_model=True)
+
+    def _follow(self, job: str, outline: Outline, recipe: Recipe | None = None) -> RemoteJob:
         # The script may now outlive the command, and must not read the shell's input.
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        self._job = RemoteJob(self._directory, job, outline)
+        if self._record.shared and recipe is not None:
+            self._job = PreemptibleJob(self._directory, job, outline, recipe)
+        else:
+            self._job = RemoteJob(self._directory, job, outline)
         return self._job
 
 

@@ -1,0 +1,93 @@
+"""A script's job on machines that may be taken away, together with their state directories.
+
+Each resume point is also recorded in a shared directory, from which a new job can continue. When
+``PREEMPTED_FILE`` appears, the job is stopped. The script then catches up with it, saves a
+checkpoint of the last step and exits, so that a later attempt repeats no step. A script that lags
+behind the job exits at its next kept step instead.
+"""
+
+import contextlib
+import os
+import signal
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from greedw_cli.console import print_stderr
+from greedw_cli.jobs.job_choice import ENDED
+from greedw_cli.scripts.remote_job import RemoteJob
+from greedw_cli.scripts.run_directory import RunDirectory
+from greedw_daemon.checkpoints.store import StoredCheckpoint
+from greedw_p2p.errors import CheckpointError, DaemonError
+from greedw_p2p.programs.scripts.outline import Outline, save_start, with_kept_steps
+from greedw_p2p.programs.scripts.recipe import Recipe
+from greedw_p2p.programs.settings import ScriptSettings
+
+PREEMPTED_FILE: Final = "preempted"
+PREEMPTED_EXIT: Final = 128 + signal.SIGTERM
+
+CHECKPOINT_PREFIX: Final = "greedw-step-"
+"""Start of the names of the checkpoints in the shared directory."""
+
+PLAIN_SUFFIX: Final = ".pt"
+"""Suffix of a plain loop's checkpoint, which greedw itself writes and loads."""
+
+
+class PreemptibleJob(RemoteJob):
+    """A job whose script can continue on another cluster."""
+
+    def __init__(self, directory: RunDirectory, job: str, outline: Outline, recipe: Recipe) -> None:
+        """Ignore SIGTERM: Slurm may send it to all processes, and Lightning would exit on it."""
+        super().__init__(directory, job, outline)
+        self._recipe = recipe
+        self._shared = RunDirectory(Path(os.fsdecode(directory.read().shared)))
+        self._exit_step: int | None = None
+        """The step after which the script exits; None until the preemption."""
+
+        signal.signal(signal.SIGTERM, lambda *_: None)
+        os.register_at_fork(after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL))
+
+    @property
+    def settings(self) -> ScriptSettings:
+        """The job's settings, in which the step of the exit is a kept step."""
+        return with_kept_steps(self.outline.settings, self._exit_step or 0)
+
+    def requested_checkpoint(self, step: int) -> str:
+        """Return a path for a checkpoint if the script exits after this step, or else ""."""
+        is_requested = step == self._exit_step
+        return str(self._shared.path / f"{CHECKPOINT_PREFIX}{step}.ckpt") if is_requested else ""
+
+    def record_resume_point(self, step: int, path: str) -> None:
+        """Record a checkpoint in the shared directory. A plain loop has none, so write it first."""
+        try:
+            if not path:
+                path = str(self._shared.path / f"{CHECKPOINT_PREFIX}{step}{PLAIN_SUFFIX}")
+                save_start(self._recipe, Path(path))
+            super().record_resume_point(step, path)
+            self._shared.write(self._directory.read())
+        except (OSError, RuntimeError, CheckpointError) as error:  # PyTorch raises RuntimeError
+            print_stderr(f"warning: step {step:,} is not saved in {self._shared.path}: {error}")
+        newest = os.path.basename(os.fsdecode(self._shared.read().resume_path))
+        for old in self._shared.path.glob(f"{CHECKPOINT_PREFIX}*"):
+            if old.name != newest:
+                old.unlink(missing_ok=True)
+
+    def _read_loss(self, step: int) -> float | None:
+        if self._exit_step is None and (self._directory.path / PREEMPTED_FILE).exists():
+            self._exit_step = self._stop(step)
+        if self._exit_step is not None and step > self._exit_step:
+            raise SystemExit(PREEMPTED_EXIT)
+        return super()._read_loss(step)
+
+    def _stop(self, step: int) -> int | None:
+        """Stop the job. Return the first step from ``step`` on with a state; None if it is open."""
+        with contextlib.suppress(DaemonError):  # the job may have ended by itself
+            self._client.call("stop", job=self._job)
+        if (job := self._status()) is None or job.state not in ENDED:
+            return None
+        return next(filter(self.settings.keeps, range(step, job.round)), job.round)
+
+    def _has_state_after(self, stored: StoredCheckpoint, step: int) -> bool:
+        job = stored.checkpoint.entry.job
+        is_last = step == self._exit_step and job is not None and job.next_round == step
+        return is_last or super()._has_state_after(stored, step)
