@@ -106,12 +106,16 @@ def install_command(requirements: Sequence[str], python: str = sys.executable) -
         command = ["pipx", "inject", prefix.name, *requirements]
     elif settings and (tool := _uv_tool_arguments(prefix, requirements)):
         command = ["uv", "tool", "install", *tool]
-    elif not settings or any(prefix.glob("lib/*/site-packages/pip")):
+    elif not settings and any(prefix.glob("lib/*/EXTERNALLY-MANAGED")):
+        command = [python, "-m", "pip", "install", "--break-system-packages", *requirements]
+    elif any(prefix.glob("lib/*/site-packages/pip")):
         command = [python, "-m", "pip", "install", *requirements]
+    elif any(prefix.glob("lib/*/site-packages/uv")):  # greedw's own; the shell may have none
+        command = [python, "-m", "uv", "pip", "install", "--python", python, *requirements]
     elif re.search(r"^uv *=", settings, re.MULTILINE):
         command = ["uv", "pip", "install", "--python", python, *requirements]
     else:
-        pip = [python, "-m", "pip"] if shares_pip else ["pip", "--python", python]
+        pip = [python, "-m", "pip"] if shares_pip or not settings else ["pip", "--python", python]
         command = [*pip, "install", *requirements]
     return shlex.join(command)
 

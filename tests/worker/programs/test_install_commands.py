@@ -23,6 +23,13 @@ def uv_tool(*requirements: str, more: str = "") -> dict[str, str]:
         ({"pyvenv.cfg": "include-system-site-packages = true"}, "PYTHON -m pip install x==1"),
         ({"pyvenv.cfg": "home = /usr/bin"}, "pip --python PYTHON install x==1"),
         (UV, UV_PIP),
+        (UV | {"lib/python3.11/site-packages/uv/__init__.py": ""}, f"PYTHON -m {UV_PIP}"),
+        ({"lib/python3.12/site-packages/uv/__init__.py": ""}, f"PYTHON -m {UV_PIP}"),
+        (
+            {"lib/python3.11/EXTERNALLY-MANAGED": ""},
+            "PYTHON -m pip install --break-system-packages x==1",
+        ),
+        (UV | {"greedw-base": "/no/bin/python"}, "/no/bin/python -m pip install x==1"),
         (UV | {"pipx_metadata.json": "{}"}, "pipx inject greedw-p2p x==1"),
         (uv_tool('name = "greedw-p2p"'), "uv tool install --with x==1 greedw-p2p"),
         (

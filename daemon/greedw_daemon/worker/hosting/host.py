@@ -22,7 +22,7 @@ from typing import Final, Protocol, Self, TypeVar
 
 from greedw_daemon.emulation.conditions import current_slowdown
 from greedw_daemon.system.log_setup import get_logger
-from greedw_daemon.system.system_calls import pidfd_open
+from greedw_daemon.system.system_calls import packet_socket_pair, pidfd_open
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_daemon.worker.calibration import FixedCost
 from greedw_daemon.worker.hosting.job_memory import JobMemory
@@ -180,7 +180,7 @@ class Worker:
         # ``opened`` undoes the earlier steps if a later one fails. ``child_ends`` closes this
         # process's copies of the child's socket and pipe ends.
         with ExitStack() as opened, ExitStack() as child_ends:
-            self._channel, child_channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self._channel, child_channel = packet_socket_pair()
             opened.callback(self._channel.close)
             child_ends.callback(child_channel.close)
             self._stderr, stderr = os.pipe()
