@@ -1,0 +1,91 @@
+"""A package index on loopback, with tiny wheels that the tests build."""
+
+import functools
+import os
+import threading
+import zipfile
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from tests.shell.conftest import greedw, prepare, start_greedw  # noqa: F401
+
+WAIT_S = 120.0
+
+
+def package_files(name, version, requires=(), source=""):
+    """Return the files of an installed distribution that has one module of the same name."""
+    info = f"{name}-{version}.dist-info"
+    fields = [f"Name: {name}", f"Version: {version}", *(f"Requires-Dist: {r}" for r in requires)]
+    files = {
+        f"{name}.py": f"VERSION = {version!r}\n{source}",
+        f"{info}/METADATA": "\n".join(["Metadata-Version: 2.1", *fields, ""]),
+        f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+    }
+    return files | {f"{info}/RECORD": "".join(f"{f},,\n" for f in (*files, f"{info}/RECORD"))}
+
+
+def install(directory, *package, **options):
+    """Put a distribution into a directory, as an installer would."""
+    for name, text in package_files(*package, **options).items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+class Index(ThreadingHTTPServer):
+    """A simple repository (PEP 503), and a proxy that refuses everything."""
+
+    def __init__(self, directory):
+        super().__init__(("127.0.0.1", 0), functools.partial(_Handler, directory=directory))
+        self.directory, self.requests = directory, []
+        self.is_open = threading.Event()
+        """Requests wait until this event is set."""
+        self.is_open.set()
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.variables = {
+            "UV_DEFAULT_INDEX": self.url,
+            "UV_CONFIG_FILE": os.devnull,
+            "UV_HTTP_RETRIES": "0",
+            "UV_HTTP_TIMEOUT": str(int(WAIT_S)),
+            "HTTPS_PROXY": self.url,
+            "NO_PROXY": "127.0.0.1",
+        }
+
+    def add(self, name, version, requires=(), source=""):
+        (self.directory / name).mkdir(exist_ok=True)
+        path = self.directory / name / f"{name}-{version}-py3-none-any.whl"
+        with zipfile.ZipFile(path, "w") as wheel:
+            for file, text in package_files(name, version, requires, source).items():
+                wheel.writestr(file, text)
+
+    def handle_error(self, *_):
+        """Ignore the broken connections of a killed uv."""
+
+
+class _Handler(SimpleHTTPRequestHandler):
+    def send_head(self):
+        self.server.requests.append(self.path)
+        self.server.is_open.wait(WAIT_S)
+        return super().send_head()
+
+    def do_CONNECT(self):
+        self.server.requests.append(self.path)
+        self.send_error(403)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def index(tmp_path, monkeypatch):
+    """Yield an empty index, which is the only one that uv uses."""
+    (tmp_path / "index").mkdir()
+    with Index(tmp_path / "index") as server:
+        for name in [name for name in os.environ if name.startswith("UV_")]:
+            monkeypatch.delenv(name)
+        for name, value in server.variables.items():
+            monkeypatch.setenv(name, value)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.is_open.set()
+        server.shutdown()
