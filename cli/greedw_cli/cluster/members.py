@@ -88,7 +88,7 @@ def init(
     else:
         prepare_init(directory, name, programs=programs)
         print_line(f'The cluster "{name}" is prepared in {directory}.')
-        print_stderr(f"Next, {start_hint(directory)}")
+        print_stderr(f"Next: {start_hint(directory)}")
 
 
 def invite(
@@ -162,7 +162,7 @@ def join(
         with reporting_wait(lambda: "contacting the machine that issued the invitation"):
             prepare_join(directory, text, programs=programs)
         print_line(f"The token was accepted; {directory} is prepared.")
-        print_stderr(f"Next, {start_hint(directory)}")
+        print_stderr(f"Next: {start_hint(directory)}")
 
 
 def leave(context: typer.Context, *, state_dir: StateDir = None) -> None:

@@ -33,6 +33,7 @@ from greedw_cli.setup.local_daemon import (
 )
 from greedw_cli.setup.local_start import ensure_daemon, exit_on_sigterm, supervise
 from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, set_up_hosts
+from greedw_cli.setup.ssh_connection import host_addresses
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster import join as join_protocol
 from greedw_daemon.cluster.state_dir import read_cluster
@@ -120,7 +121,7 @@ def up(
     daemon = ensure_daemon(
         directory,
         {option: value for option, value in given.items() if value is not None},
-        [] if invitation is None else [address.host for address in invitation.addresses],
+        _peers(invitation, hosts),
         foreground=foreground,
         assume_yes=assume_yes,
     )
@@ -145,8 +146,10 @@ def up(
     if as_json:
         print_json(report | {"members": len(node.members), "hosts": results})
     else:
-        _print_report(directory, node, report)
+        _print_membership(directory, node, report)
     raise_failures(results)
+    if not as_json:
+        _print_next_step(node, report["token"])
     if foreground:
         assert daemon is not None
         raise typer.Exit(supervise(daemon))
@@ -166,6 +169,14 @@ def _split_targets(targets: Sequence[str]) -> tuple[str | None, Sequence[str]]:
     if len(targets) > 1:
         raise typer.BadParameter("give either one token or hosts", param_hint="TOKEN")
     return read_token(tokens[0]) if tokens == [STANDARD_INPUT] else extract_token(tokens[0]), ()
+
+
+def _peers(invitation: Invitation | None, hosts: Sequence[str]) -> list[str]:
+    """Return the addresses of the machines that this one must reach."""
+    if invitation is not None:
+        return [address.host for address in invitation.addresses]
+    # ssh to a loopback address goes through a forwarded port, which says nothing about the route.
+    return [host for host in host_addresses(hosts) if not is_loopback(host)]
 
 
 def _leave_other_cluster(
@@ -248,7 +259,7 @@ def _founder_token(directory: Path) -> str | None:
         return None
 
 
-def _print_report(directory: Path, node: NodeStatus, report: Mapping[str, Any]) -> None:
+def _print_membership(directory: Path, node: NodeStatus, report: Mapping[str, Any]) -> None:
     members = formatting.plural(len(node.members), "member")
     if report["founded"]:
         print_line(
@@ -264,7 +275,10 @@ def _print_report(directory: Path, node: NodeStatus, report: Mapping[str, Any]) 
         print_line(line)
     if report["joined"] and report["programs"] != ProgramPolicy.MEMBERS:
         print_stderr("Other members' programs do not run here. To allow them: greedw up --programs")
-    if report["token"] is None:
+
+
+def _print_next_step(node: NodeStatus, token: str | None) -> None:
+    if token is None:
         print_stderr("Next: greedw run SCRIPT trains, and greedw invite adds a machine.")
         return
     host = parse_listen(node.address, "the address")[0]
@@ -280,4 +294,4 @@ def _print_report(directory: Path, node: NodeStatus, report: Mapping[str, Any]) 
         f"Run this line on the other machines. It is valid for {TOKEN_USES} machines, for 1 hour. "
         "Anyone with it can join: share it carefully."
     )
-    print_line(f"greedw up {report['token']}")
+    print_line(f"greedw up {token}")
