@@ -86,7 +86,7 @@ def supervise(daemon: subprocess.Popen[bytes]) -> int:
     # The daemon has no terminal, so it would reload its settings when this one closes.
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         on_hangup = signal.SIGTERM if sys.stderr.isatty() else signal.SIGHUP
-        signal.signal(signal.SIGHUP, lambda *_: os.kill(daemon.pid, on_hangup))
+        signal.signal(signal.SIGHUP, lambda _number, _frame: os.kill(daemon.pid, on_hangup))
     while daemon.returncode is None:
         pid, status = os.wait()  # a container's first process also inherits all orphans
         if pid == daemon.pid:

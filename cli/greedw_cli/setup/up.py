@@ -126,6 +126,8 @@ def up(
         assume_yes=assume_yes,
     )
     node = _enter_cluster(directory, token, daemon, programs, packages)
+    is_inviting = token is None and not hosts and node.state is NodeState.MEMBER
+    new_token = _founder_token(directory) if is_inviting else None
     report = _apply_permissions(directory, programs, packages) | {
         "node": node.node,
         "name": node.name,
@@ -135,7 +137,7 @@ def up(
         "started": daemon is not None,
         "founded": is_new and token is None,
         "joined": is_new and token is not None,
-        "token": None if token or hosts else _founder_token(directory),
+        "token": new_token,
     }
     results = []
     if hosts:
@@ -149,7 +151,7 @@ def up(
         _print_membership(directory, node, report)
     raise_failures(results)
     if not as_json:
-        _print_next_step(node, report["token"])
+        _print_next_step(node, new_token)
     if foreground:
         assert daemon is not None
         raise typer.Exit(supervise(daemon))
@@ -278,6 +280,9 @@ def _print_membership(directory: Path, node: NodeStatus, report: Mapping[str, An
 
 
 def _print_next_step(node: NodeStatus, token: str | None) -> None:
+    if node.state is not NodeState.MEMBER:
+        print_stderr("Next: greedw status")
+        return
     if token is None:
         print_stderr("Next: greedw run SCRIPT trains, and greedw invite adds a machine.")
         return
