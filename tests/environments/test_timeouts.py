@@ -1,0 +1,59 @@
+"""A submission outlasts its timeouts for as long as a member installs packages."""
+
+import asyncio
+
+import pytest
+
+from greedw_cli import waiting
+from greedw_daemon.control.server import ControlServer
+from greedw_daemon.pending_requests import Requests
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.node.events import InstallProgress, Leave
+from tests.node.jobs.test_slow_loading import SECOND_US, formed
+
+
+def test_job_waits_minutes_for_an_installing_member_and_all_members_show_it():
+    cluster = formed(100_000, 100_000, 100_000, load_s=300)
+    job, late = cluster.submit(1, epochs=1_000), cluster.hosts[2]
+    origin = cluster.hosts[1].node
+    for _ in range(295):
+        late.deliver(InstallProgress(job, "downloading torch"))
+        cluster.run_for(SECOND_US)
+        assert origin.is_being_submitted(job)
+    reasons = {host.node.jobs(cluster.agenda.now_us)[0].reason for host in cluster.hosts}
+    assert reasons == {f"installing packages on {late.node.status(0).name}: downloading torch"}
+    cluster.run_for(10 * SECOND_US)
+    (status,) = origin.jobs(cluster.agenda.now_us)
+    assert (status.state, status.reason) == ("running", "")
+
+
+def test_daemons_timeout_restarts_with_each_sign_of_progress():
+    progress = [True, True, True]
+    request = Requests(lambda _: None).make(Leave, 0.01, lambda: bool(progress and progress.pop()))
+    with pytest.raises(DaemonError, match="did not complete"):
+        asyncio.run(request)
+    assert progress == []
+
+
+@pytest.mark.parametrize("reason", ["installing packages on b: unpacking", "waiting for b"])
+def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, reason):
+    monkeypatch.setattr(waiting, "REPORT_AFTER_S", 0.01)
+    monkeypatch.setattr(waiting, "REPORT_INTERVAL_S", 0.01)
+
+    async def respond(name, _arguments):
+        await asyncio.sleep(1.2 if name == "train" else 0)
+        return {"text": "", "jobs": [{"state": "preparing", "reason": reason}], "job": "j"}
+
+    async def main():
+        server = ControlServer(tmp_path, respond)
+        await server.open()
+        try:
+            return await asyncio.to_thread(waiting.WaitingClient(tmp_path, 0.5).call, "train")
+        finally:
+            await server.close()
+
+    if "installing" in reason:
+        assert asyncio.run(main())["job"] == "j"
+    else:
+        with pytest.raises(DaemonError, match="did not answer"):
+            asyncio.run(main())
