@@ -10,7 +10,7 @@ from typing import Final
 from packaging.markers import UndefinedComparison, UndefinedEnvironmentName
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
-from packaging.version import InvalidVersion, Version
+from packaging.version import Version
 
 GREEDW: Final = "greedw-p2p"
 PYTORCH: Final = frozenset({"torch", "torchaudio", "torchvision"})
@@ -29,10 +29,10 @@ class Inventory:
         self.distributions: Final[dict[str, metadata.Distribution]] = {}
         self.versions: Final[dict[str, Version]] = {}
         for distribution in metadata.distributions(path=list(path)):
-            with suppress(InvalidVersion, KeyError, OSError):  # damaged, or a system's own format
+            with suppress(ValueError, KeyError, OSError):  # damaged, or a system's own format
                 fields = distribution.metadata.json
-                name, version = canonicalize_name(str(fields["name"])), str(fields["version"])
-                self.versions.setdefault(name, Version(version))
+                name = canonicalize_name(str(fields["name"]), validate=True)
+                self.versions.setdefault(name, Version(str(fields["version"])))
                 self.distributions.setdefault(name, distribution)
 
     def is_local(self, name: str) -> bool:

@@ -3,7 +3,7 @@
 import ast
 import importlib.util
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from importlib import metadata
 from typing import Final
 
@@ -87,7 +87,7 @@ def list_packages(
 
 
 def _loaded_distributions(
-    loaded: set[str], providers: Mapping[str, list[str]], inventory: Inventory
+    loaded: set[str], providers: Mapping[str, Sequence[str]], inventory: Inventory
 ) -> set[str]:
     """Return the distributions of loaded modules, except private ones such as startup hooks."""
     found: set[str] = set()

@@ -150,7 +150,7 @@ def test_corrupt_or_oversized_program_or_missing_package_is_rejected_with_a_reas
             other.contents[program.digest] = lacking
             reason = await other.refusal(msgspec.structs.replace(spec, program=program))
             assert "no module named 'rarelib'" in reason
-            assert reason.endswith("-m pip install python-rarelib==3.1")
+            assert "-m pip install python-rarelib==3.1\nOr let greedw install" in reason
 
             huge = msgspec.structs.replace(program, digest=ContentDigest(b"x" * 16), nbytes=2**40)
             assert "bytes" in await other.refusal(msgspec.structs.replace(spec, program=huge))

@@ -98,7 +98,7 @@ class Installer:
 
     def _write_placeholder(self, name: str) -> Path:
         version, distribution = self._base.versions[name], self._base.distributions[name]
-        requires = distribution.requires or ()
+        requires: Iterable[str | Requirement] = distribution.requires or ()
         if name in PYTORCH:  # conda and Linux distributions supply CUDA without Python packages
             installed = self._base.versions
             requires = [r for r in self._base.requirements_of(name) if name_of(r) in installed]
