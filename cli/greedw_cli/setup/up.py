@@ -31,16 +31,16 @@ from greedw_cli.setup.local_daemon import (
     is_running,
     stop_daemon,
 )
-from greedw_cli.setup.local_foreground import exit_on_sigterm, supervise
-from greedw_cli.setup.local_start import ensure_daemon
+from greedw_cli.setup.local_start import ensure_daemon, exit_on_sigterm, supervise
 from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, set_up_hosts
+from greedw_cli.setup.ssh_connection import host_addresses
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster import join as join_protocol
 from greedw_daemon.cluster.state_dir import read_cluster
 from greedw_daemon.configuration.program_permission import ProgramPolicy
 from greedw_daemon.configuration.sources import JOIN_VARIABLE
 from greedw_daemon.network.addresses import is_loopback, parse_listen
-from greedw_daemon.network.interfaces import vpn_addresses
+from greedw_daemon.system.interfaces import vpn_addresses
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.invitation import Invitation, extract_token
 from greedw_p2p.node.status import NodeState, NodeStatus
@@ -121,11 +121,13 @@ def up(
     daemon = ensure_daemon(
         directory,
         {option: value for option, value in given.items() if value is not None},
-        [] if invitation is None else [address.host for address in invitation.addresses],
+        _peers(invitation, hosts),
         foreground=foreground,
         assume_yes=assume_yes,
     )
     node = _enter_cluster(directory, token, daemon, programs, packages)
+    is_inviting = token is None and not hosts and node.state is NodeState.MEMBER
+    new_token = _founder_token(directory) if is_inviting else None
     report = _apply_permissions(directory, programs, packages) | {
         "node": node.node,
         "name": node.name,
@@ -135,7 +137,7 @@ def up(
         "started": daemon is not None,
         "founded": is_new and token is None,
         "joined": is_new and token is not None,
-        "token": None if token or hosts else create_token(directory, uses=TOKEN_USES),
+        "token": new_token,
     }
     results = []
     if hosts:
@@ -146,8 +148,10 @@ def up(
     if as_json:
         print_json(report | {"members": len(node.members), "hosts": results})
     else:
-        _print_report(directory, node, report)
+        _print_membership(directory, node, report)
     raise_failures(results)
+    if not as_json:
+        _print_next_step(node, new_token)
     if foreground:
         assert daemon is not None
         raise typer.Exit(supervise(daemon))
@@ -167,6 +171,14 @@ def _split_targets(targets: Sequence[str]) -> tuple[str | None, Sequence[str]]:
     if len(targets) > 1:
         raise typer.BadParameter("give either one token or hosts", param_hint="TOKEN")
     return read_token(tokens[0]) if tokens == [STANDARD_INPUT] else extract_token(tokens[0]), ()
+
+
+def _peers(invitation: Invitation | None, hosts: Sequence[str]) -> list[str]:
+    """Return the addresses of the machines that this one must reach."""
+    if invitation is not None:
+        return [address.host for address in invitation.addresses]
+    # ssh to a loopback address goes through a forwarded port, which says nothing about the route.
+    return [host for host in host_addresses(hosts) if not is_loopback(host)]
 
 
 def _leave_other_cluster(
@@ -239,7 +251,17 @@ def _apply_permissions(
     return response
 
 
-def _print_report(directory: Path, node: NodeStatus, report: Mapping[str, Any]) -> None:
+def _founder_token(directory: Path) -> str | None:
+    """Return a token on the founder only, so that restarting a member opens no invitation."""
+    record = read_cluster(directory)
+    try:
+        return create_token(directory, uses=TOKEN_USES) if record and record.founder else None
+    except DaemonError as error:  # too many invitations are open, but the machine is up
+        print_stderr(f"warning: no new token: {error}")
+        return None
+
+
+def _print_membership(directory: Path, node: NodeStatus, report: Mapping[str, Any]) -> None:
     members = formatting.plural(len(node.members), "member")
     if report["founded"]:
         print_line(
@@ -255,8 +277,14 @@ def _print_report(directory: Path, node: NodeStatus, report: Mapping[str, Any]) 
         print_line(line)
     if report["joined"] and report["programs"] != ProgramPolicy.MEMBERS:
         print_stderr("Other members' programs do not run here. To allow them: greedw up --programs")
-    if report["token"] is None:
-        print_stderr("Next: greedw status, or greedw run SCRIPT")
+
+
+def _print_next_step(node: NodeStatus, token: str | None) -> None:
+    if node.state is not NodeState.MEMBER:
+        print_stderr("Next: greedw status")
+        return
+    if token is None:
+        print_stderr("Next: greedw run SCRIPT trains, and greedw invite adds a machine.")
         return
     host = parse_listen(node.address, "the address")[0]
     if is_loopback(host):
@@ -271,4 +299,4 @@ def _print_report(directory: Path, node: NodeStatus, report: Mapping[str, Any]) 
         f"Run this line on the other machines. It is valid for {TOKEN_USES} machines, for 1 hour. "
         "Anyone with it can join: share it carefully."
     )
-    print_line(f"greedw up {report['token']}")
+    print_line(f"greedw up {token}")
