@@ -168,7 +168,9 @@ def test_machine_that_disallows_programs_can_be_excluded_and_reports_it(
     refused = greedw(*command)
     assert refused.code == 6
     assert "packages and data were not checked yet" in refused.err
-    assert refused.err.endswith("greedw join --programs\nOr train without it: --without c\n")
+    assert refused.err.endswith(
+        "greedw up --programs --packages\nOr train without it: --without c\n"
+    )
 
     for begin in ((*command, "--without", "c"), ("resume", "--detach", "--state-dir", b.state_dir)):
         started = greedw(*begin)

@@ -84,8 +84,8 @@ class ProgramFiles:
             return
         raise DataSetError(
             f"{self._name} does not run programs submitted on other machines",
-            hint=f"If its owner trusts the members, run on {self._name}: greedw join --programs "
-            "(to also install missing packages: greedw up --programs --packages)",
+            hint=f"If its owner trusts the members, run on {self._name}: greedw join --programs"
+            "\nOr, to also install missing packages: greedw up --programs --packages",
         )
 
     def digests(self) -> list[ContentDigest]:
