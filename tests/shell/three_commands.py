@@ -23,7 +23,7 @@ from typing import Final
 import pytest
 from packaging.requirements import Requirement
 
-from greedw_daemon.harness.cpu_group import CpuGroup
+from greedw_daemon.system.cpu_group import CpuGroup
 from tests.support.ssh_hosts import ROOT, Machine, ssh_machines, tutorial_commands
 
 NAMES: Final = ("attic", "desk", "shed")
