@@ -79,8 +79,9 @@ def main() -> None:
             else:
                 response = _run(request["command"], content, request["timeout_s"])
         except (OSError, UnicodeError, subprocess.TimeoutExpired) as error:
-            response = {"code": 1, "err": str(error)}
-        _respond(response)
+            _respond({"code": 1, "err": str(error)})
+        else:
+            _respond(response)
 
 
 if __name__ == "__main__":

@@ -128,7 +128,8 @@ def host_addresses(hosts: Sequence[str]) -> list[str]:
             output = subprocess.check_output(  # noqa: S603 - no shell
                 command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=LOGIN_S
             )
-            settings = dict(line.partition(" ")[::2] for line in output.decode().splitlines())
+            lines = (line.partition(" ") for line in output.decode().splitlines())
+            settings = {name: value for name, _, value in lines}
             if not settings.keys() & {"proxycommand", "proxyjump"}:
                 found = socket.getaddrinfo(settings.get("hostname", host), None)
                 addresses.append(str(min(found)[4][0]))  # IPv4 before IPv6
