@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList
+from greedw_cli.jobs.member_notices import MemberNotices
 from greedw_cli.scripts.run_directory import RunDirectory
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
@@ -52,7 +53,7 @@ class RemoteJob:
         self._client = ControlClient(directory.state_dir, _CALL_TIMEOUT_S, starting_s=0)
         self._files = ScriptFiles(directory.state_dir, job)
         self._model_file: ModelFile | None = None
-        self._notice = ""
+        self._notice, self._members = "", MemberNotices()
         self._last_step = outline.settings.first_step
         self.is_abandoned = False
         """Whether the script has given up waiting. The job then continues, for a restart."""
@@ -157,7 +158,9 @@ class RemoteJob:
         """Wait until ``read`` returns the loss or the state of a step."""
         next_status_s, missing_since_s = time.monotonic() + _STATUS_INTERVAL_S, math.inf
         failures: list[str] | None = None
+        self._members.poll(self._status)
         while (found := read()) is None:
+            self._members.poll(self._status)
             time.sleep(_POLL_S)
             if (now_s := time.monotonic()) < next_status_s:
                 continue

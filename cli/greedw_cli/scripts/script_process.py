@@ -5,10 +5,11 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 from typing import BinaryIO, Final, Self
 
+from greedw_cli.jobs.program_environment import interpreter_for
 from greedw_cli.scripts.run_directory import RunDirectory
-from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
 from greedw_p2p.errors import DaemonError
 
@@ -23,9 +24,9 @@ def start_script(directory: RunDirectory) -> subprocess.Popen[bytes] | None:
     """Start the script in its own session. Return None if another command has just done so."""
     if (lock := directory.lock()) is None:
         return None
-    options = {"state-dir": str(directory.state_dir)}
-    interpreter = read_settings(collect_raw_settings(options)).worker_resources.interpreter
     record = directory.read()
+    script = Path(os.fsdecode(os.path.join(record.directory, record.command[0])))
+    interpreter = interpreter_for(script, directory.state_dir)
     given = dict(one.split(b"=", 1) for one in record.variables if b"=" in one) | record.environment
     decoded = {os.fsdecode(name): os.fsdecode(value) for name, value in given.items()}
     environment = os.environ | decoded | PYTHON_VARIABLES

@@ -13,7 +13,7 @@ from greedw_cli.scripts.preemption import CHECKPOINT_PREFIX, PLAIN_SUFFIX, Preem
 from greedw_cli.scripts.remote_job import RemoteJob
 from greedw_cli.scripts.run_directory import RunDirectory
 from greedw_cli.scripts.submission import ScriptSubmission
-from greedw_daemon.worker.parent_death import die_with_parent
+from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.scripts.following import Following

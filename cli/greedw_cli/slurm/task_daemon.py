@@ -21,6 +21,7 @@ from greedw_daemon.configuration.settings import collect_raw_settings
 from greedw_daemon.configuration.sources import DEFAULT, variable_of
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.network.addresses import is_loopback
+from greedw_daemon.system.cgroup_limits import processors
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.status import NodeStatus
@@ -99,7 +100,7 @@ def _options(task: Task, state_dir: Path) -> dict[str, str]:
     if not os.environ.get(variable_of("listen")):
         peers = [task.launcher] if task.launcher and not is_loopback(task.launcher) else []
         options["listen"] = str(Address(choose_host(peers) if task.nodes > 1 else "127.0.0.1", 0))
-    threads, is_bound = settings["threads"], len(os.sched_getaffinity(0)) <= task.cpus
+    threads, is_bound = settings["threads"], processors() <= task.cpus
     if not is_bound and (threads is None or threads.origin == DEFAULT):
         options["threads"] = str(task.cpus)
     return options

@@ -1,0 +1,116 @@
+"""``greedw run`` in Slurm jobs: on Debian's Slurm with two nodes, and its rules for resuming."""
+
+import os
+import re
+import shlex
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from greedw_cli.scripts.run_directory import RunRecord
+from greedw_cli.slurm.allocation import Task
+from greedw_cli.slurm.shared_directory import SharedDirectory
+from tests.scripts.conftest import (  # noqa: F401
+    WAIT_S,
+    Reference,
+    assert_same_output,
+    assert_same_values,
+    project,
+)
+from tests.slurm.slurm_cluster import SlurmCluster, missing_requirement, wait_for
+
+pytestmark = pytest.mark.usefixtures("project")
+
+RUN = sys.executable, "-m", "greedw_cli", "run"
+TASK = Task(7, 0, 0, 0, 2, 0, 2, "n1", 1, 1, "")
+RECORD = RunRecord(b"/", (b"train.py",), seed=1)
+
+
+@pytest.fixture(scope="module")
+def slurm(tmp_path_factory):
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+    if reason := missing_requirement():
+        (pytest.fail if "TESTS_NEED_SYSTEM" in os.environ else pytest.skip)(reason)
+    with SlurmCluster(tmp_path_factory.mktemp("slurm"), nodes=2) as cluster:
+        yield cluster
+
+
+def assert_clean(slurm):
+    wait_for(slurm.is_idle, "the end of the job", WAIT_S)
+    assert not slurm.processes("greedw_")
+    assert not [path for path in slurm.temporary_files() if "greedw" in path.name]
+    assert not list(Path().glob(".greedw*"))
+
+
+@pytest.mark.slow
+def test_script_runs_once_without_ranks_and_gives_its_exit_code_to_the_job(slurm):
+    Path("exits.py").write_text("import os; print(os.getenv('SLURM_NTASKS')); raise SystemExit(7)")
+    process = slurm.start("salloc", "--nodes=1", "--ntasks=2", *RUN, "exits.py")
+    out, err = process.communicate(timeout=WAIT_S)
+
+    assert (process.returncode, out) == (7, "None\n"), err
+    assert ": 2 tasks." in err
+    assert_clean(slurm)
+
+
+@pytest.mark.slow
+def test_requeued_job_ends_like_an_uninterrupted_run_on_another_node(slurm):
+    reference = Reference.start("own_loop.py", "alone", "--long")
+    paused, out, err = Path("paused").absolute(), Path("job.out"), Path("job.err")
+    for path in (paused, out, err):
+        path.touch()
+    words = "--together", f"--env=PAUSE_FILE={paused}", "own_loop.py", "out", "--long"
+    options = "--parsable", "--nodes=2", "--open-mode=append", f"--output={out}", f"--error={err}"
+    job = slurm.call("sbatch", *options, "--wrap", shlex.join(["srun", *RUN, *words]))
+    wait_for(lambda: "step 5 " in out.read_text() or "error" in err.read_text(), "step 5", WAIT_S)
+    assert ": 2 tasks." in err.read_text()
+    assert Path(f".greedw-slurm-{job}.0.0/token").stat().st_mode & 0o777 == 0o600
+
+    slurm.call("scontrol", "requeue", job)
+    wait_for(slurm.is_idle, "the preemption", WAIT_S)
+    assert not list(Path().glob(".greedw-slurm-*/token"))
+    paused.unlink()
+    smaller = "ExcNodeList=n1", "NumNodes=1-1", "NumTasks=1"
+    slurm.call("scontrol", "update", f"JobId={job}", "StartTime=now", *smaller)
+    wait_for(lambda: not slurm.call("squeue", "--noheader"), "the second attempt", WAIT_S)
+
+    assert "ExitCode=0:0" in slurm.call("scontrol", "show", "job", job), err.read_text()
+    assert ": 1 task. To observe it on n2" in err.read_text()
+    assert 5 <= int(re.search(r"continues after step (\d+)", err.read_text())[1]) < 160
+    assert_same_output(out.read_text(), reference.output())
+    assert_same_values("out", "alone")
+    assert_clean(slurm)
+
+
+@pytest.mark.parametrize(
+    ("task", "command", "rate", "step"),
+    [
+        (replace(TASK, restarts=2, step=3), b"train.py", "1", 40),
+        (replace(TASK, restarts=1), b"other.py", "1", 0),
+        (replace(TASK, restarts=1), b"train.py", "2", 0),
+        (replace(TASK, restarts=1, job=8), b"train.py", "1", 0),
+        (replace(TASK, step=1), b"train.py", "1", 0),
+    ],
+)
+def test_only_the_same_run_of_a_requeued_job_is_resumed(monkeypatch, task, command, rate, step):
+    earlier = SharedDirectory(TASK)
+    earlier.claim(RECORD, resume=False)
+    earlier.publish_token("old")
+    earlier.update(resume_step=40, environment={b"RATE": b"1", b"SLURM_JOB_NODELIST": b"n1"})
+    monkeypatch.setenv("RATE", rate)
+
+    later = SharedDirectory(task)
+    record = later.claim(msgspec.structs.replace(RECORD, command=(command,), seed=2), resume=False)
+
+    assert (record.resume_step, record.seed) == (step, 1 if step else 2)
+    assert (earlier.path.exists(), later.read_token()) == (not step, None)
+
+
+@pytest.mark.parametrize(("visible", "chosen"), [("2,5", "5"), ("3", "3")])
+def test_second_task_of_a_node_gets_one_gpu(monkeypatch, visible, chosen):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    replace(TASK, rank=1, local_rank=1).isolate_environment()
+    assert os.environ["CUDA_VISIBLE_DEVICES"] == chosen
