@@ -73,8 +73,8 @@ def missing_requirement():
     """Return the reason why the cluster cannot run on this machine, or an empty string."""
     if missing := [name for name in PROGRAMS if shutil.which(name, path=PATH) is None]:
         return f"{missing[0]} is missing: install slurmctld, slurmd, slurm-client, munge, iproute2"
-    probe = subprocess.run(["unshare", "--net", "--pid", "--fork", "true"], capture_output=True)
-    return "creating namespaces needs root" if probe.returncode else ""
+    has_failed = subprocess.call(["unshare", "--net", "--pid", "--fork", "true"])
+    return "creating namespaces needs root" if has_failed else ""
 
 
 def wait_for(condition, subject, limit_s=120.0):

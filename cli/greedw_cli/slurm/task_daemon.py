@@ -1,10 +1,12 @@
 """The daemon of one task, with a state directory on the node's temporary disk."""
 
 import contextlib
+import io
 import os
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Generator
@@ -78,7 +80,9 @@ def task_daemon(task: Task) -> Generator[TaskDaemon]:
         # Slurm may send SIGTERM to all processes, but the daemon is needed for the checkpoint.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         try:
-            process = start_daemon(state_dir, _options(task, state_dir), ends_with_caller=True)
+            # Only the first task reports the progress of its start.
+            with contextlib.redirect_stderr(io.StringIO() if task.rank else sys.stderr):
+                process = start_daemon(state_dir, _options(task, state_dir), ends_with_caller=True)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         try:
