@@ -23,6 +23,9 @@ from greedw_p2p.programs.scripts.outline import Outline, save_start, with_kept_s
 from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.programs.settings import ScriptSettings
 
+PREEMPTION_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR1)
+"""Signals that announce the end of a Slurm job. Slurm may send them to all its processes."""
+
 PREEMPTED_FILE: Final = "preempted"
 PREEMPTED_EXIT: Final = 128 + signal.SIGTERM
 
@@ -37,14 +40,16 @@ class PreemptibleJob(RemoteJob):
     """A job whose script can continue on another cluster."""
 
     def __init__(self, directory: RunDirectory, job: str, outline: Outline, recipe: Recipe) -> None:
-        """Ignore SIGTERM: Slurm may send it to all processes, and Lightning would exit on it."""
+        """Ignore the preemption signals, on which Python or Lightning would exit too early."""
         super().__init__(directory, job, outline)
         self._recipe = recipe
         self._shared = RunDirectory(Path(os.fsdecode(directory.read().shared)))
         self._exit_step: int | None = None
         """The step after which the script exits; None until the preemption."""
 
-        signal.signal(signal.SIGTERM, lambda *_: None)
+        for number in PREEMPTION_SIGNALS:
+            signal.signal(number, lambda *_: None)
+        # A process pool ends its processes with SIGTERM.
         os.register_at_fork(after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL))
 
     @property

@@ -58,7 +58,9 @@ class SharedDirectory(RunDirectory):
         except OSError as error:
             raise DaemonError(
                 f"{self.path} cannot be created: {error.strerror}",
-                hint="run the job in a writable directory that all its nodes share",
+                hint="delete it, unless its job is still running"
+                if isinstance(error, FileExistsError)
+                else "run the job in a writable directory that all its nodes share",
             ) from error
         self.write(record)
         return record

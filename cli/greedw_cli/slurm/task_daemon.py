@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli.daemon import CALL_TIMEOUT_S, convert
+from greedw_cli.scripts.preemption import PREEMPTION_SIGNALS
 from greedw_cli.scripts.run_directory import RunDirectory
 from greedw_cli.setup.local_address import choose_host
 from greedw_cli.setup.local_daemon import start_daemon
@@ -77,8 +78,8 @@ def task_daemon(task: Task) -> Generator[TaskDaemon]:
     """
     with _temporary_directory(task) as directory:
         state_dir = directory / "state"
-        # Slurm may send SIGTERM to all processes, but the daemon is needed for the checkpoint.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        # The daemon inherits the mask, because it is still needed for the checkpoint.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, PREEMPTION_SIGNALS)
         try:
             # Only the first task reports the progress of its start.
             with contextlib.redirect_stderr(io.StringIO() if task.rank else sys.stderr):

@@ -16,7 +16,7 @@ from typing import BinaryIO, Final
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.preemption import PREEMPTED_EXIT, PREEMPTED_FILE
+from greedw_cli.scripts.preemption import PREEMPTED_EXIT, PREEMPTED_FILE, PREEMPTION_SIGNALS
 from greedw_cli.scripts.run_directory import RunDirectory, RunRecord
 from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
 from greedw_cli.setup.local_daemon import create_token, found_or_join
@@ -40,7 +40,7 @@ class _Preemption:
 
     def __init__(self) -> None:
         self.is_signaled = False
-        for number in (signal.SIGTERM, signal.SIGUSR1):
+        for number in PREEMPTION_SIGNALS:
             signal.signal(number, lambda *_: setattr(self, "is_signaled", True))
 
 
