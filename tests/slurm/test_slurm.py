@@ -3,6 +3,7 @@
 import os
 import re
 import shlex
+import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -114,3 +115,8 @@ def test_second_task_of_a_node_gets_one_gpu(monkeypatch, visible, chosen):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     replace(TASK, rank=1, local_rank=1).isolate_environment()
     assert os.environ["CUDA_VISIBLE_DEVICES"] == chosen
+
+
+def test_command_does_not_import_pytorch():
+    code = "import sys, greedw_cli.scripts.run; sys.exit('torch' in sys.modules)"
+    assert subprocess.call([sys.executable, "-c", code], timeout=WAIT_S) == 0

@@ -16,21 +16,18 @@ from typing import Final
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.job_choice import ENDED
 from greedw_cli.scripts.remote_job import RemoteJob
-from greedw_cli.scripts.run_directory import RunDirectory
+from greedw_cli.scripts.run_directory import (
+    CHECKPOINT_PREFIX,
+    PREEMPTED_EXIT,
+    PREEMPTED_FILE,
+    PREEMPTION_SIGNALS,
+    RunDirectory,
+)
 from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.programs.scripts.outline import Outline, save_start, with_kept_steps
 from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.programs.settings import ScriptSettings
-
-PREEMPTION_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR1)
-"""Signals that announce the end of a Slurm job. Slurm may send them to all its processes."""
-
-PREEMPTED_FILE: Final = "preempted"
-PREEMPTED_EXIT: Final = 128 + signal.SIGTERM
-
-CHECKPOINT_PREFIX: Final = "greedw-step-"
-"""Start of the names of the checkpoints in the shared directory."""
 
 PLAIN_SUFFIX: Final = ".pt"
 """Suffix of a plain loop's checkpoint, which greedw itself writes and loads."""
@@ -48,7 +45,7 @@ class PreemptibleJob(RemoteJob):
         """The step after which the script exits; None until the preemption."""
 
         for number in PREEMPTION_SIGNALS:
-            signal.signal(number, lambda *_: None)
+            signal.signal(number, lambda _number, _frame: None)
         # A process pool ends its processes with SIGTERM.
         os.register_at_fork(after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL))
 

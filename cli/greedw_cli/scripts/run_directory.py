@@ -8,6 +8,7 @@ import contextlib
 import fcntl
 import os
 import shutil
+import signal
 import tempfile
 from pathlib import Path
 from typing import Final, Self
@@ -20,6 +21,17 @@ from greedw_p2p.record import Record, pack, unpack
 
 DIRECTORY: Final = "runs"
 RUNS_KEPT: Final = 20
+
+PREEMPTION_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR1)
+"""Signals that announce the end of a Slurm job. Slurm may send them to all its processes."""
+
+PREEMPTED_FILE: Final = "preempted"
+"""File in a run's directory that asks the script to save a checkpoint and exit."""
+
+PREEMPTED_EXIT: Final = 128 + signal.SIGTERM
+
+CHECKPOINT_PREFIX: Final = "greedw-step-"
+"""Start of the names of the checkpoints that greedw writes to a run's shared directory."""
 
 
 class RunRecord(Record, frozen=True):

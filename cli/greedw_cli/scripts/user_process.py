@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 
 from greedw_cli.console import print_stderr, report_error
-from greedw_cli.scripts.preemption import CHECKPOINT_PREFIX, PLAIN_SUFFIX, PreemptibleJob
+from greedw_cli.scripts.preemption import PLAIN_SUFFIX, PreemptibleJob
 from greedw_cli.scripts.remote_job import RemoteJob
-from greedw_cli.scripts.run_directory import RunDirectory
+from greedw_cli.scripts.run_directory import CHECKPOINT_PREFIX, RunDirectory
 from greedw_cli.scripts.submission import ScriptSubmission
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.errors import GreedwError

@@ -17,8 +17,7 @@ from typing import Final
 import msgspec
 
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.preemption import CHECKPOINT_PREFIX
-from greedw_cli.scripts.run_directory import RunDirectory, RunRecord
+from greedw_cli.scripts.run_directory import CHECKPOINT_PREFIX, RunDirectory, RunRecord
 from greedw_cli.slurm.allocation import Task
 from greedw_daemon.checkpoints.export import atomic_write
 from greedw_p2p.errors import DaemonError, MalformedMessageError

@@ -14,8 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli.daemon import CALL_TIMEOUT_S, convert
-from greedw_cli.scripts.preemption import PREEMPTION_SIGNALS
-from greedw_cli.scripts.run_directory import RunDirectory
+from greedw_cli.scripts.run_directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_cli.setup.local_address import choose_host
 from greedw_cli.setup.local_daemon import start_daemon
 from greedw_cli.slurm.allocation import Task

@@ -16,8 +16,13 @@ from typing import BinaryIO, Final
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.preemption import PREEMPTED_EXIT, PREEMPTED_FILE, PREEMPTION_SIGNALS
-from greedw_cli.scripts.run_directory import RunDirectory, RunRecord
+from greedw_cli.scripts.run_directory import (
+    PREEMPTED_EXIT,
+    PREEMPTED_FILE,
+    PREEMPTION_SIGNALS,
+    RunDirectory,
+    RunRecord,
+)
 from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
 from greedw_cli.setup.local_daemon import create_token, found_or_join
 from greedw_cli.slurm.allocation import Task
@@ -41,7 +46,7 @@ class _Preemption:
     def __init__(self) -> None:
         self.is_signaled = False
         for number in PREEMPTION_SIGNALS:
-            signal.signal(number, lambda *_: setattr(self, "is_signaled", True))
+            signal.signal(number, lambda _number, _frame: setattr(self, "is_signaled", True))
 
 
 def run_task(task: Task, record: RunRecord, *, resume: bool) -> int:
