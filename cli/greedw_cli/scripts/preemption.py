@@ -16,18 +16,18 @@ from typing import Final
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.job_choice import ENDED
 from greedw_cli.scripts.remote_job import RemoteJob
-from greedw_cli.scripts.run_directory import RunDirectory
+from greedw_cli.scripts.run_directory import (
+    CHECKPOINT_PREFIX,
+    PREEMPTED_EXIT,
+    PREEMPTED_FILE,
+    PREEMPTION_SIGNALS,
+    RunDirectory,
+)
 from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.programs.scripts.outline import Outline, save_start, with_kept_steps
 from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.programs.settings import ScriptSettings
-
-PREEMPTED_FILE: Final = "preempted"
-PREEMPTED_EXIT: Final = 128 + signal.SIGTERM
-
-CHECKPOINT_PREFIX: Final = "greedw-step-"
-"""Start of the names of the checkpoints in the shared directory."""
 
 PLAIN_SUFFIX: Final = ".pt"
 """Suffix of a plain loop's checkpoint, which greedw itself writes and loads."""
@@ -37,14 +37,16 @@ class PreemptibleJob(RemoteJob):
     """A job whose script can continue on another cluster."""
 
     def __init__(self, directory: RunDirectory, job: str, outline: Outline, recipe: Recipe) -> None:
-        """Ignore SIGTERM: Slurm may send it to all processes, and Lightning would exit on it."""
+        """Ignore the preemption signals, on which Python or Lightning would exit too early."""
         super().__init__(directory, job, outline)
         self._recipe = recipe
         self._shared = RunDirectory(Path(os.fsdecode(directory.read().shared)))
         self._exit_step: int | None = None
         """The step after which the script exits; None until the preemption."""
 
-        signal.signal(signal.SIGTERM, lambda *_: None)
+        for number in PREEMPTION_SIGNALS:
+            signal.signal(number, lambda _number, _frame: None)
+        # A process pool ends its processes with SIGTERM.
         os.register_at_fork(after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL))
 
     @property

@@ -17,8 +17,7 @@ from typing import Final
 import msgspec
 
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.preemption import CHECKPOINT_PREFIX
-from greedw_cli.scripts.run_directory import RunDirectory, RunRecord
+from greedw_cli.scripts.run_directory import CHECKPOINT_PREFIX, RunDirectory, RunRecord
 from greedw_cli.slurm.allocation import Task
 from greedw_daemon.checkpoints.export import atomic_write
 from greedw_p2p.errors import DaemonError, MalformedMessageError
@@ -58,7 +57,9 @@ class SharedDirectory(RunDirectory):
         except OSError as error:
             raise DaemonError(
                 f"{self.path} cannot be created: {error.strerror}",
-                hint="run the job in a writable directory that all its nodes share",
+                hint="delete it, unless its job is still running"
+                if isinstance(error, FileExistsError)
+                else "run the job in a writable directory that all its nodes share",
             ) from error
         self.write(record)
         return record

@@ -1,10 +1,12 @@
 """The daemon of one task, with a state directory on the node's temporary disk."""
 
 import contextlib
+import io
 import os
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Generator
@@ -12,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli.daemon import CALL_TIMEOUT_S, convert
-from greedw_cli.scripts.run_directory import RunDirectory
+from greedw_cli.scripts.run_directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_cli.setup.local_address import choose_host
 from greedw_cli.setup.local_daemon import start_daemon
 from greedw_cli.slurm.allocation import Task
@@ -75,10 +77,12 @@ def task_daemon(task: Task) -> Generator[TaskDaemon]:
     """
     with _temporary_directory(task) as directory:
         state_dir = directory / "state"
-        # Slurm may send SIGTERM to all processes, but the daemon is needed for the checkpoint.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        # The daemon inherits the mask, because it is still needed for the checkpoint.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, PREEMPTION_SIGNALS)
         try:
-            process = start_daemon(state_dir, _options(task, state_dir), ends_with_caller=True)
+            # Only the first task reports the progress of its start.
+            with contextlib.redirect_stderr(io.StringIO() if task.rank else sys.stderr):
+                process = start_daemon(state_dir, _options(task, state_dir), ends_with_caller=True)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         try:
