@@ -1,6 +1,10 @@
 """``greedwd``: the entry point."""
 
-import ctypes
+# ruff: noqa: E402 - the check of the system precedes the imports that fail on other systems
+from greedw_daemon.system.platforms import require_linux
+
+require_linux("greedwd", 78)
+
 import errno
 import os
 import signal
@@ -20,10 +24,12 @@ from greedw_daemon.configuration.settings import Settings, all_settings, read_se
 from greedw_daemon.configuration.sources import RawSetting, unknown_variables
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.daemon import Daemon
+from greedw_daemon.network.addresses import NetworkNotUpError
 from greedw_daemon.network.listener import check_port
 from greedw_daemon.process.address_wait import AddressWaiter
 from greedw_daemon.system import log_setup
 from greedw_daemon.system.notify import Notifier
+from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.system.terminal_text import escape_controls
 from greedw_p2p.errors import ConfigError, DaemonError, StateDirInUseError
 from greedw_p2p.kernels import cache_dirs
@@ -40,7 +46,6 @@ LOCK_S: Final = 10.0
 _LOCK_POLL_S: Final = 0.02
 
 DIE_WITH_PARENT: Final = "GREEDW_DIE_WITH_PARENT"
-_PR_SET_PDEATHSIG: Final = 1
 _STDERR: Final = 2
 
 
@@ -61,7 +66,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         _print_error(error, error.hint)
         cause = error.__cause__
         is_transient = isinstance(cause, OSError) and cause.errno in _TRANSIENT_ERRNOS
-        sys.exit(1 if is_transient else CONFIG_EXIT)
+        sys.exit(1 if is_transient or isinstance(error, NetworkNotUpError) else CONFIG_EXIT)
     except DaemonError as error:
         _print_error(error, error.hint)
         sys.exit(1)
@@ -132,10 +137,10 @@ def _exit_with_parent() -> None:
     requested = os.environ.pop(DIE_WITH_PARENT, "")
     if not requested:
         return
-    parent = str(os.getppid()) if requested == "1" else requested
-    ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-    if str(os.getppid()) != parent:  # the parent died before the prctl call
-        sys.exit(1)
+    # Under Slurm, the daemon starts with SIGTERM blocked. It handles SIGINT in the same way.
+    is_blocked = signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    parent = os.getppid() if requested == "1" else int(requested) if requested.isdecimal() else 0
+    die_with_parent(parent, signal.SIGINT if is_blocked else signal.SIGTERM)
 
 
 def _fill_closed_streams() -> None:

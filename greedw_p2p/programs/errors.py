@@ -1,5 +1,6 @@
 """Errors in user programs, with hints and with tracebacks limited to the user's files."""
 
+import os
 import re
 import shlex
 import sys
@@ -37,6 +38,9 @@ replace the loops over epochs and batches, with their backward() and step(), by 
 
 _USAGE_ERROR: Final = 2
 """The exit code of argparse and click."""
+
+BASE_FILE: Final = "greedw-base"
+"""File in a job environment that names the interpreter whose packages the environment extends."""
 
 _UV_FIELDS: Final = frozenset({"name", "extras", "specifier", "directory", "path", "url"})
 
@@ -90,6 +94,9 @@ def install_command(requirements: Sequence[str], python: str = sys.executable) -
     packages that were not added with its own command.
     """
     prefix = Path(python).parent.parent
+    if (prefix / BASE_FILE).is_file():  # a job environment is only a cache
+        python = os.fsdecode((prefix / BASE_FILE).read_bytes())
+        prefix = Path(python).parent.parent
     try:
         settings = (prefix / "pyvenv.cfg").read_text(errors="replace")
     except OSError:  # no virtual environment
@@ -99,12 +106,16 @@ def install_command(requirements: Sequence[str], python: str = sys.executable) -
         command = ["pipx", "inject", prefix.name, *requirements]
     elif settings and (tool := _uv_tool_arguments(prefix, requirements)):
         command = ["uv", "tool", "install", *tool]
-    elif not settings or any(prefix.glob("lib/*/site-packages/pip")):
+    elif not settings and any(prefix.glob("lib/*/EXTERNALLY-MANAGED")):
+        command = [python, "-m", "pip", "install", "--break-system-packages", *requirements]
+    elif any(prefix.glob("lib/*/site-packages/pip")):
         command = [python, "-m", "pip", "install", *requirements]
+    elif any(prefix.glob("lib/*/site-packages/uv")):  # greedw's own; the shell may have none
+        command = [python, "-m", "uv", "pip", "install", "--python", python, *requirements]
     elif re.search(r"^uv *=", settings, re.MULTILINE):
         command = ["uv", "pip", "install", "--python", python, *requirements]
     else:
-        pip = [python, "-m", "pip"] if shares_pip else ["pip", "--python", python]
+        pip = [python, "-m", "pip"] if shares_pip or not settings else ["pip", "--python", python]
         command = [*pip, "install", *requirements]
     return shlex.join(command)
 

@@ -24,7 +24,7 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import LoadJob
 from greedw_p2p.node.events import JobLoaded, JobMayLoad, JobRefused, WorkerFailed
 from greedw_p2p.programs.bundle import Bundle, digest_of, pack
-from greedw_p2p.programs.packages import PACKAGE_LIST_FILE, with_packages
+from greedw_p2p.programs.packages import PACKAGE_LIST_FILE
 from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.daemon.snapshots import write_state
@@ -36,7 +36,7 @@ COMMAND = "greedw join --programs"
 
 
 def packed_of(source: str) -> bytes:
-    return pack(with_packages(Bundle("tiny.py", {"tiny.py": source.encode()})))
+    return pack(Bundle("tiny.py", {"tiny.py": source.encode()}))
 
 
 class ProgramNode(FakeNode):
@@ -150,7 +150,7 @@ def test_corrupt_or_oversized_program_or_missing_package_is_rejected_with_a_reas
             other.contents[program.digest] = lacking
             reason = await other.refusal(msgspec.structs.replace(spec, program=program))
             assert "no module named 'rarelib'" in reason
-            assert reason.endswith("-m pip install python-rarelib==3.1")
+            assert "-m pip install python-rarelib==3.1\nOr let greedw install" in reason
 
             huge = msgspec.structs.replace(program, digest=ContentDigest(b"x" * 16), nbytes=2**40)
             assert "bytes" in await other.refusal(msgspec.structs.replace(spec, program=huge))

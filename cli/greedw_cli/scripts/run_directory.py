@@ -8,6 +8,7 @@ import contextlib
 import fcntl
 import os
 import shutil
+import signal
 import tempfile
 from pathlib import Path
 from typing import Final, Self
@@ -21,6 +22,17 @@ from greedw_p2p.record import Record, pack, unpack
 DIRECTORY: Final = "runs"
 RUNS_KEPT: Final = 20
 
+PREEMPTION_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR1)
+"""Signals that announce the end of a Slurm job. Slurm may send them to all its processes."""
+
+PREEMPTED_FILE: Final = "preempted"
+"""File in a run's directory that asks the script to save a checkpoint and exit."""
+
+PREEMPTED_EXIT: Final = 128 + signal.SIGTERM
+
+CHECKPOINT_PREFIX: Final = "greedw-step-"
+"""Start of the names of the checkpoints that greedw writes to a run's shared directory."""
+
 
 class RunRecord(Record, frozen=True):
     """A command line and its progress. Paths and arguments are bytes, as they need not be UTF-8.
@@ -28,6 +40,7 @@ class RunRecord(Record, frozen=True):
     ``environment`` has the variables that the script reads, for a restart from another shell.
     ``outline`` is the packed ``Outline`` that was submitted. ``resume_step`` and ``resume_path``
     are the script's newest ``ResumePoint``. ``exit_code`` is None until the script has ended.
+    ``shared`` is the directory that outlasts the cluster of a Slurm job, and otherwise empty.
     """
 
     directory: bytes
@@ -45,6 +58,7 @@ class RunRecord(Record, frozen=True):
     resume_step: int = 0
     resume_path: bytes = b""
     exit_code: int | None = None
+    shared: bytes = b""
 
 
 class RunDirectory:

@@ -4,9 +4,10 @@ import asyncio
 import contextlib
 import json
 import os
+import shlex
 import socket
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -17,13 +18,15 @@ from greedw_daemon.cluster.state_dir import CONTROL_SOCKET, StateDir
 from greedw_daemon.configuration.program_permission import write_program_permission
 from greedw_daemon.configuration.settings import (
     collect_raw_settings,
+    default_state_dir,
     host_to_advertise,
     read_settings,
 )
 from greedw_daemon.control.server import BODY_PREFIX
 from greedw_daemon.control.starting import is_starting
 from greedw_daemon.network.authenticator import TlsAuthenticator
-from greedw_p2p.errors import DaemonError, Exit, StateDirError, StateDirInUseError
+from greedw_daemon.system.proc_files import descriptor_path
+from greedw_p2p.errors import ConfigError, DaemonError, Exit, StateDirError, StateDirInUseError
 
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 STARTING_S: Final = 20.0
@@ -77,7 +80,7 @@ class ControlClient:
         with self._connect() as connection:
             try:
                 connection.sendall(request)
-                response = _read_line(connection, name)
+                response = _read_line(connection, name, self._keeps_waiting)
             except TimeoutError:
                 raise self._timeout_error(name) from None
             except OSError as error:
@@ -94,6 +97,10 @@ class ControlClient:
             )
         except DaemonError:
             return ""
+
+    def _keeps_waiting(self) -> bool:
+        """Return whether to restart the timeout of the current call."""
+        return False
 
     def _timeout_error(self, name: str) -> DaemonError:
         progress = "" if name == STARTING else self.startup_progress()
@@ -145,16 +152,14 @@ class ControlClient:
             try:
                 directory = os.open(self._state_dir, os.O_DIRECTORY | os.O_CLOEXEC)
                 stack.callback(os.close, directory)
-                connection = stack.enter_context(
-                    socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
-                )
+                connection = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
                 connection.settimeout(self._timeout_s)
-                # Socket paths are limited to 107 bytes; the /proc/self/fd path is always short.
-                connection.connect(f"/proc/self/fd/{directory}/{CONTROL_SOCKET}")
+                # Socket paths are limited to 107 bytes; the descriptor's path is always short.
+                connection.connect(str(descriptor_path(directory) / CONTROL_SOCKET))
             except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
                 raise DaemonError(
                     f"no daemon is running on {self._state_dir}",
-                    hint=f"start it: greedwd --state-dir {self._state_dir}",
+                    hint=start_hint(self._state_dir),
                     exit_code=Exit.NOT_RUNNING,
                 ) from None
             except PermissionError as error:
@@ -170,6 +175,15 @@ class ControlClient:
                     exit_code=Exit.NOT_RUNNING,
                 ) from error
             yield connection
+
+
+def start_hint(state_dir: Path) -> str:
+    """Return the commands that start a daemon on a state directory."""
+    option = f" --state-dir {shlex.quote(str(state_dir))}"
+    with contextlib.suppress(ConfigError):
+        if state_dir.absolute() == default_state_dir().absolute():
+            return f"start it: greedw up; or in the foreground: greedwd{option}"
+    return f"start it: greedw up{option}; or in the foreground: greedwd{option}"
 
 
 def prepare_init(
@@ -264,10 +278,15 @@ def _open_state_dir(state_dir: Path, name: str | None) -> Generator[StateDir]:
         raise DaemonError(str(error), hint=error.hint) from error
 
 
-def _read_line(connection: socket.socket, call: str) -> bytes:
+def _read_line(connection: socket.socket, call: str, keeps_waiting: Callable[[], bool]) -> bytes:
     data = bytearray()
     while not data.endswith(b"\n"):
-        piece = connection.recv(65_536)
+        try:
+            piece = connection.recv(65_536)
+        except TimeoutError:
+            if keeps_waiting():
+                continue
+            raise
         if not piece:
             raise _disconnect_error(call)
         data += piece

@@ -15,6 +15,7 @@ import threadpoolctl
 
 from greedw_daemon.emulation.conditions import current_lab_node, job_hash
 from greedw_daemon.emulation.slow_job import with_slowdown
+from greedw_daemon.system.system_calls import trim_heap
 from greedw_daemon.worker.calibration import (
     calibrate_job,
     compute_for_timing,
@@ -35,7 +36,6 @@ from greedw_daemon.worker.programs.program_memory import (
     check_micro_batch,
     check_vectors,
     memory_headroom,
-    trim_heap,
 )
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_daemon.worker.shared_memory import SharedMemory, read_model_labels
@@ -159,13 +159,16 @@ def open_job(
     spec = request.spec
     is_program, warnings = spec.kind == kinds.PROGRAM, list[str]()
     if is_program:
-        from greedw_p2p.programs.packages import check_installed  # noqa: PLC0415 - takes 0.1 s
+        from greedw_p2p.programs import packages  # noqa: PLC0415 - takes 0.1 s
 
         gc.collect()  # free the model that was built to analyze or time the program
         check_vectors(spec)
-        warnings.append(check_installed(Path(spec.data_dir).parent))
+        warnings.append(packages.check_installed(directory := Path(spec.data_dir).parent))
         PROGRAM_HOST.warn = warnings.append
-    replica = _load(spec, threads, report)
+        with packages.naming_indirect_packages(directory):
+            replica = _load(spec, threads, report)
+    else:
+        replica = _load(spec, threads, report)
     labels = pop_cached_labels(spec.data_digest)
     memory = SharedMemory.allocate(descriptor, replica.layout, labels)
     memory.prefault()

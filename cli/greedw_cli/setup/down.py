@@ -1,0 +1,104 @@
+"""``greedw down``: leave the cluster and stop the daemon."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from greedw_cli.cluster.questions import AssumeYes, confirm
+from greedw_cli.console import print_json, print_line, print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, chosen_state_dir
+from greedw_cli.setup.local_daemon import is_running, leave_cluster, stop_daemon
+from greedw_cli.setup.local_start import unfinished_jobs
+from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, take_down_hosts
+from greedw_cli.waiting import WaitingClient
+from greedw_daemon.cluster import state_dir as node_files
+from greedw_p2p.node.status import NodeState
+
+
+def down(
+    context: typer.Context,
+    hosts: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[[USER@]HOST...]",
+            show_default=False,
+            help="Hosts to take down through ssh, instead of this machine.",
+        ),
+    ] = None,
+    *,
+    assume_yes: AssumeYes = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Undo greedw up: leave the cluster and stop the daemon. Checkpoints and logs are kept.
+
+    To stop the daemon but stay in the cluster, use greedw shutdown.
+    """
+    if hosts:
+        check_hosts(hosts)
+        results = take_down_hosts(hosts, assume_yes=assume_yes)
+        if as_json:
+            print_json({"schema": 1, "hosts": results})
+        raise_failures(results)
+        return
+    directory = chosen_state_dir(context, state_dir)
+    record = node_files.read_cluster(directory)
+    was_running = is_running(directory)
+    if record is not None and was_running:
+        _leave(directory, assume_yes=assume_yes)
+    stop_daemon(directory)
+    if node_files.read_cluster(directory) is not None:
+        _discard_membership(directory, assume_yes=assume_yes or was_running)
+    if as_json:
+        print_json({"schema": 1, "left": record and record.name, "stopped": was_running})
+        return
+    if record is not None:
+        print_line(f'This machine left the cluster "{record.name}".')
+    print_line("The daemon has stopped." if was_running else "No daemon is running.")
+    if record is not None:
+        print_stderr(f"Checkpoints and logs remain in {directory}.")
+
+
+def _leave(directory: Path, *, assume_yes: bool) -> None:
+    """Leave by consensus. Without a quorum, only ask whether to discard the membership."""
+    status = WaitingClient(directory, CALL_TIMEOUT_S).call("status")
+    if status["state"] != NodeState.MEMBER or not status["hears_quorum"]:
+        _confirm_without_quorum(f'cannot reach a quorum of "{status["cluster"]}"', assume_yes)
+        return
+    if len(status["members"]) == 1 and (jobs := unfinished_jobs(status)):
+        confirm(
+            f"this machine is the last member, so leaving ends the job {', '.join(jobs)}",
+            "Leave anyway?",
+            assume_yes=assume_yes,
+        )
+    leave_cluster(directory)
+
+
+def _discard_membership(directory: Path, *, assume_yes: bool) -> None:
+    """Delete a stopped node's cluster state; ask first if other members may still count it."""
+    with node_files.StateDir.open(directory) as opened:
+        durable = opened.consensus_state()
+        config = None if durable is None else durable.config
+        is_counted = (
+            config is not None
+            and len(config.members) > 1
+            and config.find(opened.identity.node) is not None
+        )
+        if is_counted:
+            _confirm_without_quorum("has no running daemon to notify its cluster", assume_yes)
+        opened.clear_cluster()
+    if is_counted:
+        print_stderr(
+            "The other members were not notified. They remove this machine after two minutes if "
+            "they have a quorum; otherwise greedw status there shows what to do."
+        )
+
+
+def _confirm_without_quorum(problem: str, assume_yes: bool) -> None:
+    confirm(
+        f"this machine {problem}, which may need its vote to continue",
+        "Leave anyway?",
+        assume_yes=assume_yes,
+        alternative="To leave in agreement with the others: greedw up, wait for them, and repeat",
+    )
