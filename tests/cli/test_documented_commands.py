@@ -35,6 +35,8 @@ def unknown_in(command: str) -> str:
     for word in shlex.split(command)[1:]:
         if word == "--":  # a program's own arguments follow
             break
+        if at.name == "run" and word.endswith(".py"):  # so do a script's
+            break
         if word.startswith("--"):
             name = word.split("=")[0]
             if name != "--help" and not any(

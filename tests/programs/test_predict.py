@@ -247,6 +247,6 @@ def read(path): return [(torch.ones(6),)]
     rounds.step()
     expected = predictions_of(rounds, "/anything")
     file = rounds.model_file
-    monkeypatch.setattr(trained, "_read", lambda _: file)  # as in a state directory
+    monkeypatch.setattr(trained, "read_model_file", lambda _: file)  # as in a state directory
     make_program(HEAD + source + "def data(): raise FileNotFoundError")
     assert torch.tensor(predictions_of(rounds, "/anything")).allclose(torch.tensor(expected))

@@ -109,7 +109,8 @@ def test_script_that_cannot_run_says_why(run, source, message):
 
 def script_process(daemon):
     runs = str(daemon.state_dir / "runs")
-    return next(p for p in psutil.process_iter(["cmdline"]) if runs in " ".join(p.info["cmdline"]))
+    processes = psutil.process_iter(["cmdline"])  # a zombie has no command line
+    return next(p for p in processes if runs in " ".join(p.info["cmdline"] or ()))
 
 
 def test_run_survives_ctrl_c_the_death_of_its_daemon_and_of_its_script(form, greedw, start_greedw):

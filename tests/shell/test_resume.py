@@ -162,7 +162,7 @@ def test_resume_explains_each_refusal(
     assert str(moved) in refused(6, job_id)
     shutil.copytree(data_dir, moved)
     running = train(daemon, data_dir, 10_000)
-    assert f"{running} is running already" in refused(5, job_id)
+    assert f"{running} is running already" in refused(5, job_id, "--no-queue")
     daemon.call("stop", timeout_s=TRAIN_S, job=running)
     finished = train(daemon, data_dir, 1)
     ended(single, daemon, finished)

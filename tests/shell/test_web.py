@@ -181,7 +181,7 @@ def test_commands_show_the_dashboard_url_without_its_secret(
     status = greedw("status", *where).out
     root, secret, _ = address.rsplit("/", 2)
     assert f"dashboard   {root}/..." in status
-    refused = greedw("train", "mnist-2nn", *where)  # refused because a job is running
+    refused = greedw("train", "mnist-2nn", "--no-queue", *where)  # a job is running
     assert f"Dashboard: {root}/..." in refused.err
     assert secret not in status + refused.err + cluster.log_tails(1000)
 
