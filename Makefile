@@ -3,7 +3,7 @@
 
 PYTHON ?= python3
 
-.PHONY: check docs format lint types imports test slow determinism simulation mutants fuzz demo
+.PHONY: check docs format lint types imports test slow determinism simulation mutants fuzz oldest tutorial demo
 
 check: lint types imports docs
 
@@ -47,6 +47,15 @@ mutants:
 # A million mutated frames, and 400,000 out-of-order messages.
 fuzz:
 	GREEDW_FUZZ=20 $(PYTHON) -m pytest tests/wire/test_mutated_frames.py tests/node/test_message_fuzzing.py
+
+# The oldest releases that docs/scripts.md names. The download is too large for .ci/run.
+oldest:
+	$(PYTHON) -m uv run --isolated --no-project --with-editable '.[test]' --with torch==2.6.0 \
+		--with transformers==4.57.1 --with lightning==2.4.0 --with accelerate \
+		python -m pytest -m "slow or not slow" tests/scripts
+
+tutorial:
+	$(PYTHON) -m pytest -s tests/shell/three_commands.py
 
 demo:
 	$(PYTHON) -m greedw_cli demo

@@ -118,8 +118,12 @@ def test_late_member_and_resume_get_the_data_after_the_submitter_has_died(
     shutil.rmtree(program.parent)
     shutil.rmtree(a.state_dir / "data")  # a can no longer serve the data
     cluster.start("c")
+    throttled_s = 3 * WAIT_S  # a download yields to the running job, and more so on a busy host
     cluster.wait_for(
-        lambda: "c" in (c.newest_job() or {}).get("digests", ()), WAIT_S, "c to join", log_source=c
+        lambda: "c" in (c.newest_job() or {}).get("digests", ()),
+        throttled_s,
+        "c to join",
+        log_source=c,
     )
     assert re.search(r'event="data fetched" .*source=b', c.log())
     assert greedw("stop", "--state-dir", c.state_dir).code == 0
