@@ -111,8 +111,10 @@ def groups() -> Iterator[dict[str, CpuGroup]]:
 
 @pytest.mark.timeout(4 * STEP_S)
 def test_script_trains_on_three_bare_machines(tmp_path: Path, groups: dict[str, CpuGroup]) -> None:
+    # desk and shed are like Debian without the package python3-venv.
+    missing = {"attic": [], "desk": ["ensurepip"], "shed": ["ensurepip"]}
     machines = [
-        Machine(name, has_pip=name == "attic", prefix=group.command_prefix())
+        Machine(name, missing_modules=missing[name], prefix=group.command_prefix())
         for name, group in groups.items()
     ]
     attic, activate = machines[0], ". ~/venv/bin/activate"

@@ -48,7 +48,9 @@ class Machine:
     name: str
     home: str = "/home/ada"
     is_bare: bool = True
-    has_pip: bool = False
+    missing_modules: Sequence[str] = ("ensurepip", "venv")
+    """The packages of the standard library that a bare machine lacks."""
+
     variables: dict[str, str] = field(default_factory=dict)
     prefix: Sequence[str] = ()
     """A command that runs all of the machine's processes, such as one that joins a cgroup."""
@@ -201,8 +203,7 @@ def _boot_script(directory: Path, machine: Machine, wheels: Path) -> str:
     if machine.is_bare:
         hidden = [*site.getsitepackages([sys.base_prefix]), str(ROOT), "/tmp"]  # noqa: S108
         hidden += [sys.prefix] if sys.prefix != sys.base_prefix else []
-        if not machine.has_pip:
-            hidden += [f"{sysconfig.get_path('stdlib')}/{name}" for name in ("ensurepip", "venv")]
+        hidden += [f"{sysconfig.get_path('stdlib')}/{name}" for name in machine.missing_modules]
         script += f"cd /; for path in {shlex.join(hidden)}; do\n"
         script += '  if [ -d "$path" ]; then mount -t tmpfs none "$path"; fi\ndone\n'
     # The shell stays as process 1, which must collect the exit codes of orphans.
