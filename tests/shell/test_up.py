@@ -147,6 +147,10 @@ def test_printed_line_adds_a_machine_and_a_container_until_they_go_down(
     assert not is_running(tmp_path / "b")
     assert len(status_of(tmp_path / "a")["members"]) == 1
 
+    on("a", "shutdown")
+    unasked = run(*GREEDW, "--state-dir", tmp_path / "a", "down")
+    assert (unasked.returncode, "unfinished job" in unasked.stderr) == (Exit.REFUSED, True)
+
 
 @pytest.mark.slow
 def test_up_is_repeatable_and_replaces_only_an_unused_cluster(

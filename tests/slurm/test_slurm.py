@@ -14,6 +14,8 @@ import pytest
 from greedw_cli.scripts.run_directory import RunRecord
 from greedw_cli.slurm.allocation import Task
 from greedw_cli.slurm.shared_directory import SharedDirectory
+from greedw_cli.slurm.task_daemon import task_daemon
+from greedw_p2p.errors import DaemonError
 from tests.scripts.conftest import (  # noqa: F401
     WAIT_S,
     Reference,
@@ -115,6 +117,12 @@ def test_second_task_of_a_node_gets_one_gpu(monkeypatch, visible, chosen):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     replace(TASK, rank=1, local_rank=1).isolate_environment()
     assert os.environ["CUDA_VISIBLE_DEVICES"] == chosen
+
+
+def test_insecure_daemon_is_refused_because_tasks_run_programs(monkeypatch):
+    monkeypatch.setenv("GREEDW_INSECURE", "true")
+    with pytest.raises(DaemonError, match="could run programs as you"), task_daemon(TASK):
+        pass
 
 
 def test_command_does_not_import_pytorch():

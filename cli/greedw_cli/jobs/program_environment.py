@@ -40,7 +40,9 @@ def interpreter_for(program: Path, state_dir: Path) -> str:
     if not is_allowed or not state_dir.exists() or state_dir.stat().st_uid != os.geteuid():
         lacking = [] if settings.python else Inventory().unsatisfied(declaration.requirements)
         if names := sorted(f"{one.name}{one.specifier}" for one in lacking):
-            other = "" if is_allowed else ", or let greedw install them: greedw up --packages"
+            in_slurm = "SLURM_JOB_ID" in os.environ  # a task has a temporary state directory
+            remedy = "export GREEDW_INSTALL_PACKAGES=true" if in_slurm else "greedw up --packages"
+            other = "" if is_allowed else f", or let greedw install them: {remedy}"
             print_stderr(
                 f"note: this machine lacks packages of {declaration.source}. Install them with "
                 f"`{install_command(names)}`{other}"

@@ -112,7 +112,7 @@ def run(
         together,
         tuple(without or ()),
     )
-    if JOB_VARIABLE in os.environ and state_dir is None:
+    if JOB_VARIABLE in os.environ and state_dir is None and not isinstance(context.obj, Path):
         task = Task.from_environment()
         if (task is not None and task.tasks > 1) or not is_running(directory):
             raise typer.Exit(run_task(task or run_with_srun(), record, resume=resume))

@@ -123,7 +123,11 @@ class ScriptSubmission:
         own = [self._working, *filter(self._is_nearby, [self._script.parent])]
         root = Path(os.path.commonpath([*own, *files]))
 
+        resumed = os.fsdecode(self._record.resume_path)
+
         def is_sent(name: str) -> bool:
+            if resumed and (self._recorded / name).is_relative_to(self._working / resumed):
+                return False  # the members get this checkpoint's state in the start file
             directories = (
                 [one for one in own if one.parent != one] if os.path.isabs(name) else [root]
             )

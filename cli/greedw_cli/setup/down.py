@@ -87,6 +87,13 @@ def _discard_membership(directory: Path, *, assume_yes: bool) -> None:
         )
         if is_counted:
             _confirm_without_quorum("has no running daemon to notify its cluster", assume_yes)
+        elif config is not None and len(config.members) == 1:
+            confirm(
+                "this machine is the last member and its daemon is stopped, so leaving ends any "
+                "unfinished job",
+                "Leave anyway?",
+                assume_yes=assume_yes,
+            )
         opened.clear_cluster()
     if is_counted:
         print_stderr(

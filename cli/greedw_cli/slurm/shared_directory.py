@@ -116,6 +116,11 @@ class SharedDirectory(RunDirectory):
         """Return whether another job, or another step of this job, has ended."""
         if int(job) == self._task.job:
             return f"{job}.{step}" not in _squeue("--steps", "--format=%i")
+        if job in _squeue("--states=CG", "--format=%A"):
+            raise DaemonError(
+                f"the Slurm job {job} is still completing, and may be writing its checkpoint",
+                hint=f"submit this job again with --dependency=afterany:{job}",
+            )
         return job not in _squeue("--states=PD,R,S,CF,RQ,RH", "--format=%A")
 
     def _resumed(self, record: RunRecord, saved: RunRecord) -> RunRecord:

@@ -19,7 +19,7 @@ from greedw_cli.setup.local_address import choose_host
 from greedw_cli.setup.local_daemon import start_daemon
 from greedw_cli.slurm.allocation import Task
 from greedw_daemon.cluster.state_dir import DAEMON_LOG
-from greedw_daemon.configuration.settings import collect_raw_settings
+from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.configuration.sources import DEFAULT, variable_of
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.network.addresses import is_loopback
@@ -99,6 +99,11 @@ def _options(task: Task, state_dir: Path) -> dict[str, str]:
         raise DaemonError(
             "the setting advertise names one machine, so it cannot apply to a Slurm job",
             hint="set GREEDW_CONFIG=/dev/null for the job, and unset GREEDW_ADVERTISE",
+        )
+    if read_settings(settings).insecure:
+        raise DaemonError(
+            "with the setting insecure, anyone who reaches a task could run programs as you",
+            hint="set GREEDW_CONFIG=/dev/null for the job, and unset GREEDW_INSECURE",
         )
     options = {"name": task.name, "programs": "members"}
     if not os.environ.get(variable_of("listen")):

@@ -101,7 +101,7 @@ def _serve(task: Task, shared: SharedDirectory, preemption: _Preemption) -> None
 
 def _reaches_first_task(status: NodeStatus) -> bool:
     states = [member.state for member in status.members if member.name.endswith(".0")]
-    return bool({"alive", "indirect"}.intersection(states)) or not status.members
+    return bool({"alive", "indirect"}.intersection(states))
 
 
 def _lead(task: Task, shared: SharedDirectory, record: RunRecord, preemption: _Preemption) -> int:

@@ -44,6 +44,10 @@ class ScriptJob(Protocol):
         """Record that a restarted script can continue after a step, and release earlier states."""
         ...
 
+    def requested_checkpoint(self, step: int) -> str:
+        """Return a path for a checkpoint if the script is interrupted after a step, or else ""."""
+        ...
+
     def end(self) -> None:
         """Stop the job if it is still running."""
         ...
@@ -83,6 +87,10 @@ class Following:
         """Record that the script has saved a checkpoint of the current step, or needs none."""
         if self._loaded_step == self.step:
             self._job.record_resume_point(self.step, path)
+
+    def requested_checkpoint(self) -> str:
+        """Return a path for a checkpoint if the script must save the current step, or else ""."""
+        return self._job.requested_checkpoint(self.step)
 
     def allow_cleanup(self) -> None:
         """Let a framework move the outdated parameters while it handles an exception."""

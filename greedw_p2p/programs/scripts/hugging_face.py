@@ -87,6 +87,7 @@ def install(session: ScriptSession, module: Package) -> None:
             resume_from_checkpoint = None
         elif session.resume_point is not None:
             resume_from_checkpoint = session.resume_point.path
+            trainer.args.restore_callback_states_from_checkpoint = True  # as for early stopping
         adapter = _TrainerAdapter(session, trainer, module.TrainerCallback)
         trainer.add_callback(adapter.callback)
         try:
@@ -122,6 +123,7 @@ class _TrainerAdapter:
         hooks = {
             "on_train_begin": self._on_train_begin,
             "on_epoch_begin": self._on_epoch_begin,
+            "on_step_end": self._on_step_end,
             "on_save": self._on_save,
         }
         self.callback: Final = type("GreedwCallback", (base,), hooks)()
@@ -195,6 +197,10 @@ class _TrainerAdapter:
                 "members do not repeat",
                 hint="shorten the data set instead",
             )
+
+    def _on_step_end(self, *_: object, **__: object) -> None:
+        if self.following is not None and self.following.requested_checkpoint():
+            self._trainer.control.should_save = True  # among the script's other checkpoints
 
     def _on_save(self, *_: object, **__: object) -> None:
         arguments = self._trainer.args

@@ -126,6 +126,9 @@ class _FitAdapter:
         hooks = {
             "on_train_start": self._on_train_start,
             "on_train_batch_start": self._on_batch_start,
+            "on_train_batch_end": self._on_batch_end,
+            "on_validation_end": self._save_if_requested,
+            "on_train_epoch_end": self._save_if_requested,
             "on_exception": self._on_exception,
         }
         self.callback: Final = type("GreedwCallback", (package.Callback,), hooks)()
@@ -172,6 +175,14 @@ class _FitAdapter:
 
     def _on_batch_start(self, _trainer: object, _module: object, batch: Batch, _index: int) -> None:
         self._first_batch = None if self._has_begun else copy_batch(batch)
+
+    def _on_batch_end(self, *_: object) -> None:
+        if not self._trainer.is_last_batch:  # a restart would end the epoch a second time
+            self._save_if_requested()
+
+    def _save_if_requested(self, *_: object) -> None:
+        if self.following is not None and (path := self.following.requested_checkpoint()):
+            self._save_checkpoint(path, weights_only=False)
 
     def _on_exception(self, *_: object) -> None:
         if self.following is not None:

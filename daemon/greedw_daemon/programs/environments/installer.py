@@ -140,6 +140,7 @@ class Installer:
         command = [
             *(find_uv_bin(), "pip", "install", "--no-progress", "--color=never"),
             f"--python={python_of(self._environment)}",
+            "--project=/",  # a uv.toml in a parent directory, such as /tmp, may be another user's
             *("--requirements=requirements.txt", "--constraints=constraints.txt"),
             *([f"--torch-backend={self._backend}"] if self._backend else []),
         ]
