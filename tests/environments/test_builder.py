@@ -178,3 +178,9 @@ def test_cache_keeps_the_recent_and_the_running_environments_and_few_downloads(t
     with subprocess.Popen(command, stdin=subprocess.PIPE), store.creating("new"):
         pass
     assert sorted(path.name for path in tmp_path.iterdir()) == ["0", "1", "4", "5", "new"]
+
+
+def test_configuration_in_a_parent_directory_is_ignored(member, index):
+    index.add("tokens", "1")
+    (member.directory / "uv.toml").write_text("another user's file")
+    assert versions(member.build("tokens==1"), "tokens") == ["1"]
