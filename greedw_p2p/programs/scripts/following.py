@@ -63,8 +63,13 @@ class Following:
         self._loaded_step = self.step
         if self.step != job.settings.first_step:
             self._load()
-        self._loss_guard = LossGuard(recipe)
+        self._loss_guard = LossGuard(recipe, self.step)
         self._hook = recipe.optimizer.register_step_post_hook(self._after_step)
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the weights in this process are those of an earlier step."""
+        return self._loaded_step != self.step
 
     def loss(self) -> float:
         """Wait for the loss of the current step, which is the total over its batches.
@@ -81,7 +86,7 @@ class Following:
 
     def record_resume_point(self, path: str = "") -> None:
         """Record that the script has saved a checkpoint of the current step, or needs none."""
-        if self._loaded_step == self.step:
+        if not self.is_outdated:
             self._job.record_resume_point(self.step, path)
 
     def allow_cleanup(self) -> None:
@@ -92,7 +97,7 @@ class Following:
         """End the training. Outdated parameters stay locked."""
         self._hook.remove()
         self._job.end()
-        if self._loaded_step != self.step:
+        if self.is_outdated:
             self._outdated.lock()
         else:  # PyTorch moves the moments to their parameters' devices
             self._recipe.optimizer.load_state_dict(self._recipe.optimizer.state_dict())
@@ -106,7 +111,7 @@ class Following:
         self._outdated.unlock()
         self._loss_guard.check(self._loaded_step, self.step)
         self._load()
-        self._loss_guard = LossGuard(self._recipe)
+        self._loss_guard = LossGuard(self._recipe, self.step)
 
     def _load(self) -> None:
         snapshot, model_file = self._job.state_after(self.step)

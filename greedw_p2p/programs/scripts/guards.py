@@ -148,16 +148,17 @@ class LossGuard:
     """Detects any change to the loss, the data or the weights between two kept steps.
 
     The weights in this process stay constant from one kept step to the next. ``Recipe.probe`` must
-    therefore return the same loss at both ends of that interval.
+    therefore return the same loss at both ends of that interval. Both probes use the position of
+    the interval's first step, because a loss may have terms that apply only in some epochs.
     """
 
-    def __init__(self, recipe: Recipe) -> None:
-        self._recipe = recipe
-        self._recorded = recipe.probe()
+    def __init__(self, recipe: Recipe, step: int) -> None:
+        self._recipe, self._step = recipe, min(step, recipe.settings.steps - 1)
+        self._recorded = recipe.probe(self._step)
 
     def check(self, first: int, last: int) -> None:
         """Raise ProgramError if the loss has changed between two steps."""
-        if not is_same_loss(self._recipe.probe(), self._recorded, _LOSS_TOLERANCE):
+        if not is_same_loss(self._recipe.probe(self._step), self._recorded, _LOSS_TOLERANCE):
             raise ProgramError(
                 f"between the steps {first:,} and {last:,} the script has changed the weights, the "
                 "data or a variable of its loss, which the members do not repeat",

@@ -7,6 +7,7 @@ loss. Other values of ``training_step`` are not available there.
 
 import inspect
 import math
+import signal
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
@@ -138,12 +139,17 @@ class _FitAdapter:
         self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
         self._repeats: list[Callable[[Tensor], object]] = []
         self._returns_mapping = False
+        self._sigterm_handler: Final = signal.getsignal(signal.SIGTERM)
+        self._exception: BaseException | None = None
 
     # -- hooks ------------------------------------------------------------------------------------
 
     def _on_train_start(self, *_: object) -> None:
         trainer = self._trainer
         _check_supported(trainer, self._module)  # the module may have added callbacks
+        # Lightning turns SIGTERM into exit code 0, so a reboot would stop the job as if complete.
+        if signal.getsignal(signal.SIGTERM) is not self._sigterm_handler:
+            signal.signal(signal.SIGTERM, self._sigterm_handler or signal.SIG_DFL)
         loader, (optimizer,) = trainer.train_dataloader, trainer.optimizers
         check_loader(loader)
         settings = self._settings()
@@ -173,7 +179,8 @@ class _FitAdapter:
     def _on_batch_start(self, _trainer: object, _module: object, batch: Batch, _index: int) -> None:
         self._first_batch = None if self._has_begun else copy_batch(batch)
 
-    def _on_exception(self, *_: object) -> None:
+    def _on_exception(self, _trainer: object, _module: object, exception: BaseException) -> None:
+        self._exception = exception
         if self.following is not None:
             self.following.allow_cleanup()
 
@@ -208,6 +215,12 @@ class _FitAdapter:
     def _save_checkpoint(
         self, filepath: object, weights_only: object = None, **more: object
     ) -> None:
+        if self._exception is not None and self.following and self.following.is_outdated:
+            PROGRAM_HOST.warn(
+                f"{filepath} is not written, because the job has not kept the weights of step "
+                f"{self.following.step:,}"
+            )
+            raise self._exception  # after a return, the callback would delete an older checkpoint
         self._own_save(filepath, weights_only, **more)
         if self.following is not None and not weights_only:
             self.following.record_resume_point(str(filepath))

@@ -102,17 +102,17 @@ class Recipe:
             parameters = self.model.parameters() if self.clips_model_only else self.trained
             torch.nn.utils.clip_grad_norm_(parameters, self.settings.clip_norm)
 
-    def probe(self) -> float:
-        """Return the loss of the first samples with a fixed seed, without side effects."""
+    def probe(self, step: int = 0) -> float:
+        """Return the first samples' loss after ``step`` steps, seeded and without side effects."""
         try:
             with torch.no_grad():
-                return self._probe()
+                return self._probe(step)
         except RuntimeError:  # the loss may differentiate the model itself
             with torch.enable_grad():
-                return self._probe()
+                return self._probe(step)
 
-    def _probe(self) -> float:
-        data, position = self.loader.dataset, BatchPosition(0, 0)
+    def _probe(self, step: int) -> float:
+        data, position = self.loader.dataset, BatchPosition(step, 0)
         numbers = range(min(self.orders.batch_size, len(data)))
         with seeded(0), self.generators.restoring(), preserved(self.module, self.owners):
             self.seed(0)

@@ -1,0 +1,85 @@
+"""Lightning's loop in the user's process, with a stub in place of the job."""
+
+import signal
+from unittest.mock import Mock
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+
+
+@pytest.fixture
+def lightning():
+    return pytest.importorskip("lightning.pytorch", reason="pip install lightning")
+
+
+@pytest.fixture
+def fit(lightning, monkeypatch):
+    """Return a function that follows 3 epochs of 4 steps, with the given hooks of the module."""
+    from greedw_p2p.programs.scripts import lightning_fit  # noqa: PLC0415
+    from greedw_p2p.programs.scripts.following import Following  # noqa: PLC0415
+    from greedw_p2p.programs.scripts.session import ScriptSession  # noqa: PLC0415
+
+    class Regression(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net, self.penalty = torch.nn.Linear(1, 1), 1.0
+
+        def training_step(self, batch):
+            return self.net(batch).square().mean() + self.penalty * self.current_epoch
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    def begin(recipe):
+        return Following(recipe, Mock(settings=recipe.settings, loss_of=lambda _: 1.0))
+
+    def run(callbacks=(), **hooks):
+        trainer = lightning.Trainer(
+            max_epochs=3,
+            callbacks=list(callbacks),
+            logger=False,
+            enable_checkpointing=bool(callbacks),
+            enable_progress_bar=False,
+            accelerator="cpu",
+        )
+        module = type("Module", (Regression,), hooks)()
+        trainer.fit(module, torch.utils.data.DataLoader(torch.ones(4, 1)))
+
+    monkeypatch.setattr(Following, "_load", lambda self: vars(self).update(_loaded_step=self.step))
+    monkeypatch.setattr(lightning.Trainer, "fit", lightning.Trainer.fit)
+    lightning_fit.install(ScriptSession(is_member=False, begin=begin), lightning)
+    return run
+
+
+@pytest.mark.parametrize(("step", "is_saved"), [(4, True), (6, False)])
+def test_an_exception_saves_a_checkpoint_only_after_a_kept_step(
+    fit, lightning, tmp_path, step, is_saved
+):
+    def fail(module, *_):
+        if module.global_step == step:
+            raise ZeroDivisionError
+
+    callback = lightning.callbacks.OnExceptionCheckpoint(tmp_path)
+    with pytest.raises(ZeroDivisionError):
+        fit([callback], on_train_batch_start=fail)
+
+    assert (tmp_path / "on_exception.ckpt").exists() == is_saved
+
+
+def test_lightning_does_not_turn_sigterm_into_a_normal_exit(fit):
+    handlers = set()
+    fit(on_train_batch_end=lambda *_: handlers.add(signal.getsignal(signal.SIGTERM)))
+
+    assert handlers == {signal.getsignal(signal.SIGTERM)}
+
+
+def test_a_changed_variable_that_the_loss_uses_only_in_later_epochs_is_an_error(fit):
+    from greedw_p2p.programs.errors import ProgramError  # noqa: PLC0415
+
+    def anneal(module):
+        module.penalty /= 2
+
+    with pytest.raises(ProgramError, match="between the steps 4 and 8 the script has changed"):
+        fit(on_train_epoch_start=anneal)
