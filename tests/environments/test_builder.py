@@ -34,8 +34,8 @@ class Member:
         self.site = cache.site_directory_of(directory / "base")
         for library in libraries:
             (self.site / library.name).symlink_to(library)
-        sources = (Path(package.__file__).parent.parent for package in (greedw_p2p, greedw_daemon))
-        (self.site / "source.pth").write_text("\n".join(map(str, sources)))
+        for package in (greedw_p2p, greedw_daemon):
+            (self.site / package.__name__).symlink_to(Path(package.__file__).parent)
 
     def start(self, *imported, indirect=(), dependencies=(), report=lambda _: None, **options):
         """Return a coroutine that builds the environment for pins such as ``name==1``."""

@@ -90,10 +90,21 @@ model(torch.ones(1)).backward()
 optimizers[0].step()
 """
 
+BATCHED_READING = """
+import greedw, torch
+class Centered(list):
+    def __getitems__(self, numbers):
+        return [self[n] - sum(self[m] for m in numbers) / len(numbers) for n in numbers]
+model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(Centered(torch.rand(8, 1)), 4)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+list(greedw.train(model, loader, optimizer, lambda m, b: m(b).square().mean(), epochs=1))
+"""
+
 
 @pytest.mark.parametrize(
     ("source", "message"),
     [
+        (BATCHED_READING, "__getitems__ returns other samples"),
         (OWN_LOOP.format(count=1), "for step in greedw.train(model, loader, optimizer"),
         (OWN_LOOP.format(count=2), "as in a GAN"),
         ("import gymnasium" + OWN_LOOP.format(count=1), "reinforcement learning is not supported"),

@@ -62,6 +62,7 @@ class _UserRun:
             return Following(recipe, self._job)
         if self._record.resume_step:  # a new job continues a run of an earlier Slurm job
             self._load_checkpoint(recipe)
+        recipe.check_batched_reading()
         outline = Outline.of(recipe)
         settings = with_kept_steps(outline.settings, self._record.keep_every)
         outline = msgspec.structs.replace(outline, settings=settings)

@@ -56,7 +56,7 @@ class CheckpointWriter:
         self,
         store: CheckpointStore,
         notify: Callable[[CheckpointEnded], None],
-        after_write: Callable[[Checkpoint, Path], None] = lambda *_: None,
+        after_write: Callable[[Checkpoint, Path], None] = lambda _checkpoint, _path: None,
     ) -> None:
         """``after_write`` is called in the writing thread, with the checkpoint's directory."""
         self._store, self._after_write = store, after_write

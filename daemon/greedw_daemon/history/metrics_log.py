@@ -110,7 +110,7 @@ class MetricsLog:
         state_dir: Path,
         *,
         wall_s: Callable[[], float] = time.time,
-        on_rounds: Callable[[JobSpec, Sequence[RoundMetrics]], None] = lambda *_: None,
+        on_rounds: Callable[[JobSpec, Sequence[RoundMetrics]], None] = lambda _spec, _rounds: None,
     ) -> None:
         """``on_rounds`` is called with training rounds as soon as they are known."""
         self._on_rounds = on_rounds

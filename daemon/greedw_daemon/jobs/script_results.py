@@ -195,8 +195,10 @@ class ScriptResults:
             except PeerError as error:
                 failures.append(str(error))
                 continue
-            parts = (content[at : at + _LOSS.size] for at in range(0, len(content), _LOSS.size))
-            known = {first + n: bytes(part) for n, part in enumerate(parts, 1) if part != _UNKNOWN}
+            parts = (
+                bytes(content[at : at + _LOSS.size]) for at in range(0, len(content), _LOSS.size)
+            )
+            known = {first + n: part for n, part in enumerate(parts, 1) if part != _UNKNOWN}
             await self._run(files.write_losses, known.items())
             if step in known:
                 return []

@@ -8,13 +8,14 @@ therefore refused before the job starts.
 import math
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Final
+from typing import Any, Final
 
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.tensors import Tensor, projection, torch
 from greedw_p2p.programs.scripts.recipe import BatchPosition, Optimizer, Recipe
 from greedw_p2p.programs.scripts.side_effects import preserved
+from greedw_p2p.programs.type_guards import is_pair
 
 _TOLERANCE: Final = 0.02
 """Relative error of the gradient. In bfloat16, another order of scaling causes up to 1 %."""
@@ -80,8 +81,8 @@ def _backward(recipe: Recipe, batches: Sequence[Batch]) -> None:
     weights: list[float] = []
     for index, batch in enumerate(batches):
         recipe.seed(index)
-        loss = recipe.loss(batch, BatchPosition(0, index))
-        if isinstance(loss, tuple):  # a sum over tokens could overflow in half precision
+        loss: Any = recipe.loss(batch, BatchPosition(0, index))
+        if is_pair(loss):  # a sum over tokens could overflow in half precision
             weights.append(float(loss[1]))
             (loss[0] / (weights[0] or 1)).backward()
         else:

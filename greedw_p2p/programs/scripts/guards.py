@@ -24,6 +24,7 @@ from greedw_p2p.programs.scripts.recipe import (
     Scheduler,
     step_schedulers,
 )
+from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple
 
 _METADATA: Final = frozenset({
     "__hash__", "__len__", "device", "dim", "dtype", "element_size", "get_device", "grad",
@@ -42,7 +43,11 @@ class OutdatedParameters:
     def __init__(self, recipe: Recipe, current_step: Callable[[], int]) -> None:
         self._recipe, self._current_step = recipe, current_step
         self._classes: Final[list[type]] = [type(parameter) for parameter in recipe.trained]
-        members = {"__torch_function__": classmethod(lambda _, *call: self._intercept(*call))}
+
+        def intercept(_kind: type, *call: Any) -> object:  # noqa: ANN401
+            return self._intercept(*call)
+
+        members: dict[str, object] = {"__torch_function__": classmethod(intercept)}
         self._locked_classes: Final = {
             kind: type(kind.__name__, (kind,), members) for kind in set(self._classes)
         }
@@ -90,7 +95,8 @@ class ScheduleGuard:
         self._recipe = recipe
         self._planned: Optimizer = torch.optim.SGD([torch.zeros(1)])
         self._planned.param_groups = [
-            copy.deepcopy({**group, "params": []}) for group in recipe.optimizer.param_groups
+            copy.deepcopy(group | {"params": list[object]()})
+            for group in recipe.optimizer.param_groups
         ]
         self._planned.defaults = recipe.optimizer.defaults
         self._schedulers: Final = [
@@ -137,8 +143,8 @@ def _copy_scheduler(scheduler: Scheduler, optimizer: Optimizer) -> Scheduler:
     """Copy a scheduler for another optimizer. A deep copy could include the whole model."""
     result = copy.copy(scheduler)
     result.optimizer = optimizer
-    for name, value in vars(scheduler).items():
-        parts: list[Any] = list(value) if isinstance(value, list | tuple) else []  # pyright: ignore[reportUnknownArgumentType]
+    for name, value in attributes_of(scheduler).items():
+        parts: list[Any] = list(value) if is_list_or_tuple(value) else []
         if parts and all(isinstance(part, torch.optim.lr_scheduler.LRScheduler) for part in parts):
             setattr(result, name, [_copy_scheduler(part, optimizer) for part in parts])
     return result
@@ -148,16 +154,17 @@ class LossGuard:
     """Detects any change to the loss, the data or the weights between two kept steps.
 
     The weights in this process stay constant from one kept step to the next. ``Recipe.probe`` must
-    therefore return the same loss at both ends of that interval.
+    therefore return the same loss at both ends of that interval. Both probes use the position of
+    the interval's first step, because a loss may have terms that apply only in some epochs.
     """
 
-    def __init__(self, recipe: Recipe) -> None:
-        self._recipe = recipe
-        self._recorded = recipe.probe()
+    def __init__(self, recipe: Recipe, step: int) -> None:
+        self._recipe, self._step = recipe, min(step, recipe.settings.steps - 1)
+        self._recorded = recipe.probe(self._step)
 
     def check(self, first: int, last: int) -> None:
         """Raise ProgramError if the loss has changed between two steps."""
-        if not is_same_loss(self._recipe.probe(), self._recorded, _LOSS_TOLERANCE):
+        if not is_same_loss(self._recipe.probe(self._step), self._recorded, _LOSS_TOLERANCE):
             raise ProgramError(
                 f"between the steps {first:,} and {last:,} the script has changed the weights, the "
                 "data or a variable of its loss, which the members do not repeat",

@@ -7,6 +7,7 @@ loss. Other values of ``training_step`` are not available there.
 
 import inspect
 import math
+import signal
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
@@ -32,7 +33,7 @@ from greedw_p2p.programs.scripts.sample_orders import SamplerOrders, check_loade
 from greedw_p2p.programs.scripts.session import ScriptSession
 from greedw_p2p.programs.scripts.side_effects import assigned, preserved, seeded
 from greedw_p2p.programs.settings import Precision, ScriptSettings
-from greedw_p2p.programs.type_guards import is_mapping
+from greedw_p2p.programs.type_guards import attributes_of, is_mapping
 
 LightningTrainer = Any
 Package = Any
@@ -141,12 +142,17 @@ class _FitAdapter:
         self._clocked_class = self._with_clock(type(trainer))  # pyright: ignore[reportUnknownArgumentType]
         self._repeats: list[Callable[[Tensor], object]] = []
         self._returns_mapping = False
+        self._sigterm_handler: Final = signal.getsignal(signal.SIGTERM)
+        self._exception: BaseException | None = None
 
     # -- hooks ------------------------------------------------------------------------------------
 
     def _on_train_start(self, *_: object) -> None:
         trainer = self._trainer
         _check_supported(trainer, self._module)  # the module may have added callbacks
+        # Lightning turns SIGTERM into exit code 0, so a reboot would stop the job as if complete.
+        if signal.getsignal(signal.SIGTERM) is not self._sigterm_handler:
+            signal.signal(signal.SIGTERM, self._sigterm_handler or signal.SIG_DFL)
         loader, (optimizer,) = trainer.train_dataloader, trainer.optimizers
         check_loader(loader)
         settings = self._settings()
@@ -184,7 +190,8 @@ class _FitAdapter:
         if self.following is not None and (path := self.following.requested_checkpoint()):
             self._save_checkpoint(path, weights_only=False)
 
-    def _on_exception(self, *_: object) -> None:
+    def _on_exception(self, _trainer: object, _module: object, exception: BaseException) -> None:
+        self._exception = exception
         if self.following is not None:
             self.following.allow_cleanup()
 
@@ -219,6 +226,12 @@ class _FitAdapter:
     def _save_checkpoint(
         self, filepath: object, weights_only: object = None, **more: object
     ) -> None:
+        if self._exception is not None and self.following and self.following.is_outdated:
+            PROGRAM_HOST.warn(
+                f"{filepath} is not written, because the job has not kept the weights of step "
+                f"{self.following.step:,}"
+            )
+            raise self._exception  # after a return, the callback would delete an older checkpoint
         self._own_save(filepath, weights_only, **more)
         if self.following is not None and not weights_only:
             self.following.record_resume_point(str(filepath))
@@ -303,7 +316,7 @@ class _FitAdapter:
                     del items[length:]
 
     def _lists(self) -> dict[str, list[Any]]:
-        return {name: one for name, one in vars(self._module).items() if type(one) is list}
+        return {name: one for name, one in attributes_of(self._module).items() if type(one) is list}
 
     def _metrics(self) -> dict[str, Module]:
         """Return the module's torchmetrics, except those that may be part of the loss."""

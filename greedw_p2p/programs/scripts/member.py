@@ -44,6 +44,7 @@ from greedw_p2p.programs.scripts.session import ScriptSession
 from greedw_p2p.programs.scripts.side_effects import assigned
 from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.programs.settings import LossKind, ScriptSettings
+from greedw_p2p.programs.type_guards import attributes_of, is_pair
 from greedw_p2p.record import unpack
 
 _MEMBER_VARIABLES: Final = {
@@ -90,7 +91,7 @@ class ScriptProgram(Program):
         functions = ModuleType(script.stem)
         vars(functions).update(
             model=self._model,
-            data=lambda: (recipe.loader.dataset, []),
+            data=lambda: (recipe.loader.dataset, list[object]()),
             collate=recipe.loader.collate_fn,
             loss=self._loss,
             optimizer=self._optimizer,
@@ -147,8 +148,8 @@ class ScriptProgram(Program):
         return self._recipe.module
 
     def _loss(self, _model: Module, batch: Batch) -> Loss:
-        found = self._recipe.loss(self._recipe.prepare(batch, self._position), self._position)
-        return found if isinstance(found, tuple) or self._scale == 1 else found * self._scale
+        found: Any = self._recipe.loss(self._recipe.prepare(batch, self._position), self._position)
+        return found if is_pair(found) or self._scale == 1 else found * self._scale
 
     def _optimizer(self, _model: Module, steps: int) -> tuple["_Clipping", Optimizer, "_Schedule"]:
         del steps
@@ -231,7 +232,7 @@ class _ScriptThread:
     def _wait(self) -> Recipe | None:
         # The signal handlers and the number of threads belong to the worker.
         threads = torch.get_num_threads()
-        with assigned(signal, signal=lambda *_: signal.SIG_DFL):
+        with assigned(signal, signal=_ignore_handler):
             event = self._events.get()
         torch.set_num_threads(threads)
         if isinstance(event, BaseException):
@@ -267,6 +268,10 @@ class _ScriptThread:
         threading.Event().wait()
 
 
+def _ignore_handler(*_: object) -> signal.Handlers:
+    return signal.SIG_DFL
+
+
 def _disable_loader_workers() -> None:
     """Keep a script's loaders from starting processes, which would stay idle during the job."""
     initialize = torch.utils.data.DataLoader.__init__
@@ -274,7 +279,7 @@ def _disable_loader_workers() -> None:
     @wraps(initialize)
     def without_workers(loader: Any, *args: object, **kwargs: object) -> None:  # noqa: ANN401
         initialize(loader, *args, **kwargs)
-        vars(loader).update(num_workers=0, persistent_workers=False, timeout=0)
+        attributes_of(loader).update(num_workers=0, persistent_workers=False, timeout=0)
         loader.prefetch_factor = loader.multiprocessing_context = None
 
     torch.utils.data.DataLoader.__init__ = without_workers

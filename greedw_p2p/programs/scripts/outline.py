@@ -16,6 +16,7 @@ from greedw_p2p.programs.pytorch.tensors import Module, Tensor, projection, torc
 from greedw_p2p.programs.scripts.recipe import Optimizer, Recipe
 from greedw_p2p.programs.scripts.side_effects import seeded
 from greedw_p2p.programs.settings import Fingerprint, ScriptSettings
+from greedw_p2p.programs.type_guards import is_list_or_tuple
 from greedw_p2p.record import Record
 
 _HYPERPARAMETERS: Final = ("lr", "momentum", "betas", "weight_decay", "eps")
@@ -135,7 +136,7 @@ def hyperparameters_of(optimizer: Optimizer) -> tuple[float, ...]:
 def hyperparameters_in(groups: Sequence[dict[str, Any]]) -> tuple[float, ...]:
     """Return the settings of parameter groups as numbers."""
     values = (group[name] for group in groups for name in _HYPERPARAMETERS if name in group)
-    parts: Any = (value if isinstance(value, tuple | list) else [value] for value in values)
+    parts: Any = (value if is_list_or_tuple(value) else [value] for value in values)
     return tuple(float(number) for part in parts for number in part if number is not None)
 
 

@@ -24,6 +24,7 @@ from greedw_p2p.programs.scripts.recipe import (
 from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
 from greedw_p2p.programs.scripts.session import SESSIONS, ScriptSession
 from greedw_p2p.programs.settings import ScriptSettings
+from greedw_p2p.programs.type_guards import is_pair
 
 _LOADER_OPTIONS: Final = (
     "collate_fn", "multiprocessing_context", "num_workers", "pin_memory", "prefetch_factor",
@@ -94,14 +95,13 @@ def _resumed(
 
 
 def _checked(loss: Any) -> Loss:  # noqa: ANN401
-    is_pair = isinstance(loss, tuple) and len(loss) == 2  # pyright: ignore[reportUnknownArgumentType]
-    value: Any = loss[0] if is_pair else loss
+    value: Any = loss[0] if is_pair(loss) else loss
     if not isinstance(value, torch.Tensor) or value.numel() != 1:
         raise ProgramError(
             f"the loss function returned {type(value).__name__}, not a tensor with one number",
             hint="return the mean over the batch, or (sum, weight)",
         )
-    return (value, float(loss[1])) if is_pair else value
+    return (value, float(loss[1])) if is_pair(loss) else value
 
 
 def _follow(recipe: Recipe, following: Following) -> Iterator[tuple[int, float]]:
@@ -129,8 +129,8 @@ def _train_locally(recipe: Recipe, session: ScriptSession | None) -> Iterator[tu
             batch = recipe.prepare(loaded, position := BatchPosition(step, index))
             if session is not None:
                 session.record_batch(batch)
-            found = recipe.loss(batch, position)
-            if isinstance(found, tuple):  # keep the gradient equal to the weighted mean so far
+            found: Any = recipe.loss(batch, position)
+            if is_pair(found):  # keep the gradient equal to the weighted mean so far
                 factor = weight / ((weight := weight + found[1]) or 1.0)
                 _scale_gradients(recipe, factor)
                 loss, total = found[0] / (weight or 1.0), total * factor
@@ -146,7 +146,7 @@ def _train_locally(recipe: Recipe, session: ScriptSession | None) -> Iterator[tu
 
 
 def _scale_gradients(recipe: Recipe, factor: float) -> None:
-    for parameter in recipe.trained:
+    for parameter in recipe.optimized:
         if parameter.grad is not None:
             parameter.grad *= factor
 

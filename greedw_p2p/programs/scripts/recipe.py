@@ -14,12 +14,14 @@ from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
 from greedw_p2p.programs.scripts.side_effects import preserved, seeded
 from greedw_p2p.programs.seeding import ProgramGenerators, seed_global_generators
 from greedw_p2p.programs.settings import ScriptSettings
+from greedw_p2p.programs.type_guards import is_pair
 
 Optimizer = Any
 Scheduler = Any
 Loss = Tensor | tuple[Tensor, float]
 """A batch's loss, or ``(sum, weight)`` if a step divides all its sums by all its weights."""
 
+_READING_TOLERANCE: Final = 1e-5
 _PLATEAU_SCHEDULERS: Final = frozenset({"ReduceLROnPlateau", "GreedyLR"})
 
 
@@ -99,26 +101,47 @@ class Recipe:
     def clip(self) -> None:
         """Clip the gradient of a step."""
         if self.settings.clip_norm:
-            parameters = self.model.parameters() if self.clips_model_only else self.trained
+            parameters = self.model.parameters() if self.clips_model_only else self.optimized
             torch.nn.utils.clip_grad_norm_(parameters, self.settings.clip_norm)
 
-    def probe(self) -> float:
-        """Return the loss of the first samples with a fixed seed, without side effects."""
+    def probe(self, step: int = 0, data_seed: int = 0, *, batched: bool = False) -> float:
+        """Return the first samples' loss after ``step`` steps, seeded and without side effects.
+
+        ``batched`` reads the samples with ``__getitems__``, as a loader does where it exists.
+        """
+        data, position = self.loader.dataset, BatchPosition(step, 0)
+        numbers = list(range(min(self.orders.batch_size, len(data))))
+
+        def compute() -> float:
+            with seeded(0), self.generators.restoring(), preserved(self.module, self.owners):
+                self.seed(data_seed)
+                samples = data.__getitems__(numbers) if batched else [data[n] for n in numbers]
+                self.seed(0)
+                found = self.loss(self.prepare(self.loader.collate_fn(samples), position), position)
+            loss: Tensor = found[0] if is_pair(found) else found
+            return float(loss.detach())
+
         try:
             with torch.no_grad():
-                return self._probe()
+                return compute()
         except RuntimeError:  # the loss may differentiate the model itself
             with torch.enable_grad():
-                return self._probe()
+                return compute()
 
-    def _probe(self) -> float:
-        data, position = self.loader.dataset, BatchPosition(0, 0)
-        numbers = range(min(self.orders.batch_size, len(data)))
-        with seeded(0), self.generators.restoring(), preserved(self.module, self.owners):
-            self.seed(0)
-            batch = self.loader.collate_fn([data[number] for number in numbers])
-            found = self.loss(self.prepare(batch, position), position)
-        return float((found[0] if isinstance(found, tuple) else found).detach())
+    def check_batched_reading(self) -> None:
+        """Raise ProgramError if the loader gets other samples than a member, which reads singly.
+
+        Random samples cannot be compared, because the two methods may draw in different orders.
+        """
+        if not getattr(self.loader.dataset, "__getitems__", None):
+            return
+        single = self.probe()
+        differs = abs(self.probe(batched=True) - single) > _READING_TOLERANCE * abs(single)
+        if differs and self.probe(data_seed=1) == single:
+            raise ProgramError(
+                "the data set's __getitems__ returns other samples than its __getitem__",
+                hint="move the code that depends on the whole batch into collate_fn",
+            )
 
     @property
     def optimized(self) -> list[Tensor]:

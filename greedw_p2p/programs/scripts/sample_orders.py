@@ -46,7 +46,7 @@ def check_loader(loader: Loader) -> None:
             "a DataLoader with batch_size=None is not supported",
             hint="return single samples from the data set, and give the loader a batch size",
         )
-    if not type(loader).__iter__.__module__.startswith(("torch.", "accelerate.")):
+    if not loader.__iter__.__module__.startswith(("torch.", "accelerate.")):
         raise ProgramError(
             f"{name} is not supported, because it overrides __iter__",
             hint="move that code into the data set or into collate_fn",

@@ -5,7 +5,7 @@ import random
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
@@ -70,7 +70,7 @@ def _undo_actions(value: Any, depth: int) -> Iterator[Callable[[], object]]:  # 
         if is_plain and not value.is_inference() and value.numel() <= _TENSOR_ELEMENTS_MAX:
             yield partial(_restore_tensor, value, value.clone())
     elif isinstance(value, dict | list) and depth <= _DEPTH_MAX:
-        container: Any = value
+        container = cast("Any", value)
         if len(container) <= _ITEMS_MAX:
             content = container.copy()
             yield partial(_restore_container, container, content)
