@@ -1,6 +1,7 @@
 """``greedw run`` with ``transformers.Trainer``, compared with the script alone."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -21,7 +22,9 @@ def _fork():
 
 
 def files_of(directory):
-    return sorted(str(path.relative_to(directory)) for path in Path(directory).rglob("*"))
+    names = (str(path.relative_to(directory)) for path in Path(directory).rglob("*"))
+    # TensorBoard's files are named after the time and the process.
+    return sorted(re.sub(r"(?<=^runs/).*", "*", name) for name in names)
 
 
 def test_trainer_logs_saves_stops_early_and_resumes_as_it_does_alone(greedw, pair):
