@@ -2,8 +2,8 @@
 
     python benchmarks/scripts.py
 
-The script is ``examples/finetune.py``, which needs transformers and accelerate and downloads
-DistilBERT. A time runs from the first logged loss until the script exits, so it includes the
+The script is ``examples/finetune.py``, which needs transformers and accelerate and downloads its
+model. A time runs from the start of the first step until the script exits, so it includes the
 evaluation and the saving but not the start-up. The exit code is 1 if the goal is missed.
 """
 
@@ -27,21 +27,28 @@ RATIO_GOAL: Final = 1.1
 ONE_THREAD: Final = {"GREEDW_THREADS": "1", "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
 
 
-def time_script(command: Sequence[object], steps: int) -> tuple[float, float, float]:
-    """Return the seconds until the first logged loss, those after it, and the held-out loss."""
-    started_s, first_s, lines = time.monotonic(), 0.0, list[str]()
+def time_script(
+    command: Sequence[object], start: str, arguments: Sequence[str]
+) -> tuple[float, float, float]:
+    """Return the seconds until the script prints ``start``, those after, and the held-out loss."""
+    started_s, first_s, text = time.monotonic(), 0.0, ""
     with tempfile.TemporaryDirectory() as output:
-        words = [*map(str, command), "finetune.py", "--steps", str(steps), "--output", output]
+        words = [*map(str, command), "finetune.py", *arguments, "--output", output]
         with subprocess.Popen(  # noqa: S603 - our own example
-            words, cwd=EXAMPLES, env=os.environ | ONE_THREAD, stdout=subprocess.PIPE, text=True
+            words,
+            cwd=EXAMPLES,
+            env=os.environ | ONE_THREAD,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
         ) as process:
-            for line in process.stdout or ():
-                first_s = first_s or time.monotonic() * ("'loss'" in line)
-                lines.append(line)
+            assert process.stdout is not None
+            while piece := os.read(process.stdout.fileno(), 65_536):
+                text += piece.decode(errors="replace")
+                first_s = first_s or time.monotonic() * (start in text)
         ended_s = time.monotonic()
-    if process.returncode:
-        sys.exit(f"{' '.join(words)} ended with {process.returncode}")
-    loss = float(re.findall(r"'eval_loss': '?([\d.]+)", "".join(lines))[-1])
+    if process.returncode or not first_s:
+        sys.exit(f"{text}\n{' '.join(words)} ended with {process.returncode}")
+    loss = float(re.findall(r"'eval_loss': '?([\d.]+)", text)[-1])
     return first_s - started_s, ended_s - first_s, loss
 
 
@@ -52,14 +59,19 @@ def main() -> int:
     )
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--steps", type=int, default=40)
+    parser.add_argument("--model", default="sentence-transformers/all-MiniLM-L6-v2")
     options = parser.parse_args()
+    arguments = "--steps", str(options.steps), "--model", options.model
     with LocalCluster(["a"], environment=ONE_THREAD) as cluster:
         cluster.start()
         cluster.form()
         greedw = sys.executable, "-P", "-m", "greedw_cli", "--state-dir", cluster.first.state_dir
-        commands = {"`python`": [sys.executable], "`greedw run`": [*greedw, "run"]}
+        commands = {
+            "`python`": ([sys.executable], f" 0/{options.steps} "),  # Trainer's progress bar
+            "`greedw run`": ([*greedw, "run"], "Job finetune-"),
+        }
         turns = [
-            [time_script(command, options.steps) for command in commands.values()]
+            [time_script(*command, arguments) for command in commands.values()]
             for _ in range(options.turns)
         ]
     ratios = [own[1] / plain[1] for plain, own in turns]
@@ -69,7 +81,7 @@ def main() -> int:
     ):
         start_s, rest_s, losses = zip(*runs, strict=True)
         rows.append([name, spread(start_s, "s", 0), spread(rest_s, "s", 1), ratio, spread(losses)])
-    head = "command", "until step 10", "after step 10", "time ratio", "held-out loss"
+    head = "command", "start-up", "training, evaluation and saving", "time ratio", "held-out loss"
     sys.stdout.write(table(head, rows))
     return int(median(ratios) > RATIO_GOAL)
 

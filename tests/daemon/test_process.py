@@ -103,7 +103,7 @@ def test_daemon_exits_with_its_parent_when_configured_to(tmp_path: Path) -> None
     pid = client.call("status")["pid"]
     parent.kill()
     parent.wait(WAIT_S)
-    wait_for(lambda: not Path(f"/proc/{pid}/fd").exists() or not client.is_running())
+    wait_for(lambda: not os.path.exists(f"/proc/{pid}/fd") or not client.is_running())
     wait_for(lambda: not (tmp_path / "a" / CONTROL_SOCKET).exists())
 
 

@@ -104,6 +104,6 @@ def test_fork_server_of_a_process_ends_with_it(directory):
         process.send_signal(signal.SIGKILL)
     assert process.returncode == -signal.SIGKILL
     until_s = time.monotonic() + 5
-    while Path(f"/proc/{server}/fd").exists() and time.monotonic() < until_s:
+    while os.path.exists(f"/proc/{server}/fd") and time.monotonic() < until_s:
         os.sched_yield()
     assert is_fork_server(server), "the PID is still recognized as a fork server's"
