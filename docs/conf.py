@@ -14,7 +14,7 @@ html_show_copyright = False
 highlight_language = "text"  # most unlabeled blocks are shell commands or output
 sys.path.append(str(Path(__file__).parent))
 extensions = ["myst_parser", "wire_messages"]
-myst_heading_anchors = 3
+myst_heading_anchors = 4
 
 
 def _write_commands(app: Sphinx) -> None:
