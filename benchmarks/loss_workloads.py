@@ -4,9 +4,9 @@
     greedw run benchmarks/loss_workloads.py finetune
     greedw train benchmarks/models/byte_lm.py --batch 32 --lr 0.008 --warmup-rounds 20
 
-As a script, this file trains one workload until it reaches its target, and prints each evaluation
-as a line of JSON. All workloads use AdamW at a constant learning rate after a linear warm-up.
-``finetune`` needs transformers and downloads a model of 18 MB.
+As a script, this file trains one workload until it reaches its target, and prints the first step
+and each evaluation as a line of JSON. All workloads use AdamW at a constant learning rate after a
+linear warm-up. ``finetune`` needs transformers and downloads a model of 18 MB.
 """
 
 import argparse
@@ -88,8 +88,8 @@ def held_out_loss(program: ModuleType, model: torch.nn.Module, held_out: Any) ->
     return total / len(held_out)
 
 
-def main() -> int:
-    """Train one workload, and return 0 if it reaches its target."""
+def main() -> None:
+    """Train one workload until its target or its last step."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -117,13 +117,14 @@ def main() -> int:
         scheduler=torch.optim.lr_scheduler.LambdaLR(optimizer, warmup_factor),
         keep_every=interval,
     ):
+        if step.number == 1:
+            sys.stdout.write(json.dumps({"step": 1, "time": time.time(), "loss": None}) + "\n")
         if step.number % interval == 0:
             now_s, loss = time.time(), held_out_loss(program, model, held_out)
             sys.stdout.write(json.dumps({"step": step.number, "time": now_s, "loss": loss}) + "\n")
             if loss <= workload.target:
-                return 0
-    return 1
+                return
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()
