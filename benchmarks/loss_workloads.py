@@ -2,19 +2,20 @@
 
     python benchmarks/loss_workloads.py lm
     greedw run benchmarks/loss_workloads.py finetune
-    greedw train benchmarks/models/byte_lm.py --batch 32 --lr 0.008 --warmup-rounds 20
+    greedw train benchmarks/loss_program.py --batch 32 --lr 0.008 --warmup-rounds 20 -- lm
 
-As a script, this file trains one workload until it reaches its target, and prints the first step
-and each evaluation as a line of JSON. All workloads use AdamW at a constant learning rate after a
-linear warm-up. ``finetune`` needs transformers and downloads a model of 18 MB.
+As a script, this file trains one workload until it reaches its target, and prints each evaluation
+as a line of JSON. All workloads use AdamW at a constant learning rate after a linear warm-up.
+``finetune`` needs transformers and downloads a model of 18 MB.
 """
 
 import argparse
 import json
+import os
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
@@ -27,6 +28,12 @@ WARMUP_STEPS: Final = 20
 EVALUATION_BATCH: Final = 128
 EVALUATIONS: Final = 25
 """Number of evaluations in the steps that one machine needs."""
+
+SLOWDOWN_VARIABLE: Final = "BENCHMARK_SLOWDOWN"
+"""Environment variable with the factor by which a machine's training passes are slowed down."""
+
+PASS_MS: Final = {"byte_lm": (1.7, 0.515), "strided_cnn": (1.3, 0.11), "tiny_bert": (3.7, 0.72)}
+"""CPU time of each program's forward and backward pass on one core: fixed, and per sample."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,10 +52,26 @@ class Workload:
     step_ms: float
     """Approximate CPU time of a step on one core, for modeled times."""
 
-    @property
-    def path(self) -> Path:
-        """The program's file."""
-        return Path(__file__).parent / "models" / f"{self.program}.py"
+    def pass_s(self, samples: int) -> float:
+        """Return the nominal time of a forward and backward pass without a slowdown."""
+        fixed_ms, sample_ms = PASS_MS[self.program]
+        return (fixed_ms + sample_ms * samples) / 1000
+
+    def slowed_loss(self) -> Callable[[torch.nn.Module, Any], torch.Tensor]:
+        """Return the program's loss function, which sleeps to emulate a slower machine.
+
+        All contenders call this function, so they are slowed down alike. The sleep depends only on
+        the number of samples, and not on the host's load. Evaluations are not slowed down.
+        """
+        program, slowdown = self.load(), float(os.environ.get(SLOWDOWN_VARIABLE, "1"))
+
+        def loss(model: torch.nn.Module, batch: Any) -> torch.Tensor:  # noqa: ANN401
+            if torch.is_grad_enabled():
+                samples = len(batch if isinstance(batch, torch.Tensor) else batch[0])
+                time.sleep((slowdown - 1) * self.pass_s(samples))
+            return program.loss(model, batch)
+
+        return loss
 
     def load(self) -> ModuleType:
         """Import the program. The imports are literal, so that ``greedw run`` sends the files."""
@@ -112,16 +135,15 @@ def main() -> None:
         model,
         DataLoader(train, workload.batch, shuffle=True, generator=order, drop_last=True),
         optimizer,
-        program.loss,
+        workload.slowed_loss(),
         steps=options.steps or 4 * workload.steps,
         scheduler=torch.optim.lr_scheduler.LambdaLR(optimizer, warmup_factor),
         keep_every=interval,
     ):
-        if step.number == 1:
-            sys.stdout.write(json.dumps({"step": 1, "time": time.time(), "loss": None}) + "\n")
         if step.number % interval == 0:
             now_s, loss = time.time(), held_out_loss(program, model, held_out)
             sys.stdout.write(json.dumps({"step": step.number, "time": now_s, "loss": loss}) + "\n")
+            sys.stdout.flush()
             if loss <= workload.target:
                 return
 

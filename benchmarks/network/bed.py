@@ -8,7 +8,8 @@
   each 64 KiB packet into 45 frames, which costs more CPU than all the computation.
 - Limits count whole Ethernet frames, so TCP's payload gets 0.956 of the bandwidth.
 
-All created objects are named ``gbed-...``. Only one network can be up at a time.
+A network occupies a slot, and networks in different slots are independent. All created objects are
+named ``gbed-...`` in slot 0, ``gbed1-...`` in slot 1, and so on.
 """
 
 import contextlib
@@ -31,9 +32,8 @@ from network.delay import DelayLine
 from network.topology import Node, Topology
 
 PREFIX: Final = "gbed"
-LOCK: Final = Path("/run/gbed.lock")
-HOSTS: Final = Path("/run/gbed-hosts")
-NET: Final = "198.18.1"
+RUN_DIRECTORY: Final = Path("/run")
+NET: Final = "198.18"
 PACKET_BYTES_MAX: Final = 15_000
 BURST_S: Final = 0.002
 BURST_BYTES_MIN: Final = 16_000
@@ -51,15 +51,17 @@ _SET_HOSTNAME: Final = (
 class Bed:
     """Namespaces, links and limits. The context manager removes them on any exit."""
 
-    def __init__(self, topology: Topology, *, delay_s: float = 0.0) -> None:
+    def __init__(self, topology: Topology, *, delay_s: float = 0.0, slot: int = 0) -> None:
         """Store the topology. ``delay_s`` adds a one-way delay between two sites."""
         self.topology = topology
         """The current topology, including changed limits."""
+        self._slot = slot
+        self._prefix = f"{PREFIX}{slot or ''}"
         self._sites = sorted({node.site for node in topology.nodes})
         self._delay_s = delay_s
         self._delay_line: DelayLine | None = None
         self._queues: dict[tuple[str, str], str] = {}
-        self._groups = [CpuGroup(_name(number)) for number in range(len(topology.nodes))]
+        self._groups = [CpuGroup(self._name(number)) for number in range(len(topology.nodes))]
         self._lock: IO[str] | None = None
         self._scratch: Path | None = None
 
@@ -67,12 +69,12 @@ class Bed:
         """Create the network, after removing the leftovers of a killed run.
 
         Raises:
-            BedError: privileges or tools are missing, or another network is up.
+            BedError: privileges or tools are missing, or another network is up in this slot.
         """
         check_requirements()
         self._take_lock()
         try:
-            _remove_all()
+            _remove_all(self._prefix)
             self._make()
         except BaseException:
             self.close()
@@ -88,7 +90,7 @@ class Bed:
             if self._delay_line is not None:
                 self._delay_line.close()
                 self._delay_line = None
-            _remove_all()
+            _remove_all(self._prefix)
             if self._lock is not None:
                 self._lock.close()
                 self._lock = None
@@ -97,7 +99,7 @@ class Bed:
     def scratch(self) -> Path:
         """Temporary directory, removed with the network or at the start of the next run."""
         if self._scratch is None:
-            self._scratch = Path(tempfile.mkdtemp(prefix=f"{PREFIX}-"))
+            self._scratch = Path(tempfile.mkdtemp(prefix=f"{self._prefix}-"))
         return self._scratch
 
     @property
@@ -105,14 +107,13 @@ class Bed:
         """Number of nodes."""
         return len(self.topology.nodes)
 
-    @staticmethod
-    def host(number: int) -> str:
+    def host(self, number: int) -> str:
         """Return the address of a node."""
-        return f"{NET}.{number + 1}"
+        return f"{NET}.{self._slot + 1}.{number + 1}"
 
     def command_prefix(self, number: int) -> list[str]:
         """Return the command prefix that executes a command inside a node."""
-        name = _name(number)
+        name = self._name(number)
         # `ip netns exec` hides the cgroups, so a node could not start a process in another node.
         enter = ["nsenter", f"--net=/run/netns/{name}", "unshare", "--uts", "--mount"]
         return [
@@ -122,7 +123,7 @@ class Bed:
             "-c",
             _SET_HOSTNAME,
             name,
-            str(HOSTS),
+            str(_hosts_file(self._prefix)),
         ]
 
     def set_node(
@@ -155,16 +156,22 @@ class Bed:
 
     def pull_cable(self, number: int) -> None:
         """Silently drop all packets from and to a node."""
-        run("ip", "link", "set", _cable(number), "down")
+        run("ip", "link", "set", self._cable(number), "down")
 
     def plug_cable(self, number: int) -> None:
         """Undo ``pull_cable``."""
-        run("ip", "link", "set", _cable(number), "up")
+        run("ip", "link", "set", self._cable(number), "up")
 
     # -- setup -----------------------------------------------------------------------------------
 
+    def _name(self, number: int) -> str:
+        return f"{self._prefix}-{number}"
+
+    def _cable(self, number: int) -> str:
+        return f"{self._prefix}-c{number}"
+
     def _take_lock(self) -> None:
-        self._lock = LOCK.open("w", encoding="ascii")
+        self._lock = (RUN_DIRECTORY / f"{self._prefix}.lock").open("w", encoding="ascii")
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
@@ -172,8 +179,9 @@ class Bed:
             raise BedError("another run has a network up; wait until it has finished") from error
 
     def _make(self) -> None:
-        hosts = [f"{self.host(number)} {_name(number)}\n" for number in range(self.node_count)]
-        HOSTS.write_text("127.0.0.1 localhost\n" + "".join(hosts), encoding="ascii")
+        hosts = [f"{self.host(number)} {self._name(number)}\n" for number in range(self.node_count)]
+        text = "127.0.0.1 localhost\n" + "".join(hosts)
+        _hosts_file(self._prefix).write_text(text, encoding="ascii")
         for bridge in sorted({self._bridge_of(node) for node in self.topology.nodes}):
             run("ip", "link", "add", bridge, "type", "bridge")
             run("ip", "link", "set", bridge, "up")
@@ -186,10 +194,10 @@ class Bed:
 
     def _bridge_of(self, node: Node) -> str:
         """Return a node's bridge: a shared one, or one per site if there is a delay."""
-        return f"{PREFIX}-b{self._sites.index(node.site) if self._delay_s else 0}"
+        return f"{self._prefix}-b{self._sites.index(node.site) if self._delay_s else 0}"
 
     def _make_node(self, number: int, node: Node) -> None:
-        name, cable = _name(number), _cable(number)
+        name, cable = self._name(number), self._cable(number)
         run("ip", "netns", "add", name)
         peer = ["peer", "name", DEVICE, "netns", name]
         run("ip", "link", "add", cable, "type", "veth", *peer)
@@ -207,8 +215,8 @@ class Bed:
         self._limit(number, node)
 
     def _limit(self, number: int, node: Node) -> None:
-        self._shape(DEVICE, node.up_mbit, _name(number))
-        self._shape(_cable(number), node.down_mbit)
+        self._shape(DEVICE, node.up_mbit, self._name(number))
+        self._shape(self._cable(number), node.down_mbit)
         self._groups[number].limit(node.cores)
 
     def _shape(self, device: str, mbit: float, namespace: str = "") -> None:
@@ -224,7 +232,7 @@ class Bed:
 
     def _make_cuts(self) -> None:
         for index, (direction, mbit) in enumerate(self.topology.cuts.items()):
-            self._queues[direction] = device = f"{PREFIX}-i{index}"
+            self._queues[direction] = device = f"{self._prefix}-i{index}"
             run("ip", "link", "add", device, "type", "ifb")
             run("ip", "link", "set", device, "up")
             self._shape(device, mbit)
@@ -235,7 +243,7 @@ class Bed:
 
     def _redirect(self, device: str, number: int, target: str) -> None:
         """Redirect a node's traffic to another site through the device of the cut."""
-        at = ["dev", _cable(number)]
+        at = ["dev", self._cable(number)]
         if "ingress" not in run("tc", "qdisc", "show", *at):
             run("tc", "qdisc", "add", *at, "handle", "ffff:", "ingress")
         for other, node in enumerate(self.topology.nodes):
@@ -251,13 +259,13 @@ class Bed:
                 f"a delay needs a topology with exactly two sites, unlike {self.topology.name}"
             )
         one, other = self._sites
-        ends = (f"{PREFIX}-t0", f"{PREFIX}-t1")
+        ends = (f"{self._prefix}-t0", f"{self._prefix}-t1")
         mbit = self.topology.cuts.get((one, other), 0.0)
         # As in a router, a queue of one round trip lets a single Reno flow fill the link.
         queue_s = max(self.topology.queue_ms / 1000, 2 * self._delay_s)
         self._delay_line = DelayLine(ends, self._delay_s, mbit, queue_s)
         for index, end in enumerate(ends):
-            run("ip", "link", "set", end, "master", f"{PREFIX}-b{index}", "up")
+            run("ip", "link", "set", end, "master", f"{self._prefix}-b{index}", "up")
 
 
 @contextlib.contextmanager
@@ -288,19 +296,15 @@ def prepare_process() -> None:
         signal.signal(number, end)
 
 
-def _name(number: int) -> str:
-    return f"{PREFIX}-{number}"
+def _hosts_file(prefix: str) -> Path:
+    return RUN_DIRECTORY / f"{prefix}-hosts"
 
 
-def _cable(number: int) -> str:
-    return f"{PREFIX}-c{number}"
-
-
-def _remove_all() -> None:
-    """Remove all objects with the testbed's prefix, including those of a killed run."""
+def _remove_all(prefix: str) -> None:
+    """Remove all objects with a slot's prefix, including those of a killed run."""
     namespaces = [line.split()[0] for line in run("ip", "netns", "list").splitlines() if line]
-    namespaces = [name for name in namespaces if name.startswith(f"{PREFIX}-")]
-    groups = [path.name for parent in (V1_ROOT, V2_ROOT) for path in parent.glob(f"{PREFIX}-*")]
+    namespaces = [name for name in namespaces if name.startswith(f"{prefix}-")]
+    groups = [path.name for parent in (V1_ROOT, V2_ROOT) for path in parent.glob(f"{prefix}-*")]
     for name in namespaces:
         for pid in run("ip", "netns", "pids", name).split():
             with contextlib.suppress(ProcessLookupError):
@@ -309,13 +313,13 @@ def _remove_all() -> None:
         CpuGroup(name).remove()
     links: list[dict[str, Any]] = json.loads(run("ip", "-json", "link"))
     for link in links:
-        if str(link["ifname"]).startswith(f"{PREFIX}-"):
+        if str(link["ifname"]).startswith(f"{prefix}-"):
             with contextlib.suppress(BedError):  # already removed with its peer
                 run("ip", "link", "del", str(link["ifname"]))
     for name in namespaces:
         _remove_namespace(name)
-    HOSTS.unlink(missing_ok=True)
-    for path in Path(tempfile.gettempdir()).glob(f"{PREFIX}-*"):
+    _hosts_file(prefix).unlink(missing_ok=True)
+    for path in Path(tempfile.gettempdir()).glob(f"{prefix}-*"):
         if path.lstat().st_uid == os.geteuid() and path.is_dir() and not path.is_symlink():
             shutil.rmtree(path, ignore_errors=True)
 

@@ -1,7 +1,9 @@
 """Launchers for other all-reduce implementations, with one rank in each node."""
 
+import contextlib
 import json
 import os
+import select
 import shlex
 import shutil
 import signal
@@ -10,7 +12,7 @@ import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final, Self
 
 from network.bed import DEVICE, Bed
 
@@ -88,10 +90,57 @@ def run_torch(
     return result
 
 
+class Ranks:
+    """A torch.distributed script that serves several requests, to import PyTorch only once.
+
+    Each rank reads a request as a line of JSON, and rank 0 prints a line of JSON in response.
+    """
+
+    def __init__(self, bed: Bed, python: str, program: str) -> None:
+        self._program = program
+        self._commands = _rank_commands(bed, python, program, [])
+        self._logs = [bed.scratch / f"{program}-{rank}.log" for rank in range(bed.node_count)]
+        self._processes: list[subprocess.Popen[bytes]] = []
+
+    def __enter__(self) -> Self:
+        for command, log in zip(self._commands, self._logs, strict=True):
+            self._processes.append(_start(command, subprocess.PIPE, subprocess.PIPE, log))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _end(self._processes)
+        for process in self._processes:
+            process.__exit__(None, None, None)
+
+    def request(self, request: Mapping[str, Any], timeout_s: float) -> dict[str, Any]:
+        """Send a request to all ranks and return the response.
+
+        Raises:
+            PeerError: a rank failed, or the request timed out.
+        """
+        for process in self._processes:
+            assert process.stdin is not None
+            with contextlib.suppress(BrokenPipeError):  # the rank's exit is reported below
+                os.write(process.stdin.fileno(), json.dumps(request).encode() + b"\n")
+        output, deadline_s = self._processes[0].stdout, time.monotonic() + timeout_s
+        assert output is not None
+        while not (select.select([output], [], [], POLL_S)[0] and (line := output.readline())):
+            _check(self._program, self._processes, self._logs)
+            if time.monotonic() > deadline_s:
+                tail = _log_tail(self._logs[0])
+                raise PeerError(f"{self._program} took more than {timeout_s:.0f} s:\n{tail}")
+        response: dict[str, Any] = json.loads(line)
+        return response
+
+
 def _run_ranks(
     bed: Bed, python: str, program: str, words: Sequence[str], scratch: Path, timeout_s: float
 ) -> str:
-    """Run one rank per node, with rank 0's store as the rendezvous."""
+    return _run_all(program, _rank_commands(bed, python, program, words), scratch, timeout_s)
+
+
+def _rank_commands(bed: Bed, python: str, program: str, words: Sequence[str]) -> list[list[str]]:
+    """Return the command of each node's rank, with rank 0's store as the rendezvous."""
     commands: list[list[str]] = []
     for rank in range(bed.node_count):
         variables = {
@@ -104,7 +153,7 @@ def _run_ranks(
         settings = [f"{name}={value}" for name, value in variables.items()]
         command = [python, str(PROGRAMS / f"{program}.py"), *words]
         commands.append([*bed.command_prefix(rank), "env", *settings, *command])
-    return _run_all(program, commands, scratch, timeout_s)
+    return commands
 
 
 def _run_open_mpi(
@@ -152,21 +201,32 @@ def _run_all(name: str, commands: Sequence[list[str]], scratch: Path, timeout_s:
     processes: list[subprocess.Popen[bytes]] = []
     try:
         for command, log, answer in zip(commands, logs, answers, strict=True):
-            with log.open("wb") as err, answer.open("wb") as out:
-                processes.append(
-                    subprocess.Popen(  # noqa: S603 - our own programs
-                        command,
-                        stdin=subprocess.DEVNULL,
-                        stdout=out,
-                        stderr=err,
-                        env=clean_environment(),
-                        start_new_session=True,
-                    )
-                )
+            with answer.open("wb") as out:
+                processes.append(_start(command, subprocess.DEVNULL, out, log))
         _wait(name, processes, logs, timeout_s)
         return answers[0].read_text(encoding="utf-8")
     finally:
         _end(processes)
+
+
+def _start(
+    command: Sequence[str], stdin: int, stdout: int | IO[bytes], log: Path
+) -> subprocess.Popen[bytes]:
+    with log.open("wb") as err:
+        return subprocess.Popen(  # noqa: S603 - our own programs
+            command,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=err,
+            env=clean_environment(),
+            start_new_session=True,
+        )
+
+
+def _check(name: str, processes: Sequence[subprocess.Popen[bytes]], logs: Sequence[Path]) -> None:
+    for process, log in zip(processes, logs, strict=True):
+        if code := process.poll():
+            raise PeerError(f"{name} ended with {code}:\n{_log_tail(log)}")
 
 
 def _wait(
@@ -174,11 +234,8 @@ def _wait(
 ) -> None:
     deadline_s = time.monotonic() + timeout_s
     while True:
-        codes = [process.poll() for process in processes]
-        for code, log in zip(codes, logs, strict=True):
-            if code:
-                raise PeerError(f"{name} ended with {code}:\n{_log_tail(log)}")
-        if all(code == 0 for code in codes):
+        _check(name, processes, logs)
+        if all(process.returncode == 0 for process in processes):
             return
         if time.monotonic() > deadline_s:
             raise PeerError(f"{name} took more than {timeout_s:.0f} s:\n{_log_tail(logs[0])}")

@@ -46,10 +46,6 @@ class ThreadSlowdown:
         self._more = slowdown - 1
         self._before_s = time.thread_time()
 
-    def restart(self) -> None:
-        """Exclude the CPU time used since the last call from the next sleep."""
-        self._before_s = time.thread_time()
-
     def sleep(self, *_: object) -> None:
         """Sleep in proportion to the CPU time used since the last call."""
         if self._more:

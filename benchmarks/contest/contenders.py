@@ -1,0 +1,147 @@
+"""The contenders, and how each one's time to the target loss is measured.
+
+A synchronous contender takes the same steps on any network. Its steps are therefore counted once,
+at full speed, and multiplied by its step time on each network. The other contenders adapt to the
+network, so each of their runs is timed.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from statistics import median
+from typing import Final
+
+from contest.jobs import Job
+from contest.machines import SLOWDOWNS, SPEEDS, UNLIMITED, Machines
+from contest.results import Curve, Measurement, Results, cost_to, search
+from loss_workloads import EVALUATIONS, WORKLOADS
+
+LIMIT: Final = 2
+"""A run is abandoned after this multiple of one machine's nominal steps or time."""
+
+JOB_STEPS: Final = 4
+"""Length of a job with ``--fastest``, as a multiple of one machine's nominal steps."""
+
+TIMED_STEPS: Final = 16
+"""Minimum number of steps whose time is measured, after as many to warm up."""
+
+REQUEST_S: Final = 900.0
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """A configuration of ``peers/to_loss.py``. ``speeds`` are the ranks' relative batch sizes."""
+
+    method: str
+    speeds: Sequence[float] = SPEEDS
+    local_steps: int = 1
+    delay_steps: int = 0
+
+
+PEERS: Final = {
+    "alone": Peer("alone", SPEEDS[:1]),
+    "large-batch": Peer("alone", (sum(SPEEDS),)),
+    "ddp": Peer("ddp"),
+    "powersgd": Peer("powersgd"),
+    "diloco-8": Peer("diloco", local_steps=8),
+    "diloco-16-overlap": Peer("diloco", local_steps=16, delay_steps=4),
+    "diloco-32": Peer("diloco", local_steps=32),
+}
+
+SYNCHRONOUS: Final = {
+    "alone": [("alone", "alone")],
+    "ideal": [("large-batch", "alone")],
+    "greedw": [("alone", "greedw")],
+    "ddp": [("large-batch", "ddp")],
+    "powersgd": [("powersgd", "powersgd")],
+    "diloco": [(name, name) for name, peer in PEERS.items() if peer.method == "diloco"],
+}
+"""Each contender's configurations, as the source of the steps and the source of the step time. The
+fastest configuration counts."""
+
+
+@dataclass(frozen=True, slots=True)
+class Contest:
+    """One workload on one network. Methods take the measurements that ``results`` lacks."""
+
+    workload: str
+    machines: Machines
+    results: Results
+    seeds: Sequence[int]
+
+    def seconds(self, contender: str) -> list[float]:
+        """Return each seed's time to the target loss, which is infinite if it was missed."""
+        if contender == "fastest":
+            return self._search(self._fastest_s, self._nominal_s() * LIMIT)[1]
+        return min(
+            (
+                [steps * self._step_s(timed) for steps in self._steps(counted)[1]]
+                for counted, timed in SYNCHRONOUS[contender]
+            ),
+            key=median,
+        )
+
+    def count_steps(self, contender: str) -> None:
+        """Take the contender's measurements that do not depend on the network."""
+        for counted, _ in SYNCHRONOUS.get(contender, ()):
+            self._steps(counted)
+
+    def _steps(self, name: str) -> tuple[float, list[float]]:
+        workload, peer = WORKLOADS[self.workload], PEERS[name]
+        interval = _multiple(workload.steps // EVALUATIONS, peer.local_steps)
+
+        def count(rate: float, seed: int, limit: float) -> float:
+            def measure() -> Measurement:
+                settings = {"rate": rate, "seed": seed, "steps": limit, "evaluate_steps": interval}
+                found = self._train(peer, slowdowns=[1] * len(SPEEDS), **settings)
+                return {"steps": found[-1][0], "curve": [(step, loss) for step, _, loss in found]}
+
+            run = self.results.get(f"{self.workload} {name} rate={rate:g} seed={seed}", measure)
+            return cost_to(run["curve"], workload.target)
+
+        return self._search(count, workload.steps * LIMIT)
+
+    def _step_s(self, name: str) -> float:
+        workload = WORKLOADS[self.workload]
+
+        def measure() -> Measurement:
+            if name == "greedw":
+                steps = workload.steps // 2
+                job = Job(self.workload, self._steps("alone")[0], self.seeds[0], steps, steps)
+                return job.run(self.machines.cluster, self._nominal_s())
+            steps = _multiple(TIMED_STEPS, PEERS[name].local_steps)
+            settings = {"rate": workload.learning_rate, "seed": 0, "evaluate_steps": steps}
+            warm, end = self._train(PEERS[name], target=0, steps=2 * steps, **settings)
+            return {"step_s": (end[1] - warm[1]) / steps}
+
+        network = UNLIMITED if name == "alone" else self.machines.network
+        return self.results.get(f"{self.workload} {network} {name} step time", measure)["step_s"]
+
+    def _fastest_s(self, rate: float, seed: int, limit_s: float) -> float:
+        workload = WORKLOADS[self.workload]
+        # Like the peers, evaluate once per interval of the fastest machine's steps.
+        interval = round(workload.steps // EVALUATIONS * sum(SPEEDS))
+        job = Job(self.workload, rate, seed, JOB_STEPS * workload.steps, interval, ["--fastest"])
+        name = f"{self.workload} {self.machines.network} fastest rate={rate:g} seed={seed}"
+        run = self.results.get(name, lambda: job.run(self.machines.cluster, limit_s))
+        return cost_to(run["curve"], workload.target)
+
+    def _train(self, peer: Peer, **settings: object) -> Curve:
+        workload = WORKLOADS[self.workload]
+        request = asdict(peer) | {"workload": self.workload, "target": workload.target}
+        request["batches"] = [round(workload.batch * speed) for speed in request.pop("speeds")]
+        request["slowdowns"] = SLOWDOWNS
+        return self.machines.ranks.request(request | settings, REQUEST_S)["evaluations"]
+
+    def _search(
+        self, run: Callable[[float, int, float], float], limit: float
+    ) -> tuple[float, list[float]]:
+        return search(run, WORKLOADS[self.workload].learning_rate, self.seeds, limit)
+
+    def _nominal_s(self) -> float:
+        workload = WORKLOADS[self.workload]
+        return workload.steps * workload.pass_s(workload.batch) * SLOWDOWNS[0]
+
+
+def _multiple(steps: int, local_steps: int) -> int:
+    """Round a number of steps to the nearest whole number of rounds, at least one."""
+    return max(round(steps / local_steps), 1) * local_steps
