@@ -5,7 +5,7 @@ at full speed, and multiplied by its step time on each network. The other conten
 network, so each of their runs is timed.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from statistics import median
 from typing import Final
@@ -71,7 +71,12 @@ class Contest:
     def seconds(self, contender: str) -> list[float]:
         """Return each seed's time to the target loss, which is infinite if it was missed."""
         if contender == "fastest":
-            return self._search(self._fastest_s, self._nominal_s() * LIMIT)[1]
+            return search(
+                self._fastest_s,
+                self._first_rate(PEERS["alone"]),
+                self.seeds,
+                self._nominal_s() * LIMIT,
+            )[1]
         return min(
             (
                 [steps * self._step_s(timed) for steps in self._steps(counted)[1]]
@@ -91,14 +96,17 @@ class Contest:
 
         def count(rate: float, seed: int, limit: float) -> float:
             def measure() -> Measurement:
-                settings = {"rate": rate, "seed": seed, "steps": limit, "evaluate_steps": interval}
+                settings = {"rate": rate, "seed": seed, "limit": limit, "evaluate_steps": interval}
                 found = self._train(peer, slowdowns=[1] * len(SPEEDS), **settings)
-                return {"steps": found[-1][0], "curve": [(step, loss) for step, _, loss in found]}
+                return {
+                    "last_step": found[-1][0],
+                    "curve": [(step, loss) for step, _, loss in found],
+                }
 
             run = self.results.get(f"{self.workload} {name} rate={rate:g} seed={seed}", measure)
             return cost_to(run["curve"], workload.target)
 
-        return self._search(count, workload.steps * LIMIT)
+        return search(count, self._first_rate(peer), self.seeds, workload.steps * LIMIT)
 
     def _step_s(self, name: str) -> float:
         workload = WORKLOADS[self.workload]
@@ -110,7 +118,7 @@ class Contest:
                 return job.run(self.machines.cluster, self._nominal_s())
             steps = _multiple(TIMED_STEPS, PEERS[name].local_steps)
             settings = {"rate": workload.learning_rate, "seed": 0, "evaluate_steps": steps}
-            warm, end = self._train(PEERS[name], target=0, steps=2 * steps, **settings)
+            warm, end = self._train(PEERS[name], target=0, limit=2 * steps, **settings)
             return {"step_s": (end[1] - warm[1]) / steps}
 
         network = UNLIMITED if name == "alone" else self.machines.network
@@ -132,10 +140,9 @@ class Contest:
         request["slowdowns"] = SLOWDOWNS
         return self.machines.ranks.request(request | settings, REQUEST_S)["evaluations"]
 
-    def _search(
-        self, run: Callable[[float, int, float], float], limit: float
-    ) -> tuple[float, list[float]]:
-        return search(run, WORKLOADS[self.workload].learning_rate, self.seeds, limit)
+    def _first_rate(self, peer: Peer) -> float:
+        """Return the start of the search: one machine's rate, by the square-root rule."""
+        return WORKLOADS[self.workload].learning_rate * round(sum(peer.speeds) ** 0.5)
 
     def _nominal_s(self) -> float:
         workload = WORKLOADS[self.workload]
