@@ -8,6 +8,7 @@ from typing import Annotated, Final, Self
 import msgspec
 
 from greedw_p2p.ids import ContentDigestField, Counter, JobIdField, NodeIdField, StateDigestField
+from greedw_p2p.jobs.script_rounds import ScriptRounds, stops_max
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.models.text_settings import TextSettings
 from greedw_p2p.optim.schedule import rate_factor
@@ -190,7 +191,28 @@ class JobSpec(Record, frozen=True):
     @property
     def rounds_per_epoch(self) -> int:
         """Rounds in one pass over the samples. The last round may be smaller."""
-        return -(-self.samples // self.batch)
+        rounds = -(-self.samples // self.batch)
+        return rounds if self.local is None else max(rounds, self._rounds_per_epoch_min)
+
+    @property
+    def steps_per_round_max(self) -> int:
+        """The largest mean number of steps, of all nodes together, in a round of local SGD.
+
+        A round ends with its epoch, and at each step after which a script needs the state.
+        """
+        return self._steps_per_epoch // self._rounds_per_epoch_min
+
+    @property
+    def _rounds_per_epoch_min(self) -> int:
+        script = self.script
+        return 1 if script is None else stops_max(script, self._steps_per_epoch)
+
+    @property
+    def _script_rounds(self) -> ScriptRounds | None:
+        """The rounds of a script's job with local SGD, for which ``batch`` is only a target."""
+        if self.local is None or (script := self.script) is None:
+            return None
+        return ScriptRounds(script, self._steps_per_epoch, self.rounds_per_epoch)
 
     @property
     def rounds(self) -> int:
@@ -207,16 +229,21 @@ class JobSpec(Record, frozen=True):
         """Samples per optimizer step. A round consists of whole steps."""
         return self.batch if self.local is None else self.micro_batch_size
 
+    @property
+    def _steps_per_epoch(self) -> int:
+        return -(-self.samples // self._step_size)
+
     def steps_before(self, round_number: int) -> int:
         """Return the number of optimizer steps in the rounds [0, ``round_number``)."""
-        size, start = self._step_size, self.batch_range(round_number)[0]
-        return self.epoch_of(round_number) * -(-self.samples // size) + start // size
+        start = self.batch_range(round_number)[0]
+        return self.epoch_of(round_number) * self._steps_per_epoch + start // self._step_size
 
     def rounds_for(self, steps: int) -> int:
         """Return the smallest number of rounds that has at least ``steps`` optimizer steps."""
-        size = self._step_size
-        epochs, remaining = divmod(steps, -(-self.samples // size))
-        return epochs * self.rounds_per_epoch + -(-remaining * size // self.batch)
+        if (rounds := self._script_rounds) is not None:
+            return rounds.rounds_for(steps)
+        epochs, remaining = divmod(steps, self._steps_per_epoch)
+        return epochs * self.rounds_per_epoch + -(-remaining * self._step_size // self.batch)
 
     def with_steps(self, steps: int) -> Self:
         """Return the spec of a job of ``steps`` optimizer steps, rounded up to whole rounds."""
@@ -255,7 +282,9 @@ class JobSpec(Record, frozen=True):
         No script follows a job from ``greedw resume``.
         """
         script = self.script if self.resumed_from is None else None
-        return script is not None and rounds_done > self.first_round and script.keeps(rounds_done)
+        if script is None or rounds_done <= self.first_round:
+            return False
+        return script.keeps(self.steps_before(rounds_done))
 
     @property
     def metric_names(self) -> tuple[str, ...]:
@@ -290,6 +319,10 @@ class JobSpec(Record, frozen=True):
 
     def batch_range(self, round_number: int) -> tuple[int, int]:
         """Return the range [start, stop) of the epoch's permutation that a round consumes."""
+        if (rounds := self._script_rounds) is not None:
+            first = self.epoch_of(round_number) * rounds.epoch_steps
+            start, stop = (rounds.steps_before(round_number + n) - first for n in (0, 1))
+            return start * self._step_size, min(stop * self._step_size, self.samples)
         start = (round_number % self.rounds_per_epoch) * self.batch
         return start, min(start + self.batch, self.samples)
 

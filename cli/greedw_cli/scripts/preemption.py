@@ -87,9 +87,9 @@ class PreemptibleJob(RemoteJob):
             self._client.call("stop", job=self._job)
         if (job := self._status()) is None or job.state not in ENDED:
             return None
-        return next(filter(self.settings.keeps, range(step, job.round)), job.round)
+        return next(filter(self.settings.keeps, range(step, job.steps_done)), job.steps_done)
 
     def _has_state_after(self, stored: StoredCheckpoint, step: int) -> bool:
         job = stored.checkpoint.entry.job
-        is_last = step == self._exit_step and job is not None and job.next_round == step
-        return is_last or super()._has_state_after(stored, step)
+        steps_done = None if job is None else job.spec.steps_before(job.next_round)
+        return step == self._exit_step == steps_done or super()._has_state_after(stored, step)

@@ -49,6 +49,7 @@ class RemoteJob:
 
     def __init__(self, directory: RunDirectory, job: str, outline: Outline) -> None:
         self.outline: Final = outline
+        self.allows_local_sgd: Final = directory.read().fastest
         self._directory, self._job = directory, job
         self._client = ControlClient(directory.state_dir, _CALL_TIMEOUT_S, starting_s=0)
         self._files = ScriptFiles(directory.state_dir, job)
@@ -183,7 +184,7 @@ class RemoteJob:
             self._notify("The daemon on this machine is not running. The script waits for it.")
             return False
         # A node that was down does not learn the end of a job if another job has followed it.
-        if job is None or job.state == "interrupted" or job.round >= step:
+        if job is None or job.state == "interrupted" or job.steps_done >= step:
             return True
         self._check_running(job, step)
         return False

@@ -75,6 +75,17 @@ def run(
             ),
         ),
     ] = None,
+    fastest: Annotated[
+        bool,
+        typer.Option(
+            "--fastest",
+            help="Allow local SGD if it reaches the same loss sooner. It changes the result.",
+        ),
+    ] = False,
+    local_steps: Annotated[
+        int | None,
+        typer.Option(min=1, hidden=True, help="For tests: --fastest with this many local steps."),
+    ] = None,
     together: Annotated[
         bool,
         typer.Option(
@@ -94,8 +105,10 @@ def run(
     form a temporary cluster.
     """
     directory = chosen_state_dir(context, state_dir)
+    fastest = fastest or local_steps is not None
     if attach is not None:
-        if any((command, resume, keep_every, micro_batch, together, without, extra, variables)):
+        options = resume, keep_every, micro_batch, fastest, together, without, extra, variables
+        if command or any(options):
             raise typer.BadParameter("takes no script and no other option", param_hint="--attach")
         raise typer.Exit(_attach(RunDirectory.of_job(directory, attach)))
     if not command or not Path(command[0]).is_file():
@@ -111,6 +124,8 @@ def run(
         micro_batch,
         together,
         tuple(without or ()),
+        fastest=fastest,
+        local_steps=local_steps,
     )
     if JOB_VARIABLE in os.environ and state_dir is None and not isinstance(context.obj, Path):
         task = Task.from_environment()

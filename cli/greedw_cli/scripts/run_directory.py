@@ -59,6 +59,8 @@ class RunRecord(Record, frozen=True):
     resume_path: bytes = b""
     exit_code: int | None = None
     shared: bytes = b""
+    fastest: bool = False
+    local_steps: int | None = None
 
 
 class RunDirectory:

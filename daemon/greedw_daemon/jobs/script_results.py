@@ -3,17 +3,19 @@
 Each member keeps them in ``scripts/<job>/`` in its state directory, so a node that was down can
 fetch them from any other:
 
-- ``losses`` has one float64 per step. All-zero bytes mark a step that this node did not see.
+- ``losses`` has one float64 per step. All-zero bytes mark a step that this node did not see. With
+  local SGD, each step has the mean loss of its round.
 - ``<step>.safetensors`` is the state after a kept step, usually a hard link to its checkpoint.
 - ``released`` holds the step before which no state is needed any more.
 """
 
 import asyncio
 import contextlib
+import math
 import os
 import shutil
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -137,18 +139,15 @@ class ScriptResults:
         """Store the losses of committed rounds as the script's framework would compute them."""
         if spec.script is None:
             return
-        is_sum = spec.loss_kind is LossKind.SUM  # the job reports such a loss per sample
-        totals = ((one.round, one.loss * (one.samples if is_sum else 1)) for one in rounds)
+        totals = (total for metrics in rounds for total in _step_losses(spec, metrics))
         losses = [(step, _LOSS.pack(loss or -0.0)) for step, loss in totals]
         self._writer.submit(self._write, lambda: self._files(spec.id).write_losses(losses))
 
     def keep_checkpoint(self, checkpoint: Checkpoint, path: Path) -> None:
         """Keep a checkpoint's state if its script needs it. Blocks; call it before pruning."""
         if (job := checkpoint.entry.job) and job.spec.keeps_state_after(job.next_round):
-            files = self._files(job.spec.id)
-            self._writer.submit(
-                self._write, lambda: files.add_state(job.next_round, path / STATE)
-            ).result()
+            files, step = self._files(job.spec.id), job.spec.steps_before(job.next_round)
+            self._writer.submit(self._write, lambda: files.add_state(step, path / STATE)).result()
 
     def release(self, job: JobId, step: int) -> None:
         """Delete a job's states before a step."""
@@ -240,6 +239,16 @@ class ScriptResults:
             if error.strerror != self._last_error:
                 log.warning("script results not written", reason=str(error))
             self._last_error = error.strerror or ""
+
+
+def _step_losses(spec: JobSpec, metrics: RoundMetrics) -> Iterator[tuple[int, float]]:
+    """Yield the steps of a round with their losses, which are NaN if any step was skipped."""
+    start, stop = spec.batch_range(metrics.round - 1)
+    size = spec.batch if spec.local is None else spec.micro_batch_size
+    loss = math.nan if metrics.skipped else metrics.loss
+    is_sum = spec.loss_kind is LossKind.SUM  # the job reports such a loss per sample
+    for step, first in enumerate(range(start, stop, size), spec.steps_before(metrics.round - 1)):
+        yield step + 1, loss * (min(size, stop - first) if is_sum else 1)
 
 
 def _hash_of(job: str) -> bytes:

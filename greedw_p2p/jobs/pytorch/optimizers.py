@@ -31,7 +31,8 @@ class StepPosition:
     """The position of an optimizer step within its job.
 
     ``number`` counts the earlier steps, and ``rate`` is the learning rate of the job's options.
-    ``job_step`` is set for a local SGD step, and counts the earlier steps of all machines.
+    For a program's own optimizer, ``rate`` is the step scale of local SGD, or 1. ``job_step`` is
+    set for a local SGD step, and counts the earlier steps of all machines.
     """
 
     number: int
@@ -104,6 +105,7 @@ class OwnOptimizer:
         self.reset, self.clear = self._parts.reset, self._parts.clear
         self.observe, self.snapshot = self._parts.observe, self._parts.snapshot
         self.load, self.pass_evaluation = self._parts.load, self._parts.pass_evaluation
+        self.advance_schedulers = self._parts.advance_schedulers
 
     @property
     def identity(self) -> bytes:
@@ -118,7 +120,7 @@ class OwnOptimizer:
 
     def step(self, gradients: list[Tensor | None], position: StepPosition) -> None:
         """Step the program's optimizers, schedulers and weight averages."""
-        self._parts.step(gradients, self._clip_norm, position.job_step)
+        self._parts.step(gradients, self._clip_norm, position.job_step, position.rate)
 
 
 class BuiltInOptimizer:

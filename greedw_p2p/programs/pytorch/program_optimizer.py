@@ -5,11 +5,13 @@ given order, as in a plain loop, with these exceptions:
 
 - ``ReduceLROnPlateau`` is stepped with each agreed held-out loss instead.
 - ``AveragedModel`` has no ``step``, and is updated from the model.
-- With local SGD, schedulers advance by the total number of steps of all machines.
+- With local SGD, schedulers advance by the total number of steps of all machines, and Adam's
+  learning rate may be scaled for the duration of its step.
 """
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -36,6 +38,11 @@ _MACHINE_OPTIONS: Final = frozenset({"fused", "foreach", "capturable"})
 
 _SCHEDULED_OPTIONS: Final = frozenset({"lr", "momentum", "betas"})
 """Options of an optimizer that schedulers change."""
+
+_ADAM_TYPES: Final = (
+    torch.optim.Adam, torch.optim.AdamW, torch.optim.Adamax, torch.optim.NAdam, torch.optim.RAdam,
+    torch.optim.SparseAdam,
+)  # fmt: skip
 
 _SEED_STREAM: Final = -2
 """Separates the seeds of optimizer steps from those of rounds (from 0) and evaluations (-1)."""
@@ -90,7 +97,9 @@ class ProgramOptimizer:
         with program.wrap_errors("optimizer()"):
             found = program.optimizer(self._model, self._total_steps)
         self._parts = list(found) if is_list_or_tuple(found) else [found]
-        self.steps, self._last_evaluation, self._pending_evaluation = 0, 0, None
+        # The schedulers of a script that has resumed from its own checkpoint start at that step.
+        self.steps = 0 if program.script is None else program.script.first_step
+        self._last_evaluation, self._pending_evaluation = 0, None
         self._check_parts()
 
     def clear(self) -> None:
@@ -110,12 +119,27 @@ class ProgramOptimizer:
             for part in filter(_depends_on_loss, self._parts):
                 part.step(evaluation.loss)
 
+    def advance_schedulers(self, job_step: int) -> None:
+        """Step the schedulers until they have counted ``job_step`` steps; raises ProgramError."""
+        schedulers = [p for p in self._parts if _is_scheduler(p) and not _depends_on_loss(p)]
+        while self.steps < job_step:
+            self.steps += 1
+            # The optimizer may have taken no step yet, which PyTorch warns about.
+            with warnings.catch_warnings(action="ignore"), self._program.wrap_errors("a scheduler"):
+                for scheduler in schedulers:
+                    scheduler.step()
+
     def step(
-        self, gradients: list[Tensor | None], clip_norm: float, job_step: int | None = None
+        self,
+        gradients: list[Tensor | None],
+        clip_norm: float,
+        job_step: int | None = None,
+        scale: float = 1.0,
     ) -> None:
         """Step all parts with the mean gradients, which they may overwrite. Empties the list.
 
         ``job_step`` is given with local SGD: the number of earlier steps of all machines.
+        ``scale`` multiplies the learning rates of Adam and its variants in this step.
 
         Raises:
             UnsupportedError: a part failed, so the state is no longer valid.
@@ -125,8 +149,8 @@ class ProgramOptimizer:
         try:
             with self._program.wrap_errors("a step of optimizer()"):
                 self.pass_evaluation()
-                self._advance_schedulers(job_step or 0)
-                self._step_parts(with_schedulers=job_step is None)
+                self.advance_schedulers(job_step or 0)
+                self._step_parts(with_schedulers=job_step is None, scale=scale)
         except ProgramError as error:
             raise UnsupportedError(str(error), hint=error.hint) from error
         finally:
@@ -192,7 +216,7 @@ class ProgramOptimizer:
                 elif part not in replayed:
                     part.load_state_dict(state)
             if replayed:
-                self._advance_schedulers(steps)
+                self.advance_schedulers(steps)
         self.steps = steps
 
     # -- the trial ------------------------------------------------------------------------------
@@ -277,19 +301,13 @@ class ProgramOptimizer:
                 for parameter in (p for p in _parameters_of(optimizer) if p.grad is not None):
                     parameter.grad = parameter.grad.to_sparse(1)
 
-    def _advance_schedulers(self, job_step: int) -> None:
-        for _ in range(self.steps, job_step):
-            self.steps += 1
-            with warnings.catch_warnings():  # the optimizer may have taken no step yet
-                warnings.simplefilter("ignore")
-                for part in self._parts:
-                    if _is_scheduler(part) and not _depends_on_loss(part):
-                        part.step()
-
-    def _step_parts(self, *, with_schedulers: bool) -> None:
+    def _step_parts(self, *, with_schedulers: bool, scale: float = 1.0) -> None:
         for part in self._parts:
             if isinstance(part, torch.optim.swa_utils.AveragedModel):
                 part.update_parameters(self._model)
+            elif scale != 1 and isinstance(part, _ADAM_TYPES):
+                with _scaled_rates(part, scale):
+                    part.step()
             elif not _depends_on_loss(part) and (with_schedulers or not _is_scheduler(part)):
                 part.step()
 
@@ -323,6 +341,23 @@ class ProgramOptimizer:
                     "in the model",
                     hint="use the parameters of its argument, and add any others to the model",
                 )
+
+
+@contextmanager
+def _scaled_rates(optimizer: Any, scale: float) -> Generator[None]:  # noqa: ANN401
+    """Multiply Adam's learning rates, without changing the decoupled weight decay per step."""
+    originals: list[tuple[dict[str, Any], dict[str, Any]]] = []
+    for group in optimizer.param_groups:
+        scaled = {"lr": group["lr"] * scale}
+        if isinstance(optimizer, torch.optim.AdamW) or group.get("decoupled_weight_decay"):
+            scaled["weight_decay"] = group["weight_decay"] / scale
+        originals.append((group, {name: group[name] for name in scaled}))
+        group.update(scaled)
+    try:
+        yield
+    finally:
+        for group, values in originals:
+            group.update(values)
 
 
 def _is_scheduler(part: object) -> bool:

@@ -3,6 +3,8 @@
 Each step takes its loss from the job. After a *kept step* (``ScriptSettings.keeps``), the weights
 and the optimizer state are loaded from the job's snapshot of exactly that step. After any other
 step the weights are outdated, and using them raises an error. The job never waits for this process.
+
+With local SGD, a kept step ends a round, and its snapshot has no moments of the optimizer.
 """
 
 import math
@@ -32,8 +34,13 @@ class ScriptJob(Protocol):
         """The settings with which the job was submitted."""
         ...
 
+    @property
+    def allows_local_sgd(self) -> bool:
+        """Whether the job was submitted with ``--fastest``."""
+        ...
+
     def loss_of(self, step: int) -> float:
-        """Return the loss of a step, counted from 1."""
+        """Return the loss of a step, counted from 1. With local SGD, the mean of its round."""
         ...
 
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
@@ -141,8 +148,10 @@ class Following:
             return read_tensor(snapshot, name, no_progress, "cpu")
 
         parts = decode_tree(snapshot.metadata[OPTIMIZER], read)  # those of member.py
-        if (found := parts[2]["steps_done"]) != self.step:
+        # A member's schedulers, unlike the agreed weights, may have advanced into the next round.
+        if (found := parts[2]["steps_done"]) == self.step:
+            self._schedule.check_job(self.step, parts[1]["param_groups"])
+        elif found < self.step or not self._job.allows_local_sgd:
             raise CheckpointError(f"the state of step {self.step:,} has {found:,} optimizer steps")
-        self._schedule.check_job(self.step, parts[1]["param_groups"])
         load_optimizer(optimizer, parts[1], keeps_rates=True)
         self._loaded_step = self.step

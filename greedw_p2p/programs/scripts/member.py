@@ -174,10 +174,14 @@ class _Clipping:
         del state
 
 
-class _Schedule:
-    """Steps a script's schedulers at their intervals, as a part of ``optimizer()``."""
+class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc, name-defined]
+    """Steps a script's schedulers at their intervals, as a part of ``optimizer()``.
+
+    The base class only marks it as a scheduler, which local SGD advances by all machines' steps.
+    """
 
     def __init__(self, recipe: Recipe, settings: ScriptSettings) -> None:
+        self.optimizer = recipe.optimizer
         self._schedulers, self._steps_done = recipe.schedulers, settings.first_step
 
     def step(self) -> None:

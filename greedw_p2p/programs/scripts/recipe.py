@@ -24,6 +24,15 @@ Loss = Tensor | tuple[Tensor, float]
 _READING_TOLERANCE: Final = 1e-5
 _PLATEAU_SCHEDULERS: Final = frozenset({"ReduceLROnPlateau", "GreedyLR"})
 
+_LOCAL_SGD_OPTIMIZERS: Final = frozenset({
+    "Adadelta", "Adafactor", "Adam", "Adamax", "AdamW", "Muon", "NAdam", "RAdam", "RMSprop", "SGD",
+    "SparseAdam",
+})  # fmt: skip
+"""The optimizers of PyTorch and transformers that may continue from averaged weights. Others, such
+as schedule-free ones, may keep their own copy of the weights, and would undo the averaging."""
+
+_NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")
+
 
 class BatchPosition(NamedTuple):
     """The number of earlier optimizer steps, and the index of a batch within its epoch."""
@@ -104,10 +113,18 @@ class Recipe:
             parameters = self.model.parameters() if self.clips_model_only else self.optimized
             torch.nn.utils.clip_grad_norm_(parameters, self.settings.clip_norm)
 
-    def probe(self, step: int = 0, data_seed: int = 0, *, batched: bool = False) -> float:
+    def probe(
+        self,
+        step: int = 0,
+        data_seed: int = 0,
+        *,
+        batched: bool = False,
+        observe: Callable[[], None] = lambda: None,
+    ) -> float:
         """Return the first samples' loss after ``step`` steps, seeded and without side effects.
 
         ``batched`` reads the samples with ``__getitems__``, as a loader does where it exists.
+        ``observe`` is called before the side effects are undone.
         """
         data, position = self.loader.dataset, BatchPosition(step, 0)
         numbers = list(range(min(self.orders.batch_size, len(data))))
@@ -118,6 +135,7 @@ class Recipe:
                 samples = data.__getitems__(numbers) if batched else [data[n] for n in numbers]
                 self.seed(0)
                 found = self.loss(self.prepare(self.loader.collate_fn(samples), position), position)
+                observe()
             loss: Tensor = found[0] if is_pair(found) else found
             return float(loss.detach())
 
@@ -142,6 +160,23 @@ class Recipe:
                 "the data set's __getitems__ returns other samples than its __getitem__",
                 hint="move the code that depends on the whole batch into collate_fn",
             )
+
+    def local_sgd_obstacle(self) -> str:
+        """Return why the script cannot train with local SGD, or else ""."""
+        kind = type(self.optimizer)
+        is_stock = kind.__module__.startswith(("torch.optim.", "transformers."))
+        if not is_stock or kind.__name__ not in _LOCAL_SGD_OPTIMIZERS:
+            return f"the optimizer {kind.__name__} is not known to work with averaged weights"
+        buffers = self.module.named_buffers
+        before = {n: b.clone() for n, b in buffers() if not n.endswith(_NORMALIZATION_BUFFERS)}
+        changed: list[str] = []
+        self.probe(
+            observe=lambda: changed.extend(
+                name for name, now in buffers() if name in before and not now.equal(before[name])
+            )
+        )
+        # A buffer that counts steps would advance by one machine's steps only.
+        return f"each step changes the buffer {changed[0]}" if changed else ""
 
     @property
     def optimized(self) -> list[Tensor]:

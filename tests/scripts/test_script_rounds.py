@@ -1,0 +1,85 @@
+"""The rounds of a script's job with local SGD: they end at kept steps and cover each sample once."""
+
+import msgspec
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from greedw_p2p.ids import NO_CONTENT, JobId
+from greedw_p2p.jobs.kinds import PROGRAM
+from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, JobSpec, LocalSgdSettings
+from greedw_p2p.programs.settings import ProgramFindings, ProgramSettings, ScriptSettings
+
+BATCH = 4
+
+
+def spec_of(script, round_steps, missing_samples=0):
+    step = BATCH * script.accumulate
+    spec = JobSpec(
+        id=JobId("script-1"),
+        kind=PROGRAM,
+        data_dir="",
+        data_digest=NO_CONTENT,
+        samples=script.batches_read * BATCH - missing_samples,
+        held_out=0,
+        epochs=1,
+        batch=round_steps * step,
+        learning_rate=1.0,
+        momentum=0.0,
+        seed=0,
+        micro_batch_size=step,
+        program=ProgramSettings(findings=ProgramFindings(script=script)),
+        local=LocalSgdSettings(OUTER_OPTIMIZER),
+    ).with_steps(script.steps)
+    return msgspec.structs.replace(spec, first_round=spec.rounds_for(script.first_step))
+
+
+def round_ends(spec):
+    return [spec.steps_before(number + 1) for number in range(spec.first_round, spec.rounds)]
+
+
+@st.composite
+def scripts(draw):
+    steps = draw(st.integers(1, 150))
+    return ScriptSettings(
+        steps,
+        batches=draw(st.integers(1, 120)),
+        accumulate=draw(st.integers(1, 3)),
+        first_step=draw(st.integers(0, steps)),
+        keep_every=tuple(draw(st.lists(st.integers(1, 80), max_size=3))),
+        keep_every_batches=draw(st.just(0) | st.integers(1, 120)),
+    )
+
+
+@settings(max_examples=200)
+@given(scripts(), st.integers(1, 60), st.integers(0, BATCH - 1))
+def test_rounds_end_at_all_kept_steps_and_cover_each_sample_once(script, round_steps, missing):
+    spec = spec_of(script, round_steps, missing)
+    rounds = range(spec.first_round, spec.rounds)
+
+    assert spec.steps_before(spec.first_round) == script.first_step
+    assert spec.optimizer_steps == script.steps
+    kept = [spec.steps_before(n + 1) for n in rounds if spec.keeps_state_after(n + 1)]
+    assert kept == list(filter(script.keeps, range(script.first_step + 1, script.steps + 1)))
+    position = 0
+    for number in range(spec.epochs * spec.rounds_per_epoch):
+        start, stop = spec.batch_range(number)
+        assert position == start < stop <= spec.samples
+        assert start % spec.micro_batch_size == 0
+        assert spec.rounds_for(spec.steps_before(number) + 1) == number + 1
+        position = stop % spec.samples
+    assert position == 0
+
+
+def test_rounds_stay_long_if_the_kept_interval_and_the_epoch_are_coprime():
+    spec = spec_of(ScriptSettings(303, 101, keep_every=(50, 101)), round_steps=26)
+    assert round_ends(spec) == [25, 50, 100, 101, 125, 150, 200, 202, 226, 250, 300, 303]
+
+
+def test_short_kept_interval_shortens_the_rounds():
+    spec = spec_of(ScriptSettings(20, 100, keep_every=(5, 10)), round_steps=20)
+    assert (round_ends(spec), spec.steps_per_round_max) == ([5, 10, 15, 20], 5)
+
+
+def test_every_step_is_a_round_if_an_epoch_has_too_many_kept_steps():
+    spec = spec_of(ScriptSettings(10**9, 10**9, keep_every=(2,)), round_steps=100)
+    assert (spec.rounds, spec.steps_per_round_max) == (10**9, 1)
