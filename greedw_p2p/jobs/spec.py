@@ -28,12 +28,17 @@ class LocalSgdSettings(Record, frozen=True):
     is the number of samples per local step. This record's ``micro_batch_size`` is the number of
     samples per forward pass within such a step. ``members`` is the expected number of nodes that
     take local steps in parallel.
+
+    ``overlap_steps`` is the number of the next round's steps that a node may take while a round's
+    deltas are exchanged and committed; 0 disables the overlap. Like the local steps per round, it
+    is a mean over ``members`` nodes, and faster nodes take more.
     """
 
     optimizer: OptimizerSettings
     momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
     micro_batch_size: Annotated[int, msgspec.Meta(ge=1, le=65_536)] = 1
     members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)] = 1
+    overlap_steps: Counter = 0
 
 
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
