@@ -39,6 +39,8 @@ class LocalSgdSettings(Record, frozen=True):
     micro_batch_size: Annotated[int, msgspec.Meta(ge=1, le=65_536)] = 1
     members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)] = 1
     overlap_steps: Counter = 0
+    scales_own_optimizer: bool = False
+    """Whether the step scaling for Adam also applies to a program's own Adam optimizers."""
 
 
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]

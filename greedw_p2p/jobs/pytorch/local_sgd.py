@@ -4,8 +4,8 @@ The steps of a round change the model in place, on its device. The agreed parame
 the host: they are copied to the device at the start of a round, and the trained parameters are
 copied back at the end.
 
-The step scaling of rule 4 does not apply to a program's own optimizer. Its schedulers advance by
-the total number of steps of all machines.
+The step scaling of rule 4 applies to a program's own optimizer only with ``scales_own_optimizer``.
+Its schedulers advance by the total number of steps of all machines.
 """
 
 import math

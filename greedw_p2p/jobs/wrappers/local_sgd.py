@@ -73,7 +73,8 @@ def inner_spec(spec: JobSpec) -> JobSpec:
 
 def _step_scale_of(local: LocalSgdSettings) -> float:
     """Return the factor by which a local step is scaled relative to a single-node step."""
-    return math.sqrt(local.members) if local.optimizer.kind in ADAPTIVE else 1.0
+    is_scaled = local.optimizer.kind in ADAPTIVE or local.scales_own_optimizer
+    return math.sqrt(local.members) if is_scaled else 1.0
 
 
 def inner_round(spec: JobSpec, round_number: int, position: int) -> int:
