@@ -76,6 +76,9 @@ class ScriptSettings(Record, frozen=True):
     clip_norm: float = 0.0
     precision: Precision = Precision.FLOAT32
     batch_size: Counter = 0
+    last_step_factor: float = 1.0
+    """The factor on a batch's loss in an epoch's last step, relative to the other steps. A worker
+    sets it together with ``batch_size``."""
 
     @property
     def steps_per_epoch(self) -> int:

@@ -1,4 +1,4 @@
-"""The rounds of a script's job with local SGD: they end at kept steps and cover each sample once."""
+"""A script's rounds of local SGD end at kept steps and cover each sample once."""
 
 import msgspec
 from hypothesis import given, settings

@@ -76,6 +76,10 @@ class ScriptSubmission:
             "together": self._record.together,
             "without": self._record.without,
         }
+        if self._record.fastest and (obstacle := recipe.local_sgd_obstacle()):
+            print_stderr(f"--fastest has no effect, because {obstacle}. The training is exact.")
+        elif self._record.fastest:
+            request |= {"fastest": True, "local_steps": self._record.local_steps}
         job = str(Submission(client, "train", request).send()["job"])
         print_stderr(f"Job {job}: {settings.steps:,} steps of {request['batch']:,} samples.")
         return job

@@ -12,10 +12,11 @@ fetch them from any other:
 import asyncio
 import contextlib
 import math
+import operator
 import os
 import shutil
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -33,7 +34,7 @@ from greedw_p2p.errors import CheckpointError, PeerError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.programs.settings import LossKind
+from greedw_p2p.programs.settings import LossKind, ScriptSettings
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import StatesReleased
 
@@ -137,10 +138,13 @@ class ScriptResults:
 
     def record_rounds(self, spec: JobSpec, rounds: Sequence[RoundMetrics]) -> None:
         """Store the losses of committed rounds as the script's framework would compute them."""
-        if spec.script is None:
+        if (script := spec.script) is None:
             return
-        totals = (total for metrics in rounds for total in _step_losses(spec, metrics))
-        losses = [(step, _LOSS.pack(loss or -0.0)) for step, loss in totals]
+        losses = [
+            (spec.steps_before(metrics.round - 1) + number, _LOSS.pack(loss or -0.0))
+            for metrics in rounds
+            for number, loss in enumerate(_step_losses(spec, script, metrics), 1)
+        ]
         self._writer.submit(self._write, lambda: self._files(spec.id).write_losses(losses))
 
     def keep_checkpoint(self, checkpoint: Checkpoint, path: Path) -> None:
@@ -241,14 +245,23 @@ class ScriptResults:
             self._last_error = error.strerror or ""
 
 
-def _step_losses(spec: JobSpec, metrics: RoundMetrics) -> Iterator[tuple[int, float]]:
-    """Yield the steps of a round with their losses, which are NaN if any step was skipped."""
+def _step_losses(spec: JobSpec, script: ScriptSettings, metrics: RoundMetrics) -> list[float]:
+    """Return the losses of a round's steps, assuming that all its samples have the same loss.
+
+    An epoch's last step may have fewer batches, and another factor on each. The losses are NaN if
+    any step was skipped.
+    """
     start, stop = spec.batch_range(metrics.round - 1)
-    size = spec.batch if spec.local is None else spec.micro_batch_size
-    loss = math.nan if metrics.skipped else metrics.loss
+    size, loss = script.batch_size * script.accumulate, metrics.loss
+    sizes = [min(size, stop - first) for first in range(start, stop, size)]
+    if metrics.skipped or spec.loss_kind is LossKind.WEIGHTED:
+        return [math.nan if metrics.skipped else loss] * len(sizes)
     is_sum = spec.loss_kind is LossKind.SUM  # the job reports such a loss per sample
-    for step, first in enumerate(range(start, stop, size), spec.steps_before(metrics.round - 1)):
-        yield step + 1, loss * (min(size, stop - first) if is_sum else 1)
+    terms = [float(samples if is_sum else -(-samples // script.batch_size)) for samples in sizes]
+    if sizes[-1] < size:
+        terms[-1] *= script.last_step_factor
+    total = sum(terms if is_sum else map(operator.mul, terms, sizes))
+    return [loss * (term * (stop - start) / total) for term in terms]
 
 
 def _hash_of(job: str) -> bytes:

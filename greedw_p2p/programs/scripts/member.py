@@ -86,7 +86,10 @@ class ScriptProgram(Program):
                 self._initial_state = copy.deepcopy(optimizer_state_of(recipe))
             self._outline.check_hyperparameters(recipe)
             size = recipe.orders.batch_size
-        self.script = msgspec.structs.replace(self._outline.settings, batch_size=size)
+        settings = self._outline.settings
+        last_batches = settings.batches_in(settings.steps_per_epoch - 1)
+        factor = recipe.batch_factor(last_batches) / recipe.batch_factor(settings.accumulate)
+        self.script = msgspec.structs.replace(settings, batch_size=size, last_step_factor=factor)
         self.obstacle, self._position, self._scale = recipe.obstacle, BatchPosition(0, 0), 1.0
         functions = ModuleType(script.stem)
         vars(functions).update(
