@@ -118,14 +118,6 @@ def open_replica(spec: JobSpec) -> Replica:
     return torch_replica(spec, inner, program, backend)
 
 
-def keep_loaded(spec: JobSpec, replica: Replica) -> None:
-    """Keep a replica's model for the next job that this process opens, as loading is slow."""
-    if spec.kind == PROGRAM and replica.accumulates:
-        from greedw_p2p.jobs.pytorch.opening import keep_model  # noqa: PLC0415
-
-        keep_model(spec, replica)
-
-
 def open_job(spec: JobSpec) -> Job:
     """Load the data of a job with a flat state, and allocate its scratch memory.
 

@@ -238,7 +238,8 @@ class Reply(msgspec.Struct, frozen=True):
     """Reply to a user's request.
 
     An empty ``error`` means success; otherwise ``fault`` classifies the error. ``text`` is the
-    human-readable outcome of a successful request, one item per line.
+    human-readable outcome of a successful request, one item per line. ``round_us`` is the result of
+    a trial: the members' single-node round times.
     """
 
     request: int
@@ -246,6 +247,7 @@ class Reply(msgspec.Struct, frozen=True):
     job: JobId | None = None
     fault: RequestFault = RequestFault.FAILED
     text: str = ""
+    round_us: tuple[tuple[NodeId, int], ...] = ()
 
 
 class Severity(IntEnum):

@@ -331,7 +331,8 @@ class SubmitJob(msgspec.Struct, frozen=True):
 
     ``round_us`` is the time of a round on this node alone, 0 if unknown. ``arithmetic`` and
     ``device`` are the same as in ``JobLoaded``. With ``may_queue``, a job that cannot start because
-    of other jobs is queued instead of refused.
+    of other jobs is queued instead of refused. With ``is_trial``, the members only load and time
+    the job.
     """
 
     request: int
@@ -341,6 +342,7 @@ class SubmitJob(msgspec.Struct, frozen=True):
     arithmetic: int = 0
     device: str = ""
     may_queue: bool = False
+    is_trial: bool = False
 
 
 class StopJob(msgspec.Struct, frozen=True):

@@ -592,7 +592,8 @@ class Propose(Record, frozen=True):
     """Request to the leader for a change; repeated until it is in the log or is declined.
 
     ``state`` is the digest of the job's initial state. In a request to queue a job, ``known`` is
-    the sender's newest committed entry.
+    the sender's newest committed entry. With ``is_trial``, the members load and time a job, and
+    the leader then declines it.
     """
 
     request: Counter
@@ -602,6 +603,7 @@ class Propose(Record, frozen=True):
     state: StateDigestField
     reason: Text
     known: EntryIndexField = EntryIndex(0)
+    is_trial: bool = False
 
 
 class Evict(Record, frozen=True):
@@ -611,12 +613,18 @@ class Evict(Record, frozen=True):
 
 
 class Declined(Record, frozen=True):
-    """Response from the leader that it will not propose the request, with the reason."""
+    """Response from the leader that it will not propose the request, with the reason.
+
+    A completed trial has no reason, and ``round_us`` holds the members' single-node round times.
+    """
 
     request: Counter
     job: JobIdField
     reason: Text
     fault: RequestFault
+    round_us: Annotated[
+        tuple[tuple[NodeIdField, Counter], ...], msgspec.Meta(max_length=MEMBERS_MAX)
+    ] = ()
 
 
 class PrepareJob(Record, frozen=True):

@@ -182,15 +182,6 @@ class ActiveJob:
         await self.start(spec.kind)
         await self._open(spec, holder, initialise=False)
 
-    async def time_step(self, spec: JobSpec) -> int:
-        """Return the duration of one local step of the submitted job, in nanoseconds.
-
-        Raises:
-            WorkerError, DataSetError: the worker fails, or the job cannot be loaded.
-        """
-        assert self._worker is not None, "the worker was started"
-        return await self._worker.time_step(await self._localize_spec(spec))
-
     async def initialise(self, spec: JobSpec) -> StateDigest:
         """Load and compile the submitted job, create its initial state and return the digest.
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
+from collections.abc import AsyncGenerator, Collection
 from functools import partial
 from typing import Any, Final
 
@@ -102,18 +102,8 @@ class JobTable:
 
     # -- job lifecycle ----------------------------------------------------------------------------
 
-    async def prepare(
-        self,
-        request: JobRequest | PageRankRequest,
-        choose_mode: Callable[[JobRequest, JobSpec, int], Awaitable[JobRequest]] | None = None,
-    ) -> tuple[JobSpec, StateDigest]:
+    async def prepare(self, request: JobRequest | PageRankRequest) -> tuple[JobSpec, StateDigest]:
         """Prepare a job submitted on this node: its worker, data, code and initial state.
-
-        Args:
-            request: the user's job request.
-            choose_mode: selects the number of local steps per round, or none. It receives the
-                request, a spec with one local step per round, and the duration of a step in
-                nanoseconds.
 
         Raises:
             DaemonError: preparation failed; the job has been discarded.
@@ -127,13 +117,6 @@ class JobTable:
             data_info = await active_job.probe_data(request.kind, data_dir, request.data_use())
             self.data_description = data_info.description
             spec = request.spec(job, data_info)
-            if (
-                isinstance(request, JobRequest)
-                and request.local_steps == 0
-                and choose_mode is not None
-            ):
-                chosen = await choose_mode(request, spec, await active_job.time_step(spec))
-                spec = chosen.spec(job, data_info)
             return spec, await active_job.initialise(spec)
 
     async def prepare_all_reduce(
@@ -191,6 +174,11 @@ class JobTable:
         """Return the time this machine needs for a whole round of a job, or 0 if unknown."""
         memory = self._memory_of(job)
         return 0 if memory is None else memory.round_us
+
+    def fixed_units(self, job: JobId) -> float:
+        """Return the part of a job's round that does not depend on the share, in samples."""
+        memory = self._memory_of(job)
+        return 0.0 if memory is None else memory.fixed_cost.round_units
 
     def prestart(self, message: JobExpected) -> None:
         """Prestart a worker for a job that another node is about to submit, or cancel it."""

@@ -3,6 +3,7 @@
 The limits come from cgroup v2 or v1.
 """
 
+import math
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -36,10 +37,13 @@ SPARE_CORE_THRESHOLD: Final = 4
 
 def processors(cgroup_root: Path = _CGROUP_ROOT, own_cgroups_file: Path = _OWN_CGROUPS) -> int:
     """Return how many processors this process may keep busy."""
-    allowed = len(os.sched_getaffinity(0))
-    for cgroup in _cgroups("cpu", cgroup_root, own_cgroups_file):
-        allowed = min(allowed, _quota(cgroup) or allowed)
-    return allowed
+    allowed = min(len(os.sched_getaffinity(0)), cpu_quota(cgroup_root, own_cgroups_file))
+    return max(int(allowed), 1)
+
+
+def cpu_quota(cgroup_root: Path = _CGROUP_ROOT, own_cgroups_file: Path = _OWN_CGROUPS) -> float:
+    """Return this process's CPU quota in processors; infinite if it is unlimited."""
+    return min(map(_quota, _cgroups("cpu", cgroup_root, own_cgroups_file)), default=math.inf)
 
 
 def default_threads(
@@ -67,16 +71,15 @@ def _core_of(processor: int, topology: Path) -> str:
         return str(processor)
 
 
-def _quota(cgroup: Path) -> int | None:
-    """Return a cgroup's CPU quota in processors, at least 1; None if it is unlimited."""
+def _quota(cgroup: Path) -> float:
     with suppress(OSError, ValueError):  # "max" means unlimited
         quota, period = map(int, (cgroup / "cpu.max").read_text(encoding="ascii").split())
-        return max(quota // period, 1)
+        return quota / period
     with suppress(OSError, ValueError):
         files = (cgroup / f"cpu.cfs_{name}_us" for name in ("quota", "period"))
         quota, period = (int(file.read_text(encoding="ascii")) for file in files)
-        return max(quota // period, 1) if quota > 0 else None  # -1 means unlimited
-    return None
+        return quota / period if quota > 0 else math.inf  # -1 means unlimited
+    return math.inf
 
 
 def free_bytes(

@@ -64,6 +64,11 @@ class FixedCost:
         self._shares: list[tuple[int, int]] = []
         self._apply_units = [apply_units] if apply_units else []
 
+    @property
+    def round_units(self) -> float:
+        """The fixed cost of a round: one computation, and applying the result."""
+        return self.units + median(self._apply_units or [0.0])
+
     def fixed_us_of(self, compute_us: int, count: int, computations: int = 1) -> int:
         """Return the fixed part of the time that a share of ``count`` samples took.
 
@@ -131,13 +136,16 @@ def calibrate_job(
     spec: JobSpec,
     now_ns: Callable[[], int],
     run_queue_ns: Callable[[], int] = lambda: 0,
+    quota_ns: Callable[[], int] = lambda: 0,
     *,
     is_finite: Callable[[Gradient], bool] = lambda _: True,
 ) -> JobCost:
     """Time a compiled job after ``initialize_for_timing``. This changes its state.
 
     ``now_ns`` is the clock. ``run_queue_ns`` returns this thread's total run-queue wait, which is
-    subtracted. ``gradient`` is scratch memory. For a program with a non-finite loss or gradient,
+    subtracted. ``quota_ns`` returns the process's CPU time divided by its CPU quota. That is a
+    lower bound on sustained work, although a short pass fits into one period of the quota and runs
+    at full speed. ``gradient`` is scratch memory. For a program with a non-finite loss or gradient,
     the cost is reported as unknown, because the program has not yet shown that it works on this
     machine.
     """
@@ -147,10 +155,10 @@ def calibrate_job(
 
     def timed(work: Callable[[], object]) -> int:
         # This order ensures that the measured wait lies within the elapsed time.
-        started, before = now_ns(), run_queue_ns()
+        quota_before, started, before = quota_ns(), now_ns(), run_queue_ns()
         work()
         wait_ns = run_queue_ns() - before
-        return now_ns() - started - wait_ns
+        return max(now_ns() - started - wait_ns, quota_ns() - quota_before)
 
     def time_of(count: int) -> int:
         return timed(lambda: losses.append(compute_for_timing(replica, gradient, count)))

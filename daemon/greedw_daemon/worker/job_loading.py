@@ -15,13 +15,9 @@ import threadpoolctl
 
 from greedw_daemon.emulation.conditions import current_lab_node, job_hash
 from greedw_daemon.emulation.slow_job import with_slowdown
+from greedw_daemon.system.cgroup_limits import cpu_quota
 from greedw_daemon.system.system_calls import trim_heap
-from greedw_daemon.worker.calibration import (
-    calibrate_job,
-    compute_for_timing,
-    initialize_for_timing,
-    measure_sample_ns,
-)
+from greedw_daemon.worker.calibration import calibrate_job, initialize_for_timing
 from greedw_daemon.worker.device_loss import DeviceGuard
 from greedw_daemon.worker.messages import (
     JobOpened,
@@ -113,34 +109,6 @@ def open_data(request: ProbeData) -> DataSetInfo:
     return registry.open_data(request.kind, request.data_dir, request.options)
 
 
-def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> int:
-    """Return the nanoseconds that a local step takes on this machine.
-
-    Arguments and errors are as for ``open_job``, which reuses a loaded PyTorch model.
-    """
-    from greedw_p2p.kernels.arrays import aligned_floats  # noqa: PLC0415
-
-    if spec.kind == kinds.PROGRAM:
-        check_vectors(spec)
-    replica = _load(spec, threads, report)
-    report(StageReached(Stage.COMPILING))
-    replica.warm()
-    initialize_for_timing(replica, spec)
-    gradient = aligned_floats(replica.layout.gradient.elements)
-    lab_node = current_lab_node()
-    now_ns = time.perf_counter_ns if lab_node is None else time.thread_time_ns
-
-    def time_of(count: int) -> int:
-        started = now_ns()
-        compute_for_timing(replica, gradient, count)
-        return now_ns() - started
-
-    size = min(spec.micro_batch_size, spec.samples)
-    sample_ns = measure_sample_ns(time_of, size) * (1.0 if lab_node is None else lab_node.slowdown)
-    registry.keep_loaded(spec, replica)
-    return int(size * sample_ns)
-
-
 def open_job(
     request: OpenJob, descriptor: int, threads: int, report: Callable[[Report], None]
 ) -> tuple[OpenedJob, JobOpened]:
@@ -161,7 +129,7 @@ def open_job(
     if is_program:
         from greedw_p2p.programs import packages  # noqa: PLC0415 - takes 0.1 s
 
-        gc.collect()  # free the model that was built to analyze or time the program
+        gc.collect()  # free the model that was built to analyze the program
         check_vectors(spec)
         warnings.append(packages.check_installed(directory := Path(spec.data_dir).parent))
         PROGRAM_HOST.warn = warnings.append
@@ -247,8 +215,12 @@ def _calibrate(replica: Replica, gradient: Gradient, spec: JobSpec, is_finite: I
     """
     lab_node = current_lab_node()
     if lab_node is None:
-        clocks = time.perf_counter_ns, _run_queue_wait().total_ns
-        return calibrate_job(replica, gradient, spec, *clocks, is_finite=is_finite)
+        clocks, quota = (time.perf_counter_ns, _run_queue_wait().total_ns), cpu_quota()
+
+        def quota_ns() -> int:
+            return int(time.process_time_ns() / quota)
+
+        return calibrate_job(replica, gradient, spec, *clocks, quota_ns, is_finite=is_finite)
     with lab_node.conditions.measurement_lock():
         return calibrate_job(replica, gradient, spec, time.thread_time_ns, is_finite=is_finite)
 

@@ -30,7 +30,7 @@ from typing import Final, NoReturn
 
 from greedw_daemon.system import proc_files, system_calls
 from greedw_daemon.system.parent_death import die_with_parent
-from greedw_daemon.worker.job_loading import open_data, open_job, preload, reopen_job, time_step
+from greedw_daemon.worker.job_loading import open_data, open_job, preload, reopen_job
 from greedw_daemon.worker.live_state import LiveState
 from greedw_daemon.worker.messages import (
     Adopt,
@@ -59,8 +59,6 @@ from greedw_daemon.worker.messages import (
     Stage,
     StageReached,
     Started,
-    StepTimed,
-    TimeStep,
     TrainSegment,
     send_message,
     truncate_text,
@@ -261,8 +259,6 @@ class JobRunner:
                 preload(kind)
             case ProbeData():
                 self._probe(request)
-            case TimeStep():
-                self._time_step(request)
             case OpenJob() | ReopenJob():
                 self._open(request)
             case Compute():
@@ -337,14 +333,6 @@ class JobRunner:
         sizes = info.samples, info.held_out, info.payload_bytes
         description = tuple(map(truncate_text, info.description))
         self._report(DataProbed(info.digest, *sizes, info.text, description, info.findings))
-
-    def _time_step(self, request: TimeStep) -> None:
-        try:
-            step_ns = time_step(request.spec, self._threads, self._report)
-        except DataSetError as error:
-            self._refuse(error)
-            return
-        self._report(StepTimed(step_ns))
 
     def _open(self, request: OpenJob | ReopenJob) -> None:
         assert self._share_computer is None

@@ -6,7 +6,7 @@ needed. Gradients and states never cross the socket. Gradients are in shared mem
 state is a snapshot file whose descriptor accompanies a message (``SCM_RIGHTS``).
 
 The requests and reports for an open job are defined in ``greedw_p2p.executor.requests``. This
-module adds the messages for starting a worker and opening a job. ``DataProbed``, ``StepTimed``,
+module adds the messages for starting a worker and opening a job. ``DataProbed``,
 ``JobOpened`` and ``DataRefused`` are replies to the oldest request that still awaits one.
 ``Failed`` or ``DeviceLost`` is the last message of a worker.
 """
@@ -101,16 +101,6 @@ class ProbeData(Record, frozen=True, tag="probe-data"):
     options: DataOptions | None = None
 
 
-class TimeStep(Record, frozen=True, tag="time-step"):
-    """Request to time one step of a local SGD job that has one step per round.
-
-    The reply is ``StepTimed`` or ``DataRefused``. The job that is opened afterward may have a
-    different round size.
-    """
-
-    spec: JobSpec
-
-
 class OpenJob(Record, frozen=True, tag="open-job"):
     """Request to load and compile a job, and to set its initial state if ``initialise``.
 
@@ -141,7 +131,7 @@ class ReopenJob(Record, frozen=True, tag="reopen-job"):
     micro_batch_max: Counter = 0
 
 
-Request = Preload | ProbeData | TimeStep | OpenJob | ReopenJob | WorkRequest
+Request = Preload | ProbeData | OpenJob | ReopenJob | WorkRequest
 
 # -- reports ----------------------------------------------------------------------------------
 
@@ -167,12 +157,6 @@ class DataProbed(Record, frozen=True, tag="data-probed"):
     text: TextSettings | None = None
     description: tuple[Text, ...] = ()
     findings: ProgramFindings | None = None
-
-
-class StepTimed(Record, frozen=True, tag="step-timed"):
-    """Duration of one local step on this machine."""
-
-    step_ns: Counter
 
 
 class JobOpened(Record, frozen=True, tag="job-opened"):
@@ -242,7 +226,6 @@ class Failed(Record, frozen=True, tag="failed"):
 Report = (
     Started
     | DataProbed
-    | StepTimed
     | JobOpened
     | DataRefused
     | SoloJobFinished

@@ -93,11 +93,6 @@ def build_model(recipe: ModelRecipe) -> tuple[Program, ModelBackend]:
     return program, backend
 
 
-def cache_model(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
-    """Keep a model with its initial values for the next job that this process opens."""
-    _cached_models[ModelRecipe.from_spec(spec)] = program, backend
-
-
 def trial_samples(program: Program, recipe: ModelRecipe) -> list[Any]:
     """Return the samples of the model's trial run."""
     numbers: Sequence[int] = range(min(TRIAL_SAMPLES, len(program.train)))

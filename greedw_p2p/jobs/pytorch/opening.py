@@ -1,6 +1,5 @@
 """Creation of the replica for a PyTorch program's job."""
 
-from greedw_p2p.jobs.programs.inspection import cache_model
 from greedw_p2p.jobs.pytorch.local_sgd import LocalSgdTorchReplica
 from greedw_p2p.jobs.pytorch.replica import ExactTorchReplica, TorchReplica
 from greedw_p2p.jobs.pytorch.trainer import Trainer
@@ -20,10 +19,3 @@ def torch_replica(
     if spec.local is not None:
         return LocalSgdTorchReplica(spec, trainer)
     return (ExactTorchReplica if spec.reduction is Reduction.EXACT else TorchReplica)(spec, trainer)
-
-
-def keep_model(spec: JobSpec, replica: Replica) -> None:
-    """Return a replica's model to its initial values, and cache it for the next job."""
-    assert isinstance(replica, TorchReplica | LocalSgdTorchReplica)
-    replica.trainer.initialize()
-    cache_model(spec, replica.trainer.program, replica.trainer.backend)

@@ -19,6 +19,9 @@ leader prepares the head of the queue in the same way, with these differences:
   ``DATA_WAIT_US``, the start does not wait for a member without a copy.
 - No user may be present to exclude a member that refuses the job. The job therefore starts without
   that member, and fails only if the other members are not a quorum.
+
+A *trial* measures the members' speeds before a job's execution mode is chosen. It is prepared like
+any job. At the point where it would start, the leader declines it and sends the round times.
 """
 
 from collections.abc import Callable
@@ -64,6 +67,7 @@ from greedw_p2p.wire.messages import (
 )
 
 SubmissionMessage = Declined | PrepareJob | JobPrepared | DataFetchStatus
+RoundTimes = tuple[tuple[NodeId, int], ...]
 
 REQUEST_TIMEOUT_US = 15_000_000
 """Time that a request waits for a leader with a quorum. Also the time that a job stays loaded after
@@ -101,6 +105,7 @@ class _PendingStart:
     queued: QueuedJob | None = None
     """The job's record in the queue, or None if the job starts directly."""
 
+    is_trial: bool = False
     prepared: set[MemberId] = field(default_factory=set[MemberId])
     round_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
     """The single-node round time of each prepared member that has measured it."""
@@ -146,7 +151,7 @@ class JobSubmission:
         """A stop request received while this node was not the leader, and its expiry time."""
 
         self._loading: dict[JobId, _LoadingJob] = {}
-        self._declined: dict[JobId, tuple[RequestFault, str]] = {}
+        self._declined: dict[JobId, Declined] = {}
         self._started_job: JobId | None = None
         self._withdrawn_jobs: list[JobId] = []
         """The jobs whose direct start this node has given up: they failed, or are being queued."""
@@ -179,9 +184,8 @@ class JobSubmission:
         if self.should_queue(event):
             self._queue_job(event.request, event.spec, event.state)
             return
-        propose = Propose(
-            event.request, RequestKind.START_JOB, event.spec.id, event.spec, event.state, ""
-        )
+        fields = event.request, RequestKind.START_JOB, event.spec.id, event.spec, event.state
+        propose = Propose(*fields, "", is_trial=event.is_trial)
         self._loading[event.spec.id] = _LoadingJob(
             event.spec, self._context.id, self._context.now_us, loaded=True, round_us=event.round_us
         )
@@ -393,7 +397,7 @@ class JobSubmission:
         requests = [pending for pending in self._requests.values() if pending.propose.job == job]
         may_queue = len(requests) == 1 and requests[0].may_queue
         if not may_queue or message.fault is not RequestFault.BUSY:
-            self._drop(job, message.fault, message.reason)
+            self._drop(job, message.fault, message.reason, message.round_us)
             return
         propose = self._requests.pop(requests[0].propose.request).propose
         assert propose.spec is not None, "a start request has a spec"
@@ -443,14 +447,17 @@ class JobSubmission:
             reason = self._stop_reason(job.spec.id)
             return None if reason is None else job.ended(JobPhase.STOPPED, reason)
         starting = self._pending_start
-        if starting is None or self._awaited(starting, ledger.config):
-            return None
-        if starting.refusals.reasons and not starting.queued and needs_all_answers(starting.spec):
-            return None
-        ready = (m for m in starting.prepared if self._context.peers.is_reachable(m))
-        if not ledger.config.is_quorum(ready):
+        if starting is None or starting.is_trial or not self._is_prepared(starting, ledger.config):
             return None
         return JobState.started(starting.spec, starting.state)
+
+    def _is_prepared(self, starting: _PendingStart, config: Config) -> bool:
+        """Return whether enough members are ready for the job to start."""
+        if self._awaited(starting, config):
+            return False
+        if starting.refusals.reasons and not starting.queued and needs_all_answers(starting.spec):
+            return False
+        return config.is_quorum(m for m in starting.prepared if self._context.peers.is_reachable(m))
 
     def committed(self, entry: Entry) -> None:
         """Reply to the requests whose effect is now in the log."""
@@ -594,20 +601,24 @@ class JobSubmission:
         self._context.out.send(leader, JobPrepared(job, reason[:4000]))
         self._reply(job, RequestFault.UNFIT, f"{self._context.my_name} cannot run it: {reason}")
 
-    def _drop(self, job: JobId, fault: RequestFault, reason: str) -> None:
+    def _drop(
+        self, job: JobId, fault: RequestFault, reason: str, round_us: RoundTimes = ()
+    ) -> None:
         """Unload a job that will not start, and reply to its pending requests."""
         if self._loading.pop(job, None) is not None:
             self._context.out.emit(UnloadJob(job, None))
-        self._reply(job, fault, reason)
+        self._reply(job, fault, reason, round_us)
 
-    def _reply(self, job: JobId, fault: RequestFault, reason: str) -> None:
+    def _reply(
+        self, job: JobId, fault: RequestFault, reason: str, round_us: RoundTimes = ()
+    ) -> None:
         """Reply to the pending requests for a job that will not start."""
         for request in sorted(self._requests):
             propose = self._requests[request].propose
             if propose.job == job:
                 del self._requests[request]
                 error = "" if propose.kind is RequestKind.STOP_JOB else reason
-                self._context.out.emit(Reply(request, error, job, fault))
+                self._context.out.emit(Reply(request, error, job, fault, round_us=round_us))
 
     def _start_preparation(self, sender: MemberId, message: Propose) -> None:
         ledger = self._context.ledger
@@ -622,7 +633,7 @@ class JobSubmission:
             return
         declined = self._declined.get(message.job)
         if declined is not None:
-            self._decline(sender, message, *declined)
+            self._context.out.send(sender, declined)
             return
         ahead = self._pending_start or next(iter(ledger.waiting_jobs), None)
         if ahead is not None:
@@ -635,9 +646,8 @@ class JobSubmission:
         ):
             self._decline(sender, message, RequestFault.USAGE, error)
             return
-        self._pending_start = _PendingStart(
-            message.spec, message.state, sender, message.request, self._context.now_us
-        )
+        fields = message.spec, message.state, sender, message.request, self._context.now_us
+        self._pending_start = _PendingStart(*fields, is_trial=message.is_trial)
         self._send_prepare_job()
 
     def _start_queued(self, ledger: Ledger) -> None:
@@ -665,6 +675,9 @@ class JobSubmission:
             self._send_prepare_job()
         if self._pending_start is not None:
             self._check_refusals(self._pending_start)
+        starting, config = self._pending_start, self._context.config
+        if starting and starting.is_trial and config and self._is_prepared(starting, config):
+            self._decline_start(RequestFault.FAILED, "", tuple(sorted(starting.round_us.items())))
 
     def _send_prepare_job(self) -> None:
         """Send ``PrepareJob`` to the members, including ready ones so that they keep the job."""
@@ -738,19 +751,19 @@ class JobSubmission:
             reason = reason or refusals.text(context, job.spec, starting.origin, ())
             self._drop_queued(job, JobPhase.FAILED, reason)
 
-    def _decline_start(self, fault: RequestFault, reason: str) -> None:
+    def _decline_start(self, fault: RequestFault, reason: str, round_us: RoundTimes = ()) -> None:
         starting = self._pending_start
         config = self._context.config
         if starting is None or config is None:
             return
         self._pending_start = None
         # The request may be resent while this reply is in transit, or if the reply is lost.
-        self._declined[starting.spec.id] = (fault, reason)
+        declined = Declined(starting.request, starting.spec.id, reason, fault, round_us)
+        self._declined[starting.spec.id] = declined
         if len(self._declined) > DECLINED_KEPT:
             oldest = next(iter(self._declined))
             del self._declined[oldest]
             self._stop_reasons.pop(oldest, None)
-        declined = Declined(starting.request, starting.spec.id, reason, fault)
         self._context.out.send_all(config.ids, declined)
 
     def _decline(

@@ -41,8 +41,6 @@ from greedw_daemon.worker.messages import (
     Request,
     SoloJobFinished,
     Started,
-    StepTimed,
-    TimeStep,
     decode_report,
     receive_packet,
     send_message,
@@ -115,8 +113,8 @@ STDERR_TAIL_LINES_MAX: Final = 20
 _PACKETS_PER_WAKE: Final = 64
 """Maximum number of packets handled before control returns to the event loop."""
 
-Reply = Started | DataProbed | StepTimed | JobOpened
-ReplyT = TypeVar("ReplyT", Started, DataProbed, StepTimed, JobOpened)
+Reply = Started | DataProbed | JobOpened
+ReplyT = TypeVar("ReplyT", Started, DataProbed, JobOpened)
 
 
 class Worker:
@@ -279,16 +277,6 @@ class Worker:
             probed.description,
             probed.findings,
         )
-
-    async def time_step(self, spec: JobSpec) -> int:
-        """Return the nanoseconds per local step of a job. The job's data stays loaded.
-
-        Raises:
-            DataSetError: if the data is missing, malformed, or does not match the spec; the worker
-                keeps running.
-            WorkerError: if the worker fails or is stopped in the meantime.
-        """
-        return (await self._call(TimeStep(spec), StepTimed)).step_ns
 
     async def prepare(
         self,
@@ -484,7 +472,7 @@ class Worker:
         if self._is_stopping or self._has_lost_report:
             return
         match report:
-            case Started() | DataProbed() | StepTimed() | JobOpened():
+            case Started() | DataProbed() | JobOpened():
                 reply_future = self._pending_replies.popleft()
                 if not reply_future.done():  # the caller may have been canceled
                     reply_future.set_result(report)
