@@ -115,6 +115,7 @@ _RULES: Final[dict[str, _Rule]] = {
     "args": _Rule(list, _are_strings, 'must be a list of program arguments: ["--layers", "4"]'),
     "env": _Rule(list, _are_names, 'must be a list of variables: ["HF_HOME", "SIZE=2"]'),
     "precision": _one_of(_names(Precision)),
+    "fastest": _Rule(bool, lambda _: True, "must be true or false"),
     "reduction": _one_of(_names(Reduction)),
     "local-steps": _Rule(
         int,

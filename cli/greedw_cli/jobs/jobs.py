@@ -18,12 +18,12 @@ from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, known_jobs
 from greedw_cli.jobs.job_options import checked_learning_rate, parse_resumed_steps
 from greedw_cli.jobs.job_table import job_lines
 from greedw_cli.jobs.job_text import RANKING, loss_text, reports_only_loss, scores_text, terms_of
+from greedw_cli.jobs.mode_text import mode_lines
 from greedw_cli.jobs.progress import Reporter, follow
 from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.lazy_commands import LazyCommand, LazyGroup
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.jobs.local_sgd_request import ModeChoice, ModeName
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.spec import STEPS_MAX
@@ -60,6 +60,16 @@ Without = Annotated[
 ]
 Detach = Annotated[
     bool, typer.Option("--detach", help="Print the job's id and return immediately.")
+]
+Fastest = Annotated[
+    bool,
+    typer.Option(
+        "--fastest",
+        help=(
+            "Allow whatever reaches the same loss soonest, such as local SGD and quantization on "
+            "slow links. The result then differs from training on one machine."
+        ),
+    ),
 ]
 NoQueue = Annotated[
     bool,
@@ -302,14 +312,9 @@ class Submission:
             )
         for warning in response.get("warnings", ()):
             print_stderr(f"warning: {warning}")
-        if chosen := response.get("local_steps"):
-            for line in choice_lines(convert(chosen, ModeChoice)):
-                print_stderr(line)
-        if speedup := response.pop("local_times", 0.0):
-            print_stderr(
-                "This job is communication-bound: local SGD (--local-steps auto) would make it "
-                f"about {speedup:.0f} times as fast."
-            )
+        for line in mode_lines(response):
+            print_stderr(line)
+        response.pop("local_times", None)
         with contextlib.suppress(DaemonError):  # the job is running even if this call fails
             started = [job for job in known_jobs(self._client) if job.id == self._job]
             for job in started:
@@ -411,38 +416,10 @@ def _failure_hint(job: JobDetails) -> str:
 
 
 def steps_note(job: JobDetails, requested: int | None) -> str:
-    """Explain why a job's step count differs from ``--steps``; return "" if it does not."""
-    if requested is None or job.steps in {0, requested}:
+    """Explain why a job has more steps than ``--steps``; return "" if it does not."""
+    if requested is None or job.steps <= requested:
         return ""
-    if job.steps > requested:
-        return f"--steps {requested} is rounded up to {job.steps:,}, a whole number of rounds"
-    return (
-        f"without local SGD, the samples of --steps {requested} take "
-        f"{formatting.plural(job.steps, 'step')} of {job.batch:,} samples"
-    )
-
-
-def choice_lines(choice: ModeChoice) -> list[str]:
-    """Describe the mode that ``--local-steps auto`` chose, with each mode's time per step."""
-    names = {
-        ModeName.LOCAL_SGD: "local SGD",
-        ModeName.DATA_PARALLEL: "all-reduce every step",
-        ModeName.SOLO: f"{choice.fastest} alone",
-    }
-    step_times = sorted(choice.takes_ms.items(), key=lambda mode: (mode[0] != choice.best, mode[1]))
-    (best, best_ms), *others = step_times
-    parts = [f"{names[best]}: {formatting.millis(best_ms)} per step"]
-    lines = [", ".join(parts + [f"{names[mode]}: {formatting.millis(ms)}" for mode, ms in others])]
-    if best is ModeName.LOCAL_SGD:
-        all_reduce_time, step = (
-            formatting.millis(choice.sending_ms),
-            formatting.millis(choice.step_ms),
-        )
-        steps = formatting.plural(choice.steps, "step")
-        lines.append(
-            f"An all-reduce takes {all_reduce_time} and a step {step}: using {steps} per round."
-        )
-    return lines
+    return f"--steps {requested} is rounded up to {job.steps:,}, a whole number of rounds"
 
 
 def result_sentence(job: JobDetails, seconds: float, *, embedded: bool) -> str:

@@ -11,7 +11,7 @@ from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
 from greedw_cli.dashboard_address import display_url
 from greedw_cli.isolation import daemon_environment
 from greedw_cli.jobs.job_options import PROGRAM_SUFFIX, build_request
-from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, NoQueue, Submission, Without
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, Fastest, NoQueue, Submission, Without
 from greedw_cli.jobs.program_start import (
     PANEL,
     Arguments,
@@ -86,6 +86,7 @@ def train(
             ),
         ),
     ] = None,
+    fastest: Fastest = False,
     reduction: Annotated[
         Reduction | None,
         typer.Option(
@@ -104,7 +105,7 @@ def train(
             show_default=False,
             help=(
                 "Local SGD, for slow links: each node takes N optimizer steps per round, and "
-                "--batch is per node and step. auto: enough steps to amortize communication."
+                "--batch is per node and step. auto: the fastest number. See also --fastest."
             ),
         ),
     ] = None,
@@ -338,6 +339,7 @@ def train(
         "lr": lr,
         "micro-batch": micro_batch,
         "precision": precision,
+        "fastest": fastest or None,
         "reduction": reduction,
         "local-steps": local_steps,
         "plan": plan,

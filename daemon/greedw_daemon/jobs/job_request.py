@@ -11,6 +11,7 @@ from greedw_daemon.jobs.local_sgd_request import (
     check_local_sgd_supported,
     with_local_steps,
 )
+from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, ContentDigest, JobId, NodeId
 from greedw_p2p.jobs.job import DataSetInfo, GraphOptions
@@ -60,9 +61,12 @@ DEFAULT_SCHEDULE_STEPS: Final = 3
 WHOLE_BATCH_MAX: Final = 65_536
 """Maximum size of a batch that cannot be split; the upper bound of ``MicroBatchSize``."""
 
-SCRIPT_UNITS_MIN: Final = 16
-"""Number of work units in a script's step, if it has enough samples. Scripts often have small
-batches, and shares can follow the machines' speeds only in whole units."""
+STEP_UNITS_MIN: Final = 16
+"""Number of work units in a step of a script or of ``fastest``, if it has enough samples. Such
+batches are chosen for one machine, and shares can follow the speeds only in whole units."""
+
+WARMUP_DIVISOR: Final = 10
+"""``fastest`` lengthens a warm-up to at most a tenth of the job."""
 
 ExcludedMembers = Annotated[tuple[str, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 Steps = Annotated[int, msgspec.Meta(ge=1, le=STEPS_MAX)]
@@ -108,7 +112,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     evaluate_every: EvaluateEvery = 1
     evaluate_rounds: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] = 0
     target_accuracy: Annotated[float, msgspec.Meta(gt=0, le=1)] | None = None
-    reduction: Reduction = Reduction.FLOAT32
+    reduction: Reduction | None = None
     plan: PlanStyle = PlanStyle.AUTO
     stealing: bool | None = None
     together: bool = False
@@ -140,6 +144,13 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     steps: Steps | None = None
     """The job's length in optimizer steps, instead of ``epochs``."""
 
+    fastest: bool = False
+    """Whether greedw may change the result to reach the same loss sooner. All other options then
+    describe the training on one machine, where a round is one step."""
+
+    overlap_steps: Annotated[int, msgspec.Meta(ge=0, le=LOCAL_STEPS_MAX)] = 0
+    """Local steps that a node takes during an all-reduce. Set by the daemon."""
+
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
         """Validate a command's arguments.
@@ -165,6 +176,12 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 exit_code=Exit.WRONG_USAGE,
             )
         request.check_program()
+        if request.fastest and request.reduction is Reduction.EXACT:
+            raise DaemonError(
+                "--fastest allows a different result, and --reduction exact forbids it",
+                hint="omit one of them",
+                exit_code=Exit.WRONG_USAGE,
+            )
         if request.local_steps is not None:
             check_local_sgd_supported(request.kind, request.reduction)
         return request
@@ -239,30 +256,36 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     @property
+    def chooses_mode(self) -> bool:
+        """Whether the daemon still has to choose between local SGD and the other modes."""
+        return self.local_steps == 0 or (self.fastest and self.local_steps is None)
+
+    @property
+    def _has_local_defaults(self) -> bool:
+        return self.local_steps is not None and not self.fastest
+
+    @property
     def effective_optimizer(self) -> OptimizerKind:
         """The requested optimizer, or the default for the model or for local SGD."""
         default = defaults_of(self.kind).optimizer
-        return self.optimizer or (default if self.local_steps is None else LOCAL_OPTIMIZER)
+        return self.optimizer or (LOCAL_OPTIMIZER if self._has_local_defaults else default)
 
-    def without_local_steps(self, steps: int, size: int, *, per_member: bool) -> Self:
-        """Return the equivalent request without local SGD, keeping all given options.
-
-        Args:
-            steps: local steps per member and round, by which options given in rounds are rescaled.
-            size: samples per step.
-            per_member: whether a round has ``size`` samples per member instead of ``size`` in
-                total.
-        """
-        batch_factor = self.members if per_member else 1
-        rounds = steps * self.members // batch_factor
+    def with_mode(self, choice: ModeChoice, batch: int) -> Self:
+        """Return the request for a chosen mode. ``batch`` is the number of samples per step."""
+        chosen = msgspec.structs.replace(self, reduction=choice.reduction, local_steps=None)
+        if choice.best is ModeName.LOCAL_SGD:
+            steps, overlap = choice.steps, choice.overlap_steps
+            return msgspec.structs.replace(chosen, local_steps=steps, overlap_steps=overlap)
+        if not self._has_local_defaults:
+            return chosen
+        # The options in rounds were given for local SGD, and must cover the same samples.
+        rounds = choice.steps * self.members
         # A default that does not change stays unset, so that it does not count as a given option.
         is_default_kept = defaults_of(self.kind).optimizer is LOCAL_OPTIMIZER
         return msgspec.structs.replace(
-            self,
-            local_steps=None,
+            chosen,
             optimizer=self.optimizer if is_default_kept else self.effective_optimizer,
-            batch=batch_factor * size,
-            steps=self.steps and -(-self.steps // batch_factor),
+            batch=batch,
             warmup_rounds=self.warmup_rounds and rounds * self.warmup_rounds,
             evaluate_rounds=rounds * self.evaluate_rounds,
         )
@@ -299,7 +322,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def spec(self, job: JobId, data_info: DataSetInfo) -> JobSpec:
-        """Return the job's complete spec for a data set.
+        """Return the job's complete spec for a data set; without local SGD if ``chooses_mode``.
 
         Raises:
             DaemonError: a round needs more samples than the data set has, the job is too long, the
@@ -340,7 +363,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             evaluate_every=self.evaluate_every,
             evaluate_rounds=self.evaluate_rounds,
             target_accuracy=_or_default(self.target_accuracy, 0.0),
-            reduction=self.reduction,
+            reduction=self.reduction or Reduction.FLOAT32,
             micro_batch_size=self._micro_batch_size(batch, data_info.findings),
             payload_bytes=data_info.payload_bytes if self.program else 0,
             program=self._program_settings(data_info.findings),
@@ -358,21 +381,46 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             spec = msgspec.structs.replace(
                 spec, optimizer=clipping, learning_rate=1.0, momentum=0.0
             )
-        if self.local_steps is not None:
-            steps, stealing = max(self.local_steps, 1), self.stealing is not False
-            spec = with_local_steps(spec, steps, self.members, stealing=stealing)
+        if self.local_steps:
+            spec = self._with_local_steps(spec, self.local_steps)
         if self.steps is not None:
             spec = with_total_steps(spec, self.steps)
             spec = msgspec.structs.replace(spec, text=self._text_settings(spec))
         if spec.script is not None:
-            spec = msgspec.structs.replace(spec, first_round=spec.script.first_step)
-        if self.warmup_rounds is not None and self.warmup_rounds >= spec.rounds:
+            spec = msgspec.structs.replace(
+                spec, first_round=spec.rounds_for(spec.script.first_step)
+            )
+        length = spec.optimizer_steps if self.fastest else spec.rounds
+        if self.warmup_rounds is not None and self.warmup_rounds >= length:
             raise DaemonError(
                 f"a warm-up of {self.warmup_rounds:,} rounds is too long: the job has only "
-                f"{spec.rounds:,}",
+                f"{length:,}",
                 exit_code=Exit.WRONG_USAGE,
             )
         return msgspec.structs.replace(spec, schedule=self._schedule_settings(spec))
+
+    def _with_local_steps(self, spec: JobSpec, steps: int) -> JobSpec:
+        spec = with_local_steps(spec, steps, self.members, stealing=self.stealing is not False)
+        assert spec.local is not None, "the job uses local SGD"
+        local = msgspec.structs.replace(
+            spec.local, overlap_steps=self.overlap_steps, scales_own_optimizer=self.fastest
+        )
+        interval = self.evaluate_rounds
+        if self.fastest and interval:
+            interval = max(round(interval / (steps * self.members)), 1)
+        return msgspec.structs.replace(spec, local=local, evaluate_rounds=interval)
+
+    def _warmup_rounds(self, spec: JobSpec) -> int:
+        """Return the rounds of the warm-up; ``fastest`` converts it from one machine's steps.
+
+        Each member has its own optimizer state, so each takes the warm-up's number of steps. That
+        multiplies the samples of the warm-up, which a long one does not need.
+        """
+        given = self.warmup_rounds or 0
+        if not self.fastest or not self.local_steps:
+            return given
+        per_member = min(-(-given // self.local_steps), spec.rounds // WARMUP_DIVISOR)
+        return min(max(per_member, spec.rounds_for(given)), spec.rounds - 1)
 
     @property
     def _epochs(self) -> int:
@@ -393,7 +441,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def _default_batch(self) -> int:
-        return defaults_of(self.kind).batch if self.local_steps is None else LOCAL_BATCH
+        return LOCAL_BATCH if self._has_local_defaults else defaults_of(self.kind).batch
 
     def _micro_batch_size(self, batch: int, findings: ProgramFindings | None) -> int:
         """Return the micro-batch size: the whole batch if the program's samples interact."""
@@ -408,14 +456,16 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                     exit_code=Exit.WRONG_USAGE,
                 )
             return batch
+        is_size_free = findings is not None and findings.is_size_free and self.micro_batch is None
+        if is_size_free and self.fastest and not self.local_steps:
+            return _small_unit(batch)
         uses_micro_batches = self.kind == PROGRAM or self.reduction is Reduction.EXACT
         return _or_default(self.micro_batch, MICRO_BATCH) if uses_micro_batches else 1
 
     def _script_micro_batch_size(self, step: int, batch: int, findings: ProgramFindings) -> int:
         """Return the unit of a script's shares, for steps and batches of these sizes."""
         if self.micro_batch is None:
-            unit = min(max(step // SCRIPT_UNITS_MIN, 2), MICRO_BATCH, batch)
-            return unit if findings.is_size_free else batch
+            return min(_small_unit(step), batch) if findings.is_size_free else batch
         if batch % self.micro_batch:
             raise DaemonError(
                 f"--micro-batch {self.micro_batch} does not divide the script's batches of {batch}",
@@ -447,7 +497,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def _schedule_settings(self, spec: JobSpec) -> ScheduleSettings:
-        kind, warmup_rounds = self.schedule or ScheduleKind.CONSTANT, self.warmup_rounds or 0
+        kind, warmup_rounds = self.schedule or ScheduleKind.CONSTANT, self._warmup_rounds(spec)
         if kind is not ScheduleKind.STEP:
             return ScheduleSettings(kind, warmup_rounds)
         epochs = _or_default(self.step_epochs, -(-spec.epochs // DEFAULT_SCHEDULE_STEPS))
@@ -608,6 +658,11 @@ def _reject_unused(
                 hint=f"omit {name}, or choose another of: {', '.join(type(choice))}",
                 exit_code=Exit.WRONG_USAGE,
             )
+
+
+def _small_unit(step: int) -> int:
+    """Return a work unit that divides a step of this many samples finely."""
+    return min(max(step // STEP_UNITS_MIN, 2), MICRO_BATCH, step)
 
 
 def _or_default(value: NumberT | None, default: NumberT) -> NumberT:

@@ -6,8 +6,8 @@ commands, and at most one job is loaded next to the running one.
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
-from functools import partial
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
+from functools import cache, partial
 from typing import Any, Final
 
 import msgspec
@@ -19,14 +19,14 @@ from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
 from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
-from greedw_daemon.jobs.local_sgd_request import (
-    LOCAL_BATCH,
+from greedw_daemon.jobs.local_sgd_request import local_sgd_obstacle, with_resized_rounds
+from greedw_daemon.jobs.mode_choice import (
+    RECOMMENDED_SPEEDUP_MIN,
+    Measurements,
     ModeChoice,
-    ModeName,
-    check_local_sgd_supported,
     compare_modes,
-    with_resized_rounds,
 )
+from greedw_daemon.jobs.mode_timings import exchange_ns, step_times_ns
 from greedw_daemon.jobs.provisional_results import BUSY_STATES, ProvisionalResults
 from greedw_daemon.jobs.resumption import (
     ResumeRequest,
@@ -40,16 +40,14 @@ from greedw_daemon.pending_requests import SEE_STATUS, Requests
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.config import Config
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
-from greedw_p2p.ids import JobId, NodeId, StateDigest
-from greedw_p2p.jobs.registry import allows_solo, layout_of
-from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
+from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.limits import QUEUE_LENGTH_MAX, TICK_US
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
-from greedw_p2p.node.effects import Severity
+from greedw_p2p.node.effects import Reply, Severity
 from greedw_p2p.node.jobs.lost_workers import exclusion_error
 from greedw_p2p.node.jobs.queue_requests import QUEUE_FULL
-from greedw_p2p.plan.stripe_selection import all_reduce_ns
 
 SUBMIT_TIMEOUT_S: Final = 240.0
 """Timeout for a new job to enter the log; every member may have to compile kernels first. The
@@ -89,10 +87,10 @@ class JobSubmitter:
         self._status = status
         self._turn = asyncio.Lock()
         self.mode_choice: ModeChoice | None = None
-        """Mode choice for the newest job, or None unless it used ``--local-steps auto``."""
+        """Mode choice for the newest job, or None unless the user left the choice to greedw."""
 
-        self.local_sgd_speedup = 0.0
-        """Estimated speedup of the newest job with local SGD, or 0 if too small to recommend."""
+        self.fastest_speedup = 0.0
+        """Estimated speedup of the newest job with ``--fastest``, or 0 if too small to recommend."""
 
         self.data_description: tuple[str, ...] = ()
         """Lines that describe the data of the newest job."""
@@ -107,18 +105,22 @@ class JobSubmitter:
             return await self._train(request, may_queue=may_queue)
 
     async def _train(self, request: JobRequest | PageRankRequest, *, may_queue: bool) -> JobId:
-        self.mode_choice, self.local_sgd_speedup = None, 0.0
+        self.mode_choice, self.fastest_speedup = None, 0.0
         if isinstance(request, JobRequest):
             excluded = self._resolve_excluded(request.without)
             members = self._count_participants(excluded)
             request = msgspec.structs.replace(request, without=excluded, members=max(members, 1))
             request.check_members(members)
-        spec, state = await self._jobs.prepare(request, self._choose_mode)
+            if request.chooses_mode:
+                request = await self._choose_mode(request)
+        spec, state = await self._jobs.prepare(request)
         self.data_description = self._jobs.data_description
         self._history.set_data_description(spec.id, self.data_description)
-        if isinstance(request, JobRequest) and request.local_steps is None:
-            self.local_sgd_speedup = self._estimate_local_sgd_speedup(spec)
+        cost = self._jobs.round_us(spec.id), self._jobs.fixed_units(spec.id)
         await self._submit(spec, state, may_queue=may_queue)
+        if isinstance(request, JobRequest) and spec.local is None and self.mode_choice is None:
+            # The log now has the speeds that the members measured while loading the job.
+            self.fastest_speedup = self._speedup_with_fastest(request, spec, *cost)
         return spec.id
 
     async def all_reduce(self, request: AllReduceRequest) -> tuple[JobId, list[str]]:
@@ -226,20 +228,30 @@ class JobSubmitter:
         eligible = (m for m in members if m["state"] == "alive" and m["id"] not in excluded)
         return {m["id"]: m["name"] for m in eligible}
 
-    async def _choose_mode(self, request: JobRequest, spec: JobSpec, step_ns: int) -> JobRequest:
-        """Choose the number of local steps per round, or none if another mode is faster."""
-        local = spec.local
-        assert local is not None, "the spec has one local step per round"
+    async def _choose_mode(self, request: JobRequest) -> JobRequest:
+        """Time the job on the members, and return the request for the fastest mode."""
+        spec, _ = await self._jobs.prepare(request)
+        try:
+            cost = self._jobs.round_us(spec.id), self._jobs.fixed_units(spec.id)
+            round_us = await self._time_on_members(spec)
+        finally:
+            await self._jobs.discard(spec.id)
         await self._wait_for_new_links()
-        overrides = {"optimizer": local.optimizer, "momentum": local.momentum, "local": None}
-        plain = msgspec.structs.replace(spec, **overrides)
-        mode_choice = self.mode_choice = self._compare_modes(spec, plain, spec.batch, step_ns)
-        if mode_choice.best is ModeName.LOCAL_SGD:
-            return msgspec.structs.replace(request, local_steps=mode_choice.steps)
-        per_member = mode_choice.best is ModeName.DATA_PARALLEL
-        return request.without_local_steps(
-            mode_choice.steps, spec.micro_batch_size, per_member=per_member
-        )
+        self.mode_choice = self._compare_modes(request, spec, *cost, round_us)
+        return request.with_mode(self.mode_choice, spec.batch)
+
+    async def _time_on_members(self, spec: JobSpec) -> dict[NodeId, int]:
+        """Return the members' round times from a trial; empty if they are busy with other jobs."""
+        is_busy = any(job["id"] != spec.id and _is_busy(job) for job in self._status()["jobs"])
+        if is_busy or self._count_participants(spec.excluded_nodes) < 2:
+            return {}
+        try:
+            reply = await self._submit(spec, NO_STATE, may_queue=False, is_trial=True)
+        except DaemonError as error:
+            if error.exit_code == Exit.REFUSED:
+                return {}
+            raise
+        return dict(reply.round_us)
 
     async def _wait_for_new_links(self) -> None:
         """Wait for the first probes of new links to finish.
@@ -251,43 +263,44 @@ class JobSubmitter:
                 while self._node.has_rough_links(monotonic_us()):  # noqa: ASYNC110 - time-dependent
                     await asyncio.sleep(TICK_US / 1e6)
 
-    def _estimate_local_sgd_speedup(self, spec: JobSpec) -> float:
-        """Estimate a job's speedup with local SGD; return 0 if too small to recommend."""
-        try:
-            check_local_sgd_supported(spec.kind, spec.reduction)
-        except DaemonError:
+    def _speedup_with_fastest(
+        self, request: JobRequest, spec: JobSpec, own_us: int, fixed_units: float
+    ) -> float:
+        """Estimate a started job's speedup with ``--fastest``; 0 if too small to recommend."""
+        if not own_us or spec.reduction is Reduction.EXACT:
             return 0.0
-        size, round_ns = min(LOCAL_BATCH, spec.batch), 1_000 * self._jobs.round_us(spec.id)
-        if not round_ns or self._count_participants(spec.excluded_nodes) < 2:
-            return 0.0
-        local = msgspec.structs.replace(spec, micro_batch_size=size)
-        choice = self._compare_modes(local, spec, spec.batch, round_ns * size // spec.batch)
-        return choice.local_sgd_speedup
+        fastest = msgspec.structs.replace(request, fastest=True)
+        speedup = self._compare_modes(fastest, spec, own_us, fixed_units, {}).speedup
+        return speedup if speedup >= RECOMMENDED_SPEEDUP_MIN else 0.0
 
     def _compare_modes(
-        self, local: JobSpec, plain: JobSpec, batch: int, step_ns: int
+        self,
+        request: JobRequest,
+        spec: JobSpec,
+        own_us: int,
+        fixed_units: float,
+        round_us: Mapping[NodeId, int],
     ) -> ModeChoice:
-        """Compare the execution modes for a job.
+        """Compare the execution modes for a job whose ``spec`` has one step per round.
 
-        ``local`` and ``plain`` are the job's specs with and without local SGD. ``step_ns`` is the
-        duration on this machine of a step of ``local.micro_batch_size`` samples. ``batch`` is the
-        number of samples in a data-parallel round.
+        ``own_us`` and ``fixed_units`` are the cost of a step on this machine. ``round_us`` holds
+        the result of a trial, if there was one.
         """
         status, snapshot = self._status(), self._node.survey(monotonic_us())
-        sample_ns, me = snapshot.sample_ns, status["node"]
-        names = self._participant_names(plain.excluded_nodes) or {me: status["name"]}
-        speeds = {
-            name: sample_ns[me] / sample_ns[node] if {me, node} <= sample_ns.keys() else 1.0
-            for node, name in names.items()
-        }
-        nbytes = layout_of(local).gradient.nbytes
+        me = status["node"]
+        names = self._participant_names(spec.excluded_nodes) or {me: status["name"]}
+        times_ns = step_times_ns(snapshot, names.keys(), me, spec.batch, own_us, round_us)
+        measured = Measurements(
+            {names[node]: ns for node, ns in times_ns.items()},
+            fixed_units / (fixed_units + spec.batch),
+            cache(partial(exchange_ns, snapshot, names.keys(), spec)),
+        )
+        is_format_free = request.fastest and request.reduction is None
         return compare_modes(
-            local,
-            speeds,
-            all_reduce_ns=all_reduce_ns(snapshot.view, nbytes, plain.plan) if len(names) > 1 else 0,
-            step_ns=step_ns,
-            batch=batch,
-            allow_solo=allows_solo(plain),
+            spec,
+            measured,
+            may_quantize=is_format_free and not snapshot.network.is_cpu_bound,
+            obstacle=local_sgd_obstacle(spec, is_tuned_for_one_machine=request.fastest),
         )
 
     def _resolve_excluded(
@@ -300,17 +313,20 @@ class JobSubmitter:
             names_or_ids, previously_excluded, self._status()["members"], config
         )
 
-    async def _submit(self, spec: JobSpec, state: StateDigest, *, may_queue: bool) -> None:
+    async def _submit(
+        self, spec: JobSpec, state: StateDigest, *, may_queue: bool, is_trial: bool = False
+    ) -> Reply:
         """Propose a prepared job to the log. On failure, make sure that it does not run."""
 
         def event(number: int) -> events.Event:
             round_us, device = self._jobs.round_us(spec.id), self._jobs.device_of(spec.id)
             arithmetic = self._jobs.arithmetic_of(spec.id)
-            return events.SubmitJob(number, spec, state, round_us, arithmetic, device, may_queue)
+            fields = number, spec, state, round_us, arithmetic, device
+            return events.SubmitJob(*fields, may_queue, is_trial)
 
         try:
             is_progressing = partial(self._node.is_being_submitted, spec.id)
-            await self._requests.make(event, SUBMIT_TIMEOUT_S, is_progressing)
+            return await self._requests.make(event, SUBMIT_TIMEOUT_S, is_progressing)
         except asyncio.CancelledError:
             # The leader may already have the job. The node stops the worker once the job is known
             # to have ended.
@@ -360,9 +376,14 @@ def _require_handed_over(job: dict[str, Any]) -> None:
         )
 
 
+def _is_busy(job: dict[str, Any]) -> bool:
+    """Return whether a job is queued, starting or running."""
+    return job["state"] in {*BUSY_STATES, "queued"} and not job["saving"]
+
+
 def _require_ended(job: dict[str, Any]) -> None:
     """Raise DaemonError (exit 5) if a job is queued, starting or running."""
-    if job["state"] in {*BUSY_STATES, "queued"} and not job["saving"]:
+    if _is_busy(job):
         raise DaemonError(
             f"job {job['id']} is {job['state']} already; one job runs at a time",
             hint=f"wait for it, or end it: greedw stop {job['id']}",

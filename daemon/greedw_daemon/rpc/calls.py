@@ -66,8 +66,8 @@ class NodeCalls:
         response |= (
             {"about": list(submissions.data_description)} if submissions.data_description else {}
         )
-        if submissions.local_sgd_speedup:
-            response["local_times"] = submissions.local_sgd_speedup
+        if submissions.fastest_speedup:
+            response["local_times"] = submissions.fastest_speedup
         mode_choice = submissions.mode_choice
         return (
             response

@@ -1,0 +1,205 @@
+"""The choice between local SGD and the exact execution modes, by time to the same loss.
+
+The unit of comparison is the progress that one machine makes in one optimizer step. Single-node and
+data-parallel mode take exactly that step. Local SGD needs more samples for the same progress
+(``greedw_p2p.jobs.goodput``), so its throughput is divided by that factor.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from math import ceil
+from typing import Final
+
+import msgspec
+
+from greedw_p2p.ids import NodeId
+from greedw_p2p.jobs.goodput import ASSUMED_NOISE_BATCHES, samples_factor
+from greedw_p2p.jobs.registry import allows_solo
+from greedw_p2p.jobs.spec import JobSpec, Reduction
+from greedw_p2p.plan.mode import Mode, select
+from greedw_p2p.plan.shares.allocation import count_micro_batches, makespan_ns, split
+
+ROUNDS_MIN: Final = 10
+"""Minimum number of rounds, if the job has that many steps. The goodput model was not measured with
+fewer averages."""
+
+STEPS_GROWTH: Final = 1.15
+"""Ratio of consecutive candidates for the local steps. Goodput is flat near its maximum."""
+
+RECOMMENDED_SPEEDUP_MIN: Final = 1.2
+"""``--fastest`` is recommended if it is predicted to be faster by this factor."""
+
+
+class ModeName(StrEnum):
+    """Name of an execution mode, as reported to the client."""
+
+    LOCAL_SGD = "local"
+    DATA_PARALLEL = "together"
+    SOLO = "alone"
+
+
+class ModeChoice(msgspec.Struct, frozen=True):
+    """The execution mode chosen for a job, and the estimates behind the choice.
+
+    Attributes:
+        best: the chosen mode.
+        steps: the local steps per member and round that local SGD would use.
+        sending_ms: the duration of one all-reduce of the parameter deltas, with its consensus.
+        step_ms: the mean duration of one step.
+        takes_ms: each possible mode's time for the progress of one step on one machine.
+        fastest: the machine that would train in single-node mode.
+        round_ms: the duration of a round in the chosen mode.
+        samples_factor: the samples that the chosen mode needs for a loss, relative to one machine.
+        is_noise_measured: whether that factor rests on a measured gradient noise scale.
+        reduction: the number format of the chosen mode's all-reduce.
+        overlap_steps: the steps that a member takes during the all-reduce.
+        speedup: the chosen mode's speed relative to the job without the choice.
+        obstacle: the reason why local SGD is not possible, or empty.
+    """
+
+    best: ModeName
+    steps: int
+    sending_ms: float
+    step_ms: float
+    takes_ms: dict[ModeName, float]
+    fastest: str
+    round_ms: float = 0.0
+    samples_factor: float = 1.0
+    is_noise_measured: bool = False
+    reduction: Reduction = Reduction.FLOAT32
+    overlap_steps: int = 0
+    speedup: float = 1.0
+    obstacle: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Measurements:
+    """What is known about a job on this cluster before it starts.
+
+    Attributes:
+        step_ns: each participant's time for one whole optimizer step, by name.
+        fixed_fraction: the part of that time that does not shrink with a smaller share.
+        exchange_ns: returns the duration of an all-reduce in a number format, with its consensus.
+        noise_batches: the gradient noise scale in batches, or None if no earlier job measured it.
+    """
+
+    step_ns: Mapping[str, int]
+    fixed_fraction: float
+    exchange_ns: Callable[[Reduction], int]
+    noise_batches: float | None = None
+
+    @property
+    def speedup(self) -> float:
+        """The participants' total throughput, relative to the fastest one."""
+        return min(self.step_ns.values()) * sum(1 / ns for ns in self.step_ns.values())
+
+
+@dataclass(frozen=True, slots=True)
+class _Candidate:
+    """One way to run a job. ``progress_ns`` is its time for the progress of one step."""
+
+    progress_ns: int
+    round_ns: int
+    reduction: Reduction
+    steps: int = 0
+    overlap_steps: int = 0
+    samples_factor: float = 1.0
+
+
+def compare_modes(
+    spec: JobSpec, measured: Measurements, *, may_quantize: bool, obstacle: str = ""
+) -> ModeChoice:
+    """Choose the mode that reaches a loss soonest.
+
+    A mode that changes the result must beat the exact ones by the margin in
+    ``greedw_p2p.plan.mode``.
+
+    Args:
+        spec: the job without local SGD.
+        measured: the job's timings.
+        may_quantize: whether int8 may replace the job's number format.
+        obstacle: the reason why the job cannot use local SGD, or empty.
+    """
+    fastest = min(measured.step_ns, key=lambda name: (measured.step_ns[name], name))
+    parallel, solo, local = Mode(), Mode(solo=NodeId(fastest)), Mode(is_local_sgd=True)
+    candidates = {parallel: _data_parallel(spec, measured, spec.reduction)}
+    if allows_solo(spec):
+        step_ns = measured.step_ns[fastest]
+        candidates[solo] = _Candidate(step_ns, step_ns, spec.reduction)
+    best = select(None, _costs(candidates))
+    default = candidates[best]
+    reduction = Reduction.INT8 if may_quantize else spec.reduction
+    quantized = _data_parallel(spec, measured, reduction)
+    if select(solo, {solo: default.progress_ns, parallel: quantized.progress_ns}) == parallel:
+        best, candidates[parallel] = parallel, quantized
+    members = len(measured.step_ns)
+    obstacle = obstacle or _size_obstacle(spec, members)
+    if not obstacle:
+        rounds = (_local_sgd(measured, reduction, steps) for steps in _local_steps(spec, members))
+        candidates[local] = min(rounds, key=lambda candidate: candidate.progress_ns)
+        best = select(best, {mode: _costs(candidates)[mode] for mode in (best, local)})
+    names = {local: ModeName.LOCAL_SGD, parallel: ModeName.DATA_PARALLEL, solo: ModeName.SOLO}
+    chosen = candidates[best]
+    return ModeChoice(
+        names[best],
+        candidates[local].steps if local in candidates else 1,
+        measured.exchange_ns(reduction) / 1e6,
+        members * measured.step_ns[fastest] / measured.speedup / 1e6,
+        {names[mode]: ns / 1e6 for mode, ns in _costs(candidates).items()},
+        fastest,
+        chosen.round_ns / 1e6,
+        chosen.samples_factor,
+        measured.noise_batches is not None,
+        chosen.reduction,
+        chosen.overlap_steps,
+        default.progress_ns / chosen.progress_ns,
+        obstacle,
+    )
+
+
+def _costs(candidates: Mapping[Mode, _Candidate]) -> dict[Mode, int]:
+    return {mode: candidate.progress_ns for mode, candidate in candidates.items()}
+
+
+def _data_parallel(spec: JobSpec, measured: Measurements, reduction: Reduction) -> _Candidate:
+    """Estimate rounds in which the members share one step's micro-batches."""
+    units, fixed = count_micro_batches(spec.batch, spec.micro_batch_size), measured.fixed_fraction
+    timings = [
+        (int(ns * fixed), max(int(ns * (1 - fixed) / units), 1)) for ns in measured.step_ns.values()
+    ]
+    shares = split(timings, units, spec.max_share_percent)
+    round_ns = makespan_ns(timings, shares) + measured.exchange_ns(reduction)
+    return _Candidate(round_ns, round_ns, reduction)
+
+
+def _local_sgd(measured: Measurements, reduction: Reduction, steps: int) -> _Candidate:
+    """Estimate rounds of ``steps`` local steps per member."""
+    timings = [(0, ns) for ns in measured.step_ns.values()]
+    shares = split(timings, steps * len(timings))
+    round_ns = makespan_ns(timings, shares) + measured.exchange_ns(reduction)
+    noise = ASSUMED_NOISE_BATCHES if measured.noise_batches is None else measured.noise_batches
+    factor = samples_factor(noise, measured.speedup, max(shares))
+    return _Candidate(int(round_ns * factor / sum(shares)), round_ns, reduction, steps, 0, factor)
+
+
+def _size_obstacle(spec: JobSpec, members: int) -> str:
+    """Return why a round cannot have a step for each member; empty if it can."""
+    if members < 2:
+        return "only one machine takes part"
+    if spec.samples < members * spec.batch:
+        return "the data has fewer batches than there are machines"
+    if spec.steps_per_round_max < members:
+        return "the script evaluates or saves too often"
+    return ""
+
+
+def _local_steps(spec: JobSpec, members: int) -> Iterator[int]:
+    """Yield the candidates for the local steps per member and round."""
+    job_steps = spec.rounds - spec.first_round
+    round_steps = min(spec.steps_per_round_max, spec.samples // spec.batch, job_steps // ROUNDS_MIN)
+    steps, steps_max = 1, max(round_steps // members, 1)
+    while steps < steps_max:
+        yield steps
+        steps = ceil(steps * STEPS_GROWTH)
+    yield steps_max
