@@ -14,6 +14,8 @@ Rules:
 4. The request to apply a result carries the speculative round's *ticket* (its sequence number) only
    if the round was started on exactly that result.
 5. An accepted result is stored, and is applied only once its entry is committed.
+6. With overlapped local SGD, a worker continues from its local parameters after its share. They
+   contain the share's progress, so they are discarded unless the committed result includes it.
 """
 
 import math
@@ -27,6 +29,7 @@ from greedw_p2p.executor.request_queue import WorkerQueue, WorkerState
 from greedw_p2p.executor.requests import (
     BeginSpeculation,
     BucketArrived,
+    CancelComputation,
     Compute,
     Evaluate,
     ShareBlocks,
@@ -50,7 +53,7 @@ a shorter share, notifying the worker of each bucket costs more than speculation
 
 UNTHROTTLED_PERCENT: Final = 100
 """The ``allowed_percent`` of an unthrottled host. A throttled host sleeps while the others compute,
-so it never speculates."""
+so it neither speculates nor overlaps local steps."""
 
 
 @dataclass(slots=True)
@@ -144,7 +147,10 @@ class AttemptExecutor:
             request = self._request(event, runs, blocks=self._offer_for_stealing(event, share))
         if request is not None:
             # Start the worker first, because setting up a large attempt is slow.
-            self._queue.submit(request, share, sum(run.units for run in request.ranges))
+            units = sum(run.units for run in request.ranges)
+            if attempt.spec.overlap_steps:  # the worker may have to finish a step first
+                units += attempt.spec.micro_batch_size
+            self._queue.submit(request, share, units)
         running.next_run = self._next_run(event, request)
         may_speculate = running.next_run is not None
         self._queue.out.append(ev.JoinAttempt(attempt, self.own_vector, region or 0, may_speculate))
@@ -205,7 +211,10 @@ class AttemptExecutor:
             return Evaluate(attempt.index, attempt.ballot, runs)
         share = attempt.index, attempt.ballot, attempt.round_number, runs
         options = event.allowed_percent, self.own_vector, attempt.evaluation
-        return Compute(*share, extends, blocks, *options)
+        overlaps = attempt.spec.overlap_steps and event.allowed_percent >= UNTHROTTLED_PERCENT
+        return Compute(
+            *share, extends, blocks, *options, attempt.next_samples if overlaps else None
+        )
 
     def _offer_for_stealing(self, event: ev.AttemptStarted, share: Share) -> ShareBlocks | None:
         """Offer a new share for work stealing and return its blocks; None if it is not split."""
@@ -378,6 +387,9 @@ class AttemptExecutor:
         else:
             region = self.results.find(effect.digest)
             assert region is not None, "an accepted result is never evicted"
+            includes_share = self._running is not None and self._running.digest == effect.digest
+            if effect.spec.overlap_steps and not includes_share and self._queue.has_worker:
+                self._queue.send_immediately(CancelComputation())
             self._state.apply(effect, region, *self._speculation_for(effect.digest))
         self._solo.on_committed(effect.digest, self._state.version)
         self.results.commit()

@@ -53,6 +53,9 @@ class Compute(Record, frozen=True, tag="compute"):
     cover only the added samples. The other partial-sum vector may be overwritten as scratch memory.
     Without ``blocks`` each range is computed in one piece. The worker enforces the CPU limit
     ``allowed_percent`` with duty-cycle sleeps. ``evaluation`` is the job's newest held-out loss.
+
+    ``next_share`` is the expected share of the next round of local SGD. The worker may take its
+    first steps after the reply, and keeps them if the next ``Compute`` starts with their samples.
     """
 
     index: EntryIndexField
@@ -64,6 +67,13 @@ class Compute(Record, frozen=True, tag="compute"):
     allowed_percent: Percent = 100
     own_vector: VectorField = 0
     evaluation: HeldOutLoss | None = None
+    next_share: UnitRun | None = None
+
+    def ranges_after(self, units: int) -> tuple[UnitRun, ...]:
+        """Return the ranges without the first ``units`` samples of the first range."""
+        first = self.ranges[0]
+        rest = UnitRun(first.start + units, first.units - units)
+        return (rest, *self.ranges[1:]) if rest.units else self.ranges[1:]
 
 
 class Evaluate(Record, frozen=True, tag="evaluate"):
@@ -142,9 +152,7 @@ class BeginSpeculation(Record, frozen=True, tag="begin-early"):
 
     def remainder_of(self, share: Compute) -> tuple[UnitRun, ...]:
         """Return a share's ranges without the speculative samples; requires ``is_prefix_of``."""
-        first, done = share.ranges[0], self.samples.units
-        rest = UnitRun(first.start + done, first.units - done)
-        return (rest, *share.ranges[1:]) if rest.units else share.ranges[1:]
+        return share.ranges_after(self.samples.units)
 
 
 class BucketArrived(Record, frozen=True, tag="bucket-arrived"):
@@ -180,7 +188,7 @@ class CancelComputation(Record, frozen=True, tag="call-off"):
     """Cancel the worker's current computation. No reply.
 
     A solo segment ends immediately, as on any other request. A long share ends after the current
-    step.
+    step. Overlapped local steps are discarded.
     """
 
 

@@ -79,7 +79,8 @@ class Replica(Protocol):
             samples: the expected size of the share; work stealing may shrink or grow it.
             step_done: called after each local SGD step, when it is safe to pause. It may raise
                 an exception to abort the share.
-            extends: whether the share continues the previous one's local SGD trajectory.
+            extends: whether the share continues the current local SGD trajectory: the previous
+                share's, or overlapped steps that have been merged (``OverlappingReplica``).
         """
         ...
 
@@ -119,6 +120,24 @@ class Replica(Protocol):
         """Return whether the device has become unusable for this process, after a fault.
 
         That happens after a failed assertion in a GPU kernel, such as for a label out of range.
+        """
+        ...
+
+
+@runtime_checkable
+class OverlappingReplica(Replica, Protocol):
+    """A local SGD replica that can take steps while a round's deltas are exchanged.
+
+    Only PyTorch programs support this.
+    """
+
+    def begin_overlap(self, samples: int) -> None:
+        """Start the next round's trajectory at the local parameters that ended the last share.
+
+        ``samples`` is the expected size of the next share. ``compute`` takes the steps, without a
+        gradient. ``apply`` then merges the local parameters with the new agreed ones, and
+        ``evaluate`` preserves them. ``begin_share`` discards the trajectory, unless it is merged
+        and the share ``extends`` it.
         """
         ...
 

@@ -190,6 +190,11 @@ class JobSpec(Record, frozen=True):
             raise ValueError("a job begins after its last round")
 
     @property
+    def overlap_steps(self) -> int:
+        """``LocalSgdSettings.overlap_steps``, or 0 without local SGD."""
+        return 0 if self.local is None else self.local.overlap_steps
+
+    @property
     def local_units(self) -> int:
         """Samples per round with local SGD, otherwise 0."""
         return 0 if self.local is None else min(self.batch, self.samples)

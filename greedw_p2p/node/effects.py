@@ -161,7 +161,7 @@ class BeginAttempt(msgspec.Struct, frozen=True):
         speeds: the speeds that participants use to detect stragglers; empty if work stealing is
             off.
         next_samples: this node's likely samples in the next round; None if it has none, or if
-            another kind of entry comes first.
+            another kind of entry comes first and would cancel the work on them.
         min_duration_us: the minimum duration of a solo segment, unless the job pauses earlier.
         evaluation: the job's newest held-out loss, for a scheduler that depends on it.
     """

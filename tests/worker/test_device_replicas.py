@@ -82,7 +82,7 @@ def test_solo_trainer_delivers_no_state_from_a_lost_device(
     lose_device_in_round(job, failing)
     job.send(TrainSegment(1, 0, 0, LONG_US))
     while job.runner.device_loss is None:
-        job.runner.step_solo()
+        job.runner.step_background()
     assert [one.metric_sums.fault for one in only(job.send(), SegmentTrained)] == faults
     assert (job.runner.device_loss, job.snapshots) == (DeviceLost(failing, FAULT), [])
 

@@ -53,8 +53,8 @@ def solo(spec: JobSpec) -> Iterator[InProcessJob]:
 def train(opened: InProcessJob, request: TrainSegment | None = None) -> list[Report]:
     """Request the segment, if one is given, and step the worker until it is idle."""
     reports = opened.send(request) if request is not None else []
-    while opened.runner.has_solo_work:
-        opened.runner.step_solo()
+    while opened.runner.has_background_work:
+        opened.runner.step_background()
     return reports + opened.send()
 
 
@@ -108,7 +108,7 @@ def test_next_segment_continues_from_rounds_trained_ahead(solo: InProcessJob) ->
     solo.adopt(solo.snapshots[0])
     reports = solo.send(TrainSegment(2, 1, 1, LONG_US))
     assert not reports
-    solo.runner.step_solo()
+    solo.runner.step_background()
     (segment,) = only(solo.send(), SegmentTrained)  # after one step, so nothing was trained again
     assert segment.rounds == 5
     expected = state_after(solo.spec, first, 0, 6)
@@ -158,8 +158,8 @@ def test_final_state_reaches_daemon(spec: JobSpec, run_loop, start_worker):
 def test_segment_finished_on_request_loses_no_round(solo: InProcessJob) -> None:
     first = solo.reset()
     solo.send(TrainSegment(1, 0, 0, LONG_US))
-    solo.runner.step_solo()
-    solo.runner.step_solo()
+    solo.runner.step_background()
+    solo.runner.step_background()
     solo.send(FinishSegment())
     (segment,) = only(train(solo), SegmentTrained)
     assert segment.result == state_digest(state_after(solo.spec, first, 0, 2).data)
@@ -169,11 +169,11 @@ def test_segment_finished_on_request_loses_no_round(solo: InProcessJob) -> None:
 def test_cancellation_stops_training_ahead(solo: InProcessJob) -> None:
     solo.reset()
     solo.send(TrainSegment(1, 0, 0, 0))
-    solo.runner.step_solo()  # trains one round
-    solo.runner.step_solo()  # reports the segment
-    assert solo.runner.has_solo_work
+    solo.runner.step_background()  # trains one round
+    solo.runner.step_background()  # reports the segment
+    assert solo.runner.has_background_work
     solo.send(CancelComputation())
-    assert not solo.runner.has_solo_work
+    assert not solo.runner.has_background_work
 
 
 def test_no_state_is_transferred_shortly_before_final_state() -> None:
@@ -205,13 +205,13 @@ def test_other_request_cancels_segment_and_is_answered_afterward(
 ) -> None:
     solo.reset()
     solo.send(TrainSegment(1, 0, 0, LONG_US))
-    solo.runner.step_solo()
+    solo.runner.step_background()
     first, *rest = [r for r in solo.send(asked) if not isinstance(r, StageReached)]
     assert first == SegmentTrained(0, msgspec.structs.replace(first.metric_sums), NO_CONTENT, 0, 0)
     assert first.metric_sums.samples == 0
     assert math.isfinite(first.metric_sums.loss_sum)
     assert bool(rest) == (asked != CancelComputation())
-    assert not solo.runner.has_solo_work
+    assert not solo.runner.has_background_work
 
 
 def test_non_finite_first_round_gives_empty_segment(

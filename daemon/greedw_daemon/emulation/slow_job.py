@@ -11,7 +11,7 @@ from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.replica import Replica, SpeculativeReplica
+from greedw_p2p.jobs.replica import OverlappingReplica, Replica, SpeculativeReplica
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
 from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
@@ -35,6 +35,8 @@ def with_slowdown(
     slowdown.load(spec.id, cost)
     if isinstance(replica, SpeculativeReplica):
         return SlowSpeculativeReplica(replica, slowdown, spec)
+    if isinstance(replica, OverlappingReplica):
+        return SlowOverlappingReplica(replica, slowdown, spec)
     return SlowReplica(replica, slowdown, spec)
 
 
@@ -147,6 +149,15 @@ class SlowReplica:
             callback(bucket)
 
         return delayed_callback
+
+
+class SlowOverlappingReplica(SlowReplica):
+    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.replica.OverlappingReplica`."""
+
+    def __init__(self, replica: OverlappingReplica, slowdown: CpuSlowdown, spec: JobSpec) -> None:
+        """Throttle a replica that is already compiled."""
+        super().__init__(replica, slowdown, spec)
+        self.begin_overlap: Final = replica.begin_overlap
 
 
 class SlowSpeculativeReplica(SlowReplica):

@@ -65,6 +65,7 @@ from greedw_daemon.worker.messages import (
     send_message,
     truncate_text,
 )
+from greedw_daemon.worker.overlap import OverlappedSteps
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.share_computer import ShareComputer, share_report
 from greedw_daemon.worker.solo_trainer import SoloTrainer
@@ -160,14 +161,14 @@ def _configure_resources(resources: WorkerResources) -> str:
 def _serve(runner: "JobRunner") -> None:
     """Execute requests in order until the socket closes or the device is lost.
 
-    Solo training runs between the requests.
+    Solo training and overlapped local steps run between the requests.
     """
     while runner.device_loss is None:
-        request = runner.inbox.poll() if runner.has_solo_work else runner.inbox.next()
+        request = runner.inbox.poll() if runner.has_background_work else runner.inbox.next()
         if request is not None:
             runner.handle(request)
-        elif runner.has_solo_work:
-            runner.step_solo()
+        elif runner.has_background_work:
+            runner.step_background()
         else:
             return
     runner.wait_for_skipped_round()
@@ -206,11 +207,13 @@ class JobRunner:
         self._apply_ns = 0
         self._speculative: SpeculativeRoundRun | None = None
         self._solo: SoloTrainer | None = None
+        self._overlap: OverlappedSteps | None = None
 
     @property
-    def has_solo_work(self) -> bool:
-        """Whether solo training has work to do between requests."""
-        return self._solo is not None and self._solo.has_work
+    def has_background_work(self) -> bool:
+        """Whether solo training or overlapped local steps have work to do between requests."""
+        work = self._solo or self._overlap
+        return work is not None and work.has_work
 
     @property
     def device_loss(self) -> DeviceLost | None:
@@ -248,14 +251,17 @@ class JobRunner:
         digest = NO_STATE if saved is None else saved.state
         self._report(Failed(truncate_text(message), truncate_text(detail), digest), saved)
 
-    def step_solo(self) -> None:
-        """Advance solo training by one step."""
-        assert self._solo is not None, "solo training is active"
-        self._solo.step()
+    def step_background(self) -> None:
+        """Advance solo training or the overlapped local steps by one step."""
+        work = self._solo or self._overlap
+        assert work is not None, "there is background work"
+        work.step()
 
     def handle(self, request: Request) -> None:
         """Execute one request and send its reports."""
         self._interrupt_solo(request)
+        if self._overlap is not None and not self._overlap.admit(request):
+            self._end_overlap(is_kept=False)
         match request:
             case Preload(kind):
                 preload(kind)
@@ -370,15 +376,16 @@ class JobRunner:
         self._report(DataRefused(truncate_text(str(error)), truncate_text(error.hint)))
 
     def _compute(self, request: Compute) -> None:
-        speculative = (
-            self._speculative
-            if self._speculative is not None and self._speculative.is_prefix_of(request)
-            else None
-        )
-        self._end_speculation(is_kept=speculative is not None)
+        prefix = None if self._overlap is None else self._overlap.prefix_of(request)
+        self._end_overlap(is_kept=True)
+        if self._speculative is not None and self._speculative.is_prefix_of(request):
+            prefix = self._speculative.prefix_of(request)
+        self._end_speculation(is_kept=prefix is not None)
         apply_ns, self._apply_ns = self._apply_ns, 0
         self._restore(request.round_number, request.evaluation)
-        self._require_share_computer().compute(request, speculative, apply_ns)
+        share_computer = self._require_share_computer()
+        if share_computer.compute(request, prefix, apply_ns):
+            self._overlap = OverlappedSteps.after(request, share_computer.opened)
 
     def _evaluate(self, request: Evaluate) -> None:
         opened = self._require_share_computer().opened
@@ -404,6 +411,7 @@ class JobRunner:
         self._rounds_done = request.round_number + 1
         self._apply_ns = opened.run_queue.worked_ns(started_ns)
         if (parameters := self.inbox.take_snapshot(request)) is not None:
+            self._end_overlap(is_kept=False)
             state.repair(parameters)
         published = state.publish() if request.publishes else None
         self._report(Applied(request.entry_id, state.digest), published)
@@ -442,6 +450,12 @@ class JobRunner:
         speculative, self._speculative = self._speculative, None
         if speculative is not None:
             self._report(SpeculationReport(tuple(speculative.work_intervals), is_kept))
+
+    def _end_overlap(self, *, is_kept: bool) -> None:
+        """End the overlapped steps, if any, and report whether they were used."""
+        overlap, self._overlap = self._overlap, None
+        if overlap is not None:
+            self._report(overlap.report(is_kept=is_kept))
 
     def _require_share_computer(self) -> ShareComputer:
         if self._share_computer is None:

@@ -38,12 +38,15 @@ class RunQueueWait:
             with suppress(OSError):
                 self._schedstat = os.open(schedstat_path(), os.O_RDONLY | os.O_CLOEXEC)
 
-    def begin(self) -> int:
-        """Mark the start of some work, and return the time from ``time.perf_counter_ns``."""
+    def begin(self, waited_ns: int = 0) -> int:
+        """Mark the start of some work, and return the time from ``time.perf_counter_ns``.
+
+        ``waited_ns`` is the run-queue wait of an earlier part of the same work.
+        """
         # The thread may be preempted between the two reads. Reading the clock first at the start
         # and last at the end ensures that the measured wait lies within the elapsed time.
         started_ns = time.perf_counter_ns()
-        self._total_at_begin_ns = self.total_ns()
+        self._total_at_begin_ns = self.total_ns() - waited_ns
         return started_ns
 
     def worked_ns(self, started_ns: int) -> int:

@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import reduce
 from typing import Final
 
@@ -13,8 +14,22 @@ from greedw_daemon.worker.fault import WorkerFault
 from greedw_daemon.worker.job_loading import OpenedJob
 from greedw_daemon.worker.messages import BucketReady, Compute, Computed, Evaluate, Report
 from greedw_daemon.worker.pieces import Piece, WorkerShare, whole_pieces
-from greedw_daemon.worker.speculation import SpeculativeRoundRun
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
+
+
+@dataclass(frozen=True, slots=True)
+class ComputedPrefix:
+    """The first samples of a share, which were computed before the share was requested.
+
+    ``rest`` holds the share's other samples. ``run_queue_ns`` is the part of ``worked_ns`` spent
+    waiting for a core. ``reported_buckets`` is 0 unless the prefix is the whole share.
+    """
+
+    rest: tuple[UnitRun, ...]
+    metrics: MetricSums
+    worked_ns: int
+    run_queue_ns: int = 0
+    reported_buckets: int = 0
 
 
 class ShareComputer:
@@ -34,18 +49,19 @@ class ShareComputer:
         self._throttle = WorkerThrottle(report, is_aborted)
         self._fault = WorkerFault.from_environment()
 
-    def compute(
-        self, request: Compute, speculative: SpeculativeRoundRun | None, apply_ns: int
-    ) -> None:
-        """Compute a share. If it is aborted, send a placeholder report that the daemon ignores."""
-        try:
-            self._compute(request, speculative, apply_ns)
-        except ShareAbortedError:
-            self._report(Computed(request.index, request.ballot, MetricSums(0, math.nan, 0), 0))
+    def compute(self, request: Compute, prefix: ComputedPrefix | None, apply_ns: int) -> bool:
+        """Compute a share, and return whether its loss is finite.
 
-    def _compute(
-        self, request: Compute, speculative: SpeculativeRoundRun | None, apply_ns: int
-    ) -> None:
+        If the share is aborted, send a placeholder report that the daemon ignores.
+        """
+        try:
+            report = self._compute(request, prefix, apply_ns)
+        except ShareAbortedError:
+            report = Computed(request.index, request.ballot, MetricSums(0, math.nan, 0), 0)
+        self._report(report)
+        return math.isfinite(report.metric_sums.loss_sum)
+
+    def _compute(self, request: Compute, prefix: ComputedPrefix | None, apply_ns: int) -> Computed:
         """Compute a share piece by piece. If it extends an earlier share, add to that partial sum.
 
         Each bucket is added to the sum as soon as the backward pass completes it, so the buckets of
@@ -53,27 +69,23 @@ class ShareComputer:
 
         Args:
             request: the share.
-            speculative: the speculative round that computed the share's first samples, if any.
+            prefix: the samples of a speculative round or of overlapped steps, if any.
             apply_ns: time that applying the previous round's result took.
         """
         opened = self.opened
-        ranges, partials, reported_buckets, worked_ns = request.ranges, list[MetricSums](), 0, 0
-        if speculative is None:
+        partials = [] if prefix is None else [prefix.metrics]
+        if prefix is None:
             self._throttle.sleep()
-        else:
-            ranges, reported_buckets, worked_ns = (
-                speculative.rest_of(request),
-                speculative.reported_buckets,
-                speculative.worked_ns,
-            )
-            assert speculative.metrics is not None, "the speculative round has finished"
-            partials.append(_mark_non_finite(speculative.metrics, is_finite=speculative.is_finite))
+            prefix = ComputedPrefix(request.ranges, MetricSums(0, 0.0, 0), 0)
+        ranges, worked_ns = prefix.rest, prefix.worked_ns
         self._throttle.begin(request.allowed_percent)
         units, replica = sum(run.units for run in request.ranges), opened.replica
         if opened.spec.local is not None and replica.accumulates and not request.extends:
             opened.memory.release_sum(request.own_vector)  # written only after the last step
-        replica.begin_share(units, self._throttle.step_done, extends=request.extends)
-        started_ns = opened.run_queue.begin() - worked_ns
+        replica.begin_share(
+            units, self._throttle.step_done, extends=request.extends or bool(partials)
+        )
+        started_ns = opened.run_queue.begin(prefix.run_queue_ns) - worked_ns
         share: WorkerShare | None = None
         pieces = whole_pieces(ranges)
         if partials and not ranges:
@@ -94,12 +106,12 @@ class ShareComputer:
             last = Piece(UnitRun(0, 0), is_last=True)
             partials.append(self._compute_piece(request, last, adds=request.extends))
         elif not has_computed_last_piece:  # the rest was stolen, or was computed speculatively
-            unreported = opened.memory.layout.gradient.send_order[reported_buckets:]
+            unreported = opened.memory.layout.gradient.send_order[prefix.reported_buckets :]
             finite = [self.finish_bucket(request, bucket) for bucket in unreported]
-            partials[-1] = _mark_non_finite(partials[-1], is_finite=all(finite))
+            partials[-1] = mark_non_finite(partials[-1], is_finite=all(finite))
         started_ns += self._throttle.slept_ns + (share.idle_ns if share else 0)
-        self._report(share_report(opened, request, partials, started_ns, apply_ns))
         self._throttle.end(time.perf_counter_ns() - started_ns + apply_ns)
+        return share_report(opened, request, partials, started_ns, apply_ns)
 
     def finish_bucket(self, request: Compute, bucket: int) -> bool:
         """Report a bucket as ready, then return whether it is finite, checked while it is sent."""
@@ -129,7 +141,7 @@ class ShareComputer:
         gradient = None if stays_in_replica else addend if adds else own
         on_ready: Callable[[int], None] = (lambda _bucket: None) if stays_in_replica else ready
         metrics = opened.guard.compute(request.round_number, piece.samples, gradient, on_ready)
-        return _mark_non_finite(metrics, is_finite=is_finite)
+        return mark_non_finite(metrics, is_finite=is_finite)
 
 
 def share_report(
@@ -147,7 +159,7 @@ def share_report(
     return Computed(request.index, request.ballot, total, compute_us, apply_ns // 1000, waited_us)
 
 
-def _mark_non_finite(partial: MetricSums, *, is_finite: bool) -> MetricSums:
+def mark_non_finite(partial: MetricSums, *, is_finite: bool) -> MetricSums:
     """Return the metrics, with a NaN loss if a gradient is not finite.
 
     The decision to skip a round depends only on the loss.

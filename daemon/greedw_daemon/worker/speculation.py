@@ -24,9 +24,10 @@ from greedw_daemon.worker.messages import (
     Inbox,
     Request,
 )
+from greedw_daemon.worker.share_computer import ComputedPrefix, mark_non_finite
 from greedw_daemon.worker.shared_memory import SharedMemory
 from greedw_p2p.jobs.replica import SpeculativeReplica
-from greedw_p2p.reduction.parts import MetricSums, UnitRun
+from greedw_p2p.reduction.parts import MetricSums
 
 
 class SpeculationCanceledError(Exception):
@@ -103,9 +104,12 @@ class SpeculativeRoundRun:
         """Return whether a share starts with this round's samples, on the same state."""
         return self.is_committed and self._request.is_prefix_of(request)
 
-    def rest_of(self, request: Compute) -> tuple[UnitRun, ...]:
-        """Return the remaining units of a share that starts with this round's samples."""
-        return self._request.remainder_of(request)
+    def prefix_of(self, request: Compute) -> ComputedPrefix:
+        """Return the finished round as the beginning of a share; requires ``is_prefix_of``."""
+        assert self.metrics is not None, "the speculative round has finished"
+        rest = self._request.remainder_of(request)
+        metrics = mark_non_finite(self.metrics, is_finite=self.is_finite)
+        return ComputedPrefix(rest, metrics, self.worked_ns, reported_buckets=self.reported_buckets)
 
     # -- execution -------------------------------------------------------------------------------
 
@@ -156,9 +160,10 @@ class SpeculativeRoundRun:
         """Record a final gradient bucket, and report it if this round is the confirmed share."""
         self._final_buckets.append(bucket)
         self._poll_requests()
-        if self.confirmed_request is not None and not self.rest_of(self.confirmed_request):
+        confirmed = self.confirmed_request
+        if confirmed is not None and not self._request.remainder_of(confirmed):
             for unreported in self._final_buckets[self.reported_buckets :]:
-                self.is_finite = self._finish(self.confirmed_request, unreported) and self.is_finite
+                self.is_finite = self._finish(confirmed, unreported) and self.is_finite
             self.reported_buckets = len(self._final_buckets)
 
     def _poll_requests(self) -> None:

@@ -10,6 +10,7 @@ Its schedulers advance by the total number of steps of all machines.
 
 import math
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 
@@ -35,8 +36,18 @@ from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
 from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotArray, SnapshotContent, pieces_of
 
 
+class _Overlap(Enum):
+    """The stage of a trajectory that began before its round."""
+
+    AWAITS_RESULT = auto()
+    MERGED = auto()
+
+
 class LocalSgdTorchReplica:
-    """Implements :class:`greedw_p2p.jobs.replica.Replica`. ``trainer`` runs the ``inner_spec``."""
+    """Implements :class:`greedw_p2p.jobs.replica.OverlappingReplica`.
+
+    ``trainer`` runs the ``inner_spec``.
+    """
 
     accumulates = True
     arithmetic = 0
@@ -52,6 +63,7 @@ class LocalSgdTorchReplica:
         """Whether the model has the agreed parameters."""
 
         self._trajectory: Trajectory | None = None
+        self._overlap: _Overlap | None = None
         self._earlier_sum: Floats | None = None
         """The sum that was written before the share was extended; None if it was not extended."""
 
@@ -74,6 +86,7 @@ class LocalSgdTorchReplica:
         self.trainer.initialize()
         self._copy_to_host(self._agreed)
         self._is_at_agreed, self._trajectory, self._steps = True, None, 0
+        self._overlap = None
 
     def digest(self) -> StateDigest:
         """Return the hash of the agreed parameters."""
@@ -101,6 +114,7 @@ class LocalSgdTorchReplica:
             on_piece()
         self.trainer.optimizer.load(snapshot, on_piece)
         self._is_at_agreed, self._trajectory, self._steps = False, None, 0
+        self._overlap = None
 
     def observe(self, evaluation: HeldOutLoss | None) -> None:
         """Pass the held-out loss to the schedulers immediately, as no local step may follow."""
@@ -112,12 +126,20 @@ class LocalSgdTorchReplica:
     def begin_share(self, samples: int, step_done: Callable[[], None], *, extends: bool) -> None:
         """Start a trajectory at the agreed parameters, or continue the previous one."""
         self._step_done, self._earlier_sum = step_done, None
-        if extends and self._trajectory is not None:
-            self._earlier_sum = aligned_floats(len(self._agreed))
-            self._write_sum(self._earlier_sum, self._trajectory)
-        else:
+        overlap, self._overlap = self._overlap, None
+        if not extends or self._trajectory is None or overlap is _Overlap.AWAITS_RESULT:
             self._return_to_agreed()
             self._trajectory = Trajectory(self._spec, samples)
+        elif overlap is _Overlap.MERGED:
+            self._trajectory.samples = samples
+        else:
+            self._earlier_sum = aligned_floats(len(self._agreed))
+            self._write_sum(self._earlier_sum, self._trajectory)
+
+    def begin_overlap(self, samples: int) -> None:
+        """Start the next round's trajectory at the local parameters."""
+        self._trajectory, self._overlap = Trajectory(self._spec, samples), _Overlap.AWAITS_RESULT
+        self._step_done, self._earlier_sum = lambda: None, None
 
     def compute(
         self,
@@ -159,7 +181,11 @@ class LocalSgdTorchReplica:
         """Subtract the mean parameter delta from the agreed parameters."""
         del round_number
         np.subtract(self._agreed, self._sums.mean_of(result), out=self._agreed)
-        self._is_at_agreed, self._trajectory, self._earlier_sum = False, None, None
+        self._is_at_agreed, self._earlier_sum = False, None
+        if self._overlap is _Overlap.AWAITS_RESULT:
+            self._merge()
+        else:
+            self._trajectory = self._overlap = None
 
     def train(self, round_number: int) -> MetricSums:
         """Fail, because a job with local SGD never runs in single-node mode."""
@@ -167,8 +193,14 @@ class LocalSgdTorchReplica:
 
     def evaluate(self, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples with the agreed parameters."""
-        self._return_to_agreed()
-        return self.trainer.evaluate(0, start, count)
+        if self._overlap is None:
+            self._return_to_agreed()
+            return self.trainer.evaluate(0, start, count)
+        local = self._local_parameters()
+        self._copy_to_model(self._agreed)
+        metrics = self.trainer.evaluate(0, start, count)
+        self._copy_to_model(local)
+        return metrics
 
     def is_device_lost(self) -> bool:
         """Return whether the device has become unusable for this process."""
@@ -177,7 +209,10 @@ class LocalSgdTorchReplica:
     def _take_step(self, round_number: int, positions: range, trajectory: Trajectory) -> MetricSums:
         """Take one step, or skip it if its loss or its gradient is not finite."""
         rate = self._spec.learning_rate * trajectory.step_factor(round_number)
-        position = StepPosition(self._steps, rate, trajectory.job_step(round_number))
+        job_step = trajectory.job_step(round_number)
+        if self._overlap is not None:  # a snapshot needs the schedulers at the end of its round
+            job_step = self._spec.steps_before(round_number)
+        position = StepPosition(self._steps, rate, job_step)
         self._is_at_agreed = False
         step = inner_round(self._spec, round_number, positions.start)
         metrics = self.trainer.train(step, positions, position)
@@ -188,11 +223,31 @@ class LocalSgdTorchReplica:
             self._device_fault = metrics.fault
         return MetricSums(len(positions), 0.0, 0, skipped=len(positions), fault=metrics.fault)
 
+    def _merge(self) -> None:
+        """Move the local parameters halfway to the agreed ones.
+
+        Adding only the overlapped progress to the agreed parameters was no better for short
+        exchanges, and needed 15 to 40 % more time for long ones.
+        """
+        local = self._local_parameters()
+        local -= self._agreed
+        local *= np.float32(0.5)
+        local += self._agreed
+        self._copy_to_model(local)
+        self._overlap = _Overlap.MERGED
+
     def _return_to_agreed(self) -> None:
         if not self._is_at_agreed:
-            agreed = torch.from_numpy(self._agreed)
-            self._state.assign(lambda first, part: part.copy_(agreed[first : first + len(part)]))
+            self._copy_to_model(self._agreed)
         self._is_at_agreed, self._trajectory = True, None
+
+    def _local_parameters(self) -> Floats:
+        self._copy_to_host(local := aligned_floats(len(self._agreed)))
+        return local
+
+    def _copy_to_model(self, vector: Floats) -> None:
+        source = torch.from_numpy(vector)
+        self._state.assign(lambda first, part: part.copy_(source[first : first + len(part)]))
 
     def _copy_to_host(self, vector: Floats) -> None:
         target, position = torch.from_numpy(vector), 0

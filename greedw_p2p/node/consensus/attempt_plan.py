@@ -30,12 +30,14 @@ def next_samples(
     """Return a node's predicted samples in the round after an attempt.
 
     The prediction holds if the same nodes take part and the shares are not rebalanced immediately.
-    Return None if no round follows, or if the node has no samples in it.
+    Return None if no round follows, or if the node has no samples in it. An evaluation may come
+    first only with overlapped local steps, which survive it.
     """
-    number = job.next_round + 1
-    if kind is not EntryKind.ROUND or not job.spec.continues_after(number):
+    spec, number = job.spec, job.next_round + 1
+    follows = number < spec.rounds if spec.overlap_steps else spec.continues_after(number)
+    if kind is not EntryKind.ROUND or not follows:
         return None
-    start, stop = job.spec.batch_range(number)
+    start, stop = spec.batch_range(number)
     micro_batch_size, max_percent = view.workload.micro_batch_size, view.workload.max_share_percent
     spans = spans_for_attempt(
         (plan.nodes,), stop - start, view.next_share_speeds, micro_batch_size, max_percent
