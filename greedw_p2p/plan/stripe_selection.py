@@ -9,7 +9,7 @@ from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
-from greedw_p2p.plan.costs.network import Network, network_of
+from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.rooted_trees import eccentricities, rerooted
 from greedw_p2p.plan.costs.sizes import chunk_bytes_of
 from greedw_p2p.plan.prediction import min_predicted_ns, predicted_ns
@@ -24,7 +24,7 @@ from greedw_p2p.plan.trees.candidates import (
     uses_unreachable_pairs,
 )
 from greedw_p2p.plan.trees.rings import SHARDS_MAX, rotate_ring
-from greedw_p2p.view import Stripe, Tree, View, Workload
+from greedw_p2p.view import Stripe, Tree, Workload
 
 GAIN_PERCENT: Final = 8
 """Hysteresis: minimum predicted gain, in percent, for replacing the current stripes. New stripes
@@ -240,9 +240,3 @@ def _with_stable_root(
         predict(stripes, network, workload), predict(rerooted_stripes, network, workload)
     )
     return stripes if is_better else rerooted_stripes
-
-
-def all_reduce_ns(view: View, nbytes: int, style: PlanStyle = PlanStyle.AUTO) -> int:
-    """Return the predicted time of the best all-reduce of ``nbytes`` over the view's links."""
-    network, workload = network_of(view), Workload(nbytes, style)
-    return predict(select_for_network(network, workload, (), view.root), network, workload)

@@ -53,9 +53,9 @@ def _local_sgd_lines(choice: ModeChoice) -> list[str]:
     if choice.overlap_steps:
         details.append("and training continues during the all-reduce")
     source = "measured in an earlier job" if choice.is_noise_measured else "a cautious estimate"
-    return [
-        f"An all-reduce takes {all_reduce} and a step {step}: using {steps} per round. "
-        f"{', '.join(details)}.",
+    timing = f"An all-reduce takes {all_reduce} and a step {step}: using {steps} per round."
+    length = (
         f"For the loss that one machine reaches, local SGD needs about {choice.samples_factor:.1f} "
-        f"times as many steps ({source}). The job keeps its length; lengthen it to get that loss.",
-    ]
+        f"times as many steps ({source}). The job keeps its length; lengthen it to get that loss."
+    )
+    return [timing, f"{', '.join(details)}.", length]

@@ -42,15 +42,6 @@ def check_local_sgd_supported(kind: str, reduction: Reduction | None) -> None:
         )
 
 
-def local_sgd_obstacle(spec: JobSpec, *, is_tuned_for_one_machine: bool) -> str:
-    """Return why greedw does not choose local SGD for a job; empty if it may."""
-    try:
-        check_local_sgd_supported(spec.kind, spec.reduction)
-    except DaemonError as error:
-        return str(error)
-    return ""
-
-
 def with_local_steps(spec: JobSpec, steps: int, members: int, *, stealing: bool) -> JobSpec:
     """Convert a job with one step per round into a local SGD job.
 

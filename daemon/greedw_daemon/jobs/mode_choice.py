@@ -9,13 +9,15 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from math import ceil
+from statistics import harmonic_mean
 from typing import Final
 
 import msgspec
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.jobs.goodput import ASSUMED_NOISE_BATCHES, samples_factor
-from greedw_p2p.jobs.registry import allows_solo
+from greedw_p2p.jobs.kinds import TEXT_CNN
+from greedw_p2p.jobs.registry import allows_overlap, allows_solo
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.plan.mode import Mode, select
 from greedw_p2p.plan.shares.allocation import count_micro_batches, makespan_ns, split
@@ -26,6 +28,12 @@ fewer averages."""
 
 STEPS_GROWTH: Final = 1.15
 """Ratio of consecutive candidates for the local steps. Goodput is flat near its maximum."""
+
+OVERLAP_WASTE: Final = 0.3
+"""Progress that a step loses if it is taken during an all-reduce, because it starts from stale
+parameters (``benchmarks/local_sgd_methods.py``)."""
+
+OVERLAP_SPEEDUP_MIN: Final = 1.05
 
 RECOMMENDED_SPEEDUP_MIN: Final = 1.2
 """``--fastest`` is recommended if it is predicted to be faster by this factor."""
@@ -90,6 +98,11 @@ class Measurements:
     noise_batches: float | None = None
 
     @property
+    def mean_step_ns(self) -> int:
+        """The time of a step on a machine with the participants' mean throughput."""
+        return round(harmonic_mean(self.step_ns.values()))
+
+    @property
     def speedup(self) -> float:
         """The participants' total throughput, relative to the fastest one."""
         return min(self.step_ns.values()) * sum(1 / ns for ns in self.step_ns.values())
@@ -107,9 +120,7 @@ class _Candidate:
     samples_factor: float = 1.0
 
 
-def compare_modes(
-    spec: JobSpec, measured: Measurements, *, may_quantize: bool, obstacle: str = ""
-) -> ModeChoice:
+def compare_modes(spec: JobSpec, measured: Measurements, *, may_quantize: bool) -> ModeChoice:
     """Choose the mode that reaches a loss soonest.
 
     A mode that changes the result must beat the exact ones by the margin in
@@ -119,7 +130,6 @@ def compare_modes(
         spec: the job without local SGD.
         measured: the job's timings.
         may_quantize: whether int8 may replace the job's number format.
-        obstacle: the reason why the job cannot use local SGD, or empty.
     """
     fastest = min(measured.step_ns, key=lambda name: (measured.step_ns[name], name))
     parallel, solo, local = Mode(), Mode(solo=NodeId(fastest)), Mode(is_local_sgd=True)
@@ -133,11 +143,9 @@ def compare_modes(
     quantized = _data_parallel(spec, measured, reduction)
     if select(solo, {solo: default.progress_ns, parallel: quantized.progress_ns}) == parallel:
         best, candidates[parallel] = parallel, quantized
-    members = len(measured.step_ns)
-    obstacle = obstacle or _size_obstacle(spec, members)
+    obstacle = _local_sgd_obstacle(spec, measured)
     if not obstacle:
-        rounds = (_local_sgd(measured, reduction, steps) for steps in _local_steps(spec, members))
-        candidates[local] = min(rounds, key=lambda candidate: candidate.progress_ns)
+        candidates[local] = _best_local_sgd(spec, measured, reduction)
         best = select(best, {mode: _costs(candidates)[mode] for mode in (best, local)})
     names = {local: ModeName.LOCAL_SGD, parallel: ModeName.DATA_PARALLEL, solo: ModeName.SOLO}
     chosen = candidates[best]
@@ -145,7 +153,7 @@ def compare_modes(
         names[best],
         candidates[local].steps if local in candidates else 1,
         measured.exchange_ns(reduction) / 1e6,
-        members * measured.step_ns[fastest] / measured.speedup / 1e6,
+        measured.mean_step_ns / 1e6,
         {names[mode]: ns / 1e6 for mode, ns in _costs(candidates).items()},
         fastest,
         chosen.round_ns / 1e6,
@@ -173,25 +181,49 @@ def _data_parallel(spec: JobSpec, measured: Measurements, reduction: Reduction) 
     return _Candidate(round_ns, round_ns, reduction)
 
 
-def _local_sgd(measured: Measurements, reduction: Reduction, steps: int) -> _Candidate:
+def _best_local_sgd(spec: JobSpec, measured: Measurements, reduction: Reduction) -> _Candidate:
+    """Return the best number of local steps, with overlap only if that clearly gains."""
+
+    def best(*, overlaps: bool) -> _Candidate:
+        counts = _local_steps(spec, len(measured.step_ns))
+        rounds = (_local_sgd(measured, reduction, steps, overlaps=overlaps) for steps in counts)
+        return min(rounds, key=lambda candidate: candidate.progress_ns)
+
+    blocking, overlapping = best(overlaps=False), best(overlaps=allows_overlap(spec))
+    is_gain = overlapping.progress_ns * OVERLAP_SPEEDUP_MIN <= blocking.progress_ns
+    return overlapping if is_gain else blocking
+
+
+def _local_sgd(
+    measured: Measurements, reduction: Reduction, steps: int, *, overlaps: bool
+) -> _Candidate:
     """Estimate rounds of ``steps`` local steps per member."""
     timings = [(0, ns) for ns in measured.step_ns.values()]
     shares = split(timings, steps * len(timings))
-    round_ns = makespan_ns(timings, shares) + measured.exchange_ns(reduction)
+    exchange_ns, step_ns = measured.exchange_ns(reduction), measured.mean_step_ns
+    # The limit has a spare step, because a member stops anyway when the result arrives.
+    overlap_steps = min(ceil(exchange_ns / step_ns) + 1, 3 * steps // 4) if overlaps else 0
+    hidden_ns = min(exchange_ns, overlap_steps * step_ns)
+    compute_ns = makespan_ns(timings, shares)
+    round_ns = compute_ns + exchange_ns - hidden_ns
     noise = ASSUMED_NOISE_BATCHES if measured.noise_batches is None else measured.noise_batches
     factor = samples_factor(noise, measured.speedup, max(shares))
-    return _Candidate(int(round_ns * factor / sum(shares)), round_ns, reduction, steps, 0, factor)
+    factor *= 1 + OVERLAP_WASTE * hidden_ns / compute_ns
+    progress_ns = int(round_ns * factor / sum(shares))
+    return _Candidate(progress_ns, round_ns, reduction, steps, overlap_steps, factor)
 
 
-def _size_obstacle(spec: JobSpec, members: int) -> str:
-    """Return why a round cannot have a step for each member; empty if it can."""
-    if members < 2:
-        return "only one machine takes part"
-    if spec.samples < members * spec.batch:
-        return "the data has fewer batches than there are machines"
-    if spec.steps_per_round_max < members:
-        return "the script evaluates or saves too often"
-    return ""
+def _local_sgd_obstacle(spec: JobSpec, measured: Measurements) -> str:
+    """Return why a job cannot use local SGD; empty if it can."""
+    members = len(measured.step_ns)
+    obstacles = {
+        "only one machine takes part": members < 2,
+        f"{TEXT_CNN} does not support it": spec.kind == TEXT_CNN,
+        "the program failed on the samples that time it": min(measured.step_ns.values()) <= 1,
+        "the data has fewer batches than there are machines": spec.samples < members * spec.batch,
+        "the script evaluates or saves too often": spec.steps_per_round_max < members,
+    }
+    return next((text for text, applies in obstacles.items() if applies), "")
 
 
 def _local_steps(spec: JobSpec, members: int) -> Iterator[int]:

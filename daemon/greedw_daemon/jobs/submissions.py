@@ -19,7 +19,7 @@ from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
 from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
-from greedw_daemon.jobs.local_sgd_request import local_sgd_obstacle, with_resized_rounds
+from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.mode_choice import (
     RECOMMENDED_SPEEDUP_MIN,
     Measurements,
@@ -90,7 +90,7 @@ class JobSubmitter:
         """Mode choice for the newest job, or None unless the user left the choice to greedw."""
 
         self.fastest_speedup = 0.0
-        """Estimated speedup of the newest job with ``--fastest``, or 0 if too small to recommend."""
+        """Estimated speedup of the newest job with ``--fastest``; 0 if too small to recommend."""
 
         self.data_description: tuple[str, ...] = ()
         """Lines that describe the data of the newest job."""
@@ -296,12 +296,8 @@ class JobSubmitter:
             cache(partial(exchange_ns, snapshot, names.keys(), spec)),
         )
         is_format_free = request.fastest and request.reduction is None
-        return compare_modes(
-            spec,
-            measured,
-            may_quantize=is_format_free and not snapshot.network.is_cpu_bound,
-            obstacle=local_sgd_obstacle(spec, is_tuned_for_one_machine=request.fastest),
-        )
+        may_quantize = is_format_free and not snapshot.network.is_cpu_bound
+        return compare_modes(spec, measured, may_quantize=may_quantize)
 
     def _resolve_excluded(
         self, names_or_ids: Sequence[str], previously_excluded: Collection[NodeId] = ()
