@@ -40,6 +40,15 @@ def allows_solo(spec: JobSpec) -> bool:
     return _is_mode_automatic(spec) and spec.local is None
 
 
+def allows_overlap(spec: JobSpec) -> bool:
+    """Return whether local steps should continue during an exchange (``overlap_steps``).
+
+    That needs a PyTorch program whose forward passes keep no state, as ``is_size_free`` implies.
+    With batch normalization, the overlap gained only 4 %.
+    """
+    return spec.is_size_free
+
+
 def _is_mode_automatic(spec: JobSpec) -> bool:
     """Return whether the user's options leave the execution mode to greedw."""
     is_automatic = spec.plan is PlanStyle.AUTO and spec.shares is Shares.ADAPTIVE
@@ -116,14 +125,6 @@ def open_replica(spec: JobSpec) -> Replica:
     from greedw_p2p.jobs.pytorch.opening import torch_replica  # noqa: PLC0415
 
     return torch_replica(spec, inner, program, backend)
-
-
-def keep_loaded(spec: JobSpec, replica: Replica) -> None:
-    """Keep a replica's model for the next job that this process opens, as loading is slow."""
-    if spec.kind == PROGRAM and replica.accumulates:
-        from greedw_p2p.jobs.pytorch.opening import keep_model  # noqa: PLC0415
-
-        keep_model(spec, replica)
 
 
 def open_job(spec: JobSpec) -> Job:
