@@ -16,7 +16,7 @@ import typer
 
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
-from greedw_cli.jobs.jobs import Without
+from greedw_cli.jobs.jobs import Fastest, Without
 from greedw_cli.jobs.program_start import Extra, Variables
 from greedw_cli.scripts.run_directory import RunDirectory, RunRecord
 from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
@@ -75,13 +75,7 @@ def run(
             ),
         ),
     ] = None,
-    fastest: Annotated[
-        bool,
-        typer.Option(
-            "--fastest",
-            help="Allow local SGD if it reaches the same loss sooner. It changes the result.",
-        ),
-    ] = False,
+    fastest: Fastest = False,
     local_steps: Annotated[
         int | None,
         typer.Option(min=1, hidden=True, help="For tests: --fastest with this many local steps."),

@@ -4,20 +4,22 @@ import os
 import re
 import secrets
 import sys
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import typer
 
 from greedw_cli.console import print_stderr
 from greedw_cli.isolation import daemon_environment
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Submission
+from greedw_cli.jobs.mode_text import mode_lines
 from greedw_cli.jobs.program_start import PackedProgram, upload_program
 from greedw_cli.scripts.run_directory import RunDirectory
 from greedw_cli.waiting import WaitingClient
+from greedw_daemon.jobs.mode_choice import ModeName
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.programs.bundle import collect
 from greedw_p2p.programs.declared_requirements import read_declaration
@@ -77,11 +79,13 @@ class ScriptSubmission:
             "without": self._record.without,
         }
         if self._record.fastest and (obstacle := recipe.local_sgd_obstacle()):
-            print_stderr(f"--fastest has no effect, because {obstacle}. The training is exact.")
+            print_stderr(f"--fastest is not used, and the training is exact: {obstacle}.")
         elif self._record.fastest:
             request |= {"fastest": True, "local_steps": self._record.local_steps}
-        job = str(Submission(client, "train", request).send()["job"])
+        response = Submission(client, "train", request).send()
+        job = str(response["job"])
         print_stderr(f"Job {job}: {settings.steps:,} steps of {request['batch']:,} samples.")
+        _print_mode(response, recipe)
         return job
 
     def _read_samples(self, recipe: Recipe) -> None:
@@ -177,3 +181,14 @@ class ScriptSubmission:
             b"" if start is None else os.fsencode(start.relative_to(root)),
         )
         return replace(program, script=pack(launch))
+
+
+def _print_mode(response: Mapping[str, Any], recipe: Recipe) -> None:
+    """Print the chosen mode, or else recommend ``--fastest`` if the script can use it."""
+    lines, choice = mode_lines(response), response.get("local_steps")
+    if lines and not choice and recipe.local_sgd_obstacle():
+        return
+    if choice and choice["best"] == ModeName.LOCAL_SGD:
+        lines.append("Each step shows its round's mean loss. Checkpoints have no optimizer state.")
+    for line in lines:
+        print_stderr(line)
