@@ -82,6 +82,12 @@ def test_change_that_the_members_do_not_repeat_ends_the_script(run, option, mess
     assert not Path("out/final.pt").exists()
 
 
+def test_fastest_reports_its_mode_and_trains_to_the_end(run):
+    done = run("--fastest", "own_loop.py", "out")
+    assert (done.code, "per step of progress" in done.err) == (0, True), done
+    assert "step 12 loss" in done.out
+
+
 OWN_LOOP = """
 import torch
 model = torch.nn.Linear(1, 1)
@@ -154,3 +160,40 @@ def test_run_survives_ctrl_c_the_death_of_its_daemon_and_of_its_script(form, gre
     assert_same_values("out", "alone")
     again = greedw("run", *state, "--attach", job.id)
     assert (again.code, "Restarting" in again.err, "epoch 40" in again.out) == (0, False, True)
+
+
+def evaluations(output):
+    return "\n".join(re.findall(r"epoch .*", output))
+
+
+def test_local_sgd_on_one_machine_has_pythons_weights_at_each_kept_step(form, greedw):
+    reference = Reference.start("own_loop.py", "alone", "--resume")
+    daemon = form("a", a=ENVIRONMENT).first
+    words = "--local-steps", "3", "own_loop.py", "out", "--resume"
+    done = greedw("run", "--state-dir", daemon.state_dir, *words, limit_s=WAIT_S)
+
+    assert done.code == 0, done
+    assert_same_output(evaluations(done.out), evaluations(reference.output()))
+    assert (newest_job(daemon)["rounds"], newest_job(daemon)["steps_done"]) == (6, 12)
+
+
+def test_local_sgd_continues_with_equal_replicas_when_a_machine_dies(form, greedw, start_greedw):
+    cluster = form("a", "b", "c", **dict.fromkeys("abc", ENVIRONMENT))
+    victim, other, user = cluster.daemons.values()
+    state, paused = ("--state-dir", user.state_dir), Path("paused").absolute()
+    paused.touch()
+    words = "--env", f"PAUSE_FILE={paused}", "own_loop.py", "out", "--long"
+    viewer = start_greedw("run", *state, "--local-steps", "1", *words)
+    assert any("epoch 2" in line for line in viewer.stdout)
+    job = Training(cluster, newest_job(user)["id"])
+    victim.kill()
+    paused.unlink()
+    out = viewer.stdout.read()
+    err = viewer.communicate(timeout=WAIT_S)[1]
+
+    assert viewer.returncode == 0, err
+    ended = job.wait_for_end([other, user], WAIT_S)
+    assert len({status["digests"][name] for name, status in ended.items()}) == 1
+    assert ended[user.name]["rounds"] < ended[user.name]["steps_done"] == 160
+    assert greedw("jobs", "audit", job.id, *state).code == 0
+    assert [int(number) for number in re.findall(r"step (\d+)", out)] == list(range(9, 161))

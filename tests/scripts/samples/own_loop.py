@@ -36,6 +36,7 @@ for step in greedw.train(
     scheduler_interval="epoch",
     accumulate=3,
     clip_norm=0.5,
+    first_step=5 if has("--resume") else 0,
 ):
     print(f"step {step.number} loss {step.loss:.6f}")
     if step.ends_epoch or has("--evaluate-always"):
