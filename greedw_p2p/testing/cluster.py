@@ -186,6 +186,7 @@ class SimCluster:
         alone: bool = False,
         data_dir: str = "",
         may_queue: bool = False,
+        is_trial: bool = False,
     ) -> JobId:
         """Submit a job on a host, and return its id."""
         self._last_request_id += 1
@@ -211,9 +212,8 @@ class SimCluster:
         round_us = measured_round_us(spec, host.unit_us)
         request, rounding = self._last_request_id, host.program.rounding
         self.oracle.queue.submissions[request] = spec.id
-        host.deliver(
-            events.SubmitJob(request, spec, INITIAL_STATE, round_us, rounding, may_queue=may_queue)
-        )
+        fields = request, spec, INITIAL_STATE, round_us, rounding
+        host.deliver(events.SubmitJob(*fields, may_queue=may_queue, is_trial=is_trial))
         return spec.id
 
     def evict(self, number: int, victim: int) -> int:

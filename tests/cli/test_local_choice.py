@@ -1,21 +1,42 @@
-"""How ``greedw train --local-steps auto`` reports its choice."""
+"""How ``greedw train`` reports the execution mode that it chose, or would choose."""
 
-from greedw_cli.jobs.jobs import choice_lines
-from greedw_daemon.jobs.local_sgd_request import ModeChoice, ModeName
+import msgspec
+
+from greedw_cli.jobs.mode_text import mode_lines
+from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
+from greedw_p2p.jobs.spec import Reduction
 
 LOCAL, PLAIN, SOLO = "local SGD: 9.0 ms", "all-reduce every step: 510.0 ms", "pi alone"
 STEP_MS = {ModeName.LOCAL_SGD: 9.0, ModeName.DATA_PARALLEL: 510.0, ModeName.SOLO: 13.0}
 
 
-def lines_of(best: ModeName) -> list[str]:
-    return choice_lines(ModeChoice(best, 31, 502.0, 8.7, STEP_MS, "pi"))
+def lines_of(best, **fields):
+    choice = ModeChoice(best, 31, 502.0, 8.7, STEP_MS, "pi", **fields)
+    return mode_lines({"local_steps": msgspec.to_builtins(choice)})
 
 
-def test_local_sgd_is_reported_with_the_alternatives_and_the_steps_per_round() -> None:
-    comparison, why = lines_of(ModeName.LOCAL_SGD)
-    assert comparison == f"{LOCAL} per step, {SOLO}: 13.0 ms, {PLAIN}"
+def test_local_sgd_is_reported_with_the_alternatives_its_round_and_its_cost_in_steps():
+    fields = {"round_ms": 640.0, "samples_factor": 1.72, "reduction": Reduction.INT8}
+    comparison, why, round_time, length = lines_of(ModeName.LOCAL_SGD, **fields)
+    assert comparison == f"{LOCAL} per step of progress, {SOLO}: 13.0 ms, {PLAIN}"
     assert why == "An all-reduce takes 502.0 ms and a step 8.7 ms: using 31 steps per round."
+    assert round_time == "A round takes about 640.0 ms, with int8 quantization."
+    assert "about 1.7 times as many steps (a cautious estimate)" in length
 
 
-def test_single_node_mode_is_listed_first_if_chosen() -> None:
-    assert lines_of(ModeName.SOLO) == [f"{SOLO}: 13.0 ms per step, {LOCAL}, {PLAIN}"]
+def test_single_node_mode_is_listed_first_and_says_that_more_machines_do_not_help():
+    assert lines_of(ModeName.SOLO) == [
+        f"{SOLO}: 13.0 ms per step of progress, {LOCAL}, {PLAIN}",
+        "More machines would not reach the same loss sooner on these links.",
+    ]
+
+
+def test_obstacle_to_local_sgd_is_named():
+    assert lines_of(ModeName.SOLO, obstacle="why")[1:] == ["Local SGD is not used: why."]
+
+
+def test_job_without_the_option_gets_a_hint_only_with_a_speedup():
+    assert mode_lines({"job": "net-1"}) == []
+    assert mode_lines({"local_times": 1.44}) == [
+        "With --fastest, this job would reach the same loss about 1.4 times as fast."
+    ]

@@ -1,4 +1,4 @@
-"""Job requests for local SGD, and the choice of the execution mode."""
+"""Job requests for local SGD."""
 
 from typing import Any
 
@@ -8,22 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.jobs.local_sgd_request import (
-    LOCAL_BATCH,
-    ROUNDS_MIN,
-    ModeChoice,
-    ModeName,
-    choose_local_steps,
-    compare_modes,
-    with_resized_rounds,
-)
+from greedw_daemon.jobs.local_sgd_request import LOCAL_BATCH, with_resized_rounds
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, JobSpec
 from greedw_p2p.optim.settings import OptimizerKind, ScheduleKind
-
-MS = 1_000_000
 
 
 def spec_of(samples: int = 8000, **options: Any) -> JobSpec:
@@ -55,6 +45,7 @@ def test_defaults_are_small_batches_adamw_and_work_stealing() -> None:
     [
         ({"kind": "text-cnn"}, "text-cnn sends only a few of its word vectors"),
         ({"reduction": "exact"}, "cannot be combined with exact sums"),
+        ({"reduction": "exact", "fastest": True}, "--fastest allows a different result"),
         ({"local_steps": -1}, "local_steps"),
     ],
 )
@@ -74,93 +65,6 @@ def test_round_larger_than_the_data_set_is_rejected_with_the_maximum_step_count(
     with pytest.raises(DaemonError) as refused:
         spec_of(batch=4000)
     assert refused.value.hint == "use a smaller --batch"
-
-
-@pytest.mark.parametrize(
-    ("sending_ms", "step_ms", "epochs", "steps"),
-    [
-        (6600, 2000, 100, 17),  # communication takes a sixth of the time
-        (6600, 20, 10, 27),  # three rounds per epoch
-        (6600, 20, 100, 83),  # one round per epoch
-        (1, 20, 10, 1),
-    ],
-)
-def test_chosen_steps_amortize_communication_and_leave_thirty_rounds(
-    sending_ms: int, step_ms: int, epochs: int, steps: int
-) -> None:
-    spec = spec_of(local_steps=0, epochs=epochs)
-    assert spec.batch == 3 * LOCAL_BATCH
-    chosen = choose_local_steps(spec, 3, all_reduce_ns=sending_ms * MS, step_ns=step_ms * MS)
-    assert (chosen.steps, chosen.sending_ms, chosen.step_ms) == (steps, sending_ms, step_ms)
-    assert spec_of(local_steps=steps, epochs=epochs).rounds >= ROUNDS_MIN
-
-
-def choice_of(
-    sending_ms: int, step_ms: int, *, allow_solo: bool = True, **speeds: float
-) -> ModeChoice:
-    """Compare the execution modes for 100 epochs, by default on three equal machines."""
-    return compare_modes(
-        spec_of(local_steps=0, epochs=100),
-        speeds or {"a": 1, "b": 1, "c": 1},
-        all_reduce_ns=sending_ms * MS,
-        step_ns=step_ms * MS,
-        batch=3 * LOCAL_BATCH,
-        allow_solo=allow_solo,
-    )
-
-
-@pytest.mark.parametrize(
-    ("sending_ms", "step_ms", "best", "takes_ms"),
-    [
-        (
-            6600,
-            2000,
-            ModeName.LOCAL_SGD,
-            796,
-        ),  # three members take 17 steps of 2 s each, plus 6.6 s of communication
-        (6600, 20, ModeName.SOLO, 20),  # local SGD with the 83 steps of an epoch takes 33 ms
-        (1, 300, ModeName.DATA_PARALLEL, 100),  # less communication gains nothing
-    ],
-)
-def test_fastest_mode_is_chosen(
-    sending_ms: int, step_ms: int, best: ModeName, takes_ms: int
-) -> None:
-    found = choice_of(sending_ms, step_ms)
-    assert found.best is best
-    assert found.takes_ms[best] == pytest.approx(takes_ms, rel=0.01)
-
-
-def test_fastest_machine_is_compared_with_the_combined_throughput() -> None:
-    found = choice_of(500, 10, pi=0.25, desk=2, here=1)
-    assert (found.best, found.fastest, found.takes_ms[ModeName.SOLO]) == (ModeName.SOLO, "desk", 5)
-    assert found.step_ms == pytest.approx(3 * 10 / 3.25)
-
-
-def test_solo_mode_is_not_considered_if_it_is_disallowed() -> None:
-    found = choice_of(6600, 20, allow_solo=False)
-    assert found.best is ModeName.LOCAL_SGD
-    assert ModeName.SOLO not in found.takes_ms
-
-
-def test_single_machine_does_not_use_local_sgd() -> None:
-    assert choice_of(0, 20, here=1).best is not ModeName.LOCAL_SGD
-
-
-def test_local_sgd_speedup_is_reported_only_if_at_least_twofold() -> None:
-    assert choice_of(6600, 2000).local_sgd_speedup == pytest.approx(2000 / 796, rel=0.01)
-    assert not choice_of(6600, 100).local_sgd_speedup
-
-
-def test_fallback_to_plain_rounds_keeps_the_requested_settings() -> None:
-    fields = {"kind": "mnist-2nn", "local_steps": 0, "members": 3, "epochs": 5}
-    order = JobRequest.parse(fields | {"warmup_rounds": 2, "evaluate_rounds": 1, "batch": 16})
-    for per_member, batch in ((False, 16), (True, 48)):
-        plain = order.without_local_steps(10, 16, per_member=per_member)
-        spec = plain.spec(JobId("job-1"), DataSetInfo(NO_CONTENT, 8000, 10))
-        assert (spec.local, spec.batch) == (None, batch)
-        assert (spec.optimizer.kind, spec.learning_rate) == (OptimizerKind.ADAMW, 0.001)
-        assert spec.evaluate_rounds * batch == 10 * 3 * 16  # the samples of one local SGD round
-        assert spec.schedule.warmup_rounds == 2 * spec.evaluate_rounds
 
 
 @given(

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
 from greedw_daemon.jobs.resumption import ResumeRequest, resumed_spec
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
@@ -65,12 +66,13 @@ def test_program_without_optimizer_rejects_unused_options(field: str) -> None:
 def test_spec_has_a_stateless_optimizer_that_only_clips_in_every_mode() -> None:
     expected = OptimizerSettings(OptimizerKind.SGD, clip_norm=2.0), 0.0
     automatic = request_of(clip_norm=2.0, local_steps=0, members=2)
-    local = spec_of(automatic).local
+    choices = {mode: ModeChoice(mode, 4, 1.0, 1.0, {}, "a") for mode in ModeName}
+    local = spec_of(automatic.with_mode(choices[ModeName.LOCAL_SGD], 8)).local
     assert local is not None
     assert (local.optimizer, local.momentum) == expected
     for request in (
         request_of(clip_norm=2.0),
-        automatic.without_local_steps(4, 8, per_member=True),
+        automatic.with_mode(choices[ModeName.DATA_PARALLEL], 8),
     ):
         spec = spec_of(request)
         assert (spec.optimizer, spec.momentum) == expected

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from greedw_daemon.checkpoints import manifest
 from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.jobs.local_sgd_request import ROUNDS_MIN, choose_local_steps, with_resized_rounds
+from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.resumption import ResumeRequest, resumed_spec
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
@@ -106,20 +106,6 @@ def test_inspection_of_a_program_gets_the_length() -> None:
 
     assert length(epochs=3) == (3, 0)
     assert length(steps=7)[1] == 7
-
-
-def test_automatic_local_steps_leave_enough_rounds() -> None:
-    spec = spec_of(100_000, steps=600, local_steps=0, members=2)
-    choice = choose_local_steps(spec, 2, all_reduce_ns=10**12, step_ns=1)
-    assert spec_of(100_000, steps=600, local_steps=choice.steps, members=2).rounds == ROUNDS_MIN
-
-
-@pytest.mark.parametrize("per_member", [False, True])
-def test_job_without_local_steps_trains_on_the_same_samples(*, per_member: bool) -> None:
-    request = JobRequest("mnist-2nn", steps=60, batch=10, local_steps=0, members=3)
-    plain = request.without_local_steps(4, 10, per_member=per_member)
-    spec = plain.spec(JOB, DataSetInfo(NO_CONTENT, 9000, 10))
-    assert spec.samples_between(0, spec.rounds) == 600
 
 
 @pytest.mark.parametrize("steps", [3, 300])

@@ -1,21 +1,27 @@
 """Estimation of a computation's fixed cost from synthetic timings."""
 
+import itertools
 from collections.abc import Callable
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.worker.calibration import (
     APPLY_BUDGET_NS,
     BUDGET_NS,
     PASSES_MAX,
     SAMPLES_MAX,
     FixedCost,
+    calibrate_job,
     fit_cost,
     measure_apply_ns,
 )
+from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.cost import JobCost
+from greedw_p2p.jobs.registry import open_data, open_replica
+from greedw_p2p.kernels.arrays import aligned_floats
 
 
 def _times(fixed_ns: int, unit_ns: int, sizes: list[int]) -> Callable[[int], int]:
@@ -180,3 +186,17 @@ def test_fixed_cost_stays_within_bounds_for_any_timings(
         cost.record_share(count, compute_us)
         assert 0 <= cost.units <= SAMPLES_MAX
         assert 0 <= cost.fixed_us_of(compute_us, count) <= compute_us
+
+
+def test_cpu_quota_bounds_the_time_of_a_pass_that_ran_at_full_speed() -> None:
+    spec = JobRequest("mnist-2nn", batch=64).spec(JobId("job-1"), open_data("mnist-2nn", ""))
+    replica = open_replica(spec)
+    replica.warm()
+    replica.initialize()
+    gradient = aligned_floats(replica.layout.gradient.elements)
+
+    def apply_ns(quota_step_ns: int) -> float:
+        now_ns, quota_ns = (itertools.count(0, step).__next__ for step in (1_000, quota_step_ns))
+        return calibrate_job(replica, gradient, spec, now_ns, quota_ns=quota_ns).apply_ns
+
+    assert (apply_ns(0), apply_ns(4_000)) == (1_000, 4_000)

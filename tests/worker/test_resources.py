@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.configuration.options import parse_settings
-from greedw_daemon.system.cgroup_limits import default_threads, free_bytes, processors
+from greedw_daemon.system.cgroup_limits import cpu_quota, default_threads, free_bytes, processors
 from greedw_daemon.worker.hosting.process import worker_environment
 from greedw_daemon.worker.resources import WorkerResources, resolve_threads
 from greedw_p2p.errors import ConfigError
@@ -101,6 +101,7 @@ def test_cgroup_v2_limits_restrict_processors_and_free_memory(tmp_path: Path) ->
     (service / "cpu.max").write_text("max 100000\n")
     (service.parent / "cpu.max").write_text("150000 100000\n")
     assert processors(tmp_path / "groups", own) == 1
+    assert cpu_quota(tmp_path / "groups", own) == 1.5
     (service / "memory.max").write_text("max\n")
     for name, text in (("max", "5000"), ("current", "4500"), ("stat", "anon 1\ninactive_file 300")):
         (service.parent / f"memory.{name}").write_text(text)

@@ -100,7 +100,7 @@ class Measurements:
     @property
     def mean_step_ns(self) -> int:
         """The time of a step on a machine with the participants' mean throughput."""
-        return round(harmonic_mean(self.step_ns.values()))
+        return round(harmonic_mean(list(self.step_ns.values())))
 
     @property
     def speedup(self) -> float:

@@ -24,7 +24,6 @@ def test_note_explains_only_a_changed_number_of_steps(make_job: MakeJob) -> None
     job = make_job(steps=64, batch=96)
     assert steps_note(job, None) == steps_note(job, 64) == ""
     assert steps_note(job, 50) == "--steps 50 is rounded up to 64, a whole number of rounds"
-    assert steps_note(job, 192).endswith("--steps 192 take 64 steps of 96 samples")
 
 
 def test_dashboard_counts_a_partial_last_epoch(make_job: MakeJob) -> None:
