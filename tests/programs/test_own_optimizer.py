@@ -116,11 +116,14 @@ def test_local_sgd_schedulers_follow_the_job_on_unequal_and_joining_machines(
         rounds.step([(0, 4), (4, 2)])
     joiner.load(snapshot_of(rounds.replica), no_progress)
     rounds.replicas.append(joiner)
-    rounds.step([(0, 3), (3, 2), (5, 1)])
-    assert len({replica.digest() for replica in rounds.replicas}) == 1
-    optimizers = [replica.trainer.optimizer._parts._parts[0] for replica in rounds.replicas]
-    rates = [optimizer.param_groups[0]["lr"] for optimizer in optimizers]
+    result = rounds.mean([(0, 3), (3, 2), (5, 1)])
+    groups = [one.trainer.optimizer._parts._parts[0].param_groups[0] for one in rounds.replicas]
+    rates = [group["lr"] for group in groups]
     assert rates == pytest.approx([0.1 * 0.9**step for step in (12 + 4, 12 + 3, 12)])
+    for replica in rounds.replicas:
+        replica.apply(rounds.number, result)
+    assert len({replica.digest() for replica in rounds.replicas}) == 1
+    assert [group["lr"] for group in groups] == pytest.approx([0.1 * 0.9**18] * 3)
 
 
 def test_repair_takes_the_parameters_and_keeps_the_optimizer_state(

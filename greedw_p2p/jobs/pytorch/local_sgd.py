@@ -179,8 +179,9 @@ class LocalSgdTorchReplica:
 
     def apply(self, round_number: int, result: Gradient) -> None:
         """Subtract the mean parameter delta from the agreed parameters."""
-        del round_number
         np.subtract(self._agreed, self._sums.mean_of(result), out=self._agreed)
+        if isinstance(optimizer := self.trainer.optimizer, OwnOptimizer):
+            optimizer.advance_schedulers(self._spec.steps_before(round_number + 1))
         self._is_at_agreed, self._earlier_sum = False, None
         if self._overlap is _Overlap.AWAITS_RESULT:
             self._merge()
