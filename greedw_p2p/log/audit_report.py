@@ -198,14 +198,7 @@ def _sample_correction(spec: JobSpec, fault: AuditFault) -> int:
 
 def _samples_of(spec: JobSpec, first: int, stop: int) -> int:
     """Return the number of samples in the rounds [first, stop); 0 if the range is empty."""
-    if stop <= first:
-        return 0
-
-    def before(round_number: int) -> int:
-        epoch, in_epoch = divmod(round_number, spec.rounds_per_epoch)
-        return epoch * spec.samples + min(in_epoch * spec.batch, spec.samples)
-
-    return before(stop) - before(first)
+    return spec.samples_between(first, stop) if first < stop else 0
 
 
 def _spans(rounds: Iterable[Rounds]) -> tuple[RoundSpan, ...]:

@@ -199,6 +199,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     metrics: dict[str, float | None] = {}
     """The values of a program's ``metrics()`` after round ``accuracy_round``; None if unknown."""
 
+    steps_done: int = 0
+    """The optimizer steps of the first ``round`` rounds; with local SGD, those of all nodes."""
+
     live: LiveStatus | None = None
     """The solo trainer's progress beyond ``round``. It is lost if the trainer fails."""
 

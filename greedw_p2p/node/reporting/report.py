@@ -357,6 +357,7 @@ def job_status(
         held_out_skipped=0 if state is None else state.held_out_skipped,
         skips=skips,
         steps=spec.steps,
+        steps_done=0 if state is None else spec.steps_before(state.next_round),
         metrics=dict.fromkeys(spec.metric_names) if state is None else state.metrics,
     )
 
