@@ -143,9 +143,11 @@ def test_fastest_keeps_the_models_defaults_and_counts_rounds_as_steps_of_one_mac
     assert long_warmup.schedule.warmup_rounds == pytest.approx(long_warmup.rounds / 2, abs=1)
 
 
-def test_fastest_divides_a_small_batch_finely_for_data_parallel_rounds():
-    assert spec_of(request_of(batch=32, **PROGRAM)).micro_batch_size == 2
-    assert spec_of(request_of(batch=32, fastest=False, **PROGRAM)).micro_batch_size == 16
+def test_small_batch_is_divided_finely_unless_the_micro_batch_size_matters():
+    request = request_of(batch=32, fastest=False, **PROGRAM)
+    assert spec_of(request).micro_batch_size == 2
+    assert spec_of(request, is_size_free=False).micro_batch_size == 16
+    assert spec_of(request_of(batch=1024, **PROGRAM)).micro_batch_size == 16
 
 
 @pytest.mark.parametrize("float32_ms", [1, 100_000])

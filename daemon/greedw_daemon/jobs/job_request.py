@@ -62,8 +62,8 @@ WHOLE_BATCH_MAX: Final = 65_536
 """Maximum size of a batch that cannot be split; the upper bound of ``MicroBatchSize``."""
 
 STEP_UNITS_MIN: Final = 16
-"""Number of work units in a step of a script or of ``fastest``, if it has enough samples. Such
-batches are chosen for one machine, and shares can follow the speeds only in whole units."""
+"""Number of work units in a program's step, if it has enough samples. Batches for one machine are
+often small, and shares can follow the machines' speeds only in whole units."""
 
 WARMUP_DIVISOR: Final = 10
 """``fastest`` lengthens a warm-up to at most a tenth of the job."""
@@ -443,6 +443,10 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def _default_batch(self) -> int:
         return LOCAL_BATCH if self._has_local_defaults else defaults_of(self.kind).batch
 
+    @property
+    def _is_size_fixed(self) -> bool:
+        return self.micro_batch is not None or self.reduction is Reduction.EXACT
+
     def _micro_batch_size(self, batch: int, findings: ProgramFindings | None) -> int:
         """Return the micro-batch size: the whole batch if the program's samples interact."""
         if findings is not None and findings.script is not None:
@@ -456,8 +460,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                     exit_code=Exit.WRONG_USAGE,
                 )
             return batch
-        is_size_free = findings is not None and findings.is_size_free and self.micro_batch is None
-        if is_size_free and self.fastest and not self.local_steps:
+        if findings is not None and findings.is_size_free and not self._is_size_fixed:
             return _small_unit(batch)
         uses_micro_batches = self.kind == PROGRAM or self.reduction is Reduction.EXACT
         return _or_default(self.micro_batch, MICRO_BATCH) if uses_micro_batches else 1
@@ -479,8 +482,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return None
         digest = ContentDigest(bytes.fromhex(self.program))
         precision = self.precision or Precision.FLOAT32
-        is_size_fixed = self.micro_batch is not None or self.reduction is Reduction.EXACT
-        if findings is not None and is_size_fixed:
+        if findings is not None and self._is_size_fixed:
             findings = msgspec.structs.replace(findings, is_size_free=False)
         return ProgramSettings(digest, self.program_bytes, precision, findings)
 

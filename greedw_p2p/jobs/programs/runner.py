@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from greedw_p2p.data.permutation import EpochOrders
+from greedw_p2p.jobs.kinds import MICRO_BATCH
 from greedw_p2p.jobs.programs.inspection import TRIAL_SAMPLES, ModelRecipe
 from greedw_p2p.jobs.programs.share_tracker import ShareTracker, split
 from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobSpec
@@ -156,7 +157,7 @@ class ProgramRunner:
             ProgramError: the program fails on a held-out sample.
         """
         total, stop = MetricSums(0, 0.0, 0), start + count
-        size = min(self._spec.micro_batch_size, self.size_limit)
+        size = min(MICRO_BATCH, self.size_limit) if self._spec.is_size_free else self.size_limit
         micro_batches = [
             MicroBatch(HELD_OUT, first, min(first + size, stop))
             for first in range(start, stop, size)
