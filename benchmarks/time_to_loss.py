@@ -3,17 +3,19 @@
     python benchmarks/time_to_loss.py --output results.json --peer-python PYTHON
     python benchmarks/time_to_loss.py --workloads lm --networks home --contenders fastest,ddp
 
-Needs root and iproute2, and torchft for ``diloco``. Four machines have the speeds 2:2:1:1. On
-``home``, each has 20 Mbit/s up and 100 down, and 20 ms of one-way delay separate two pairs of them.
+Needs root and iproute2. ``--peer-python`` needs torchft for ``diloco``, and Hivemind for
+``hivemind``, which runs only if it is named. Four machines have the speeds 2:2:1:1. On ``home``,
+each has 20 Mbit/s up and 100 down, and 20 ms of one-way delay separate two pairs of them.
 Every contender gets the same learning rate search on the first seed. Times exclude the start-up;
-only those of ``greedw --fastest`` include the evaluations. ``ideal`` is three times the batch on a
-free network.
+only those of ``fastest`` and ``hivemind`` include the evaluations. ``ideal`` is three times the
+batch on a free network.
 
 Each measurement is written to ``--output`` immediately, and a later run with the same file takes
 only the missing ones. After a change to greedw, add ``--repeat greedw,fastest``.
 """
 
 import argparse
+import math
 import os
 import sys
 import tempfile
@@ -45,8 +47,14 @@ TITLES: Final = {
     "ddp": "DDP",
     "powersgd": "DDP with PowerSGD",
     "diloco": "torchft DiLoCo",
+    "hivemind": "Hivemind",
 }
-GROUPS: Final = (("greedw", "fastest"), ("alone", "ideal", "ddp", "powersgd", "diloco"))
+ROUND_TITLES: Final = ("greedw --fastest", "steps per round", "predicted round", "measured round")
+GROUPS: Final = (
+    ("hivemind",),
+    ("greedw", "fastest"),
+    ("alone", "ideal", "ddp", "powersgd", "diloco"),
+)
 """Contenders that share their processes. The group with the longest runs starts first."""
 
 NETWORKS: Final = ("home", "gigabit")
@@ -80,9 +88,9 @@ def measure_all(options: argparse.Namespace) -> list[str]:
         return failures
     timing: dict[str, Callable[[int], None]] = {}
     for group, name, network in product(GROUPS, options.workloads, options.networks):
-        chosen = [each for each in group if each in options.contenders]
-        task = partial(measure, options, name, network, chosen)
-        timing[f"{name}, {network}: {', '.join(chosen)}"] = task
+        if chosen := [each for each in group if each in options.contenders]:
+            task = partial(measure, options, name, network, chosen)
+            timing[f"{name}, {network}: {', '.join(chosen)}"] = task
     return run_tasks(timing, options.jobs)
 
 
@@ -99,6 +107,35 @@ def row(contest: Contest, contenders: Sequence[str]) -> list[str]:
         cell = spread(seconds, "s", 0) if contender == "alone" else spread(relative)
         cells.append(cell.replace("inf", "missed").replace(" (missed to missed)", ""))
     return cells
+
+
+def rounds_row(contest: Contest) -> list[str]:
+    """Return the size of the rounds with ``--fastest``, and their predicted and measured time."""
+    name = f"{contest.workload}, {contest.machines.network}"
+    try:
+        runs = contest.runs("fastest")
+    except NotMeasuredError:
+        return [name, *["not measured"] * (len(ROUND_TITLES) - 1)]
+    batch = WORKLOADS[contest.workload].batch
+    return [
+        name,
+        spread((run["round_samples"] / batch for run in runs), digits=0),
+        spread((run["predicted_round_s"] or math.nan for run in runs), "s"),
+        spread((run["round_s"] for run in runs), "s"),
+    ]
+
+
+def print_tables(options: argparse.Namespace) -> None:
+    """Print the stored results."""
+    stored = replace(options.results, is_read_only=True)
+    contests = [
+        Contest(name, Machines(network, 0, options.peer_python), stored, options.seeds)
+        for name, network in product(options.workloads, options.networks)
+    ]
+    head = ["workload", *(TITLES[name] for name in options.contenders)]
+    sys.stdout.write(table(head, (row(contest, options.contenders) for contest in contests)))
+    if "fastest" in options.contenders:
+        sys.stdout.write("\n" + table(ROUND_TITLES, map(rounds_row, contests)))
 
 
 def names(known: Collection[str]) -> Callable[[str], list[str]]:
@@ -125,7 +162,7 @@ def parse() -> argparse.Namespace:
     workloads = "finetune,lm,lm-small-batch,cnn"
     parser.add_argument("--workloads", type=names(WORKLOADS), default=workloads)
     parser.add_argument("--networks", type=names(NETWORKS), default=NETWORKS)
-    parser.add_argument("--contenders", type=names(TITLES), default=list(TITLES))
+    parser.add_argument("--contenders", type=names(TITLES), default=TITLES.keys() - {"hivemind"})
     parser.add_argument("--seeds", type=integers, default="1,2,3")
     parser.add_argument(
         "--jobs", type=int, default=4, help="networks at a time; each uses about 0.3 cores"
@@ -158,11 +195,7 @@ def main() -> int:
         options.results = Results(options.output or Path(scratch) / "results.json")
         options.results.discard(options.repeat.split(",") if options.repeat else ())
         failures = measure_all(options)
-        stored, rows = replace(options.results, is_read_only=True), list[list[str]]()
-        for name, network in product(options.workloads, options.networks):
-            machines = Machines(network, 0, options.peer_python)
-            rows.append(row(Contest(name, machines, stored, options.seeds), options.contenders))
-    sys.stdout.write(table(["workload", *map(TITLES.__getitem__, options.contenders)], rows))
+        print_tables(options)
     sys.stderr.writelines(f"failed: {name}\n" for name in failures)
     return int(bool(failures))
 

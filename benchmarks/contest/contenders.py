@@ -7,10 +7,11 @@ network, so each of their runs is timed.
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from statistics import median
 from typing import Final
 
-from contest.jobs import Job
+from contest.jobs import SCRIPTS, Job
 from contest.machines import SLOWDOWNS, SPEEDS, UNLIMITED, Machines
 from contest.results import Curve, Measurement, Results, cost_to, search
 from loss_workloads import EVALUATIONS, WORKLOADS
@@ -45,6 +46,7 @@ PEERS: Final = {
     "diloco-8": Peer("diloco", local_steps=8),
     "diloco-16-overlap": Peer("diloco", local_steps=16, delay_steps=4),
     "diloco-32": Peer("diloco", local_steps=32),
+    "hivemind": Peer("hivemind", local_steps=16),
 }
 
 SYNCHRONOUS: Final = {
@@ -70,13 +72,9 @@ class Contest:
 
     def seconds(self, contender: str) -> list[float]:
         """Return each seed's time to the target loss, which is infinite if it was missed."""
-        if contender == "fastest":
-            return search(
-                self._fastest_s,
-                self._first_rate(PEERS["alone"]),
-                self.seeds,
-                self._nominal_s() * LIMIT,
-            )[1]
+        if contender not in SYNCHRONOUS:
+            runs = self.runs(contender)
+            return [cost_to(run["curve"], WORKLOADS[self.workload].target) for run in runs]
         return min(
             (
                 [steps * self._step_s(timed) for steps in self._steps(counted)[1]]
@@ -84,6 +82,25 @@ class Contest:
             ),
             key=median,
         )
+
+    def runs(self, contender: str) -> list[Measurement]:
+        """Return each seed's run of ``fastest`` or ``hivemind`` at the best learning rate."""
+        # greedw scales the rate of one machine itself.
+        train, peer = {
+            "fastest": (self._run_fastest, PEERS["alone"]),
+            "hivemind": (self._run_hivemind, PEERS["hivemind"]),
+        }[contender]
+
+        def run(rate: float, seed: int, limit_s: float) -> Measurement:
+            name = f"{self.workload} {self.machines.network} {contender} rate={rate:g} seed={seed}"
+            return self.results.get(name, partial(train, rate, seed, limit_s))
+
+        def seconds(rate: float, seed: int, limit_s: float) -> float:
+            return cost_to(run(rate, seed, limit_s)["curve"], WORKLOADS[self.workload].target)
+
+        limit_s = self._nominal_s() * LIMIT
+        rate, _ = search(seconds, self._first_rate(peer), self.seeds, limit_s)
+        return [run(rate, seed, limit_s) for seed in self.seeds]
 
     def count_steps(self, contender: str) -> None:
         """Take the contender's measurements that do not depend on the network."""
@@ -124,14 +141,21 @@ class Contest:
         network = UNLIMITED if name == "alone" else self.machines.network
         return self.results.get(f"{self.workload} {network} {name} step time", measure)["step_s"]
 
-    def _fastest_s(self, rate: float, seed: int, limit_s: float) -> float:
-        workload = WORKLOADS[self.workload]
-        # Like the peers, evaluate once per interval of the fastest machine's steps.
-        interval = round(workload.steps // EVALUATIONS * sum(SPEEDS))
-        job = Job(self.workload, rate, seed, JOB_STEPS * workload.steps, interval, ["--fastest"])
-        name = f"{self.workload} {self.machines.network} fastest rate={rate:g} seed={seed}"
-        run = self.results.get(name, lambda: job.run(self.machines.cluster, limit_s))
-        return cost_to(run["curve"], workload.target)
+    def _run_fastest(self, rate: float, seed: int, limit_s: float) -> Measurement:
+        steps = WORKLOADS[self.workload].steps
+        # Like the peers, evaluate once per interval of the fastest machine's steps. A script's
+        # evaluation ends a round, so scripts evaluate half as often to allow longer rounds.
+        interval = round(steps // EVALUATIONS * sum(SPEEDS)) * (
+            2 if self.workload in SCRIPTS else 1
+        )
+        job = Job(self.workload, rate, seed, JOB_STEPS * steps, interval, ["--fastest"])
+        return job.run(self.machines.cluster, limit_s)
+
+    def _run_hivemind(self, rate: float, seed: int, limit_s: float) -> Measurement:
+        found = self._train(
+            PEERS["hivemind"], rate=rate, seed=seed, limit=limit_s, evaluate_steps=0
+        )
+        return {"last_step": found[-1][0], "curve": [(seconds, loss) for _, seconds, loss in found]}
 
     def _train(self, peer: Peer, **settings: object) -> Curve:
         workload = WORKLOADS[self.workload]

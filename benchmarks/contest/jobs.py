@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import subprocess
 import time
 from collections.abc import Sequence
@@ -25,6 +26,10 @@ SCRIPTS: Final = frozenset({"finetune"})
 START_S: Final = 300.0
 END_S: Final = 60.0
 POLL_S: Final = 0.5
+
+_TIME: Final = r"([\d.,]+) (m?s)"
+_LOCAL_ROUND: Final = re.compile(rf"A round takes about {_TIME}")
+_EXACT_ROUND: Final = re.compile(rf"{_TIME} per step of progress")
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,11 +113,18 @@ class Job:
         return {
             "step_s": seconds / samples * workload.batch,
             "round_s": seconds / len(rounds),
+            "predicted_round_s": predicted_round_s(progress.text()),
             "round_samples": round(samples / len(rounds)),
             "nodes": fmean(each["nodes"] for each in rounds),
             "output": progress.text()[:1500],
             "curve": progress.curve(),
         }
+
+
+def predicted_round_s(output: str) -> float | None:
+    """Return the round time that a command printed for its chosen mode, if any."""
+    found = _LOCAL_ROUND.search(output) or _EXACT_ROUND.search(output)
+    return found and float(found[1].replace(",", "")) / (1000 if found[2] == "ms" else 1)
 
 
 class _Progress:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from network.programs import print_progress
 
@@ -16,6 +16,9 @@ Measurement = dict[str, Any]
 
 Curve = Sequence[Sequence[float]]
 """The cost so far, in steps or seconds, and the held-out loss of each evaluation."""
+
+_LONG: Final = ("curve", "output")
+"""Fields that the progress lines omit."""
 
 
 class NotMeasuredError(Exception):
@@ -42,7 +45,7 @@ class Results:
         measurement = measure()
         with self._updating() as measurements:
             measurements[name] = measurement
-        summary = {key: value for key, value in measurement.items() if key != "curve"}
+        summary = {key: value for key, value in measurement.items() if key not in _LONG}
         print_progress(f"{name}: {json.dumps(summary)}")
         return measurement
 

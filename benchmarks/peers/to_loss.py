@@ -39,8 +39,8 @@ LOCAL_WEIGHT: Final = 0.5
 QUORUM_TICK_MS: Final = 10
 """The lighthouse's default of 100 ms could delay every round."""
 
-MATCHMAKING_S: Final = 1.0
-"""Hivemind's time to form a group. Its default of 15 s is meant for many peers."""
+MATCHMAKING_S: Final = 3.0
+"""Hivemind's maximum time to form a group, as its guide recommends for small runs."""
 
 DIVERGED: Final = 1e9
 """The loss that is reported in place of a non-finite one."""
@@ -241,7 +241,7 @@ def _train_hivemind(request: Request, rank: int) -> list[Evaluation]:
                 "target_group_size": len(request.batches),
                 "request_timeout": MATCHMAKING_S / 2,
             },
-            tracker_opts={"default_refresh_period": MATCHMAKING_S},
+            tracker_opts={"default_refresh_period": 1.0, "max_refresh_period": 2.0},
             verbose=True,
         )
         dist.barrier()
