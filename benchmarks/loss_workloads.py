@@ -2,7 +2,7 @@
 
     python benchmarks/loss_workloads.py lm
     greedw run benchmarks/loss_workloads.py finetune
-    greedw train benchmarks/loss_program.py --batch 32 --lr 0.008 --warmup-rounds 20 -- lm
+    greedw train benchmarks/loss_program.py --batch 32 --lr 0.004 --warmup-rounds 20 -- lm
 
 As a script, this file trains one workload until it reaches its target, and prints each evaluation
 as a line of JSON. All workloads use AdamW at a constant learning rate after a linear warm-up.
@@ -85,7 +85,7 @@ class Workload:
 
 
 WORKLOADS: Final = {
-    "lm": Workload("byte_lm", 32, 0.008, target=2.12, steps=300, step_ms=20),
+    "lm": Workload("byte_lm", 32, 0.004, target=2.12, steps=300, step_ms=20),
     "lm-small-batch": Workload("byte_lm", 4, 0.004, target=2.30, steps=700, step_ms=6),
     "lm-long": Workload("byte_lm", 16, 0.004, target=1.87, steps=2000, step_ms=12),
     "cnn": Workload("strided_cnn", 32, 0.002, target=0.14, steps=450, step_ms=5.5),

@@ -45,7 +45,6 @@ PEERS: Final = {
     "powersgd": Peer("powersgd"),
     "diloco-8": Peer("diloco", local_steps=8),
     "diloco-16-overlap": Peer("diloco", local_steps=16, delay_steps=4),
-    "diloco-32": Peer("diloco", local_steps=32),
     "hivemind": Peer("hivemind", local_steps=16),
 }
 
