@@ -101,6 +101,9 @@ class SimHost:
         self._lag_us = 0
         self._received_from: set[NodeId] = set()
         self._past_progress = 0
+        self._ending_workers: list[SimWorker] = []
+        """Workers of unloaded jobs. Their watchdogs run until their snapshots are written."""
+
         self._running_job: JobId | None = None
         self._data_plane = SimDataPlane(self)
         self._checkpoint_writer = SimCheckpointWriter(
@@ -180,7 +183,8 @@ class SimHost:
         lag_us, self._lag_us = self._lag_us, 0
         received_from = tuple(sorted(self._received_from | self._services.coming_to(self)))
         self._received_from.clear()
-        for worker in tuple(self.workers.values()):
+        self._ending_workers = [worker for worker in self._ending_workers if not worker.is_closed]
+        for worker in (*self.workers.values(), *self._ending_workers):
             worker.post(work.TimePassed(TICK_US + lag_us))
         worker_progress = sum(worker.executor.progress for worker in self.workers.values())
         progress = self._data_plane.progress + self._past_progress + worker_progress
@@ -275,6 +279,7 @@ class SimHost:
         self.data.reset()
         for job in tuple(self.workers):
             self._unload(job)
+        self._ending_workers.clear()
         self.failed_jobs.clear()
         self.signatures.clear()
         self.states.reset()
@@ -319,6 +324,7 @@ class SimHost:
             if worker.memory.divergences > 1:
                 self.failed_jobs.add(job)
             worker.close()
+            self._ending_workers.append(worker)
 
     @property
     def has_live_workers(self) -> bool:

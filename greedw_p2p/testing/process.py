@@ -198,7 +198,7 @@ class SimProcess:
         self._is_faulty = False
         """Whether a sample of the current share raised an exception."""
 
-        self._has_computed = False
+        self._has_computed = self._has_applied = False
         self._speculative: _SimSpeculativeRound | None = None
         self._solo: _SimSoloTraining | None = None
         self._inbox: deque[Request] = deque()
@@ -209,6 +209,15 @@ class SimProcess:
     def intact_state(self) -> StateDigest:
         """The committed state that the process could save before it exits; empty if it has none."""
         return NO_STATE if self._is_stale else self._live
+
+    @property
+    def is_warming_up(self) -> bool:
+        """Whether the process speculates before its first ``Apply`` has finished.
+
+        The watchdog allows ``FIRST_TIMEOUT_US`` for that request, and cannot distinguish a hang in
+        the speculative round from a slow first optimizer step.
+        """
+        return self._speculative is not None and not self._has_applied
 
     def submit(self, request: Request) -> None:
         """Queue a request, to be executed after all earlier ones."""
@@ -328,6 +337,7 @@ class SimProcess:
             state, memory.corrupts_next_state = corrupted(state), False
         self._live = memory.parameters.get(request.entry_id, state)
         self._is_stale, self._snapshot = False, NO_STATE
+        self._has_applied = True
         self._report(Applied(request.entry_id, self._live))
 
     # -- shares -----------------------------------------------------------------------------------
@@ -413,7 +423,7 @@ class SimProcess:
             self._report(BucketReady(*position, bucket))
             if not bucket:
                 yield BUCKET_US
-        self._has_computed = True
+        self._has_computed |= bool(request.ranges)
         is_finite = self._host.is_finite_at(self._host.node_id, request.round_number)
         loss_sum = units * 0.5 if is_finite else math.inf
         fault = f"sample {units}: {SAMPLE_ERROR}" if request.round_number in faulty_rounds else ""
@@ -499,7 +509,7 @@ class SimProcess:
             solo.delivered, result = self._live, ContentDigest(self._live)
         solo.first_round, solo.elapsed_us = solo.next_round, 0
         evaluations, solo.evaluations = tuple(solo.evaluations), []
-        self._has_computed = True
+        self._has_computed |= rounds > 0
         self._report(SegmentTrained(rounds, metric_sums, result, elapsed_us, 0, evaluations))
 
     # -- speculative rounds -----------------------------------------------------------------------

@@ -12,6 +12,7 @@ import traceback
 from dataclasses import dataclass
 from typing import Final
 
+from greedw_p2p.executor.watchdog import FIRST_TIMEOUT_US
 from greedw_p2p.ids import MemberId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.testing.cluster import SimCluster
@@ -197,6 +198,8 @@ class Run:
         for one, other in plan.bad_link:
             cluster.block(one, other)
         deadline_us = cluster.agenda.now_us + plan.profile.stall_us
+        if cluster.oracle.liveness.has_warm_up_hang():
+            deadline_us += FIRST_TIMEOUT_US
         rounds_at_start: int | None = None
         while cluster.agenda.now_us < deadline_us:
             self._advance()

@@ -96,7 +96,8 @@ class SimWorker:
         """The callbacks that wait for a snapshot, by its digest."""
 
         self._is_unloaded = False
-        self._is_closed = False
+        self.is_closed = False
+        """Whether the job is unloaded and all of its snapshot requests are settled."""
 
     # -- status --------------------------------------------------------------------------------
 
@@ -110,6 +111,11 @@ class SimWorker:
     def hangs(self) -> bool:
         """Whether the process hangs permanently and has not been killed yet."""
         return self._process is not None and self._process.is_alive and self._process.hangs
+
+    @property
+    def has_warm_up_hang(self) -> bool:
+        """Whether the process hangs at a point at which the watchdog's timeout is very long."""
+        return self._process is not None and self.hangs and self._process.is_warming_up
 
     @property
     def has_undetected_hang(self) -> bool:
@@ -189,7 +195,7 @@ class SimWorker:
         """Shut down after the job was unloaded, once the requested snapshots are written."""
         self._is_unloaded = True
         if not self._waiting:
-            self._is_closed = True
+            self.is_closed = True
             if self._process is not None:
                 self._process.is_alive = False
 
@@ -209,7 +215,7 @@ class SimWorker:
         assert not self._exceeded_restart_limit, "a crashing worker was restarted beyond the limit"
 
         def restart() -> None:
-            if not self._is_closed and self.executor.worker is WorkerState.ABSENT:
+            if not self.is_closed and self.executor.worker is WorkerState.ABSENT:
                 self._start_process(NO_STATE)
 
         self._host.call_later(self._restart_after_us, restart)
@@ -299,7 +305,7 @@ class SimWorker:
         self._events.append(event)
         if len(self._events) > 1:
             return
-        while self._events and not self._is_closed:
+        while self._events and not self.is_closed:
             self._track_commit(self._events[0])
             for effect in self.executor.handle(self._events[0]):
                 if self._may_perform(effect):
@@ -309,10 +315,15 @@ class SimWorker:
             self.snapshots &= self.executor.snapshots_in_use
 
     def _may_perform(self, effect: work.Effect) -> bool:
-        """Return whether an effect is performed; an unloaded job only finishes its snapshots."""
-        if self._is_unloaded:
-            return not self._is_closed and isinstance(effect, Request | work.SnapshotSettled)
-        return True
+        """Return whether an effect is performed.
+
+        An unloaded job only finishes its snapshots. If its process hangs, the watchdog kills it and
+        the node learns that the state is lost, as in the daemon.
+        """
+        if not self._is_unloaded or isinstance(effect, events.StateLost):
+            return True
+        is_needed = isinstance(effect, Request | work.SnapshotSettled | work.EndWorker)
+        return is_needed and not self.is_closed
 
     def _perform(self, effect: work.Effect) -> None:
         bulk, host = self._data_plane, self._host
