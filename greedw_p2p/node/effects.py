@@ -161,7 +161,7 @@ class BeginAttempt(msgspec.Struct, frozen=True):
         speeds: the speeds that participants use to detect stragglers; empty if work stealing is
             off.
         next_samples: this node's likely samples in the next round; None if it has none, or if
-            another kind of entry comes first.
+            another kind of entry comes first and would cancel the work on them.
         min_duration_us: the minimum duration of a solo segment, unless the job pauses earlier.
         evaluation: the job's newest held-out loss, for a scheduler that depends on it.
     """
@@ -238,7 +238,8 @@ class Reply(msgspec.Struct, frozen=True):
     """Reply to a user's request.
 
     An empty ``error`` means success; otherwise ``fault`` classifies the error. ``text`` is the
-    human-readable outcome of a successful request, one item per line.
+    human-readable outcome of a successful request, one item per line. ``round_us`` is the result of
+    a trial: the members' single-node round times.
     """
 
     request: int
@@ -246,6 +247,7 @@ class Reply(msgspec.Struct, frozen=True):
     job: JobId | None = None
     fault: RequestFault = RequestFault.FAILED
     text: str = ""
+    round_us: tuple[tuple[NodeId, int], ...] = ()
 
 
 class Severity(IntEnum):

@@ -16,7 +16,7 @@ import typer
 
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
-from greedw_cli.jobs.jobs import Without
+from greedw_cli.jobs.jobs import Fastest, Without
 from greedw_cli.jobs.program_start import Extra, Variables
 from greedw_cli.scripts.run_directory import RunDirectory, RunRecord
 from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
@@ -75,6 +75,11 @@ def run(
             ),
         ),
     ] = None,
+    fastest: Fastest = False,
+    local_steps: Annotated[
+        int | None,
+        typer.Option(min=1, hidden=True, help="For tests: --fastest with this many local steps."),
+    ] = None,
     together: Annotated[
         bool,
         typer.Option(
@@ -94,8 +99,10 @@ def run(
     form a temporary cluster.
     """
     directory = chosen_state_dir(context, state_dir)
+    fastest = fastest or local_steps is not None
     if attach is not None:
-        if any((command, resume, keep_every, micro_batch, together, without, extra, variables)):
+        options = resume, keep_every, micro_batch, fastest, together, without, extra, variables
+        if command or any(options):
             raise typer.BadParameter("takes no script and no other option", param_hint="--attach")
         raise typer.Exit(_attach(RunDirectory.of_job(directory, attach)))
     if not command or not Path(command[0]).is_file():
@@ -111,6 +118,8 @@ def run(
         micro_batch,
         together,
         tuple(without or ()),
+        fastest=fastest,
+        local_steps=local_steps,
     )
     if JOB_VARIABLE in os.environ and state_dir is None and not isinstance(context.obj, Path):
         task = Task.from_environment()

@@ -3,13 +3,16 @@
 Each member keeps them in ``scripts/<job>/`` in its state directory, so a node that was down can
 fetch them from any other:
 
-- ``losses`` has one float64 per step. All-zero bytes mark a step that this node did not see.
+- ``losses`` has one float64 per step. All-zero bytes mark a step that this node did not see. With
+  local SGD, each step has the mean loss of its round.
 - ``<step>.safetensors`` is the state after a kept step, usually a hard link to its checkpoint.
 - ``released`` holds the step before which no state is needed any more.
 """
 
 import asyncio
 import contextlib
+import math
+import operator
 import os
 import shutil
 import struct
@@ -31,7 +34,7 @@ from greedw_p2p.errors import CheckpointError, PeerError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.programs.settings import LossKind
+from greedw_p2p.programs.settings import LossKind, ScriptSettings
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import StatesReleased
 
@@ -135,20 +138,20 @@ class ScriptResults:
 
     def record_rounds(self, spec: JobSpec, rounds: Sequence[RoundMetrics]) -> None:
         """Store the losses of committed rounds as the script's framework would compute them."""
-        if spec.script is None:
+        if (script := spec.script) is None:
             return
-        is_sum = spec.loss_kind is LossKind.SUM  # the job reports such a loss per sample
-        totals = ((one.round, one.loss * (one.samples if is_sum else 1)) for one in rounds)
-        losses = [(step, _LOSS.pack(loss or -0.0)) for step, loss in totals]
+        losses = [
+            (spec.steps_before(metrics.round - 1) + number, _LOSS.pack(loss or -0.0))
+            for metrics in rounds
+            for number, loss in enumerate(_step_losses(spec, script, metrics), 1)
+        ]
         self._writer.submit(self._write, lambda: self._files(spec.id).write_losses(losses))
 
     def keep_checkpoint(self, checkpoint: Checkpoint, path: Path) -> None:
         """Keep a checkpoint's state if its script needs it. Blocks; call it before pruning."""
         if (job := checkpoint.entry.job) and job.spec.keeps_state_after(job.next_round):
-            files = self._files(job.spec.id)
-            self._writer.submit(
-                self._write, lambda: files.add_state(job.next_round, path / STATE)
-            ).result()
+            files, step = self._files(job.spec.id), job.spec.steps_before(job.next_round)
+            self._writer.submit(self._write, lambda: files.add_state(step, path / STATE)).result()
 
     def release(self, job: JobId, step: int) -> None:
         """Delete a job's states before a step."""
@@ -240,6 +243,25 @@ class ScriptResults:
             if error.strerror != self._last_error:
                 log.warning("script results not written", reason=str(error))
             self._last_error = error.strerror or ""
+
+
+def _step_losses(spec: JobSpec, script: ScriptSettings, metrics: RoundMetrics) -> list[float]:
+    """Return the losses of a round's steps, assuming that all its samples have the same loss.
+
+    An epoch's last step may have fewer batches, and another factor on each. The losses are NaN if
+    any step was skipped.
+    """
+    start, stop = spec.batch_range(metrics.round - 1)
+    size, loss = script.batch_size * script.accumulate, metrics.loss
+    sizes = [min(size, stop - first) for first in range(start, stop, size)]
+    if metrics.skipped or spec.loss_kind is LossKind.WEIGHTED:
+        return [math.nan if metrics.skipped else loss] * len(sizes)
+    is_sum = spec.loss_kind is LossKind.SUM  # the job reports such a loss per sample
+    terms = [float(samples if is_sum else -(-samples // script.batch_size)) for samples in sizes]
+    if sizes[-1] < size:
+        terms[-1] *= script.last_step_factor
+    total = sum(terms if is_sum else map(operator.mul, terms, sizes))
+    return [loss * (term * (stop - start) / total) for term in terms]
 
 
 def _hash_of(job: str) -> bytes:

@@ -86,7 +86,10 @@ class ScriptProgram(Program):
                 self._initial_state = copy.deepcopy(optimizer_state_of(recipe))
             self._outline.check_hyperparameters(recipe)
             size = recipe.orders.batch_size
-        self.script = msgspec.structs.replace(self._outline.settings, batch_size=size)
+        settings = self._outline.settings
+        last_batches = settings.batches_in(settings.steps_per_epoch - 1)
+        factor = recipe.batch_factor(last_batches) / recipe.batch_factor(settings.accumulate)
+        self.script = msgspec.structs.replace(settings, batch_size=size, last_step_factor=factor)
         self.obstacle, self._position, self._scale = recipe.obstacle, BatchPosition(0, 0), 1.0
         functions = ModuleType(script.stem)
         vars(functions).update(
@@ -174,10 +177,14 @@ class _Clipping:
         del state
 
 
-class _Schedule:
-    """Steps a script's schedulers at their intervals, as a part of ``optimizer()``."""
+class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc, name-defined]
+    """Steps a script's schedulers at their intervals, as a part of ``optimizer()``.
+
+    The base class only marks it as a scheduler, which local SGD advances by all machines' steps.
+    """
 
     def __init__(self, recipe: Recipe, settings: ScriptSettings) -> None:
+        self.optimizer = recipe.optimizer
         self._schedulers, self._steps_done = recipe.schedulers, settings.first_step
 
     def step(self) -> None:
