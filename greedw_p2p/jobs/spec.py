@@ -16,7 +16,14 @@ from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings, Schedule
 from greedw_p2p.programs.settings import LossKind, ProgramSettings, ScriptSettings
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.faults import Fault, group_by_cause
-from greedw_p2p.reduction.parts import METRICS_MAX, Evaluation, HeldOutLoss, MetricSums
+from greedw_p2p.reduction.parts import (
+    METRICS_MAX,
+    Contribution,
+    Evaluation,
+    HeldOutLoss,
+    MetricSums,
+    NoiseSums,
+)
 
 OUTER_OPTIMIZER: Final = OptimizerSettings(OptimizerKind.SGD)
 """The outer optimizer of local SGD: a stateless step by the mean parameter delta."""
@@ -398,6 +405,12 @@ class JobState(Record, frozen=True):
     metric_values: Annotated[tuple[float | None, ...], msgspec.Meta(max_length=METRICS_MAX)] = ()
     """The values of a program's metrics, in the order of ``spec.metric_names``."""
 
+    noise: NoiseSums = NoiseSums()
+    """The probes of all rounds of local SGD."""
+
+    largest_share_samples: Counter = 0
+    """The sum over the rounds of local SGD of the most samples that one member trained on."""
+
     @classmethod
     def started(cls, spec: JobSpec, initial_state: StateDigestField) -> Self:
         """Return the state in which a job enters the log.
@@ -481,6 +494,24 @@ class JobState(Record, frozen=True):
             skipped_samples=self.skipped_samples + samples,
             skips=self._skips_with(faults, is_whole_round=False),
         )
+
+    def with_local_round(
+        self, noise: NoiseSums, contributions: Sequence[Contribution]
+    ) -> "JobState":
+        """Return the state with the probes and the largest share of a round of local SGD added."""
+        shares = dict.fromkeys((part.member for part in contributions), 0)
+        for part in contributions:
+            shares[part.member] += part.units
+        largest = self.largest_share_samples + max(shares.values())
+        return msgspec.structs.replace(
+            self, noise=self.noise.plus(noise), largest_share_samples=largest
+        )
+
+    @property
+    def noise_scale(self) -> float | None:
+        """The gradient noise scale in samples, over the rounds so far; None if it is unknown."""
+        batches = self.noise.batches
+        return None if batches is None else round(batches * self.spec.micro_batch_size, 2)
 
     def with_skipped_held_out(self, samples: int, faults: Sequence[str]) -> "JobState":
         """Return the state with the latest evaluation's skipped samples and their causes."""

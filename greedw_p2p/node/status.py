@@ -148,6 +148,21 @@ class LiveStatus(msgspec.Struct, frozen=True):
     loss: float | None
 
 
+class EfficiencyStatus(msgspec.Struct, frozen=True):
+    """The estimated statistical efficiency of a local SGD job so far.
+
+    ``noise_scale`` is the gradient noise scale and ``batch`` the size of a local step, in samples.
+    The ``steps`` of all members have made about the progress of ``one_machine_steps`` steps on one
+    machine. The job is ``wasteful`` if its fastest member has taken that many steps itself.
+    """
+
+    noise_scale: float
+    batch: int
+    steps: int
+    one_machine_steps: int
+    wasteful: bool
+
+
 class JobStatus(msgspec.Struct, frozen=True):
     """One job. ``digests`` maps a node's name to its state digest after its latest round.
 
@@ -204,6 +219,9 @@ class JobStatus(msgspec.Struct, frozen=True):
 
     position: int | None = None
     """The job's position in the queue, from 1 for the next job to start; None if it has none."""
+
+    efficiency: EfficiencyStatus | None = None
+    """None without local SGD, and until the job has measured its gradient noise scale."""
 
     @property
     def newest_round(self) -> int:

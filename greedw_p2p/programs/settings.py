@@ -1,5 +1,6 @@
 """The program settings in a job's spec. This module imports no array library."""
 
+import struct
 from enum import StrEnum
 from typing import Annotated, Final
 
@@ -14,6 +15,10 @@ MODELS_DIRECTORY: Final = "models"
 
 SCRIPT_FILE: Final = ".script"
 """Name of the main file of a job from ``greedw run``, which describes the script."""
+
+DIGEST_LAYOUT: Final = struct.Struct("<IId")
+"""Layout of a program's data digest: the checksum of the model's array layout, the checksum of some
+samples, and a scalar summary of the frozen tensors (``ModelBackend.frozen_projection``)."""
 
 SKETCH_BYTES_MAX: Final = 64
 """Maximum size of ``Fingerprint.sketch``. It is small because every log entry carries the spec."""

@@ -44,6 +44,41 @@ class Contribution(Record, frozen=True):
     units: Counter
 
 
+NOISE_UNIT: Final = 1000
+"""The integer that represents a noise fraction of 1."""
+
+_PROBES_MIN: Final = 4
+"""Probes that an estimate needs. One probe's noise fraction has a standard deviation near 0.15."""
+
+_NOISE_BATCHES_MAX: Final = 100
+"""Limit of an estimate. Probes cannot distinguish larger noise scales."""
+
+
+class NoiseSums(Record, frozen=True):
+    """The number of probes of the gradient noise, and the sum of their noise fractions.
+
+    A probe has the gradients g and h of two batches at the same parameters. Its *noise fraction* is
+    ``|g - h|² / (|g|² + |h|²)``, in units of ``1 / NOISE_UNIT``. That is about b / (b + 1) for a
+    noise scale of b batches. The samples that local SGD needs are linear in this fraction, so its
+    mean describes a whole run.
+    """
+
+    probes: Counter = 0
+    fractions: Counter = 0
+
+    @property
+    def batches(self) -> float | None:
+        """The gradient noise scale in batches; None with too few probes."""
+        if self.probes < _PROBES_MIN:
+            return None
+        signal = NOISE_UNIT * self.probes - self.fractions
+        return min(self.fractions / max(signal, 1), _NOISE_BATCHES_MAX)
+
+    def plus(self, other: "NoiseSums") -> "NoiseSums":
+        """Return the field-wise sum."""
+        return NoiseSums(self.probes + other.probes, self.fractions + other.fractions)
+
+
 class MetricSums(Record, frozen=True):
     """Training metrics of a set of work units, summed over their samples.
 
@@ -59,6 +94,7 @@ class MetricSums(Record, frozen=True):
 
     ``named`` has a finite (sum, weight) for each of a program's named metrics, in the order of
     ``ProgramFindings.metric_names``. It is empty unless held-out samples were evaluated.
+    ``noise`` is empty without local SGD.
     """
 
     samples: Counter
@@ -68,6 +104,7 @@ class MetricSums(Record, frozen=True):
     skipped: Counter = 0
     fault: FaultText = ""
     named: Annotated[tuple[tuple[float, float], ...], msgspec.Meta(max_length=METRICS_MAX)] = ()
+    noise: NoiseSums = NoiseSums()
 
     @property
     def mean_loss(self) -> float:
@@ -104,6 +141,7 @@ class MetricSums(Record, frozen=True):
             self.skipped + other.skipped,
             self.fault or other.fault,
             _add_named(self.named, other.named) if other.named else self.named,
+            self.noise.plus(other.noise) if other.noise.probes else self.noise,
         )
 
 

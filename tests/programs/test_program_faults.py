@@ -11,10 +11,10 @@ import pytest
 from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.programs.inspection import DIGEST_LAYOUT
 from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.settings import DIGEST_LAYOUT
 
 from .conftest import MakeProgram
 from .rounds import Rounds, no_step, spec_of

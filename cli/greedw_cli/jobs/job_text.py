@@ -193,7 +193,29 @@ def skipped_text(job: JobDetails) -> str:
     return f"skipped {' and '.join(counts)}; see greedw jobs audit {job.id}" if counts else ""
 
 
+def efficiency_text(job: JobDetails) -> str:
+    """Compare the progress of local SGD with that of one machine; empty if it is unknown."""
+    if (found := job.efficiency) is None:
+        return ""
+    rounded = round(found.one_machine_steps, 2 - len(str(found.one_machine_steps)))
+    return (
+        f"The job's {found.steps:,} steps made about the progress of {rounded:,} steps on one "
+        "machine."
+    )
+
+
+def waste_text(job: JobDetails) -> str:
+    """Return the warning that more machines do not help a job of local SGD; empty if they do."""
+    if (found := job.efficiency) is None or not found.wasteful:
+        return ""
+    return (
+        f"more machines have not helped this job so far: a batch of {found.batch:,} is large for "
+        f"its gradient noise scale of about {formatting.plural(round(found.noise_scale), 'sample')}"
+        ". Use a smaller batch, or train without local SGD"
+    )
+
+
 def warnings_of(job: JobDetails) -> list[str]:
-    """Return a job's warnings about skipped work, omitting causes already in ``job.reason``."""
+    """Return a job's warnings about skipped and wasted work, without those in ``job.reason``."""
     causes = [skip.text for skip in job.skips if skip.cause not in job.reason]
-    return [*causes, *filter(None, [skipped_text(job)])]
+    return [*causes, *filter(None, [skipped_text(job), waste_text(job)])]

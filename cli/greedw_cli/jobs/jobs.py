@@ -17,7 +17,14 @@ from greedw_cli.daemon import AsJson, StateDir, connect, convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, known_jobs
 from greedw_cli.jobs.job_options import checked_learning_rate, parse_resumed_steps
 from greedw_cli.jobs.job_table import job_lines
-from greedw_cli.jobs.job_text import RANKING, loss_text, reports_only_loss, scores_text, terms_of
+from greedw_cli.jobs.job_text import (
+    RANKING,
+    efficiency_text,
+    loss_text,
+    reports_only_loss,
+    scores_text,
+    terms_of,
+)
 from greedw_cli.jobs.progress import Reporter, follow
 from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.lazy_commands import LazyCommand, LazyGroup
@@ -371,8 +378,8 @@ def _follow_and_report(
         print_json({"schema": SCHEMA, "job": msgspec.to_builtins(job)} | fields)
     elif job.state == "finished":
         console.print(result_sentence(job, elapsed_s, embedded=embedded))
-        if job.lesson:
-            console.print(job.lesson, soft_wrap=True)
+        for text in filter(None, (efficiency_text(job), job.lesson)):
+            console.print(text, soft_wrap=True)
         for line in lines:
             print_line(line)
     if job.save_error:

@@ -1,4 +1,7 @@
-"""Notices about members that load a job after its submission: late joiners, and queued jobs."""
+"""Notices about members that load a job after its submission: late joiners, and queued jobs.
+
+The warning that more machines do not help a job also arises after its submission.
+"""
 
 import contextlib
 import time
@@ -6,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from greedw_cli.console import print_stderr
+from greedw_cli.jobs.job_text import waste_text
 from greedw_cli.status_details import JobDetails
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.jobs.installations import INSTALLING
@@ -19,6 +23,7 @@ class MemberNotices:
     def __init__(self) -> None:
         self._known: set[str] | None = None
         self._progress = ""
+        self._has_warned_of_waste = False
         self._next_poll_s = 0.0
 
     def print_warnings(self, job: JobDetails) -> None:
@@ -29,6 +34,12 @@ class MemberNotices:
             if warning not in known and all(warning != skip.text for skip in job.skips):
                 print_stderr(f"warning: {warning}")
 
+    def print_waste(self, job: JobDetails) -> None:
+        """Warn, at most once, that more machines do not help the job."""
+        if not self._has_warned_of_waste and (text := waste_text(job)):
+            self._has_warned_of_waste = True
+            print_stderr(f"warning: {text}")
+
     def poll(self, status: Callable[[], JobDetails | None]) -> None:
         """Print new warnings and the progress of installations, at most once per interval."""
         if time.monotonic() < self._next_poll_s:
@@ -37,6 +48,7 @@ class MemberNotices:
         with contextlib.suppress(DaemonError):  # the caller reports a missing daemon
             if (job := status()) is not None:
                 self.print_warnings(job)
+                self.print_waste(job)
                 if INSTALLING in job.reason and job.reason != self._progress:
                     print_stderr(f"note: {job.reason}")
                 self._progress = job.reason

@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList
+from greedw_cli.jobs.job_text import efficiency_text
 from greedw_cli.jobs.member_notices import MemberNotices
 from greedw_cli.scripts.run_directory import RunDirectory
 from greedw_cli.status_details import JobDetails
@@ -124,6 +125,9 @@ class RemoteJob:
         self.end()
         with contextlib.suppress(DaemonError):
             self._client.call("script_release", job=self._job, step=ALL_STEPS)
+            if (job := self._status()) is not None and job.efficiency is not None:
+                self._members.print_waste(job)
+                print_stderr(efficiency_text(job))
 
     def _read_loss(self, step: int) -> float | None:
         return self._files.loss_of(step)

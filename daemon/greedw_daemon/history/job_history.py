@@ -11,13 +11,18 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.errors import DaemonError, StateDirError
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.jobs.spec import JobPhase, JobState
+from greedw_p2p.jobs.goodput import ASSUMED_NOISE_BATCHES
+from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.log.audit_report import audit
 from greedw_p2p.log.history import JOB_HISTORY_MAX, DataSummary, JobHistory, JobRecord
 from greedw_p2p.node.reporting.report import job_status
+from greedw_p2p.programs.settings import DIGEST_LAYOUT
 
 INTERRUPTED: Final = "interrupted"
 """Displayed state of a job that was still running in this node's last record of it."""
+
+_LENGTH_RATIO_MAX: Final = 2
+"""A job counts as much shorter than another if the other has over this multiple of its samples."""
 
 log = get_logger()
 
@@ -115,6 +120,24 @@ class JobHistoryStore:
         known = (*self._records.values(), *records)
         return max((r.state.next_round for r in known if r.state.spec.id == job), default=0)
 
+    def noise_scale_of(self, spec: JobSpec) -> float | None:
+        """Return the gradient noise scale, in samples, of an earlier job with this model and data.
+
+        The noise scale grows during training, so the job of the most similar length is used. A much
+        shorter job gives only a lower bound, and is ignored if that is below the default
+        assumption: a short test must not rule out local SGD for the real run.
+        """
+        samples = spec.samples_between(0, spec.rounds)
+        batch = spec.batch if spec.local is None else spec.micro_batch_size
+        by_distance: dict[float, float] = {}
+        for job in (record.state for record in self._records.values()):
+            if job.noise_scale is None or not _trains_the_same(job.spec, spec):
+                continue
+            ratio = samples / job.spec.samples_between(0, job.next_round)
+            if ratio <= _LENGTH_RATIO_MAX or job.noise_scale >= ASSUMED_NOISE_BATCHES * batch:
+                by_distance[max(ratio, 1 / ratio)] = job.noise_scale
+        return by_distance[min(by_distance)] if by_distance else None
+
     async def _write(self) -> None:
         try:
             while self._is_dirty:
@@ -132,6 +155,21 @@ class JobHistoryStore:
             self._is_failing = True
         finally:
             self._write_task = None
+
+
+def _trains_the_same(one: JobSpec, other: JobSpec) -> bool:
+    """Return whether two jobs have the same arrays, frozen weights and training data.
+
+    A program's digest is no criterion, because it changes with a script's learning rate.
+    """
+    first, second = (spec.program and spec.program.findings for spec in (one, other))
+    if first is None or second is None:
+        return (one.kind, one.data_digest) == (other.kind, other.data_digest)
+    if not 0 < first.train.count == second.train.count:  # slow data is sampled for a limited time
+        return (one.samples, one.data_digest) == (other.samples, other.data_digest)
+    # The middle field of the digest depends on a script's sample order.
+    models = {DIGEST_LAYOUT.unpack(spec.data_digest)[::2] for spec in (one, other)}
+    return len(models) == 1 and first.train == second.train
 
 
 def _prefer_complete(known: JobRecord, record: JobRecord) -> JobRecord:

@@ -56,7 +56,7 @@ class RoundMetrics(msgspec.Struct, frozen=True, omit_defaults=True, tag="round",
     ``round`` counts from 1, ``epoch`` is the fractional number of completed epochs, and ``time`` is
     Unix time in seconds on this node's clock. ``weight`` and ``skipped`` are defined as in
     ``MetricSums`` and are omitted if they are 0. ``learning_rate`` is None for a program with
-    ``optimizer()``.
+    ``optimizer()``. ``noise_scale`` is ``JobState.noise_scale``, and is omitted if it is unknown.
     """
 
     time: float
@@ -68,6 +68,7 @@ class RoundMetrics(msgspec.Struct, frozen=True, omit_defaults=True, tag="round",
     nodes: int
     weight: float | None = None
     skipped: int = 0
+    noise_scale: float | None = None
 
 
 class RankingMetrics(msgspec.Struct, frozen=True, tag="round", tag_field="event"):
@@ -240,10 +241,10 @@ def _entry_lines(entry: Entry, time_s: float, previous_commit_s: float) -> list[
     if is_pagerank(spec.kind):
         return [RankingMetrics(time_s, rounds_done, outcome.samples, loss, nodes)]
     learning_rate = _learning_rate(spec, rounds_done - 1)
-    counts = outcome.weight or None, outcome.skipped
+    optional = outcome.weight or None, outcome.skipped, job.noise_scale
     return [
         RoundMetrics(
-            time_s, rounds_done, epoch, outcome.samples, loss, learning_rate, nodes, *counts
+            time_s, rounds_done, epoch, outcome.samples, loss, learning_rate, nodes, *optional
         )
     ]
 

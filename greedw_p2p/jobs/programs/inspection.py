@@ -4,7 +4,6 @@ import gc
 import inspect
 import math
 import os
-import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -25,6 +24,7 @@ from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.model_backend import FROZEN_TOLERANCE, ModelBackend
 from greedw_p2p.programs.program import SECOND_PARAMETERS, Batch, Program
 from greedw_p2p.programs.settings import (
+    DIGEST_LAYOUT,
     LossKind,
     Precision,
     ProgramFindings,
@@ -42,10 +42,6 @@ lot of memory per sample."""
 
 _HELD_OUT_NOTE_THRESHOLD: Final = 10_000_000
 """Held-out sample count that is probably unintended, such as all windows of a token file."""
-
-DIGEST_LAYOUT: Final = struct.Struct("<IId")
-"""Layout of a program's data digest: the checksum of the model's array layout, the checksum of some
-samples, and a scalar summary of the frozen tensors (``ModelBackend.frozen_projection``)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -133,6 +133,14 @@ class ProgramRunner:
             )
         return results
 
+    def read_aside(self, round_number: int, positions: range) -> Iterator[SampleBatch]:
+        """Yield micro-batches as ``run`` does, but leave the prefetched ones in place."""
+        whole_round = range(*self._spec.batch_range(round_number))
+        for part in split(self._spec, round_number, positions, self.size_limit):
+            content, seed = self._read(part), self._seed(round_number, part.start)
+            self._program.locate(round_number, whole_round, part.start, self._spec.loss_kind)
+            yield SampleBatch(content, part.stop - part.start, seed, len(whole_round), False)  # noqa: FBT003
+
     def halve_micro_batches(self) -> bool:
         """Halve the micro-batch size after running out of memory; return False if impossible."""
         if not self._spec.is_size_free or self._largest_size <= 1:

@@ -14,7 +14,6 @@ import numpy as np
 from greedw_p2p.errors import CheckpointError, DataSetError, MalformedMessageError
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.programs.inspection import (
-    DIGEST_LAYOUT,
     ModelRecipe,
     build_model,
     check_data,
@@ -30,7 +29,7 @@ from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.numpy_backend import numpy_model_file, trained_arrays
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.settings import MODELS_DIRECTORY
+from greedw_p2p.programs.settings import DIGEST_LAYOUT, MODELS_DIRECTORY
 from greedw_p2p.programs.type_guards import is_mapping
 from greedw_p2p.record import pack, unpack
 

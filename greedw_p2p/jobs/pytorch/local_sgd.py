@@ -180,7 +180,8 @@ class LocalSgdTorchReplica:
         position = StepPosition(self._steps, rate, trajectory.job_step(round_number))
         self._is_at_agreed = False
         step = inner_round(self._spec, round_number, positions.start)
-        metrics = self.trainer.train(step, positions, position)
+        is_probed = trajectory.is_probed(round_number, positions.start)
+        metrics = self.trainer.train(step, positions, position, is_probed=is_probed)
         if math.isfinite(metrics.loss_sum):
             self._steps += 1
             return metrics

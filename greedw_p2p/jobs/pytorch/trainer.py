@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -10,10 +11,12 @@ from greedw_p2p.jobs.programs.runner import ProgramRunner, SampleBatch
 from greedw_p2p.jobs.pytorch.optimizers import StepPosition, optimizer_of
 from greedw_p2p.jobs.pytorch.reductions import split_result
 from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.jobs.wrappers.noise_probe import noise_between, probe_stride
+from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.errors import ProgramError, UnsupportedError, is_out_of_memory
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.share_sums import BucketSink
-from greedw_p2p.programs.pytorch.tensors import Tensor, torch
+from greedw_p2p.programs.pytorch.tensors import Tensor, floats_of, torch
 from greedw_p2p.programs.pytorch.torch_backend import MicroBatchLoss, TorchBackend
 from greedw_p2p.reduction.parts import MetricSums
 
@@ -31,6 +34,7 @@ class Trainer:
         self.is_intact = True
         """False once the program has changed the state in an unknown way."""
 
+        self._spec = spec
         self._pieces: list[range] = []
 
     def initialize(self) -> None:
@@ -68,14 +72,28 @@ class Trainer:
             sink.abort()
         return metrics
 
-    def train(self, round_number: int, positions: range, position: StepPosition) -> MetricSums:
-        """Compute samples and take one step. If the loss is NaN, the state has not changed."""
+    def train(
+        self,
+        round_number: int,
+        positions: range,
+        position: StepPosition,
+        *,
+        is_probed: bool = False,
+    ) -> MetricSums:
+        """Compute samples and take one step. If the loss is NaN, the state has not changed.
+
+        With ``is_probed``, the step's gradient is compared with that of the next round's samples.
+        """
+        probe = self._probe(round_number + 1) if is_probed and self.backend.is_repeatable else None
         self.begin()
         metrics, sums = self.accumulate(round_number, positions, None), self.backend.sums
         gradients = sums.pop_means() if metrics.is_usable else []
         if not metrics.is_usable or not _are_finite([*gradients, change := sums.mean_change()]):
             self.begin()
             return msgspec.structs.replace(metrics, loss_sum=math.nan)
+        if probe is not None:
+            noise = noise_between(probe, self._subsample(gradients))
+            metrics = msgspec.structs.replace(metrics, noise=noise)
         self._step(None if sums.micro_batches == 1 else change, gradients, position)
         return metrics
 
@@ -94,6 +112,32 @@ class Trainer:
         except UnsupportedError:
             self.is_intact = False
             raise
+
+    def _probe(self, round_number: int) -> Floats | None:
+        """Return a subsample of a round's gradient; None if the program fails on its samples.
+
+        The step that trains on these samples reports the failure.
+        """
+        self.begin()
+        with suppress(ProgramError), self.backend.device_errors():
+            positions = range(*self._spec.batch_range(round_number))
+            for batch in self.runner.read_aside(round_number, positions):
+                self.backend.gradient(
+                    batch.content, batch.samples, batch.seed, batch.round_samples, None
+                )
+            return self._subsample(self.backend.sums.pop_means())
+        return None
+
+    def _subsample(self, gradients: Sequence[Tensor | None]) -> Floats:
+        """Return evenly spaced elements of the gradients, with zeros for unused parameters."""
+        stride = probe_stride(self.state.flat.parameter_count)
+        parts = [
+            torch.zeros(-(-slot.tensor.numel() // stride), dtype=torch.float32, device="cpu")
+            if gradient is None
+            else gradient.flatten()[::stride].cpu()
+            for slot, gradient in zip(self.state.slots, gradients, strict=True)
+        ]
+        return floats_of(torch.cat(parts))
 
     def _step(
         self, change: Tensor | None, gradients: list[Tensor | None], position: StepPosition

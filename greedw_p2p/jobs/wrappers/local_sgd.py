@@ -36,6 +36,7 @@ import numpy as np
 
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
 from greedw_p2p.jobs.spec import JobSpec, LocalSgdSettings, Reduction
+from greedw_p2p.jobs.wrappers.noise_probe import is_probed_round, noise_between, probe_stride
 from greedw_p2p.kernels import finite
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.models.model import no_wait
@@ -107,6 +108,16 @@ class Trajectory:
         """Estimate the total steps of all nodes, assuming that all are equally far in a round."""
         first, (step, steps) = self.spec.steps_before(round_number), self._progress
         return first + step * (self.spec.steps_before(round_number + 1) - first) // steps
+
+    def is_probed(self, round_number: int, first: int) -> bool:
+        """Return whether the next step, at position ``first``, is compared with the next batch.
+
+        The probe is in the middle of the trajectory, because the averaged parameters at its start
+        are not typical of its steps.
+        """
+        size, steps = self.spec.micro_batch_size, self._progress[1]
+        is_due = is_probed_round(round_number, steps) and self.samples_done // size == steps // 2
+        return is_due and first + 2 * size <= self.spec.samples
 
     @property
     def _progress(self) -> tuple[int, int]:
@@ -214,7 +225,15 @@ class LocalSgdJob:
         spec, mean = self._spec, self._mean
         step = inner_round(spec, round_number, first)
         before, after = _bytes_of(self._local_state), _bytes_of(self._next_state)
+        probe, stride = None, probe_stride(self._elements)
+        # A numpy program is not probed, because an additional call may have side effects.
+        if spec.program is None and self._trajectory.is_probed(round_number, first):
+            self.inner.compute(before, step + 1, first + size, size, gradient=mean, ready=no_wait)
+            probe = mean[::stride].copy()
         metric_sums = self.inner.compute(before, step, first, size, gradient=mean, ready=no_wait)
+        if probe is not None:
+            noise = noise_between(probe, mean[::stride])
+            metric_sums = msgspec.structs.replace(metric_sums, noise=noise)
         mean /= np.float32(size)
         # The optimizer's step number is the number of steps in its local state.
         self.inner.apply(before, min(self._steps, self._inner_rounds - 1), mean, after)

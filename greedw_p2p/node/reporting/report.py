@@ -17,6 +17,7 @@ from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.peers.departure import phase_of
 from greedw_p2p.node.peers.reachability import reachable_through, reaches_quorum_or_leader
 from greedw_p2p.node.peers.versions import describe_mismatch, upgrade_advice
+from greedw_p2p.node.reporting.efficiency import efficiency_of
 from greedw_p2p.node.reporting.member_list import has_restarted, member_statuses, newcomer_statuses
 from greedw_p2p.node.reporting.topology import topology_status
 from greedw_p2p.node.stats.stall_reason import stall_advice
@@ -358,6 +359,7 @@ def job_status(
         skips=skips,
         steps=spec.steps,
         metrics=dict.fromkeys(spec.metric_names) if state is None else state.metrics,
+        efficiency=None if state is None else efficiency_of(state),
     )
 
 

@@ -77,11 +77,10 @@ class TorchBackend:
         self.declared_kind: Final = LossKind.WEIGHTED if trial.loss.returns_pair else LossKind.MEAN
         self.initialises: Final = trial.writes.initialises
         self.has_global_state: Final = trial.has_global_state
-        self.allows_any_size: Final = (
-            not trial.writes.written
-            and not trial.writes.unreplicated
-            and trial.writes.is_repeatable
-        )
+        self.is_repeatable: Final = trial.writes.is_repeatable and not trial.writes.unreplicated
+        """Whether an additional call of the loss leaves all later calls unchanged."""
+
+        self.allows_any_size: Final = self.is_repeatable and not trial.writes.written
         self.buffers: Final[Shapes] = tuple(
             (slot.name + CHANGE_SUFFIX * (slot in trial.trained), tuple(slot.storage.shape))
             for slot in trial.replicated
