@@ -14,6 +14,7 @@ from greedw_daemon.worker.calibration import (
     PASSES_MAX,
     SAMPLES_MAX,
     FixedCost,
+    anchor_cost,
     calibrate_job,
     fit_cost,
     measure_apply_ns,
@@ -200,3 +201,18 @@ def test_cpu_quota_bounds_the_time_of_a_pass_that_ran_at_full_speed() -> None:
         return calibrate_job(replica, gradient, spec, now_ns, quota_ns=quota_ns).apply_ns
 
     assert (apply_ns(0), apply_ns(4_000)) == (1_000, 4_000)
+
+
+def test_whole_step_corrects_the_extrapolation_from_small_sizes() -> None:
+    def unsaturated(_count: int) -> int:
+        return 20_000_000
+
+    fitted = fit_cost(unsaturated, 64, 2)
+    assert fitted.duration_ns(64) > 2 * unsaturated(64)
+    assert anchor_cost(fitted, unsaturated, 64).duration_ns(64) == pytest.approx(unsaturated(64))
+
+
+def test_long_step_is_not_timed_whole() -> None:
+    sizes: list[int] = []
+    assert anchor_cost(JobCost(1e8), _times(0, 1, sizes), 64) == JobCost(1e8)
+    assert sizes == []

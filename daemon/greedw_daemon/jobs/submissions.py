@@ -290,10 +290,12 @@ class JobSubmitter:
         me = status["node"]
         names = self._participant_names(spec.excluded_nodes) or {me: status["name"]}
         times_ns = step_times_ns(snapshot, names.keys(), me, spec.batch, own_us, round_us)
+        noise_samples = self._history.noise_scale_of(spec)
         measured = Measurements(
             {names[node]: ns for node, ns in times_ns.items()},
             fixed_units / (fixed_units + spec.batch),
             cache(partial(exchange_ns, snapshot, names.keys(), spec)),
+            None if noise_samples is None else noise_samples / spec.batch,
         )
         is_format_free = request.fastest and request.reduction is None
         may_quantize = is_format_free and not snapshot.network.is_cpu_bound

@@ -45,6 +45,8 @@ SHARES_KEPT: Final = 8
 
 
 STEP_PASSES: Final = 9
+WHOLE_STEP_PASSES: Final = 3
+WHOLE_STEP_BUDGET_NS: Final = 1_000_000_000
 APPLY_PASSES: Final = 5
 APPLY_BUDGET_NS: Final = 100_000_000
 """Time budget for timing the application of a result."""
@@ -169,6 +171,8 @@ def calibrate_job(
 
     samples = min(spec.batch, spec.samples)
     cost = fit_cost(time_of, samples, spec.micro_batch_size) if spec.local is None else JobCost()
+    if cost.sample_ns and spec.kind == PROGRAM:
+        cost = anchor_cost(cost, time_of, samples)
     if not cost.sample_ns and (spec.local is not None or spec.kind == PROGRAM):
         cost = JobCost(measure_sample_ns(time_of, min(spec.micro_batch_size, samples)))
     if not cost.sample_ns:
@@ -209,6 +213,19 @@ def fit_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int 
     total_units = sum(fixed_units + size for size, _ in minima)
     sample_ns = sum(elapsed for _, elapsed in minima) / total_units
     return JobCost(sample_ns, fixed_units * sample_ns)
+
+
+def anchor_cost(cost: JobCost, time_of: Callable[[int], int], samples: int) -> JobCost:
+    """Correct a fitted cost by the measured time of a whole step, unless that takes too long.
+
+    A line through small sizes can miss a whole step by a factor of several, above all on a device
+    that small batches do not saturate. The choice of the execution mode depends on that time.
+    """
+    if cost.duration_ns(samples) > WHOLE_STEP_BUDGET_NS:
+        return cost
+    step_ns = _min_time(lambda: time_of(samples), WHOLE_STEP_PASSES, WHOLE_STEP_BUDGET_NS)
+    fixed_ns = min(cost.fixed_ns, step_ns / 2)
+    return JobCost((step_ns - fixed_ns) / samples, fixed_ns)
 
 
 def measure_sample_ns(time_of: Callable[[int], int], samples: int) -> float:
