@@ -107,3 +107,30 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     assert re.search(r"^[ab] alone: .+ of progress, local SGD: ", trained.err, re.MULTILINE)
     assert (job["batch"], job["state"]) == (32, "finished")
     assert job["accuracy"] > 0.85
+
+
+def test_fastest_times_the_first_job_on_every_member_and_is_recommended_afterwards(
+    prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
+) -> None:
+    cluster = prepare(*"abc")
+    slowdowns = {"a": 60.0, "b": 30.0, "c": 30.0}
+    set_conditions(
+        cluster, {n: NodeConditions(200.0, 200.0, slowdown=s) for n, s in slowdowns.items()}
+    )
+    cluster.start()
+    cluster.form()
+    here = "--json", "--state-dir", cluster.first.state_dir
+    train = "train", "mnist-2nn", "--batch", 64, "--detach", *here
+    reply = greedw(*train, "--fastest").json()
+    choice = reply["local_steps"]
+    # Only a trial can show that the submitting machine is not the fastest: 3 / (1 + 1 + 1/2).
+    assert choice["fastest"] != "a"
+    assert choice["step_ms"] / choice["takes_ms"]["alone"] == pytest.approx(1.2, rel=0.1)
+    assert choice["reduction"] == "int8"
+    (job,) = greedw("jobs", *here).json()["jobs"]
+    assert (job["id"], job["reduction"]) == (reply["job"], "int8")
+
+    queued = greedw(*train)
+    assert "With --fastest, this job would reach the same loss about" in queued.err
+    # The members are busy, so their speeds in the running job replace the trial.
+    assert greedw(*train, "--fastest").json()["local_steps"]["fastest"] != "a"
