@@ -116,7 +116,7 @@ class Job:
             "predicted_round_s": predicted_round_s(progress.text()),
             "round_samples": round(samples / len(rounds)),
             "nodes": fmean(each["nodes"] for each in rounds),
-            "output": progress.text()[:1500],
+            "output": [line for line in progress.text().splitlines() if " per " in line],
             "curve": progress.curve(),
         }
 

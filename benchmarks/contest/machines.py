@@ -1,7 +1,9 @@
 """Four emulated machines on a network. Their processes start when they are first needed."""
 
+import sys
 from contextlib import ExitStack
 from functools import cached_property
+from pathlib import Path
 from typing import Final
 
 from loss_workloads import SLOWDOWN_VARIABLE
@@ -24,6 +26,10 @@ NETWORKS: Final = {
 """Uplink and downlink in Mbit/s, and the one-way delay between the sites in seconds."""
 
 LINKS_S: Final = 40.0
+
+FORKING_DAEMON: Final = Path(__file__).parent.parent / "forking_daemon.py"
+LIBRARIES: Final = ("torch.nn", "torch._dynamo.config", "transformers.models.bert")
+"""The slowest imports of a worker. Each is preloaded if this process has imported its package."""
 
 
 class Machines(ExitStack):
@@ -52,7 +58,9 @@ class Machines(ExitStack):
     def cluster(self) -> BedCluster:
         """The daemons of greedw, connected over TLS."""
         cluster = self.enter_context(BedCluster(self.bed, encrypts=True))
+        libraries = ",".join(name for name in LIBRARIES if name.partition(".")[0] in sys.modules)
         for daemon, slowdown in zip(cluster.daemons, SLOWDOWNS, strict=True):
             daemon.environment[SLOWDOWN_VARIABLE] = str(slowdown)
+            daemon.prefix += [sys.executable, str(FORKING_DAEMON), libraries]
         cluster.form(LINKS_S)
         return cluster
