@@ -202,7 +202,9 @@ class Workload(Record, frozen=True):
         solo_units: the samples per round if the job permits single-node mode, else 0.
         standby_units: the samples per round if the job permits standby members, else 0.
         arithmetic: the members' signatures if they differ, so that rounds need a parameter
-            broadcast. It is the only field that changes during a job.
+            broadcast.
+        is_fallen_back: whether the fastest participant gets all samples of a training round
+            (``jobs.local_progress``). Only this field and ``arithmetic`` change during a job.
     """
 
     nbytes: Counter = 0
@@ -213,6 +215,7 @@ class Workload(Record, frozen=True):
     solo_units: Counter = 0
     standby_units: Counter = 0
     arithmetic: Arithmetic | None = None
+    is_fallen_back: bool = False
 
     @property
     def units(self) -> int:
@@ -220,8 +223,10 @@ class Workload(Record, frozen=True):
         return self.solo_units or self.standby_units
 
     def is_same_job(self, other: "Workload") -> bool:
-        """Return whether two workloads differ at most in the members' signatures."""
-        return msgspec.structs.replace(self, arithmetic=other.arithmetic) == other
+        """Return whether two workloads differ at most in the fields that change during a job."""
+        arithmetic, is_fallen_back = other.arithmetic, other.is_fallen_back
+        same = msgspec.structs.replace(self, arithmetic=arithmetic, is_fallen_back=is_fallen_back)
+        return same == other
 
 
 class ViewDelta(Record, frozen=True):

@@ -8,6 +8,7 @@ from typing import Annotated, Final, Self
 import msgspec
 
 from greedw_p2p.ids import ContentDigestField, Counter, JobIdField, NodeIdField, StateDigestField
+from greedw_p2p.jobs.local_progress import LocalSgdProgress
 from greedw_p2p.jobs.script_rounds import ScriptRounds, stops_max
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.models.text_settings import TextSettings
@@ -49,6 +50,10 @@ class LocalSgdSettings(Record, frozen=True):
     overlap_steps: Counter = 0
     scales_own_optimizer: bool = False
     """Whether the step scaling for Adam also applies to a program's own Adam optimizers."""
+
+    fallback_noise: Counter = 0
+    """The noise fraction (``NoiseSums``) at which local SGD is as fast to a loss as its fastest
+    member. The job falls back to that member below it (``local_progress.py``); 0 never does."""
 
 
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
@@ -410,11 +415,7 @@ class JobState(Record, frozen=True):
     metric_values: Annotated[tuple[float | None, ...], msgspec.Meta(max_length=METRICS_MAX)] = ()
     """The values of a program's metrics, in the order of ``spec.metric_names``."""
 
-    noise: NoiseSums = NoiseSums()
-    """The probes of all rounds of local SGD."""
-
-    largest_share_samples: Counter = 0
-    """The sum over the rounds of local SGD of the most samples that one member trained on."""
+    local_progress: LocalSgdProgress = LocalSgdProgress()
 
     @classmethod
     def started(cls, spec: JobSpec, initial_state: StateDigestField) -> Self:
@@ -503,19 +504,16 @@ class JobState(Record, frozen=True):
     def with_local_round(
         self, noise: NoiseSums, contributions: Sequence[Contribution]
     ) -> "JobState":
-        """Return the state with the probes and the largest share of a round of local SGD added."""
-        shares = dict.fromkeys((part.member for part in contributions), 0)
-        for part in contributions:
-            shares[part.member] += part.units
-        largest = self.largest_share_samples + max(shares.values())
-        return msgspec.structs.replace(
-            self, noise=self.noise.plus(noise), largest_share_samples=largest
-        )
+        """Return the state with the measurements of a round of local SGD added."""
+        if (local := self.spec.local) is None:
+            return self
+        progress = self.local_progress.after_round(noise, contributions, local.fallback_noise)
+        return msgspec.structs.replace(self, local_progress=progress)
 
     @property
     def noise_scale(self) -> float | None:
         """The gradient noise scale in samples, over the rounds so far; None if it is unknown."""
-        batches = self.noise.batches
+        batches = self.local_progress.noise.batches
         return None if batches is None else round(batches * self.spec.micro_batch_size, 2)
 
     def with_skipped_held_out(self, samples: int, faults: Sequence[str]) -> "JobState":

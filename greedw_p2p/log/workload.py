@@ -17,11 +17,11 @@ def workload_after(job: JobState | None) -> Workload:
     """
     if job is None or job.phase is not JobPhase.RUNNING:
         return Workload()
-    return _workload_of(job.spec)
+    return _workload_of(job.spec, is_fallen_back=job.local_progress.is_fallen_back)
 
 
 @lru_cache(4)  # called for every entry
-def _workload_of(spec: JobSpec) -> Workload:
+def _workload_of(spec: JobSpec, *, is_fallen_back: bool) -> Workload:
     try:
         nbytes = layout_of(spec).gradient.nbytes
         solo_units, standby_units = (
@@ -38,6 +38,7 @@ def _workload_of(spec: JobSpec) -> Workload:
         spec.shares,
         solo_units,
         standby_units,
+        is_fallen_back=is_fallen_back,
     )
 
 

@@ -154,6 +154,7 @@ class EfficiencyStatus(msgspec.Struct, frozen=True):
     ``noise_scale`` is the gradient noise scale and ``batch`` the size of a local step, in samples.
     The ``steps`` of all members have made about the progress of ``one_machine_steps`` steps on one
     machine. The job is ``wasteful`` if its fastest member has taken that many steps itself.
+    While the job has ``fallen_back``, only that member trains.
     """
 
     noise_scale: float
@@ -161,6 +162,7 @@ class EfficiencyStatus(msgspec.Struct, frozen=True):
     steps: int
     one_machine_steps: int
     wasteful: bool
+    fallen_back: bool
 
 
 class JobStatus(msgspec.Struct, frozen=True):

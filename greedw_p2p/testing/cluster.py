@@ -20,7 +20,7 @@ from greedw_p2p.ids import (
     NodeId,
     StateDigest,
 )
-from greedw_p2p.jobs.spec import JobSpec, PlanStyle
+from greedw_p2p.jobs.spec import JobSpec, LocalSgdSettings, PlanStyle
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.durable import DurableState
 from greedw_p2p.node import effects, events
@@ -187,6 +187,7 @@ class SimCluster:
         data_dir: str = "",
         may_queue: bool = False,
         is_trial: bool = False,
+        local: LocalSgdSettings | None = None,
     ) -> JobId:
         """Submit a job on a host, and return its id."""
         self._last_request_id += 1
@@ -206,6 +207,7 @@ class SimCluster:
             micro_batch_size=micro_batch_size,
             stealing=stealing,
             solo_enabled=alone,
+            local=local,
         )
         host = self.hosts[number]
         host.load_for_submission(spec, INITIAL_STATE)

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from greedw_p2p.jobs.wrappers import noise_probe
+from greedw_p2p.jobs.wrappers.local_sgd import Trajectory
 from greedw_p2p.jobs.wrappers.noise_probe import is_probed_round, noise_between
 from greedw_p2p.reduction.parts import NOISE_UNIT, NoiseSums
 
@@ -41,3 +42,9 @@ def test_probe_of_a_built_in_model_leaves_its_parameter_delta_unchanged(
     assert (probed.noise.probes, plain.noise.probes) == (1, 0)
     assert 0 < probed.noise.fractions < NOISE_UNIT
     assert (probed.loss_sum, probed_delta.tobytes()) == (plain.loss_sum, plain_delta.tobytes())
+
+
+def test_steps_are_not_scaled_if_a_fallback_gives_one_node_the_whole_round() -> None:
+    forced, chosen = spec_of(members=4), spec_of(members=4, fallback_noise=500)
+    trajectories = (forced, forced.batch), (chosen, chosen.batch // 2), (chosen, chosen.batch)
+    assert [Trajectory(*each).step_factor(0) for each in trajectories] == [2, 2, 1]

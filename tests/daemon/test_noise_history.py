@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_p2p.ids import ContentDigest, JobId
+from greedw_p2p.jobs.local_progress import LocalSgdProgress
 from greedw_p2p.jobs.spec import JobSpec, LocalSgdSettings
 from greedw_p2p.log.history import JobRecord
 from greedw_p2p.optim.settings import OptimizerSettings
@@ -50,7 +51,8 @@ def measured(spec: JobSpec, noise_scale: int, epochs: int = 10) -> JobRecord:
     local, name = LocalSgdSettings(OptimizerSettings()), JobId(f"job-{noise_scale}")
     spec = replace(spec, id=name, epochs=epochs, batch=100, micro_batch_size=10, local=local)
     noise = NoiseSums(noise_scale + 10, noise_scale * NOISE_UNIT)
-    return JobRecord(replace(record().state, spec=spec, next_round=spec.rounds, noise=noise), None)
+    state = replace(record().state, spec=spec, next_round=spec.rounds)
+    return JobRecord(replace(state, local_progress=LocalSgdProgress(noise)), None)
 
 
 def test_noise_scale_survives_a_restart_and_other_options(directory: StateDir) -> None:

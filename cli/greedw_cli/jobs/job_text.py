@@ -206,12 +206,15 @@ def efficiency_text(job: JobDetails) -> str:
 
 def waste_text(job: JobDetails) -> str:
     """Return the warning that more machines do not help a job of local SGD; empty if they do."""
-    if (found := job.efficiency) is None or not found.wasteful:
+    if (found := job.efficiency) is None or not (found.wasteful or found.fallen_back):
         return ""
+    noise_scale = formatting.plural(max(round(found.noise_scale), 1), "sample")
+    advice = "Use a smaller batch, or train without local SGD"
+    if found.fallen_back:
+        advice = "Until that grows, greedw trains on the fastest one. To use all, lower the batch"
     return (
-        f"more machines have not helped this job so far: a batch of {found.batch:,} is large for "
-        f"its gradient noise scale of about {formatting.plural(round(found.noise_scale), 'sample')}"
-        ". Use a smaller batch, or train without local SGD"
+        f"more machines do not help at a batch of {found.batch:,} (the job's gradient noise "
+        f"scale is about {noise_scale}). {advice}"
     )
 
 

@@ -23,7 +23,7 @@ class MemberNotices:
     def __init__(self) -> None:
         self._known: set[str] | None = None
         self._progress = ""
-        self._has_warned_of_waste = False
+        self._warned_fallbacks: set[bool] = set()
         self._next_poll_s = 0.0
 
     def print_warnings(self, job: JobDetails) -> None:
@@ -35,9 +35,10 @@ class MemberNotices:
                 print_stderr(f"warning: {warning}")
 
     def print_waste(self, job: JobDetails) -> None:
-        """Warn, at most once, that more machines do not help the job."""
-        if not self._has_warned_of_waste and (text := waste_text(job)):
-            self._has_warned_of_waste = True
+        """Warn once that more machines do not help the job, and once that it has fallen back."""
+        is_fallen_back = job.efficiency is not None and job.efficiency.fallen_back
+        if is_fallen_back not in self._warned_fallbacks and (text := waste_text(job)):
+            self._warned_fallbacks |= {False, is_fallen_back}
             print_stderr(f"warning: {text}")
 
     def poll(self, status: Callable[[], JobDetails | None]) -> None:

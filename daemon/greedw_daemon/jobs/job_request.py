@@ -54,6 +54,7 @@ from greedw_p2p.optim.settings import (
     WeightDecay,
 )
 from greedw_p2p.programs.settings import Precision, ProgramFindings, ProgramOptions, ProgramSettings
+from greedw_p2p.reduction.parts import NOISE_UNIT
 
 DEFAULT_SCHEDULE_STEPS: Final = 3
 """Default number of distinct learning rates in a step schedule."""
@@ -150,6 +151,9 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     overlap_steps: Annotated[int, msgspec.Meta(ge=0, le=LOCAL_STEPS_MAX)] = 0
     """Local steps that a node takes during an all-reduce. Set by the daemon."""
+
+    fallback_noise: Annotated[int, msgspec.Meta(ge=0, le=NOISE_UNIT)] = 0
+    """``LocalSgdSettings.fallback_noise``. Set by the daemon."""
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
@@ -275,7 +279,12 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         chosen = msgspec.structs.replace(self, reduction=choice.reduction, local_steps=None)
         if choice.best is ModeName.LOCAL_SGD:
             steps, overlap = choice.steps, choice.overlap_steps
-            return msgspec.structs.replace(chosen, local_steps=steps, overlap_steps=overlap)
+            return msgspec.structs.replace(
+                chosen,
+                local_steps=steps,
+                overlap_steps=overlap,
+                fallback_noise=choice.fallback_noise,
+            )
         if not self._has_local_defaults:
             return chosen
         # The options in rounds were given for local SGD, and must cover the same samples.
@@ -403,7 +412,10 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         spec = with_local_steps(spec, steps, self.members, stealing=self.stealing is not False)
         assert spec.local is not None, "the job uses local SGD"
         local = msgspec.structs.replace(
-            spec.local, overlap_steps=self.overlap_steps, scales_own_optimizer=self.fastest
+            spec.local,
+            overlap_steps=self.overlap_steps,
+            scales_own_optimizer=self.fastest,
+            fallback_noise=self.fallback_noise,
         )
         interval = self.evaluate_rounds
         if self.fastest and interval:

@@ -21,6 +21,7 @@ from greedw_p2p.jobs.registry import allows_overlap, allows_solo
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.plan.mode import Mode, select
 from greedw_p2p.plan.shares.allocation import count_micro_batches, makespan_ns, split
+from greedw_p2p.reduction.parts import NOISE_UNIT
 
 ROUNDS_MIN: Final = 10
 """Minimum number of rounds, if the job has that many steps. The goodput model was not measured with
@@ -64,6 +65,7 @@ class ModeChoice(msgspec.Struct, frozen=True):
         overlap_steps: the steps that a member takes during the all-reduce.
         speedup: the chosen mode's speed relative to the job without the choice.
         obstacle: the reason why local SGD is not possible, or empty.
+        fallback_noise: the job's ``LocalSgdSettings.fallback_noise``.
     """
 
     best: ModeName
@@ -79,6 +81,7 @@ class ModeChoice(msgspec.Struct, frozen=True):
     overlap_steps: int = 0
     speedup: float = 1.0
     obstacle: str = ""
+    fallback_noise: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +104,11 @@ class Measurements:
     def mean_step_ns(self) -> int:
         """The time of a step on a machine with the participants' mean throughput."""
         return round(harmonic_mean(list(self.step_ns.values())))
+
+    @property
+    def expected_noise_batches(self) -> float:
+        """The measured noise scale in batches, or else the assumed one."""
+        return ASSUMED_NOISE_BATCHES if self.noise_batches is None else self.noise_batches
 
     @property
     def speedup(self) -> float:
@@ -163,7 +171,20 @@ def compare_modes(spec: JobSpec, measured: Measurements, *, may_quantize: bool) 
         chosen.overlap_steps,
         default.progress_ns / chosen.progress_ns,
         obstacle,
+        _break_even_noise(chosen, measured) if best == local and allows_solo(spec) else 0,
     )
+
+
+def _break_even_noise(local: _Candidate, measured: Measurements) -> int:
+    """Return the noise fraction at which the fastest member is as fast in the same rounds.
+
+    With a speedup of k and a noise fraction of n, the time is proportional to k - (k - 1) n.
+    """
+    batches, speedup = measured.expected_noise_batches, measured.speedup
+    exchange_ns = measured.exchange_ns(local.reduction) / (local.steps * len(measured.step_ns))
+    time_ratio = (min(measured.step_ns.values()) + exchange_ns) / local.progress_ns
+    fraction = (speedup - time_ratio * samples_factor(batches, speedup, 1)) / (speedup - 1)
+    return round(NOISE_UNIT * min(max(fraction, 0), 1))
 
 
 def _costs(candidates: Mapping[Mode, _Candidate]) -> dict[Mode, int]:
@@ -206,8 +227,7 @@ def _local_sgd(
     hidden_ns = min(exchange_ns, overlap_steps * step_ns)
     compute_ns = makespan_ns(timings, shares)
     round_ns = compute_ns + exchange_ns - hidden_ns
-    noise = ASSUMED_NOISE_BATCHES if measured.noise_batches is None else measured.noise_batches
-    factor = samples_factor(noise, measured.speedup, max(shares))
+    factor = samples_factor(measured.expected_noise_batches, measured.speedup, max(shares))
     factor *= 1 + OVERLAP_WASTE * hidden_ns / compute_ns
     progress_ns = int(round_ns * factor / sum(shares))
     return _Candidate(progress_ns, round_ns, reduction, steps, overlap_steps, factor)

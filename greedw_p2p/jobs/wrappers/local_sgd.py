@@ -18,7 +18,8 @@ Rules:
 4. With Adam, steps are scaled by the square root of the number of nodes. Adam divides a gradient by
    its standard deviation, which is larger by that factor than for the global batch of a
    data-parallel round, so the mean delta would otherwise be too short by the same factor. The other
-   optimizers move as far as in data-parallel rounds without scaling.
+   optimizers move as far as in data-parallel rounds without scaling. In a fallback, one node takes
+   all steps, and they are not scaled.
 5. The outer step applies the mean delta without extrapolating it. Statistics such as those of batch
    normalization match the averaged parameters, and outer momentum (published for runs of hundreds
    of rounds) gave a higher loss.
@@ -102,7 +103,9 @@ class Trajectory:
             step_rounds=spec.schedule.step_rounds * steps,
         )
         factor = rate_factor(by_steps, round_number * steps + step, spec.rounds * steps)
-        return _step_scale_of(spec.local) * factor
+        is_alone = self.samples >= spec.samples_between(round_number, round_number + 1)
+        is_fallen_back = is_alone and spec.local.fallback_noise > 0
+        return factor if is_fallen_back else _step_scale_of(spec.local) * factor
 
     def job_step(self, round_number: int) -> int:
         """Estimate the total steps of all nodes, assuming that all are equally far in a round."""

@@ -40,7 +40,12 @@ def next_samples(
     start, stop = spec.batch_range(number)
     micro_batch_size, max_percent = view.workload.micro_batch_size, view.workload.max_share_percent
     spans = spans_for_attempt(
-        (plan.nodes,), stop - start, view.next_share_speeds, micro_batch_size, max_percent
+        (plan.nodes,),
+        stop - start,
+        view.next_share_speeds,
+        micro_batch_size,
+        max_percent,
+        to_fastest=view.workload.is_fallen_back,
     )
     mine = next((span for span in spans if span.node == me and span.units), None)
     return None if mine is None else UnitRun(start + mine.start, mine.units)

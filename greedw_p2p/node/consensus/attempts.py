@@ -108,6 +108,7 @@ class Attempts:
         links = context.links.newer_than(known, ledger.config.nodes, writer=me)
         # Only ballot 0 uses work stealing, so a failure that stealing caused cannot recur.
         steals = job.spec.stealing and attempt.kind is EntryKind.ROUND and not attempt.ballot.number
+        steals = steals and not job.local_progress.is_fallen_back
         min_duration_us = 0
         if attempt.kind is EntryKind.SEGMENT:
             state_bytes = layout_of(job.spec).state_bytes

@@ -162,8 +162,7 @@ class Proposals:
             after = job
             if outcome.skipped:
                 after = job.with_skipped_steps(outcome.skipped, self._faults(event, faulty))
-            if job.spec.local is not None:
-                after = after.with_local_round(outcome.noise, event.contributions)
+            after = after.with_local_round(outcome.noise, event.contributions)
             loss = outcome.mean_loss if event.last_loss is None else event.last_loss
             after = after.after_round(loss, event.rounds, evaluations)
         else:
