@@ -21,7 +21,7 @@ def test_local_sgd_is_reported_with_the_alternatives_its_round_and_its_cost_in_s
     assert comparison == f"{LOCAL} per step of progress, {SOLO}: 13.0 ms, {PLAIN}"
     assert why == "An all-reduce takes 502.0 ms and a step 8.7 ms: using 31 steps per round."
     assert round_time == "A round takes about 640.0 ms, with int8 quantization."
-    assert "about 1.7 times as many steps (a cautious estimate)" in length
+    assert "about 1.7 times as many steps (an estimate)" in length
 
 
 def test_single_node_mode_is_listed_first_and_says_that_more_machines_do_not_help():

@@ -165,4 +165,4 @@ def test_auto_without_local_sgd_covers_the_same_samples(float32_ms):
 def test_samples_factor_spans_no_gain_to_perfect_scaling():
     assert samples_factor(0, 3, 1) == 3
     assert samples_factor(1e9, 3, 1) == pytest.approx(1)
-    assert samples_factor(2, 1, 1) == 1 < samples_factor(2, 1, 8)
+    assert samples_factor(2, 1, 8) == 1 < samples_factor(2, 3, 1) < samples_factor(2, 3, 8)

@@ -76,8 +76,8 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
 ) -> None:
     cluster = prepare(*"ab")
-    # Local SGD wins if an all-reduce takes from 0.25 to 6 steps. Aim for the middle of that range.
-    slow = NodeConditions(200.0, 200.0, slowdown=40.0)
+    # Local SGD wins if an all-reduce takes from 0.2 to 3 steps. Aim for the middle of that range.
+    slow = NodeConditions(200.0, 200.0, slowdown=60.0)
     conditions = set_conditions(cluster, dict.fromkeys("ab", slow))
     cluster.start()
     cluster.form()
@@ -113,7 +113,7 @@ def test_fastest_times_the_first_job_on_every_member_and_is_recommended_afterwar
     prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
 ) -> None:
     cluster = prepare(*"abc")
-    slowdowns = {"a": 60.0, "b": 30.0, "c": 30.0}
+    slowdowns = {"a": 120.0, "b": 60.0, "c": 60.0}
     set_conditions(
         cluster, {n: NodeConditions(200.0, 200.0, slowdown=s) for n, s in slowdowns.items()}
     )

@@ -52,7 +52,7 @@ def _local_sgd_lines(choice: ModeChoice) -> list[str]:
         details.append("with int8 quantization")
     if choice.overlap_steps:
         details.append("and training continues during the all-reduce")
-    source = "measured in an earlier job" if choice.is_noise_measured else "a cautious estimate"
+    source = "measured in an earlier job" if choice.is_noise_measured else "an estimate"
     timing = f"An all-reduce takes {all_reduce} and a step {step}: using {steps} per round."
     length = (
         f"For the loss that one machine reaches, local SGD needs about {choice.samples_factor:.1f} "
