@@ -58,14 +58,14 @@ def test_result_changes_only_where_that_is_faster(float32_ms, best, reduction):
 
 
 def test_higher_throughput_is_rejected_if_the_extra_samples_cost_more():
-    found = choice_of(8_000)
+    found = choice_of(13_000)
     assert found.best is ModeName.SOLO
     round_ms = found.steps * found.step_ms + found.sending_ms
     assert 4 * found.steps / round_ms > 2 / HOME["desk"]  # samples per second would double
 
 
 def test_measured_noise_scale_decides_in_both_directions():
-    assert choice_of(8_000, noise=10).best is ModeName.LOCAL_SGD
+    assert choice_of(13_000, noise=10).best is ModeName.LOCAL_SGD
     assert choice_of(1_000, noise=0.1).best is not ModeName.LOCAL_SGD
 
 

@@ -76,8 +76,8 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
 ) -> None:
     cluster = prepare(*"ab")
-    # Local SGD wins if an all-reduce takes from 0.2 to 3 steps. Aim for the middle of that range.
-    slow = NodeConditions(200.0, 200.0, slowdown=60.0)
+    # Local SGD wins if an all-reduce takes from 0.4 to 2.4 steps. Aim for the middle of that range.
+    slow = NodeConditions(200.0, 200.0, slowdown=80.0)
     conditions = set_conditions(cluster, dict.fromkeys("ab", slow))
     cluster.start()
     cluster.form()

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from greedw_p2p.jobs.goodput import samples_factor
 from greedw_p2p.jobs.spec import LocalSgdSettings
 from greedw_p2p.optim.settings import OptimizerSettings
 from greedw_p2p.reduction.parts import MetricSums, NoiseSums
@@ -50,7 +51,7 @@ def test_all_members_report_the_same_estimate() -> None:
     assert found is not None
     assert (found.noise_scale, found.batch, found.steps) == (36, 4, 1_440)
     # Twice the fastest member's speed at a noise scale of 9 batches, with 12 local steps.
-    assert abs(found.one_machine_steps - 1_440 / (11 / 10 * 12**0.11)) < 20
+    assert abs(found.one_machine_steps - 1_440 / samples_factor(9, 2, 12)) < 20
     assert not found.wasteful
     assert not found.fallen_back
 
