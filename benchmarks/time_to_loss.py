@@ -19,6 +19,7 @@ import math
 import os
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
@@ -37,6 +38,7 @@ from network.cluster import CommandError
 from network.commands import BedError, check_requirements
 from network.parallel import run_tasks
 from network.peers import PeerError
+from network.programs import print_progress
 from report import failed, output_path, spread, table
 
 TITLES: Final = {
@@ -67,8 +69,8 @@ def measure(
 ) -> None:
     """Take the missing measurements of some contenders; exit with 1 on a failure."""
     try:
-        with Machines(network, slot, options.peer_python) as machines:
-            contest = Contest(workload, machines, options.results, options.seeds)
+        with Machines(workload, network, slot, options.peer_python) as machines:
+            contest = Contest(machines, options.results, options.seeds)
             for contender in contenders:
                 if network == UNLIMITED:
                     contest.count_steps(contender)
@@ -91,7 +93,18 @@ def measure_all(options: argparse.Namespace) -> list[str]:
         if chosen := [each for each in group if each in options.contenders]:
             task = partial(measure, options, name, network, chosen)
             timing[f"{name}, {network}: {', '.join(chosen)}"] = task
-    return run_tasks(timing, options.jobs)
+    started_s, before_s = time.monotonic(), busy_s()
+    failures = run_tasks(timing, options.jobs)
+    seconds = time.monotonic() - started_s
+    cores = (busy_s() - before_s) / seconds
+    print_progress(f"timing took {seconds / 60:.0f} min, with {cores:.1f} cores busy on this host")
+    return failures
+
+
+def busy_s() -> float:
+    """Return the CPU time that all processes of this host have used."""
+    user, nice, system, _, _, *interrupts = Path("/proc/stat").read_bytes().split()[1:8]
+    return sum(map(int, (user, nice, system, *interrupts))) / os.sysconf("SC_CLK_TCK")
 
 
 def row(contest: Contest, contenders: Sequence[str]) -> list[str]:
@@ -129,7 +142,7 @@ def print_tables(options: argparse.Namespace) -> None:
     """Print the stored results."""
     stored = replace(options.results, is_read_only=True)
     contests = [
-        Contest(name, Machines(network, 0, options.peer_python), stored, options.seeds)
+        Contest(Machines(name, network, 0, options.peer_python), stored, options.seeds)
         for name, network in product(options.workloads, options.networks)
     ]
     head = ["workload", *(TITLES[name] for name in options.contenders)]

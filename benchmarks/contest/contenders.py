@@ -19,8 +19,12 @@ from loss_workloads import EVALUATIONS, WORKLOADS
 LIMIT: Final = 2
 """A run is abandoned after this multiple of one machine's nominal steps or time."""
 
-JOB_STEPS: Final = 4
-"""Length of a job with ``--fastest``, as a multiple of one machine's nominal steps."""
+JOB_STEPS: Final = 5
+"""Length of a timed job of greedw, as a multiple of one machine's nominal steps."""
+
+NORMALIZED: Final = frozenset({"cnn"})
+"""Workloads with batch normalization. greedw normalizes micro-batches, so even its exact mode takes
+other steps than one machine, and its runs are timed."""
 
 TIMED_STEPS: Final = 16
 """Minimum number of steps whose time is measured, after as many to warm up."""
@@ -64,14 +68,18 @@ fastest configuration counts."""
 class Contest:
     """One workload on one network. Methods take the measurements that ``results`` lacks."""
 
-    workload: str
     machines: Machines
     results: Results
     seeds: Sequence[int]
 
+    @property
+    def workload(self) -> str:
+        """The workload's name."""
+        return self.machines.workload
+
     def seconds(self, contender: str) -> list[float]:
         """Return each seed's time to the target loss, which is infinite if it was missed."""
-        if contender not in SYNCHRONOUS:
+        if contender not in SYNCHRONOUS or (contender == "greedw" and self.workload in NORMALIZED):
             runs = self.runs(contender)
             return [cost_to(run["curve"], WORKLOADS[self.workload].target) for run in runs]
         return min(
@@ -83,10 +91,11 @@ class Contest:
         )
 
     def runs(self, contender: str) -> list[Measurement]:
-        """Return each seed's run of ``fastest`` or ``hivemind`` at the best learning rate."""
+        """Return each seed's timed run at the best learning rate."""
         # greedw scales the rate of one machine itself.
         train, peer = {
-            "fastest": (self._run_fastest, PEERS["alone"]),
+            "greedw": (partial(self._run_greedw, []), PEERS["alone"]),
+            "fastest": (partial(self._run_greedw, ["--fastest"]), PEERS["alone"]),
             "hivemind": (self._run_hivemind, PEERS["hivemind"]),
         }[contender]
 
@@ -140,14 +149,16 @@ class Contest:
         network = UNLIMITED if name == "alone" else self.machines.network
         return self.results.get(f"{self.workload} {network} {name} step time", measure)["step_s"]
 
-    def _run_fastest(self, rate: float, seed: int, limit_s: float) -> Measurement:
+    def _run_greedw(
+        self, options: list[str], rate: float, seed: int, limit_s: float
+    ) -> Measurement:
         steps = WORKLOADS[self.workload].steps
         # Like the peers, evaluate once per interval of the fastest machine's steps. A script's
         # evaluation ends a round, so scripts evaluate half as often to allow longer rounds.
         interval = round(steps // EVALUATIONS * sum(SPEEDS)) * (
             2 if self.workload in SCRIPTS else 1
         )
-        job = Job(self.workload, rate, seed, JOB_STEPS * steps, interval, ["--fastest"])
+        job = Job(self.workload, rate, seed, JOB_STEPS * steps, interval, options)
         return job.run(self.machines.cluster, limit_s)
 
     def _run_hivemind(self, rate: float, seed: int, limit_s: float) -> Measurement:

@@ -28,15 +28,17 @@ NETWORKS: Final = {
 LINKS_S: Final = 40.0
 
 FORKING_DAEMON: Final = Path(__file__).parent.parent / "forking_daemon.py"
-LIBRARIES: Final = ("torch.nn", "torch._dynamo.config", "transformers.models.bert")
-"""The slowest imports of a worker. Each is preloaded if this process has imported its package."""
+LIBRARIES: Final = "torch.nn,torch._dynamo.config"
+MORE_LIBRARIES: Final = {"finetune": ",transformers.models.bert"}
+"""The slowest imports of all workers, and those of single workloads."""
 
 
 class Machines(ExitStack):
     """The context manager stops everything that was started."""
 
-    def __init__(self, network: str, slot: int, peer_python: str) -> None:
+    def __init__(self, workload: str, network: str, slot: int, peer_python: str) -> None:
         super().__init__()
+        self.workload: Final = workload
         self.network: Final = network
         self._slot = slot
         self._peer_python = peer_python
@@ -58,7 +60,7 @@ class Machines(ExitStack):
     def cluster(self) -> BedCluster:
         """The daemons of greedw, connected over TLS."""
         cluster = self.enter_context(BedCluster(self.bed, encrypts=True))
-        libraries = ",".join(name for name in LIBRARIES if name.partition(".")[0] in sys.modules)
+        libraries = LIBRARIES + MORE_LIBRARIES.get(self.workload, "")
         for daemon, slowdown in zip(cluster.daemons, SLOWDOWNS, strict=True):
             daemon.environment[SLOWDOWN_VARIABLE] = str(slowdown)
             daemon.prefix += [sys.executable, str(FORKING_DAEMON), libraries]

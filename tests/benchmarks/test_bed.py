@@ -16,6 +16,8 @@ from tests.support.faulty_namespaces import namespaces_are_allowed
 
 BENCHMARKS: Final = Path(__file__).parent.parent.parent / "benchmarks"
 BYTES: Final = 1_000_000
+OTHER_SLOT: Final = 99
+"""A slot that no running benchmark uses."""
 
 SERVE: Final = """
 import socket, sys, time
@@ -117,6 +119,13 @@ def test_unplugged_node_is_unreachable_until_plugged_in(bed: Bed) -> None:
 def test_second_network_is_refused_while_one_is_up(bed: Bed) -> None:
     with pytest.raises(BedError, match="another run"), Bed(bed.topology):
         pass
+    assert mbit_between(bed, 0, 1, 1000) is not None
+
+
+@needs_namespaces
+def test_network_in_another_slot_leaves_first_one_intact(bed: Bed) -> None:
+    with Bed(bed.topology, slot=OTHER_SLOT) as other:
+        assert mbit_between(other, 0, 1, 1000) is not None
     assert mbit_between(bed, 0, 1, 1000) is not None
 
 
