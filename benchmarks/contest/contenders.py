@@ -8,6 +8,7 @@ network, so each of their runs is timed.
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
+from itertools import pairwise
 from statistics import median
 from typing import Final
 
@@ -26,8 +27,8 @@ NORMALIZED: Final = frozenset({"cnn"})
 """Workloads with batch normalization. greedw normalizes micro-batches, so even its exact mode takes
 other steps than one machine, and its runs are timed."""
 
-TIMED_STEPS: Final = 16
-"""Minimum number of steps whose time is measured, after as many to warm up."""
+TIMED_INTERVALS: Final = 3
+"""A peer's step time is the median over this many evaluation intervals, after one to warm up."""
 
 REQUEST_S: Final = 900.0
 
@@ -117,12 +118,12 @@ class Contest:
 
     def _steps(self, name: str) -> tuple[float, list[float]]:
         workload, peer = WORKLOADS[self.workload], PEERS[name]
-        interval = _multiple(workload.steps // EVALUATIONS, peer.local_steps)
 
         def count(rate: float, seed: int, limit: float) -> float:
             def measure() -> Measurement:
-                settings = {"rate": rate, "seed": seed, "limit": limit, "evaluate_steps": interval}
-                found = self._train(peer, slowdowns=[1] * len(SPEEDS), **settings)
+                found = self._train(
+                    peer, rate=rate, seed=seed, limit=limit, slowdowns=[1] * len(SPEEDS)
+                )
                 return {
                     "last_step": found[-1][0],
                     "curve": [(step, loss) for step, _, loss in found],
@@ -141,10 +142,10 @@ class Contest:
                 steps = workload.steps // 2
                 job = Job(self.workload, self._steps("alone")[0], self.seeds[0], steps, steps)
                 return job.run(self.machines.cluster, self._nominal_s())
-            steps = _multiple(TIMED_STEPS, PEERS[name].local_steps)
-            settings = {"rate": workload.learning_rate, "seed": 0, "evaluate_steps": steps}
-            warm, end = self._train(PEERS[name], target=0, limit=2 * steps, **settings)
-            return {"step_s": (end[1] - warm[1]) / steps}
+            steps = self._interval(PEERS[name])
+            limit, rate = (1 + TIMED_INTERVALS) * steps, workload.learning_rate
+            found = self._train(PEERS[name], rate=rate, seed=0, limit=limit, target=0)
+            return {"step_s": median(b[1] - a[1] for a, b in pairwise(found)) / steps}
 
         network = UNLIMITED if name == "alone" else self.machines.network
         return self.results.get(f"{self.workload} {network} {name} step time", measure)["step_s"]
@@ -162,17 +163,20 @@ class Contest:
         return job.run(self.machines.cluster, limit_s)
 
     def _run_hivemind(self, rate: float, seed: int, limit_s: float) -> Measurement:
-        found = self._train(
-            PEERS["hivemind"], rate=rate, seed=seed, limit=limit_s, evaluate_steps=0
-        )
+        found = self._train(PEERS["hivemind"], rate=rate, seed=seed, limit=limit_s)
         return {"last_step": found[-1][0], "curve": [(seconds, loss) for _, seconds, loss in found]}
 
     def _train(self, peer: Peer, **settings: object) -> Curve:
         workload = WORKLOADS[self.workload]
         request = asdict(peer) | {"workload": self.workload, "target": workload.target}
         request["batches"] = [round(workload.batch * speed) for speed in request.pop("speeds")]
-        request["slowdowns"] = SLOWDOWNS
+        request |= {"slowdowns": SLOWDOWNS, "evaluate_steps": self._interval(peer)}
         return self.machines.ranks.request(request | settings, REQUEST_S)["evaluations"]
+
+    def _interval(self, peer: Peer) -> int:
+        """Return the steps between a peer's evaluations, which are a whole number of rounds."""
+        steps = WORKLOADS[self.workload].steps // EVALUATIONS
+        return max(round(steps / peer.local_steps), 1) * peer.local_steps
 
     def _first_rate(self, peer: Peer) -> float:
         """Return the start of the search: one machine's rate, by the square-root rule."""
@@ -181,8 +185,3 @@ class Contest:
     def _nominal_s(self) -> float:
         workload = WORKLOADS[self.workload]
         return workload.steps * workload.pass_s(workload.batch) * SLOWDOWNS[0]
-
-
-def _multiple(steps: int, local_steps: int) -> int:
-    """Round a number of steps to the nearest whole number of rounds, at least one."""
-    return max(round(steps / local_steps), 1) * local_steps
