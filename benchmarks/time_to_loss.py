@@ -3,12 +3,11 @@
     python benchmarks/time_to_loss.py --output results.json --peer-python PYTHON
     python benchmarks/time_to_loss.py --workloads lm --networks home --contenders fastest,ddp
 
-Needs root and iproute2. ``--peer-python`` needs torchft for ``diloco``, and Hivemind for
-``hivemind``, which runs only if it is named. Four machines have the speeds 2:2:1:1. On ``home``,
-each has 20 Mbit/s up and 100 down, and 20 ms of one-way delay separate two pairs of them.
-Every contender gets the same learning rate search on the first seed. Times exclude the start-up;
-only those of ``fastest`` and ``hivemind`` include the evaluations. ``ideal`` is three times the
-batch on a free network.
+Needs root and iproute2, and for ``diloco`` a ``--peer-python`` with torchft. Four machines have the
+speeds 2:2:1:1. On ``home``, each has 20 Mbit/s up and 100 down, and 20 ms of one-way delay separate
+two pairs of them. Every contender gets the same learning rate search on the first seed. Times
+exclude the start-up, and only greedw's include evaluations. ``ideal`` is three times the batch on a
+free network.
 
 Each measurement is written to ``--output`` immediately, and a later run with the same file takes
 only the missing ones. After a change to greedw, add ``--repeat greedw,fastest``.
@@ -17,6 +16,7 @@ only the missing ones. After a change to greedw, add ``--repeat greedw,fastest``
 import argparse
 import math
 import os
+import subprocess
 import sys
 import tempfile
 import time
@@ -49,11 +49,9 @@ TITLES: Final = {
     "ddp": "DDP",
     "powersgd": "DDP with PowerSGD",
     "diloco": "torchft DiLoCo",
-    "hivemind": "Hivemind",
 }
 ROUND_TITLES: Final = ("greedw --fastest", "steps per round", "predicted round", "measured round")
 GROUPS: Final = (
-    ("hivemind",),
     ("greedw", "fastest"),
     ("alone", "ideal", "ddp", "powersgd", "diloco"),
 )
@@ -76,7 +74,7 @@ def measure(
                     contest.count_steps(contender)
                 else:
                     contest.seconds(contender)
-    except (BedError, DaemonError, CommandError, PeerError) as error:
+    except (BedError, DaemonError, CommandError, PeerError, subprocess.TimeoutExpired) as error:
         sys.exit(failed(error))
 
 
@@ -175,10 +173,10 @@ def parse() -> argparse.Namespace:
     workloads = "finetune,lm,lm-small-batch,cnn"
     parser.add_argument("--workloads", type=names(WORKLOADS), default=workloads)
     parser.add_argument("--networks", type=names(NETWORKS), default=NETWORKS)
-    parser.add_argument("--contenders", type=names(TITLES), default=TITLES.keys() - {"hivemind"})
+    parser.add_argument("--contenders", type=names(TITLES), default=list(TITLES))
     parser.add_argument("--seeds", type=integers, default="1,2,3")
     parser.add_argument(
-        "--jobs", type=int, default=4, help="networks at a time; each uses about 0.3 cores"
+        "--jobs", type=int, default=4, help="networks at a time; each uses about 0.4 cores"
     )
     parser.add_argument("--peer-python", default=sys.executable, metavar="PYTHON")
     parser.add_argument("--output", type=output_path, help="JSON file for all measurements")

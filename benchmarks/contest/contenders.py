@@ -1,13 +1,12 @@
 """The contenders, and how each one's time to the target loss is measured.
 
 A synchronous contender takes the same steps on any network. Its steps are therefore counted once,
-at full speed, and multiplied by its step time on each network. The other contenders adapt to the
-network, so each of their runs is timed.
+at full speed, and multiplied by its step time on each network. ``greedw --fastest`` adapts to the
+network, so each of its runs is timed.
 """
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from functools import partial
 from itertools import pairwise
 from statistics import median
 from typing import Final
@@ -50,7 +49,6 @@ PEERS: Final = {
     "powersgd": Peer("powersgd"),
     "diloco-8": Peer("diloco", local_steps=8),
     "diloco-16-overlap": Peer("diloco", local_steps=16, delay_steps=4),
-    "hivemind": Peer("hivemind", local_steps=16),
 }
 
 SYNCHRONOUS: Final = {
@@ -92,23 +90,23 @@ class Contest:
         )
 
     def runs(self, contender: str) -> list[Measurement]:
-        """Return each seed's timed run at the best learning rate."""
-        # greedw scales the rate of one machine itself.
-        train, peer = {
-            "greedw": (partial(self._run_greedw, []), PEERS["alone"]),
-            "fastest": (partial(self._run_greedw, ["--fastest"]), PEERS["alone"]),
-            "hivemind": (self._run_hivemind, PEERS["hivemind"]),
-        }[contender]
+        """Return each seed's timed run of ``greedw`` or ``fastest`` at the best learning rate."""
+        workload, options = WORKLOADS[self.workload], ["--fastest"] * (contender == "fastest")
+        # Like the peers, evaluate once per interval of the fastest machine's steps.
+        interval = round(self._interval(PEERS["alone"]) * sum(SPEEDS))
+        if self.workload in SCRIPTS:
+            interval *= 2  # a script's evaluation ends a round, and so limits the local steps
 
         def run(rate: float, seed: int, limit_s: float) -> Measurement:
+            job = Job(self.workload, rate, seed, JOB_STEPS * workload.steps, interval, options)
             name = f"{self.workload} {self.machines.network} {contender} rate={rate:g} seed={seed}"
-            return self.results.get(name, partial(train, rate, seed, limit_s))
+            return self.results.get(name, lambda: job.run(self.machines.cluster, limit_s))
 
         def seconds(rate: float, seed: int, limit_s: float) -> float:
-            return cost_to(run(rate, seed, limit_s)["curve"], WORKLOADS[self.workload].target)
+            return cost_to(run(rate, seed, limit_s)["curve"], workload.target)
 
         limit_s = self._nominal_s() * LIMIT
-        rate, _ = search(seconds, self._first_rate(peer), self.seeds, limit_s)
+        rate, _ = search(seconds, workload.learning_rate, self.seeds, limit_s)
         return [run(rate, seed, limit_s) for seed in self.seeds]
 
     def count_steps(self, contender: str) -> None:
@@ -150,22 +148,6 @@ class Contest:
         network = UNLIMITED if name == "alone" else self.machines.network
         return self.results.get(f"{self.workload} {network} {name} step time", measure)["step_s"]
 
-    def _run_greedw(
-        self, options: list[str], rate: float, seed: int, limit_s: float
-    ) -> Measurement:
-        steps = WORKLOADS[self.workload].steps
-        # Like the peers, evaluate once per interval of the fastest machine's steps. A script's
-        # evaluation ends a round, so scripts evaluate half as often to allow longer rounds.
-        interval = round(steps // EVALUATIONS * sum(SPEEDS)) * (
-            2 if self.workload in SCRIPTS else 1
-        )
-        job = Job(self.workload, rate, seed, JOB_STEPS * steps, interval, options)
-        return job.run(self.machines.cluster, limit_s)
-
-    def _run_hivemind(self, rate: float, seed: int, limit_s: float) -> Measurement:
-        found = self._train(PEERS["hivemind"], rate=rate, seed=seed, limit=limit_s)
-        return {"last_step": found[-1][0], "curve": [(seconds, loss) for _, seconds, loss in found]}
-
     def _train(self, peer: Peer, **settings: object) -> Curve:
         workload = WORKLOADS[self.workload]
         request = asdict(peer) | {"workload": self.workload, "target": workload.target}
@@ -179,7 +161,7 @@ class Contest:
         return max(round(steps / peer.local_steps), 1) * peer.local_steps
 
     def _first_rate(self, peer: Peer) -> float:
-        """Return the start of the search: one machine's rate, by the square-root rule."""
+        """Return the start of the search: one machine's rate, scaled as ``--fastest`` scales it."""
         return WORKLOADS[self.workload].learning_rate * round(sum(peer.speeds) ** 0.5)
 
     def _nominal_s(self) -> float:

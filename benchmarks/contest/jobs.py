@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from contest.machines import SLOWDOWNS
 from contest.results import Curve, Measurement, cost_to
+from greedw_p2p.errors import DaemonError
 from loss_workloads import WARMUP_STEPS, WORKLOADS
 from network.cluster import BedCluster, CommandError
 from network.peers import clean_environment
@@ -76,9 +77,11 @@ class Job:
             )
         try:
             self._wait(process, progress, limit_s)
-            status = daemon.newest_job() or {}
-            if status.get("state") not in ENDED:
+            try:
                 daemon.call("stop", timeout_s=END_S, job=progress.job)
+            except DaemonError:
+                if (daemon.newest_job() or {}).get("state") not in ENDED:
+                    raise
             process.wait(END_S)
         finally:
             process.kill()

@@ -15,7 +15,7 @@ from collections.abc import Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -39,9 +39,6 @@ LOCAL_WEIGHT: Final = 0.5
 QUORUM_TICK_MS: Final = 10
 """The lighthouse's default of 100 ms could delay every round."""
 
-MATCHMAKING_S: Final = 3.0
-"""Hivemind's maximum time to form a group, as its guide recommends for small runs."""
-
 DIVERGED: Final = 1e9
 """The loss that is reported in place of a non-finite one."""
 
@@ -54,7 +51,7 @@ class Request:
 
     workload: str
     method: str
-    """``alone``, which trains on rank 0 only, ``ddp``, ``powersgd``, ``diloco`` or ``hivemind``."""
+    """``alone``, which trains on rank 0 only, ``ddp``, ``powersgd`` or ``diloco``."""
 
     rate: float
     seed: int
@@ -62,7 +59,7 @@ class Request:
     slowdowns: list[float]
     target: float
     limit: float
-    """Maximum number of steps; for ``hivemind``, of seconds."""
+    """Maximum number of steps."""
 
     evaluate_steps: int
     local_steps: int
@@ -79,8 +76,7 @@ def main() -> None:
         if dist.get_rank() < len(request.batches):
             os.environ[SLOWDOWN_VARIABLE] = str(request.slowdowns[dist.get_rank()])
             torch.manual_seed(request.seed)
-            train = _train_hivemind if request.method == "hivemind" else _train
-            evaluations = train(request, dist.get_rank())
+            evaluations = _train(request, dist.get_rank())
             if dist.get_rank() == 0:
                 sys.stdout.write(json.dumps({"evaluations": evaluations}) + "\n")
                 sys.stdout.flush()
@@ -106,7 +102,7 @@ def _trained(model: nn.Module) -> list[nn.Parameter]:
 
 
 def _train(request: Request, rank: int) -> list[Evaluation]:
-    """Train synchronously. The times exclude the evaluations."""
+    """Train until the request's end. The times exclude the evaluations."""
     workload, sizes = WORKLOADS[request.workload], request.batches
     program, loss_of = workload.load(), workload.slowed_loss()
     _, held_out = _data(request.workload)
@@ -210,79 +206,6 @@ def _diloco(
         ) as diloco:
             yield list(diloco._fragments[0].original_parameters.values())  # noqa: SLF001
         dist.barrier()
-
-
-def _train_hivemind(request: Request, rank: int) -> list[Evaluation]:
-    """Train with Hivemind's local updates, and evaluate on rank 0 after each averaging.
-
-    The times include the evaluations, because the other ranks do not wait for them.
-    """
-    import hivemind  # noqa: PLC0415 - optional
-
-    workload, (_, held_out) = WORKLOADS[request.workload], _data(request.workload)
-    program, loss_of = workload.load(), workload.slowed_loss()
-    model = program.model()
-    inner = torch.optim.AdamW(_trained(model), request.rate)
-    scheduler = torch.optim.lr_scheduler.LambdaLR(inner, warmup_factor)
-    evaluations: list[Evaluation] = []
-    with _hivemind_table() as table:
-        optimizer = hivemind.Optimizer(
-            dht=table,
-            run_id="benchmark",
-            optimizer=inner,
-            batch_size_per_step=request.batches[rank],
-            target_batch_size=request.local_steps * sum(request.batches),
-            use_local_updates=True,
-            delay_state_averaging=bool(request.delay_steps),
-            matchmaking_time=MATCHMAKING_S,
-            averaging_timeout=10 * MATCHMAKING_S,
-            state_averaging_compression=hivemind.compression.Float16Compression(),
-            averager_opts={
-                "target_group_size": len(request.batches),
-                "request_timeout": MATCHMAKING_S / 2,
-            },
-            tracker_opts={"default_refresh_period": 1.0, "max_refresh_period": 2.0},
-            verbose=True,
-        )
-        dist.barrier()
-        ended = dist.barrier(async_op=True) if rank else None
-        started_s, epoch = time.monotonic(), 0
-        for step, batch in enumerate(_batches(request, rank), 1):
-            loss_of(model, batch).backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            scheduler.step()
-            if ended is not None:
-                if ended.is_completed():
-                    break
-            elif optimizer.local_epoch > epoch:
-                seconds, epoch = time.monotonic() - started_s, optimizer.local_epoch
-                loss = held_out_loss(program, model, held_out)
-                evaluations.append((step, seconds, loss if loss < DIVERGED else DIVERGED))
-                if loss <= request.target or seconds >= request.limit:
-                    dist.barrier()
-                    break
-        optimizer.shutdown()
-        dist.barrier()
-    return evaluations
-
-
-@contextmanager
-def _hivemind_table() -> Generator[Any]:
-    """Yield a distributed hash table that contacts only the other ranks."""
-    import hivemind  # noqa: PLC0415 - optional
-
-    address = f"/ip4/{socket.gethostbyname(socket.gethostname())}/tcp/0"
-    isolated = {"use_relay": False, "auto_nat": False, "nat_port_map": False}
-    start = partial(hivemind.DHT, start=True, host_maddrs=[address], **isolated)
-    first = start() if dist.get_rank() == 0 else None
-    peers = [first and [str(each) for each in first.get_visible_maddrs()]]
-    dist.broadcast_object_list(peers)
-    table = first or start(initial_peers=peers[0])
-    try:
-        yield table
-    finally:
-        table.shutdown()
 
 
 if __name__ == "__main__":
