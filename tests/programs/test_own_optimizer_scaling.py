@@ -16,9 +16,9 @@ SCHEDULE = "\n    return own, schedules.ExponentialLR(own, 0.9)"
     ("options", "given", "equivalent"),
     [
         ({"fastest": True}, "AdamW(parameters, 0.01, weight_decay=1)", (0.02, 0.5)),
-        ({"fastest": True}, "Adam(parameters, 0.01, weight_decay=1)", (0.02, 1)),
-        ({"fastest": True}, "SGD(parameters, 0.01, weight_decay=1)", (0.01, 1)),
-        ({}, "AdamW(parameters, 0.01, weight_decay=1)", (0.01, 1)),
+        ({"fastest": True}, "Adam(parameters, 0.01, weight_decay=1)", (0.02, 1.0)),
+        ({"fastest": True}, "SGD(parameters, 0.01, weight_decay=1)", (0.01, 1.0)),
+        ({}, "AdamW(parameters, 0.01, weight_decay=1)", (0.01, 1.0)),
     ],
 )
 def test_only_fastest_scales_adam_by_the_root_of_the_members(
