@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from greedw_p2p.data.permutation import EpochOrders
+from greedw_p2p.jobs.kinds import MICRO_BATCH
 from greedw_p2p.jobs.programs.inspection import TRIAL_SAMPLES, ModelRecipe
 from greedw_p2p.jobs.programs.share_tracker import ShareTracker, split
 from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobSpec
@@ -133,6 +134,14 @@ class ProgramRunner:
             )
         return results
 
+    def read_aside(self, round_number: int, positions: range) -> Iterator[SampleBatch]:
+        """Yield micro-batches as ``run`` does, but leave the prefetched ones in place."""
+        whole_round = range(*self._spec.batch_range(round_number))
+        for part in split(self._spec, round_number, positions, self.size_limit):
+            content, seed = self._read(part), self._seed(round_number, part.start)
+            self._program.locate(round_number, whole_round, part.start, self._spec.loss_kind)
+            yield SampleBatch(content, part.stop - part.start, seed, len(whole_round), False)  # noqa: FBT003
+
     def halve_micro_batches(self) -> bool:
         """Halve the micro-batch size after running out of memory; return False if impossible."""
         if not self._spec.is_size_free or self._largest_size <= 1:
@@ -156,7 +165,7 @@ class ProgramRunner:
             ProgramError: the program fails on a held-out sample.
         """
         total, stop = MetricSums(0, 0.0, 0), start + count
-        size = min(self._spec.micro_batch_size, self.size_limit)
+        size = min(MICRO_BATCH, self.size_limit) if self._spec.is_size_free else self.size_limit
         micro_batches = [
             MicroBatch(HELD_OUT, first, min(first + size, stop))
             for first in range(start, stop, size)
