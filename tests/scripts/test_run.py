@@ -84,7 +84,7 @@ def test_change_that_the_members_do_not_repeat_ends_the_script(run, option, mess
 
 def test_fastest_reports_its_mode_and_trains_to_the_end(run):
     done = run("--fastest", "own_loop.py", "out")
-    assert (done.code, "per step of progress" in done.err) == (0, True), done
+    assert (done.code, done.err.count("per step of progress")) == (0, 1), done
     assert "step 12 loss" in done.out
 
 

@@ -4,18 +4,17 @@ import os
 import re
 import secrets
 import sys
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import typer
 
 from greedw_cli.console import print_stderr
 from greedw_cli.isolation import daemon_environment
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Submission
-from greedw_cli.jobs.mode_text import mode_lines
 from greedw_cli.jobs.program_start import PackedProgram, upload_program
 from greedw_cli.scripts.run_directory import RunDirectory
 from greedw_cli.waiting import WaitingClient
@@ -83,9 +82,10 @@ class ScriptSubmission:
         elif self._record.fastest:
             request |= {"fastest": True, "local_steps": self._record.local_steps}
         response = Submission(client, "train", request).send()
-        job = str(response["job"])
+        job, choice = str(response["job"]), response.get("local_steps")
+        if choice and choice["best"] == ModeName.LOCAL_SGD:
+            print_stderr("Each step shows its round's mean loss. Checkpoints have no moments.")
         print_stderr(f"Job {job}: {settings.steps:,} steps of {request['batch']:,} samples.")
-        _print_mode(response, recipe)
         return job
 
     def _read_samples(self, recipe: Recipe) -> None:
@@ -181,14 +181,3 @@ class ScriptSubmission:
             b"" if start is None else os.fsencode(start.relative_to(root)),
         )
         return replace(program, script=pack(launch))
-
-
-def _print_mode(response: Mapping[str, Any], recipe: Recipe) -> None:
-    """Print the chosen mode, or else recommend ``--fastest`` if the script can use it."""
-    lines, choice = mode_lines(response), response.get("local_steps")
-    if lines and not choice and recipe.local_sgd_obstacle():
-        return
-    if choice and choice["best"] == ModeName.LOCAL_SGD:
-        lines.append("Each step shows its round's mean loss. Checkpoints have no optimizer state.")
-    for line in lines:
-        print_stderr(line)
