@@ -84,7 +84,10 @@ class ScriptSubmission:
         response = Submission(client, "train", request).send()
         job, choice = str(response["job"]), response.get("local_steps")
         if choice and choice["best"] == ModeName.LOCAL_SGD:
-            print_stderr("Each step shows its round's mean loss. Checkpoints have no moments.")
+            print_stderr(
+                "The script gets each round's mean loss, and its checkpoints have no optimizer "
+                "state."
+            )
         print_stderr(f"Job {job}: {settings.steps:,} steps of {request['batch']:,} samples.")
         return job
 

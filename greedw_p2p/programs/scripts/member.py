@@ -177,7 +177,7 @@ class _Clipping:
         del state
 
 
-class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc, name-defined]
+class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
     """Steps a script's schedulers at their intervals, as a part of ``optimizer()``.
 
     The base class only marks it as a scheduler, which local SGD advances by all machines' steps.

@@ -163,7 +163,7 @@ class Recipe:
 
     def local_sgd_obstacle(self) -> str:
         """Return why the script cannot train with local SGD, or else ""."""
-        kind = type(self.optimizer)
+        kind: type = self.optimizer.__class__
         is_stock = kind.__module__.startswith(("torch.optim.", "transformers."))
         if not is_stock or kind.__name__ not in _LOCAL_SGD_OPTIMIZERS:
             return f"the optimizer {kind.__name__} is not known to work with averaged weights"
