@@ -312,7 +312,7 @@ def _mode_status(context: Context, spec: JobSpec) -> ModeStatus | None:
     assert context.ledger is not None, "a running job implies a ledger"
     view, leader = context.ledger.view, context.ledger.leader
     estimates = estimate_modes(view, spec.local_units) if len(view.members) > 1 else None
-    if estimates is None:
+    if estimates is None or view.workload.is_fallen_back:  # round times do not explain a fallback
         return None
     solo_ns = estimates.solo_ns
     trainer = min(solo_ns, key=lambda node: (solo_ns[node], node), default=None)
