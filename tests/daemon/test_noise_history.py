@@ -19,6 +19,7 @@ from greedw_p2p.programs.settings import (
     Fingerprint,
     ProgramFindings,
     ProgramSettings,
+    ScriptSettings,
 )
 from greedw_p2p.reduction.parts import NOISE_UNIT, NoiseSums
 
@@ -80,6 +81,20 @@ def test_noise_scale_of_another_model_or_data_set_is_not_used(
 ) -> None:
     history = history_with(directory, measured(BUILT_IN, 40), measured(program(), 50))
     assert history.noise_scale_of(other) is None
+
+
+def test_script_is_recognized_with_another_order_and_a_shorter_fingerprint(
+    directory: StateDir,
+) -> None:
+    def script(count: int, **changes: Any) -> JobSpec:
+        settings = ScriptSettings(steps=1_000, batches=100, batch_size=10)
+        findings = ProgramFindings(train=Fingerprint(count, count), script=settings)
+        return replace(program(order=count, **changes), program=ProgramSettings(findings=findings))
+
+    history = history_with(directory, measured(script(1_000), 50))
+    assert history.noise_scale_of(script(64, samples=992, batch=16)) == 50
+    assert history.noise_scale_of(script(64, samples=900)) is None
+    assert history.noise_scale_of(script(64, arrays=9)) is None
 
 
 def test_newest_job_of_the_most_similar_length_is_used(directory: StateDir) -> None:

@@ -128,13 +128,13 @@ class JobHistoryStore:
         assumption: a short test must not rule out local SGD for the real run.
         """
         samples = spec.samples_between(0, spec.rounds)
-        batch = spec.batch if spec.local is None else spec.micro_batch_size
+        assumed = ASSUMED_NOISE_BATCHES * _step_size(spec)
         by_distance: dict[float, float] = {}
         for job in (record.state for record in self._records.values()):
             if job.noise_scale is None or not _trains_the_same(job.spec, spec):
                 continue
             ratio = samples / job.spec.samples_between(0, job.next_round)
-            if ratio <= _LENGTH_RATIO_MAX or job.noise_scale >= ASSUMED_NOISE_BATCHES * batch:
+            if ratio <= _LENGTH_RATIO_MAX or job.noise_scale >= assumed:
                 by_distance[max(ratio, 1 / ratio)] = job.noise_scale
         return by_distance[min(by_distance)] if by_distance else None
 
@@ -165,11 +165,20 @@ def _trains_the_same(one: JobSpec, other: JobSpec) -> bool:
     first, second = (spec.program and spec.program.findings for spec in (one, other))
     if first is None or second is None:
         return (one.kind, one.data_digest) == (other.kind, other.data_digest)
-    if not 0 < first.train.count == second.train.count:  # slow data is sampled for a limited time
-        return (one.samples, one.data_digest) == (other.samples, other.data_digest)
-    # The middle field of the digest depends on a script's sample order.
-    models = {DIGEST_LAYOUT.unpack(spec.data_digest)[::2] for spec in (one, other)}
-    return len(models) == 1 and first.train == second.train
+    (arrays, samples, frozen), (other_arrays, other_samples, other_frozen) = (
+        DIGEST_LAYOUT.unpack(spec.data_digest) for spec in (one, other)
+    )
+    if (arrays, frozen) != (other_arrays, other_frozen):
+        return False
+    if 0 < first.train.count == second.train.count:  # the count depends on the time to read
+        return first.train == second.train
+    # A script's checksum includes its sample order, and its loader may drop a short batch.
+    is_same_size = abs(one.samples - other.samples) < max(_step_size(one), _step_size(other))
+    return is_same_size and (samples == other_samples or None not in (one.script, other.script))
+
+
+def _step_size(spec: JobSpec) -> int:
+    return spec.batch if spec.local is None else spec.micro_batch_size
 
 
 def _prefer_complete(known: JobRecord, record: JobRecord) -> JobRecord:
