@@ -162,7 +162,7 @@ def _trains_the_same(one: JobSpec, other: JobSpec) -> bool:
 
     A program's digest is no criterion, because it changes with a script's learning rate.
     """
-    first, second = (spec.program and spec.program.findings for spec in (one, other))
+    first, second = (None if s.program is None else s.program.findings for s in (one, other))
     if first is None or second is None:
         return (one.kind, one.data_digest) == (other.kind, other.data_digest)
     (arrays, samples, frozen), (other_arrays, other_samples, other_frozen) = (
