@@ -166,3 +166,11 @@ def test_samples_factor_spans_no_gain_to_perfect_scaling():
     assert samples_factor(0, 3, 1) == 3
     assert samples_factor(1e9, 3, 1) == pytest.approx(1)
     assert samples_factor(2, 1, 8) == 1 < samples_factor(2, 3, 1) < samples_factor(2, 3, 8)
+
+
+def test_local_step_of_fastest_is_one_pass_over_the_given_batch():
+    def pass_size(**options):
+        request = request_of(batch=32, local_steps=4, **PROGRAM, **options)
+        return spec_of(request, is_size_free=False).local.micro_batch_size
+
+    assert (pass_size(), pass_size(micro_batch=8), pass_size(fastest=False)) == (32, 8, 16)

@@ -303,8 +303,11 @@ class Submission:
             self._report_interruption()
             raise typer.Exit(Exit.INTERRUPTED) from None
 
-    def send(self) -> dict[str, Any]:
-        """Submit the job, print the daemon's notes and warnings, and return its response."""
+    def send(self, can_use_fastest: Callable[[], bool] = lambda: True) -> dict[str, Any]:
+        """Submit the job, print the daemon's notes and warnings, and return its response.
+
+        ``can_use_fastest`` returns whether ``--fastest`` may be recommended.
+        """
         response = self._client.call(self._call, **self._request)
         self._job = str(response["job"])
         for line in response.pop("about", ()):
@@ -319,6 +322,8 @@ class Submission:
             )
         for warning in response.get("warnings", ()):
             print_stderr(f"warning: {warning}")
+        if response.get("local_times") and not can_use_fastest():
+            del response["local_times"]
         for line in mode_lines(response):
             print_stderr(line)
         response.pop("local_times", None)

@@ -474,6 +474,10 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return batch
         if findings is not None and findings.is_size_free and not self._is_size_fixed:
             return _small_unit(batch)
+        is_whole_step = self.fastest and self.local_steps and self.batch and self.kind == PROGRAM
+        if is_whole_step and self.micro_batch is None:
+            # One machine takes the whole step, so batch normalization can see the user's batch.
+            return min(batch, WHOLE_BATCH_MAX)
         uses_micro_batches = self.kind == PROGRAM or self.reduction is Reduction.EXACT
         return _or_default(self.micro_batch, MICRO_BATCH) if uses_micro_batches else 1
 
