@@ -6,6 +6,8 @@ import msgspec
 
 from greedw_p2p.config import Member
 from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
+from greedw_p2p.jobs.goodput import samples_factor
+from greedw_p2p.jobs.local_progress import DECISION_PROBES
 from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.peers import Condition, Peer
@@ -17,11 +19,11 @@ from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.peers.departure import phase_of
 from greedw_p2p.node.peers.reachability import reachable_through, reaches_quorum_or_leader
 from greedw_p2p.node.peers.versions import describe_mismatch, upgrade_advice
-from greedw_p2p.node.reporting.efficiency import efficiency_of
 from greedw_p2p.node.reporting.member_list import has_restarted, member_statuses, newcomer_statuses
 from greedw_p2p.node.reporting.topology import topology_status
 from greedw_p2p.node.stats.stall_reason import stall_advice
 from greedw_p2p.node.status import (
+    EfficiencyStatus,
     JobStatus,
     LiveStatus,
     ModeStatus,
@@ -360,7 +362,32 @@ def job_status(
         steps=spec.steps,
         steps_done=0 if state is None else spec.steps_before(state.next_round),
         metrics=dict.fromkeys(spec.metric_names) if state is None else state.metrics,
-        efficiency=None if state is None else efficiency_of(state),
+        efficiency=None if state is None else _efficiency(state),
+    )
+
+
+def _efficiency(job: JobState) -> EfficiencyStatus | None:
+    """Estimate the statistical efficiency of local SGD; None until a noise scale is measured."""
+    spec, progress, noise_scale = job.spec, job.local_progress, job.noise_scale
+    if noise_scale is None:
+        return None
+    steps = spec.steps_before(job.next_round) - spec.steps_before(spec.first_round)
+    samples = spec.samples_between(spec.first_round, job.next_round)
+    parallel_samples, factor, is_wasteful = samples - progress.solo_samples, 1.0, False
+    if progress.largest_shares:
+        speedup = parallel_samples / progress.largest_shares
+        local_steps = steps / (job.next_round - spec.first_round) / speedup
+        factor = samples_factor(noise_scale / spec.micro_batch_size, speedup, local_steps)
+        is_wasteful = factor >= speedup and progress.noise.probes >= DECISION_PROBES
+    return EfficiencyStatus(
+        noise_scale=noise_scale,
+        batch=spec.micro_batch_size,
+        steps=steps,
+        one_machine_steps=round(
+            steps * (progress.solo_samples + parallel_samples / factor) / samples
+        ),
+        wasteful=is_wasteful,
+        fallen_back=progress.is_fallen_back,
     )
 
 
