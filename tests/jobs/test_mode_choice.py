@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.jobs.mode_choice import ROUNDS_MIN, Measurements, ModeName, compare_modes
+from greedw_daemon.jobs.mode_choice import ROUNDS_MIN, JobTimings, ModeName, compare_modes
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.goodput import samples_factor
 from greedw_p2p.jobs.job import DataSetInfo
@@ -37,7 +37,7 @@ def choice_of(float32_ms, step_ms=HOME, *, spec=None, noise=None, may_quantize=T
     times = {name: ms * MS for name, ms in step_ms.items()}
     spec = spec or spec_of(request_of(batch=32, steps=10_000))
     return compare_modes(
-        spec, Measurements(times, 0.1, exchange_ns, noise), may_quantize=may_quantize
+        spec, JobTimings(times, 0.1, exchange_ns, noise), may_quantize=may_quantize
     )
 
 

@@ -85,7 +85,7 @@ class ModeChoice(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Measurements:
+class JobTimings:
     """What is known about a job on this cluster before it starts.
 
     Attributes:
@@ -128,7 +128,7 @@ class _Candidate:
     samples_factor: float = 1.0
 
 
-def compare_modes(spec: JobSpec, measured: Measurements, *, may_quantize: bool) -> ModeChoice:
+def compare_modes(spec: JobSpec, measured: JobTimings, *, may_quantize: bool) -> ModeChoice:
     """Choose the mode that reaches a loss soonest.
 
     A mode that changes the result must beat the exact ones by the margin in
@@ -175,7 +175,7 @@ def compare_modes(spec: JobSpec, measured: Measurements, *, may_quantize: bool) 
     )
 
 
-def _break_even_noise(local: _Candidate, measured: Measurements) -> int:
+def _break_even_noise(local: _Candidate, measured: JobTimings) -> int:
     """Return the noise fraction at which the fastest member is as fast in the same rounds.
 
     With a speedup of k and a noise fraction of n, the time is proportional to k - (k - 1) n.
@@ -191,7 +191,7 @@ def _costs(candidates: Mapping[Mode, _Candidate]) -> dict[Mode, int]:
     return {mode: candidate.progress_ns for mode, candidate in candidates.items()}
 
 
-def _data_parallel(spec: JobSpec, measured: Measurements, reduction: Reduction) -> _Candidate:
+def _data_parallel(spec: JobSpec, measured: JobTimings, reduction: Reduction) -> _Candidate:
     """Estimate rounds in which the members share one step's micro-batches."""
     units, fixed = count_micro_batches(spec.batch, spec.micro_batch_size), measured.fixed_fraction
     timings = [
@@ -202,7 +202,7 @@ def _data_parallel(spec: JobSpec, measured: Measurements, reduction: Reduction) 
     return _Candidate(round_ns, round_ns, reduction)
 
 
-def _best_local_sgd(spec: JobSpec, measured: Measurements, reduction: Reduction) -> _Candidate:
+def _best_local_sgd(spec: JobSpec, measured: JobTimings, reduction: Reduction) -> _Candidate:
     """Return the best number of local steps, with overlap only if that clearly gains."""
 
     def best(*, overlaps: bool) -> _Candidate:
@@ -216,7 +216,7 @@ def _best_local_sgd(spec: JobSpec, measured: Measurements, reduction: Reduction)
 
 
 def _local_sgd(
-    measured: Measurements, reduction: Reduction, steps: int, *, overlaps: bool
+    measured: JobTimings, reduction: Reduction, steps: int, *, overlaps: bool
 ) -> _Candidate:
     """Estimate rounds of ``steps`` local steps per member."""
     timings = [(0, ns) for ns in measured.step_ns.values()]
@@ -233,7 +233,7 @@ def _local_sgd(
     return _Candidate(progress_ns, round_ns, reduction, steps, overlap_steps, factor)
 
 
-def _local_sgd_obstacle(spec: JobSpec, measured: Measurements) -> str:
+def _local_sgd_obstacle(spec: JobSpec, measured: JobTimings) -> str:
     """Return why a job cannot use local SGD; empty if it can."""
     members = len(measured.step_ns)
     obstacles = {

@@ -22,7 +22,7 @@ from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.mode_choice import (
     RECOMMENDED_SPEEDUP_MIN,
-    Measurements,
+    JobTimings,
     ModeChoice,
     compare_modes,
 )
@@ -291,7 +291,7 @@ class JobSubmitter:
         names = self._participant_names(spec.excluded_nodes) or {me: status["name"]}
         times_ns = step_times_ns(snapshot, names.keys(), me, spec.batch, own_us, round_us)
         noise_samples = self._history.noise_scale_of(spec)
-        measured = Measurements(
+        measured = JobTimings(
             {names[node]: ns for node, ns in times_ns.items()},
             fixed_units / (fixed_units + spec.batch),
             cache(partial(exchange_ns, snapshot, names.keys(), spec)),
