@@ -1,6 +1,8 @@
 """Work stealing within a share, from the daemon's and the worker's side of the control block."""
 
 import socket
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from itertools import count
 
@@ -219,3 +221,16 @@ def test_exact_sums_are_bit_identical_despite_work_stealing(
         assert (memory.sums[0].view(np.int64) == expected).all()
         assert (expected + whole(80, 96) + whole(208, 48) == whole(0, 256)).all()
     memory.close()
+
+
+def test_stolen_samples_are_added_although_a_descheduled_worker_holds_the_lock(
+    memory: JobMemory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("greedw_daemon.jobs.stealable_share.ADD_WAIT_S", 10.0)
+    share, _ = opened(memory, 0, 4)
+    assert share.hold()
+    code = f"import fcntl, time; fcntl.lockf({memory.descriptor}, fcntl.LOCK_EX); print(flush=True)"
+    command = [sys.executable, "-S", "-c", f"{code}; time.sleep(0.05)"]
+    with subprocess.Popen(command, pass_fds=[memory.descriptor], stdout=subprocess.PIPE) as holder:
+        holder.stdout.readline()
+        assert share.add(UnitRun(8, 2))

@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import time
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -19,6 +20,10 @@ from greedw_p2p.reduction.parts import UnitRun
 
 LOCK_TRIES: Final = 200
 """Attempts to take the lock. A worker holds it for microseconds, unless it is descheduled."""
+
+ADD_WAIT_S: Final = 0.1
+"""Further wait for the lock when adding stolen samples. Their owner has already given them up, so a
+failure aborts the whole attempt."""
 
 
 class SharedMemoryShare:
@@ -101,7 +106,7 @@ class SharedMemoryShare:
 
     def add(self, run: UnitRun) -> bool:
         """Append samples to a held share. Return False if the share is closed or not held."""
-        with self._locked_control() as is_open:
+        with self._locked_control(ADD_WAIT_S) as is_open:
             control = self._control
             if not is_open or not control[ControlField.IS_HELD]:
                 return False
@@ -112,11 +117,14 @@ class SharedMemoryShare:
             return True
 
     @contextmanager
-    def _locked_control(self) -> Generator[bool]:
+    def _locked_control(self, wait_s: float = 0.0) -> Generator[bool]:
         """Lock the control block. Yield False if the lock is busy or this share is not open."""
-        if not self._try_lock():
-            yield False
-            return
+        deadline_s = time.monotonic() + wait_s
+        while not self._try_lock():
+            if time.monotonic() >= deadline_s:
+                yield False
+                return
+            time.sleep(wait_s / LOCK_TRIES)
         try:
             control = self._control
             yield bool(
