@@ -81,7 +81,8 @@ class ScriptSubmission:
             print_stderr(f"--fastest is not used, and the training is exact: {obstacle}.")
         elif self._record.fastest:
             request |= {"fastest": True, "local_steps": self._record.local_steps}
-        response = Submission(client, "train", request).send()
+        submission = Submission(client, "train", request)
+        response = submission.send(can_use_fastest=lambda: not recipe.local_sgd_obstacle())
         job, choice = str(response["job"]), response.get("local_steps")
         if choice and choice["best"] == ModeName.LOCAL_SGD:
             print_stderr(
