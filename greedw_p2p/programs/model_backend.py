@@ -105,8 +105,8 @@ class ModelBackend(Protocol):
         """Evaluate held-out samples."""
         ...
 
-    def optimizer_state_bytes(self, steps: int, seed: int) -> int:
-        """Run a trial of the program's ``optimizer()``, and return the size of its state."""
+    def inspect_optimizer(self, steps: int, seed: int) -> tuple[int, str]:
+        """Try the program's ``optimizer()``; return its state's size and ``averaging_obstacle``."""
         ...
 
     def observing(self) -> AbstractContextManager[Observer]:

@@ -121,7 +121,7 @@ class NumpyBackend:
         named = named_metrics(self._program, self._model, batch, samples)
         return BatchScore(loss * samples, correct, named=named)
 
-    def optimizer_state_bytes(self, steps: int, seed: int) -> int:
+    def inspect_optimizer(self, steps: int, seed: int) -> tuple[int, str]:
         """Raise ProgramError: ``optimizer()`` needs a PyTorch model."""
         del steps, seed
         raise ProgramError(

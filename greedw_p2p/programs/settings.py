@@ -135,6 +135,8 @@ class ProgramFindings(Record, frozen=True):
     """The names of the values that ``metrics()`` returns."""
 
     script: ScriptSettings | None = None
+    averaging_obstacle: Annotated[str, msgspec.Meta(max_length=200)] = ""
+    """Why ``optimizer()`` may fail with local SGD, which greedw then does not choose by itself."""
 
 
 class ProgramSettings(Record, frozen=True):

@@ -4,6 +4,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from greedw_daemon.jobs.mode_choice import JobTimings, ModeName, compare_modes
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.jobs.programs import inspection
 from greedw_p2p.jobs.registry import layout_of, open_replica
@@ -379,3 +380,25 @@ def loss(model, batch):
             rounds.train()
         states.append(rounds.arrays())
     assert_same_bits(*states)
+
+
+@pytest.mark.parametrize(
+    ("body", "name"),
+    [
+        ("o = optim.AdamW(parameters); return o, optim.lr_scheduler.StepLR(o, 2)", ""),
+        ("o = optim.AdamW(parameters); return o, optim.lr_scheduler.ReduceLROnPlateau(o)", ""),
+        ("return type('Lookahead', (optim.SGD,), {})(parameters, 0.1)", "Lookahead"),
+        (
+            "return optim.SGD(parameters, 0.1), optim.swa_utils.AveragedModel(model)",
+            "AveragedModel",
+        ),
+    ],
+)
+def test_local_sgd_is_not_chosen_for_parts_that_may_keep_their_own_weights(
+    make_program: MakeProgram, body: str, name: str
+) -> None:
+    spec, _ = examine_program(make_program(source_of(body)), batch=12)
+    timings = JobTimings({"a": 10**8, "b": 10**8}, 0.0, lambda _: 10**8)
+    choice = compare_modes(spec, timings, may_quantize=False)
+    assert (ModeName.LOCAL_SGD in choice.takes_ms) == (not name)
+    assert name in choice.obstacle

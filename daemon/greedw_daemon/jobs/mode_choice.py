@@ -235,7 +235,9 @@ def _local_sgd(
 
 def _local_sgd_obstacle(spec: JobSpec, measured: JobTimings) -> str:
     """Return why a job cannot use local SGD; empty if it can."""
-    members = len(measured.step_ns)
+    members, findings = len(measured.step_ns), spec.program and spec.program.findings
+    if findings and findings.averaging_obstacle:
+        return findings.averaging_obstacle
     obstacles = {
         "only one machine takes part": members < 2,
         f"{TEXT_CNN} does not support it": spec.kind == TEXT_CNN,

@@ -174,6 +174,9 @@ def inspect_program(path: str, options: ProgramOptions | None) -> DataSetInfo:
         splitting = _detect_splitting(program, backend, options.seed, batch)
         train, held_out = (fingerprint.fingerprint_of(*one) for one in _readers(program))
         steps = options.steps or options.epochs * -(-program.epoch_samples // batch)
+        state_bytes, obstacle = (
+            (0, "") if program.optimizer is None else backend.inspect_optimizer(steps, recipe.seed)
+        )
         findings = ProgramFindings(
             splitting.kind,
             not splitting.obstacle,
@@ -181,14 +184,12 @@ def inspect_program(path: str, options: ProgramOptions | None) -> DataSetInfo:
             train,
             held_out,
             has_optimizer=program.optimizer is not None,
-            optimizer_state_bytes=(
-                0
-                if program.optimizer is None
-                else backend.optimizer_state_bytes(steps, recipe.seed)
-            ),
+            optimizer_state_bytes=state_bytes,
             is_size_free=options.micro_batch is None and _is_size_free(splitting, backend),
             metric_names=_metric_names(program, backend, recipe),
             script=script,
+            # A script's own process checks its optimizer, before the adapter wraps it.
+            averaging_obstacle=obstacle if script is None else "",
         )
     notes += backend.notes
     if script is None:

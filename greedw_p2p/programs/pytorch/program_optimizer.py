@@ -44,6 +44,13 @@ _ADAM_TYPES: Final = (
     torch.optim.SparseAdam,
 )  # fmt: skip
 
+_LOCAL_SGD_OPTIMIZERS: Final = frozenset({
+    "Adadelta", "Adafactor", "Adam", "Adamax", "AdamW", "Muon", "NAdam", "RAdam", "RMSprop", "SGD",
+    "SparseAdam",
+})  # fmt: skip
+"""The optimizers of PyTorch and transformers that may continue from averaged weights. Others, such
+as schedule-free ones, may keep their own copy of the weights, and would undo the averaging."""
+
 _SEED_STREAM: Final = -2
 """Separates the seeds of optimizer steps from those of rounds (from 0) and evaluations (-1)."""
 
@@ -62,6 +69,17 @@ class OptimizerTrial:
     arithmetic: int
     placements: Mapping[str, Placement]
     """The placement of each tensor on this machine, by its name in a snapshot."""
+
+    averaging_obstacle: str
+
+
+def averaging_obstacle(parts: Sequence[object]) -> str:
+    """Return why these parts may fail with local SGD; empty if they are known to work."""
+    for kind in (type(part) for part in parts if not _is_scheduler(part)):
+        is_stock = kind.__module__.startswith(("torch.optim.", "transformers."))
+        if not is_stock or kind.__name__ not in _LOCAL_SGD_OPTIMIZERS:
+            return f"the optimizer {kind.__name__[:60]} is not known to work with averaged weights"
+    return ""
 
 
 class ProgramOptimizer:
@@ -249,7 +267,8 @@ class ProgramOptimizer:
             for tensor in encode_tree(optimizer.state_dict(), OPTIMIZER)[1].values():
                 signature.update(next(pieces_of(tensor), b""))
         placements = {name: Placement.of(tensor) for name, tensor in self._encode()[1].items()}
-        trial = OptimizerTrial(self.snapshot().nbytes, signature.intdigest() >> 2 | 1, placements)
+        arithmetic, obstacle = signature.intdigest() >> 2 | 1, averaging_obstacle(self._parts)
+        trial = OptimizerTrial(self.snapshot().nbytes, arithmetic, placements, obstacle)
         self.clear()
         self._parts = []
         state.restore_initial()

@@ -142,9 +142,10 @@ class TorchBackend:
         self._optimizer_trial = self._optimizer_trial or optimizer.run_trial()
         return self._optimizer_trial
 
-    def optimizer_state_bytes(self, steps: int, seed: int) -> int:
-        """Run a trial of the program's ``optimizer()``, and return the size of its state."""
-        return self.optimizer_trial(self.program_optimizer(steps, seed)).state_bytes
+    def inspect_optimizer(self, steps: int, seed: int) -> tuple[int, str]:
+        """Try the program's ``optimizer()``; return its state's size and ``averaging_obstacle``."""
+        trial = self.optimizer_trial(self.program_optimizer(steps, seed))
+        return trial.state_bytes, trial.averaging_obstacle
 
     # -- training ----------------------------------------------------------------------------------
 

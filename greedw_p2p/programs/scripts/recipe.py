@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.pytorch.program_optimizer import averaging_obstacle
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
 from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
 from greedw_p2p.programs.scripts.side_effects import preserved, seeded
@@ -23,13 +24,6 @@ Loss = Tensor | tuple[Tensor, float]
 
 _READING_TOLERANCE: Final = 1e-5
 _PLATEAU_SCHEDULERS: Final = frozenset({"ReduceLROnPlateau", "GreedyLR"})
-
-_LOCAL_SGD_OPTIMIZERS: Final = frozenset({
-    "Adadelta", "Adafactor", "Adam", "Adamax", "AdamW", "Muon", "NAdam", "RAdam", "RMSprop", "SGD",
-    "SparseAdam",
-})  # fmt: skip
-"""The optimizers of PyTorch and transformers that may continue from averaged weights. Others, such
-as schedule-free ones, may keep their own copy of the weights, and would undo the averaging."""
 
 _NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")
 
@@ -163,10 +157,8 @@ class Recipe:
 
     def local_sgd_obstacle(self) -> str:
         """Return why the script cannot train with local SGD, or else ""."""
-        kind: type = self.optimizer.__class__
-        is_stock = kind.__module__.startswith(("torch.optim.", "transformers."))
-        if not is_stock or kind.__name__ not in _LOCAL_SGD_OPTIMIZERS:
-            return f"the optimizer {kind.__name__} is not known to work with averaged weights"
+        if obstacle := averaging_obstacle([self.optimizer]):
+            return obstacle
         buffers = self.module.named_buffers
         before = {n: b.clone() for n, b in buffers() if not n.endswith(_NORMALIZATION_BUFFERS)}
         changed: list[str] = []
