@@ -389,7 +389,7 @@ def loss(model, batch):
         ("o = optim.AdamW(parameters); return o, optim.lr_scheduler.ReduceLROnPlateau(o)", ""),
         ("return type('Lookahead', (optim.SGD,), {})(parameters, 0.1)", "Lookahead"),
         (
-            "return optim.SGD(parameters, 0.1), optim.swa_utils.AveragedModel(model)",
+            f"{SGD}, optim.swa_utils.AveragedModel(model)",
             "AveragedModel",
         ),
     ],
