@@ -1,13 +1,13 @@
 """Overlapped local SGD in simulated clusters: the expected shares, and cancellations."""
 
 from collections import Counter
-from functools import partial
+from functools import partialmethod
 
 import pytest
 
 from greedw_p2p.executor.requests import CancelComputation, Compute, Request
-from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, JobSpec, LocalSgdSettings
-from greedw_p2p.testing import cluster
+from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, LocalSgdSettings
+from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.faults import KINDS
 from greedw_p2p.testing.process import SimProcess
 from greedw_p2p.testing.profiles import profile_named
@@ -21,7 +21,7 @@ NODES = 3
 def outcomes(monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
     """Enable the overlap in all jobs, and count the shares by whether a worker expected them."""
     local = LocalSgdSettings(OUTER_OPTIMIZER, overlap_steps=1)
-    monkeypatch.setattr(cluster, "JobSpec", partial(JobSpec, local=local))
+    monkeypatch.setattr(SimCluster, "submit", partialmethod(SimCluster.submit, local=local))
     counts, expected, submit = (
         Counter[bool](),
         dict[SimProcess, tuple[int, int]](),
