@@ -63,6 +63,7 @@ class Machines(ExitStack):
         libraries = LIBRARIES + MORE_LIBRARIES.get(self.workload, "")
         for daemon, slowdown in zip(cluster.daemons, SLOWDOWNS, strict=True):
             daemon.environment[SLOWDOWN_VARIABLE] = str(slowdown)
+            daemon.environment["GREEDW_THREADS"] = "1"  # like the peers
             daemon.prefix += [sys.executable, str(FORKING_DAEMON), libraries]
         cluster.form(LINKS_S)
         return cluster
