@@ -5,11 +5,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.mode_choice import ROUNDS_MIN, JobTimings, ModeName, compare_modes
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.goodput import samples_factor
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.jobs.spec import Reduction
+from greedw_p2p.jobs.wrappers.local_sgd import Trajectory
 from greedw_p2p.optim.settings import OptimizerKind
 from greedw_p2p.programs.settings import ProgramFindings
 
@@ -174,3 +176,15 @@ def test_local_step_of_fastest_is_one_pass_over_the_given_batch():
         return spec_of(request, is_size_free=False).local.micro_batch_size
 
     assert (pass_size(), pass_size(micro_batch=8), pass_size(fastest=False)) == (32, 8, 16)
+
+
+@pytest.mark.parametrize(("optimizer", "factor"), [("sgd", 1), ("momentum", 1), ("adamw", 2)])
+def test_fastest_scales_only_the_steps_of_adam(optimizer, factor):
+    spec = spec_of(request_of(local_steps=4, optimizer=optimizer))
+    assert Trajectory(spec, samples=4 * spec.micro_batch_size).step_factor(0) == factor
+
+
+def test_resume_with_other_local_steps_drops_what_was_chosen_for_the_old_ones():
+    spec = spec_of(request_of(local_steps=8, overlap_steps=4, fallback_noise=500))
+    local = with_resized_rounds(spec, 2, 4).local
+    assert (local.overlap_steps, local.fallback_noise) == (0, 0)

@@ -9,7 +9,7 @@ import pytest
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
-from greedw_daemon.jobs.mode_choice import ROUNDS_MIN
+from greedw_daemon.jobs.mode_choice import AUTO_ROUNDS_MIN
 from tests.support.training import Training
 
 from .fault_scenario import FaultScenario
@@ -92,7 +92,7 @@ def test_auto_chooses_the_fastest_mode_and_resume_can_change_the_local_steps(
     assert (
         float(why[1]) > 25
     )  # 0.8 MB take 32 ms at this bandwidth; the first probe, a burst, suggests about 6 ms.
-    assert job["rounds"] >= ROUNDS_MIN
+    assert job["rounds"] >= AUTO_ROUNDS_MIN
     resumed = greedw("resume", "--epochs", 3, "--local-steps", 50, *here).json()["job"]
     assert (resumed["batch"], resumed["rounds"]) == (50 * 32 * 2, 9)
     assert (resumed["first_round"], resumed["state"]) == (6, "finished")

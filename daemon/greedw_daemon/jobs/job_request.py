@@ -414,7 +414,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         local = msgspec.structs.replace(
             spec.local,
             overlap_steps=self.overlap_steps,
-            scales_own_optimizer=self.fastest,
+            scales_own_optimizer=self.fastest and spec.has_optimizer,
             fallback_noise=self.fallback_noise,
         )
         interval = self.evaluate_rounds

@@ -110,7 +110,10 @@ def with_resized_rounds(spec: JobSpec, steps: int, members: int) -> JobSpec:
         step_rounds += round(extra_rounds / size_ratio)
     return msgspec.structs.replace(
         resized,
-        local=msgspec.structs.replace(spec.local, members=members),
+        # The overlap and the fallback were chosen for the earlier round size.
+        local=msgspec.structs.replace(
+            spec.local, members=members, overlap_steps=0, fallback_noise=0
+        ),
         first_round=epoch * resized.rounds_per_epoch + completed_steps // size,
         schedule=msgspec.structs.replace(
             schedule,

@@ -27,6 +27,9 @@ ROUNDS_MIN: Final = 10
 """Minimum number of rounds, if the job has that many steps. The goodput model was not measured with
 fewer averages."""
 
+AUTO_ROUNDS_MIN: Final = 30
+"""The same for ``--local-steps auto``, whose users give a warm-up in rounds."""
+
 STEPS_GROWTH: Final = 1.15
 """Ratio of consecutive candidates for the local steps. Goodput is flat near its maximum."""
 
@@ -128,7 +131,9 @@ class _Candidate:
     samples_factor: float = 1.0
 
 
-def compare_modes(spec: JobSpec, measured: JobTimings, *, may_quantize: bool) -> ModeChoice:
+def compare_modes(
+    spec: JobSpec, measured: JobTimings, *, may_quantize: bool, rounds_min: int = ROUNDS_MIN
+) -> ModeChoice:
     """Choose the mode that reaches a loss soonest.
 
     A mode that changes the result must beat the exact ones by the margin in
@@ -138,6 +143,7 @@ def compare_modes(spec: JobSpec, measured: JobTimings, *, may_quantize: bool) ->
         spec: the job without local SGD.
         measured: the job's timings.
         may_quantize: whether int8 may replace the job's number format.
+        rounds_min: the minimum number of rounds with local SGD.
     """
     fastest = min(measured.step_ns, key=lambda name: (measured.step_ns[name], name))
     parallel, solo, local = Mode(), Mode(solo=NodeId(fastest)), Mode(is_local_sgd=True)
@@ -153,7 +159,7 @@ def compare_modes(spec: JobSpec, measured: JobTimings, *, may_quantize: bool) ->
         best, candidates[parallel] = parallel, quantized
     obstacle = _local_sgd_obstacle(spec, measured)
     if not obstacle:
-        candidates[local] = _best_local_sgd(spec, measured, reduction)
+        candidates[local] = _best_local_sgd(spec, measured, reduction, rounds_min)
         best = select(best, {mode: _costs(candidates)[mode] for mode in (best, local)})
     names = {local: ModeName.LOCAL_SGD, parallel: ModeName.DATA_PARALLEL, solo: ModeName.SOLO}
     chosen = candidates[best]
@@ -202,11 +208,13 @@ def _data_parallel(spec: JobSpec, measured: JobTimings, reduction: Reduction) ->
     return _Candidate(round_ns, round_ns, reduction)
 
 
-def _best_local_sgd(spec: JobSpec, measured: JobTimings, reduction: Reduction) -> _Candidate:
+def _best_local_sgd(
+    spec: JobSpec, measured: JobTimings, reduction: Reduction, rounds_min: int
+) -> _Candidate:
     """Return the best number of local steps, with overlap only if that clearly gains."""
 
     def best(*, overlaps: bool) -> _Candidate:
-        counts = _local_steps(spec, len(measured.step_ns))
+        counts = _local_steps(spec, len(measured.step_ns), rounds_min)
         rounds = (_local_sgd(measured, reduction, steps, overlaps=overlaps) for steps in counts)
         return min(rounds, key=lambda candidate: candidate.progress_ns)
 
@@ -248,10 +256,10 @@ def _local_sgd_obstacle(spec: JobSpec, measured: JobTimings) -> str:
     return next((text for text, applies in obstacles.items() if applies), "")
 
 
-def _local_steps(spec: JobSpec, members: int) -> Iterator[int]:
+def _local_steps(spec: JobSpec, members: int, rounds_min: int) -> Iterator[int]:
     """Yield the candidates for the local steps per member and round."""
     job_steps = spec.rounds - spec.first_round
-    round_steps = min(spec.steps_per_round_max, spec.samples // spec.batch, job_steps // ROUNDS_MIN)
+    round_steps = min(spec.steps_per_round_max, spec.samples // spec.batch, job_steps // rounds_min)
     steps, steps_max = 1, max(round_steps // members, 1)
     while steps < steps_max:
         yield steps

@@ -21,7 +21,9 @@ from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.mode_choice import (
+    AUTO_ROUNDS_MIN,
     RECOMMENDED_SPEEDUP_MIN,
+    ROUNDS_MIN,
     JobTimings,
     ModeChoice,
     compare_modes,
@@ -237,6 +239,8 @@ class JobSubmitter:
         finally:
             await self._jobs.discard(spec.id)
         await self._wait_for_new_links()
+        members = max(self._count_participants(spec.excluded_nodes), 1)  # may have changed
+        request = msgspec.structs.replace(request, members=members)
         self.mode_choice = self._compare_modes(request, spec, *cost, round_us)
         return request.with_mode(self.mode_choice, spec.batch)
 
@@ -299,7 +303,8 @@ class JobSubmitter:
         )
         is_format_free = request.fastest and request.reduction is None
         may_quantize = is_format_free and not snapshot.network.is_cpu_bound
-        return compare_modes(spec, measured, may_quantize=may_quantize)
+        rounds_min = ROUNDS_MIN if request.fastest else AUTO_ROUNDS_MIN
+        return compare_modes(spec, measured, may_quantize=may_quantize, rounds_min=rounds_min)
 
     def _resolve_excluded(
         self, names_or_ids: Sequence[str], previously_excluded: Collection[NodeId] = ()

@@ -19,7 +19,7 @@ Rules:
    its standard deviation, which is larger by that factor than for the global batch of a
    data-parallel round, so the mean delta would otherwise be too short by the same factor. The other
    optimizers move as far as in data-parallel rounds without scaling. In a fallback, one node takes
-   all steps, and they are not scaled.
+   all steps, and they are not scaled; the weight decay of ``inner_spec`` stays divided.
 5. The outer step applies the mean delta without extrapolating it. Statistics such as those of batch
    normalization match the averaged parameters, and outer momentum (published for runs of hundreds
    of rounds) gave a higher loss.

@@ -31,21 +31,17 @@ def next_samples(
 
     The prediction holds if the same nodes take part and the shares are not rebalanced immediately.
     Return None if no round follows, or if the node has no samples in it. An evaluation may come
-    first only with overlapped local steps, which survive it.
+    first only with overlapped local steps, which survive it. A fallback has no overlap, because
+    merging the only trainer's parameters with the agreed ones would halve its overlapped progress.
     """
     spec, number = job.spec, job.next_round + 1
     follows = number < spec.rounds if spec.overlap_steps else spec.continues_after(number)
-    if kind is not EntryKind.ROUND or not follows:
+    if kind is not EntryKind.ROUND or not follows or view.workload.is_fallen_back:
         return None
     start, stop = spec.batch_range(number)
     micro_batch_size, max_percent = view.workload.micro_batch_size, view.workload.max_share_percent
     spans = spans_for_attempt(
-        (plan.nodes,),
-        stop - start,
-        view.next_share_speeds,
-        micro_batch_size,
-        max_percent,
-        to_fastest=view.workload.is_fallen_back,
+        (plan.nodes,), stop - start, view.next_share_speeds, micro_batch_size, max_percent
     )
     mine = next((span for span in spans if span.node == me and span.units), None)
     return None if mine is None else UnitRun(start + mine.start, mine.units)

@@ -105,3 +105,9 @@ def test_no_samples_are_predicted_before_an_evaluation_or_the_end_of_the_job(
     job = job_at(round_number, msgspec.structs.replace(SPEC, **changes))
     assert sum(count for _, count in expected(view, job)) == samples
     assert expected(view, job, EntryKind.EVALUATION) == [(0, 0)] * 4
+
+
+def test_no_samples_are_expected_in_a_fallback() -> None:
+    workload = Workload(1_000, is_fallen_back=True)
+    view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), workload)
+    assert expected(view, job_at(0, SPEC)) == [(0, 0)] * len(NODES)
