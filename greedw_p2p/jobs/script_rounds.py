@@ -47,7 +47,7 @@ def stops_max(script: ScriptSettings, epoch_steps: int) -> int:
     """Return an upper bound on the number of stops in an epoch, its end included."""
     periods = {period for period in script.keep_every if period % epoch_steps}
     periods = {one for one in periods if not any(one % other == 0 for other in periods - {one})}
-    count = 1 + len(_kept_batches(script, epoch_steps))
+    count = 1 + len(_kept_batches(script, epoch_steps)[:_STOPS_MAX])
     for period in periods:
         is_aligned = epoch_steps % period == 0 or script.steps <= epoch_steps
         in_epoch = (epoch_steps - 1) // period if is_aligned else -(-(epoch_steps - 1) // period)
@@ -61,7 +61,7 @@ def stops_max(script: ScriptSettings, epoch_steps: int) -> int:
 def _stops_of(rounds: ScriptRounds, epoch: int) -> tuple[list[int], list[int]]:
     """Return the steps and the rounds before an epoch's start and before each of its stops."""
     script, length, count = rounds.script, rounds.epoch_steps, rounds.epoch_rounds
-    if count == length:
+    if count >= length:
         return [0, length], [0, count]
     first = epoch * length
     stops = {batches // script.accumulate for batches in _kept_batches(script, length)}

@@ -199,7 +199,9 @@ class JobSpec(Record, frozen=True):
     """
 
     def __post_init__(self) -> None:
-        if self.first_round > self.rounds:
+        # A script's exact number of rounds needs a table, which decoding a message must not build.
+        is_exact = self._script_rounds is None
+        if self.first_round > (self.rounds if is_exact else self.epochs * self.rounds_per_epoch):
             raise ValueError("a job begins after its last round")
 
     @property

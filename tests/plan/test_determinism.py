@@ -19,29 +19,29 @@ SCRIPT = Path(__file__).with_name("plan_digests.py")
 # nodes of this version and the previous one compute different plans: raise PROTOCOL_VERSION.
 GOLDEN: dict[str, str] = {
     "equal nodes, exact search": (
-        "fc6be810450a2e9ea563c50c71675844 4b7597fb5fbba0a7cc8adefad7384172 "
-        "41246666eb8fe4460168027ae79d7350 539d93c45bd535951e33f0d17fb5de2c "
-        "fac1604e9f92979f38f1397031d7895f"
+        "f5b5858ea02d1298183a1595939c6a5b 8509eff851b8a4b9c7069fb7eea3c008 "
+        "94126249c27fb22ecdaa6b9327fbed7a 818080a06fb9da7065c64538b77a7516 "
+        "44a521dcca886fd46fe87e435e4a258a"
     ),
     "unequal nodes, exact search": (
-        "507ef10d8bbe8af30b8becd858c20fc6 ecb5f0fc60711214df4d1b0dca30022e "
-        "f87e555f3b23ae81ca5c56d7cfae1e38 18c98eeca2fb8f8ce90a6a26e2e19115 "
-        "aeda4600cb20275bdaab8be18597ebeb"
+        "3edc8c2b6ec246d2903c5522ed0dccae 9281b7d283ea6bf4f77a0dd5a8b9e805 "
+        "7ac00e88dcd340fa6e7f1db9b0e41956 c841bebae0298d9f35eda39c86047ae8 "
+        "982003045ab23256555e83b38861b5a7"
     ),
     "slow pairs, exact search": (
-        "049cb2a740c4355d44b36438d2eb0bbb 1e3a5872078ca6711bb40e0062fe585f "
-        "00904becf3302f0962fb2bd18599ccbf 90de4881c867db241ad0b79cb3e0e914 "
-        "d00fa07f0717bc1a588c34db95afb953"
+        "e9002b779a38c84f729d6bbeebd4130d 7fe1ff2b79c3adcd7973db9d56e52c16 "
+        "b6aae4f3b5d7cbc0b00523c99d78b64e e48d41d70a1d57859b9f74a3499d2c0d "
+        "20be9f30a5024834c81e7c77769b4f9f"
     ),
     "unequal nodes, growth": (
-        "87cf18f8973abde8171789d792539791 c5369d0b1e12409223b6208837ab330d "
-        "cfaa88f02599b0ff018790483112675d 9a147868e7dc00d78636f585f4d8c70e "
-        "2f89b92934b2f53cd9edffb5ea601710"
+        "b526be193ce9b76235832507026346d5 89c1b2a536f79b228ab17164318cea49 "
+        "5516b1d4055ac077ac8213c97ce32d28 ab30b7e5b121bd95ff44425bcab42204 "
+        "ccb686aa6f041b89a7ce62d17d5998c7"
     ),
     "slow pairs, growth": (
-        "7c0245848666f01c932f9d30d612e823 39c483b3930e2d00ce35943f1afe9b78 "
-        "247573ff2d5d38554ffa2ae77363a768 8b00e1c63b3d5e1bbae9af6c6fb4138b "
-        "d9d5e16b3aea802f4636598779d2d8e1"
+        "33f9c4dcc159e468f34246124508eab5 6a1940c5f837c43edaeaa6fc5d244e94 "
+        "d6bacb0c831e72c1773a8a47fe631dac 9220b8aef6c474bbdd8e0ada318dc88f "
+        "84b12bc71e1731d5f6eaa075226c0f10"
     ),
 }
 

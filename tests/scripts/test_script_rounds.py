@@ -83,3 +83,11 @@ def test_short_kept_interval_shortens_the_rounds():
 def test_every_step_is_a_round_if_an_epoch_has_too_many_kept_steps():
     spec = spec_of(ScriptSettings(10**9, 10**9, keep_every=(2,)), round_steps=100)
     assert (spec.rounds, spec.steps_per_round_max) == (10**9, 1)
+
+
+def test_spec_with_extreme_sizes_needs_no_table_of_stops():
+    script = ScriptSettings(2**30, 2**30, accumulate=2**30, keep_every_batches=1)
+    spec = spec_of(ScriptSettings(6, 5), round_steps=3)
+    program = ProgramSettings(findings=ProgramFindings(script=script))
+    changed = msgspec.structs.replace(spec, program=program, samples=2**39, batch=1, steps=2**30)
+    assert changed.rounds >= changed.steps
