@@ -176,7 +176,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--contenders", type=names(TITLES), default=list(TITLES))
     parser.add_argument("--seeds", type=integers, default="1,2,3")
     parser.add_argument(
-        "--jobs", type=int, default=3, help="networks at a time; each uses about 0.4 cores"
+        "--jobs", type=int, default=1, help="networks at a time; allow two cores for each"
     )
     parser.add_argument("--peer-python", default=sys.executable, metavar="PYTHON")
     parser.add_argument("--output", type=output_path, help="JSON file for all measurements")
