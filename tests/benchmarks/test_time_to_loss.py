@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("torch")
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from contest.contenders import Contest
 from contest.jobs import predicted_round_s
