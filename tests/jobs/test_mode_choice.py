@@ -6,7 +6,13 @@ from hypothesis import strategies as st
 
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
-from greedw_daemon.jobs.mode_choice import ROUNDS_MIN, JobTimings, ModeName, compare_modes
+from greedw_daemon.jobs.mode_choice import (
+    ROUNDS_MIN,
+    JobTimings,
+    ModeName,
+    compare_modes,
+    compare_splits,
+)
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.goodput import samples_factor
 from greedw_p2p.jobs.job import DataSetInfo
@@ -176,6 +182,47 @@ def test_local_step_of_fastest_is_one_pass_over_the_given_batch():
         return spec_of(request, is_size_free=False).local.micro_batch_size
 
     assert (pass_size(), pass_size(micro_batch=8), pass_size(fastest=False)) == (32, 8, 16)
+
+
+@pytest.mark.parametrize(
+    ("batch", "float32_ms", "best", "pass_size"),
+    [
+        (32, 4, ModeName.LOCAL_SGD, 32),
+        (256, 4, ModeName.DATA_PARALLEL, 16),
+        (32, 50_000, ModeName.SOLO, 32),
+        (256, 50_000, ModeName.SOLO, 256),
+    ],
+)
+def test_fixed_micro_batches_are_kept_only_if_they_beat_whole_batches(
+    batch, float32_ms, best, pass_size
+):
+    request = request_of(batch=batch, steps=10_000, **PROGRAM)
+    split_spec = spec_of(request, is_size_free=False)
+    whole = request.with_whole_batches(split_spec)
+    slower = {name: ms * 5 // 4 for name, ms in HOME.items()}
+    is_split, found = compare_splits(
+        choice_of(float32_ms, slower, spec=split_spec, noise=96 / batch),
+        choice_of(float32_ms, spec=spec_of(whole, is_size_free=False), noise=96 / batch),
+    )
+    spec = spec_of((request if is_split else whole).with_mode(found, batch), is_size_free=False)
+    assert (found.best, (spec.local or spec).micro_batch_size) == (best, pass_size)
+    assert found.takes_ms[ModeName.SOLO] == HOME["desk"]
+
+
+@pytest.mark.parametrize(
+    ("options", "is_size_free"),
+    [
+        ({}, True),
+        ({"micro_batch": 8}, False),
+        ({"batch": 16}, False),
+        ({"max_share": 0.5}, False),
+        ({"fastest": False, "local_steps": 0}, False),
+        ({"kind": "mnist-2nn", "program": ""}, False),
+    ],
+)
+def test_whole_batches_are_not_timed_if_they_are_ruled_out_or_change_nothing(options, is_size_free):
+    request = request_of(**{"batch": 32} | PROGRAM | options)
+    assert request.with_whole_batches(spec_of(request, is_size_free=is_size_free)) is None
 
 
 @pytest.mark.parametrize(("optimizer", "factor"), [("sgd", 1), ("momentum", 1), ("adamw", 2)])

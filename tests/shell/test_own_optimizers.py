@@ -90,6 +90,25 @@ def test_three_optimizers_have_the_plain_loops_bits_after_a_kill_and_a_resume(
     assert (extended.code, extended.json()["job"]["round"]) == (0, 420), extended
 
 
+def test_fastest_keeps_normalized_batches_whole_if_splitting_them_gains_nothing(
+    form: Form, greedw: Run, tmp_path: Path
+) -> None:
+    path, output = tmp_path / "normalized.py", tmp_path / "model.safetensors"
+    source = source_of("return optim.SGD(parameters, 0.1)")
+    path.write_text(source + SLOW_WHILE_FLAG_EXISTS.format(flag=str(path)))
+    state = "--state-dir", form("a", a=ENVIRONMENT).first.state_dir
+    options = "--batch", 40, "--steps", 5, "--fastest"
+    trained = greedw("train", path, *options, *state, limit_s=WAIT_S)
+    assert trained.code == 0, trained
+    assert "batch normalization sees" not in trained.out + trained.err
+    assert greedw("export", "-o", output, *state).code == 0
+    spec, _ = examine_program(path, batch=40, micro_batch=40, steps=5)
+    found, expected = load_file(output), plain_loop(path, spec)[0]
+    assert found.keys() == expected.keys()
+    for name, array in expected.items():
+        assert found[name] == pytest.approx(array, abs=1e-6), name
+
+
 ROUNDS_UNLIKE_THE_CPU = """
 class Sgd(optim.SGD):
     def step(self):

@@ -274,6 +274,18 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         default = defaults_of(self.kind).optimizer
         return self.optimizer or (LOCAL_OPTIMIZER if self._has_local_defaults else default)
 
+    def with_whole_batches(self, spec: JobSpec) -> Self | None:
+        """Return the request with one pass per step, if ``fastest`` must also consider that.
+
+        Micro-batches of a fixed size, as with batch normalization, take longer than the user's own
+        step, so their time is no measure of one machine.
+        """
+        is_fixed = self.kind == PROGRAM and spec.script is None and not spec.is_size_free
+        is_free = self.fastest and self.micro_batch is None and self.max_share == 1
+        if is_fixed and is_free and spec.micro_batch_size < spec.batch <= WHOLE_BATCH_MAX:
+            return msgspec.structs.replace(self, micro_batch=spec.batch)
+        return None
+
     def with_mode(self, choice: ModeChoice, batch: int) -> Self:
         """Return the request for a chosen mode. ``batch`` is the number of samples per step."""
         chosen = msgspec.structs.replace(self, reduction=choice.reduction, local_steps=None)

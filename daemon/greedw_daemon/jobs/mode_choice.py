@@ -181,6 +181,23 @@ def compare_modes(
     )
 
 
+def compare_splits(split: ModeChoice, whole: ModeChoice) -> tuple[bool, ModeChoice]:
+    """Choose between a job's best modes with fixed micro-batches and with whole batches.
+
+    Only data-parallel rounds need micro-batches. They change the result, so they must win by the
+    margin.
+
+    Returns:
+        Whether to use micro-batches, and the choice with the best estimate for each mode.
+    """
+    parallel = ModeName.DATA_PARALLEL
+    split_ms, other = split.takes_ms[parallel], Mode(is_local_sgd=True)
+    costs = {other: round(whole.takes_ms[whole.best] * 1e6), Mode(): round(split_ms * 1e6)}
+    is_split = split.best is parallel and select(other, costs) != other
+    takes_ms = whole.takes_ms | {parallel: min(split_ms, whole.takes_ms[parallel])}
+    return is_split, msgspec.structs.replace(split if is_split else whole, takes_ms=takes_ms)
+
+
 def _break_even_noise(local: _Candidate, measured: JobTimings) -> int:
     """Return the noise fraction at which the fastest member is as fast in the same rounds.
 

@@ -27,6 +27,7 @@ from greedw_daemon.jobs.mode_choice import (
     JobTimings,
     ModeChoice,
     compare_modes,
+    compare_splits,
 )
 from greedw_daemon.jobs.mode_timings import exchange_ns, step_times_ns
 from greedw_daemon.jobs.provisional_results import BUSY_STATES, ProvisionalResults
@@ -232,6 +233,16 @@ class JobSubmitter:
 
     async def _choose_mode(self, request: JobRequest) -> JobRequest:
         """Time the job on the members, and return the request for the fastest mode."""
+        request, spec, choice = await self._time_modes(request)
+        if whole := request.with_whole_batches(spec):
+            whole, _, whole_choice = await self._time_modes(whole)
+            is_split, choice = compare_splits(choice, whole_choice)
+            request = request if is_split else whole
+        self.mode_choice = choice
+        return request.with_mode(choice, spec.batch)
+
+    async def _time_modes(self, request: JobRequest) -> tuple[JobRequest, JobSpec, ModeChoice]:
+        """Return the request with the current number of members, its spec, and its best mode."""
         spec, _ = await self._jobs.prepare(request)
         try:
             cost = self._jobs.round_us(spec.id), self._jobs.fixed_units(spec.id)
@@ -241,8 +252,7 @@ class JobSubmitter:
         await self._wait_for_new_links()
         members = max(self._count_participants(spec.excluded_nodes), 1)  # may have changed
         request = msgspec.structs.replace(request, members=members)
-        self.mode_choice = self._compare_modes(request, spec, *cost, round_us)
-        return request.with_mode(self.mode_choice, spec.batch)
+        return request, spec, self._compare_modes(request, spec, *cost, round_us)
 
     async def _time_on_members(self, spec: JobSpec) -> dict[NodeId, int]:
         """Return the members' round times from a trial; empty if they are busy with other jobs."""
