@@ -298,9 +298,10 @@ def _next_active_set(
     current_ns = active.round_ns(speeds, workload, prediction_error_ns)
     # Fewer members compute no faster, so a subset can save at most the transfer time.
     if speeds and _is_faster(current_ns - active.all_reduce_ns - active.broadcast_ns, current_ns):
-        candidates += (
-            s for s in all_members.subsets(links, workload) if is_quorum(config, s.nodes)
-        )
+        # The older of two members is a quorum. As an active set it would tie with single-node mode
+        # and prevent the switch to it, although it needs a log entry for every round.
+        subsets = all_members.subsets(links, workload)
+        candidates += (s for s in subsets if len(s.nodes) > 1 and is_quorum(config, s.nodes))
 
     def mode_of(members: ActiveSet) -> Mode:
         return Mode(standby=tuple(sorted(set(all_members.nodes).difference(members.nodes))))

@@ -411,6 +411,20 @@ def test_no_standby_if_the_quorum_needs_the_node_or_the_user_fixed_the_participa
     assert view_on([1000, 1000, 1000, 10], traffic=fixed).standby == ()
 
 
+@pytest.mark.parametrize("mbits", [(10, 1000), (1000, 10), (5, 10), (10, 5)])
+def test_oldest_of_two_members_trains_solo_instead_of_being_an_active_set(
+    mbits: tuple[int, int],
+) -> None:
+    measured = dict(zip(NODES, mbits, strict=False))  # the members disagree about their link
+    own = (c for node, mbit in measured.items() for c in cells([mbit] * 2) if c.writer == node)
+    newer = tuple(msgspec.structs.replace(cell, version=cell.version + 1) for cell in own)
+    view, delta = view_on([1000] * 2), ViewDelta(newer, reports_of(NODES[:2]).reports)
+    for _ in range(10):
+        view = next_view(view, config_of(2), delta, STANDBY_TRAFFIC)
+    assert view.solo_trainer is not None
+    assert view.standby == ()
+
+
 def test_active_set_has_its_own_plan_and_contains_the_leader() -> None:
     view = view_on([1000, 1000, 10, 1000])
     active = (*NODES[:2], NODES[3])

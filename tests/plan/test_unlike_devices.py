@@ -56,6 +56,12 @@ def test_unlike_devices_make_single_node_mode_faster() -> None:
     assert after(view, arithmetic(1, 2, 3)).solo_trainer is not None
 
 
+def test_two_unlike_devices_use_single_node_mode_instead_of_an_active_set_of_one() -> None:
+    view = after(view_on([1000] * 2), arithmetic(1, 2))
+    assert view.solo_trainer is not None
+    assert view.standby == ()
+
+
 def test_cheap_broadcast_lengthens_rounds_but_keeps_the_mode() -> None:
     view = view_on([1000] * 3)
     alike, unlike = after(view, None), after(view, arithmetic(1, 2, 3, nbytes=1_000_000))
