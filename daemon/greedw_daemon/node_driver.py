@@ -121,6 +121,9 @@ class NodeDriver:
     def _run_batch(self) -> None:
         """Handle one batch of queued events."""
         self._is_scheduled = False
+        if self._is_persisting:
+            # An effect before the ``Persist`` posted an event. The end of the write reschedules.
+            return
         try:
             self._handle_batch()
         except Exception as error:
