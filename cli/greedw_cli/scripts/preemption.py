@@ -16,14 +16,14 @@ from typing import Final
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.job_choice import ENDED
 from greedw_cli.scripts.remote_job import RemoteJob
-from greedw_cli.scripts.run_directory import (
+from greedw_daemon.checkpoints.store import StoredCheckpoint
+from greedw_daemon.runs.directory import (
     CHECKPOINT_PREFIX,
     PREEMPTED_EXIT,
     PREEMPTED_FILE,
     PREEMPTION_SIGNALS,
     RunDirectory,
 )
-from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.programs.scripts.outline import Outline, save_start, with_kept_steps
 from greedw_p2p.programs.scripts.recipe import Recipe

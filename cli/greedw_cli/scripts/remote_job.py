@@ -9,6 +9,7 @@ import math
 import os
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final, TypeVar
 
 from greedw_cli.console import print_stderr
@@ -16,12 +17,13 @@ from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList
 from greedw_cli.jobs.job_text import efficiency_text
 from greedw_cli.jobs.member_notices import MemberNotices
-from greedw_cli.scripts.run_directory import RunDirectory
+from greedw_cli.scripts.step_outcome import checked_loss
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.script_results import ALL_STEPS, ScriptFiles
 from greedw_daemon.programs.files import DIRECTORY as PROGRAMS_DIRECTORY
+from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.programs.trained import read_model_file
@@ -72,12 +74,7 @@ class RemoteJob:
             DaemonError: the job has ended before the step, or has skipped it.
         """
         loss = self._wait_for("loss", step, lambda: self._read_loss(step))
-        if not math.isfinite(loss):
-            job = self._status()
-            causes = [] if job is None else [skip.text for skip in job.skips]
-            raise DaemonError(
-                f"step {step:,} has failed: {'; '.join(causes) or 'its loss is not finite'}"
-            )
+        loss = checked_loss(step, loss, self._status)
         self._last_step = step
         return loss
 
@@ -95,9 +92,14 @@ class RemoteJob:
             )
         return snapshot, self._model_file
 
+    def restart_path(self, step: int) -> str:
+        """Return an unused path for the framework's state after a step."""
+        return str(self._directory.restart_path(step))
+
     def record_resume_point(self, step: int, path: str) -> None:
         """Record the step after which a restart continues, and release the states before it."""
         self._directory.update(resume_step=step, resume_path=os.fsencode(path))
+        self._directory.remove_restart_files(keep=Path(path))
         with contextlib.suppress(DaemonError):  # the next release includes this one
             self._client.call("script_release", job=self._job, step=step)
 

@@ -18,11 +18,11 @@ from greedw_cli.console import print_stderr
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
 from greedw_cli.jobs.jobs import Fastest, Without
 from greedw_cli.jobs.program_start import Extra, Variables
-from greedw_cli.scripts.run_directory import RunDirectory, RunRecord
 from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
 from greedw_cli.setup.local_daemon import is_running
 from greedw_cli.slurm.allocation import JOB_VARIABLE, Task, run_with_srun
 from greedw_cli.slurm.tasks import run_task
+from greedw_daemon.runs.directory import RunDirectory, RunRecord
 from greedw_p2p.errors import DaemonError, Exit
 
 _ATTACH_BYTES: Final = 4096

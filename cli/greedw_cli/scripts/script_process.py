@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self
 
 from greedw_cli.jobs.program_environment import interpreter_for
-from greedw_cli.scripts.run_directory import RunDirectory
+from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
 from greedw_p2p.errors import DaemonError
 

@@ -16,9 +16,9 @@ from greedw_cli.console import print_stderr
 from greedw_cli.isolation import daemon_environment
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Submission
 from greedw_cli.jobs.program_start import PackedProgram, upload_program
-from greedw_cli.scripts.run_directory import RunDirectory
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.jobs.mode_choice import ModeName
+from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.programs.bundle import collect
 from greedw_p2p.programs.declared_requirements import read_declaration

@@ -11,8 +11,8 @@ import msgspec
 from greedw_cli.console import print_stderr, report_error
 from greedw_cli.scripts.preemption import PLAIN_SUFFIX, PreemptibleJob
 from greedw_cli.scripts.remote_job import RemoteJob
-from greedw_cli.scripts.run_directory import CHECKPOINT_PREFIX, RunDirectory
 from greedw_cli.scripts.submission import ScriptSubmission
+from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.programs.errors import ProgramError

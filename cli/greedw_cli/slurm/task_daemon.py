@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli.daemon import CALL_TIMEOUT_S, convert
-from greedw_cli.scripts.run_directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_cli.setup.local_address import choose_host
 from greedw_cli.setup.local_daemon import start_daemon
 from greedw_cli.slurm.allocation import Task
@@ -23,6 +22,7 @@ from greedw_daemon.configuration.settings import collect_raw_settings, read_sett
 from greedw_daemon.configuration.sources import DEFAULT, variable_of
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.network.addresses import is_loopback
+from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.system.cgroup_limits import processors
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError

@@ -16,18 +16,18 @@ from typing import BinaryIO, Final
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.run_directory import (
+from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
+from greedw_cli.setup.local_daemon import create_token, found_or_join
+from greedw_cli.slurm.allocation import Task
+from greedw_cli.slurm.shared_directory import SharedDirectory
+from greedw_cli.slurm.task_daemon import TaskDaemon, task_daemon
+from greedw_daemon.runs.directory import (
     PREEMPTED_EXIT,
     PREEMPTED_FILE,
     PREEMPTION_SIGNALS,
     RunDirectory,
     RunRecord,
 )
-from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
-from greedw_cli.setup.local_daemon import create_token, found_or_join
-from greedw_cli.slurm.allocation import Task
-from greedw_cli.slurm.shared_directory import SharedDirectory
-from greedw_cli.slurm.task_daemon import TaskDaemon, task_daemon
 from greedw_p2p.errors import DaemonError, Exit, GreedwError
 from greedw_p2p.node.status import NodeStatus
 

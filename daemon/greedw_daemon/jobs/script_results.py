@@ -11,8 +11,6 @@ fetch them from any other:
 
 import asyncio
 import contextlib
-import math
-import operator
 import os
 import shutil
 import struct
@@ -28,13 +26,13 @@ from greedw_daemon.history.metrics_log import JOBS_KEPT, RoundMetrics
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.jobs.snapshots import fetch_snapshot
 from greedw_daemon.network.content import Content
+from greedw_daemon.runs.step_losses import LOSS, stored_losses
 from greedw_daemon.system import proc_files
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import CheckpointError, PeerError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.programs.settings import LossKind, ScriptSettings
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import StatesReleased
 
@@ -42,8 +40,7 @@ DIRECTORY: Final = "scripts"
 ALL_STEPS: Final = 2**40
 """The step that releases all states of a job."""
 
-_LOSS: Final = struct.Struct("<d")
-_UNKNOWN: Final = bytes(_LOSS.size)
+_UNKNOWN: Final = bytes(LOSS.size)
 _BLOCK_STEPS: Final = 4096
 """Number of losses that are fetched at a time."""
 
@@ -65,14 +62,14 @@ class ScriptFiles:
     def loss_of(self, step: int) -> float | None:
         """Return the loss of a step, counted from 1; None if this node lacks it."""
         stored = self.read_losses(step - 1, 1)
-        return None if stored == _UNKNOWN else _LOSS.unpack(stored)[0]
+        return None if stored == _UNKNOWN else LOSS.unpack(stored)[0]
 
     def read_losses(self, first: int, count: int) -> bytes:
         """Return the stored form of ``count`` losses, after the first ``first``."""
         content = b""
         with contextlib.suppress(OSError), self._losses.open("rb", buffering=0) as file:
-            content = os.pread(file.fileno(), count * _LOSS.size, first * _LOSS.size)
-        return content.ljust(count * _LOSS.size, b"\0")
+            content = os.pread(file.fileno(), count * LOSS.size, first * LOSS.size)
+        return content.ljust(count * LOSS.size, b"\0")
 
     def write_losses(self, losses: Iterable[tuple[int, bytes]]) -> None:
         """Store the losses of some steps; raises OSError."""
@@ -80,7 +77,7 @@ class ScriptFiles:
         descriptor = os.open(self._losses, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             for step, stored in losses:
-                os.pwrite(descriptor, stored, (step - 1) * _LOSS.size)
+                os.pwrite(descriptor, stored, (step - 1) * LOSS.size)
         finally:
             os.close(descriptor)
 
@@ -138,13 +135,9 @@ class ScriptResults:
 
     def record_rounds(self, spec: JobSpec, rounds: Sequence[RoundMetrics]) -> None:
         """Store the losses of committed rounds as the script's framework would compute them."""
-        if (script := spec.script) is None:
+        if spec.script is None:
             return
-        losses = [
-            (spec.steps_before(metrics.round - 1) + number, _LOSS.pack(loss or -0.0))
-            for metrics in rounds
-            for number, loss in enumerate(_step_losses(spec, script, metrics), 1)
-        ]
+        losses = stored_losses(spec, spec.script, rounds)
         self._writer.submit(self._write, lambda: self._files(spec.id).write_losses(losses))
 
     def keep_checkpoint(self, checkpoint: Checkpoint, path: Path) -> None:
@@ -192,14 +185,14 @@ class ScriptResults:
         files, block, failures = self._files(job), (step - 1) // _BLOCK_STEPS, list[str]()
         name, first = _CONTENT_NAME.pack(_LOSSES_KIND, _hash_of(job), block), block * _BLOCK_STEPS
         for peer in tuple(self._peers()):
-            content = bytearray(_BLOCK_STEPS * _LOSS.size)
+            content = bytearray(_BLOCK_STEPS * LOSS.size)
             try:
                 await self._context.fetch(peer, name, memoryview(content), was_available=True)
             except PeerError as error:
                 failures.append(str(error))
                 continue
             parts = (
-                bytes(content[at : at + _LOSS.size]) for at in range(0, len(content), _LOSS.size)
+                bytes(content[at : at + LOSS.size]) for at in range(0, len(content), LOSS.size)
             )
             known = {first + n: part for n, part in enumerate(parts, 1) if part != _UNKNOWN}
             await self._run(files.write_losses, known.items())
@@ -243,25 +236,6 @@ class ScriptResults:
             if error.strerror != self._last_error:
                 log.warning("script results not written", reason=str(error))
             self._last_error = error.strerror or ""
-
-
-def _step_losses(spec: JobSpec, script: ScriptSettings, metrics: RoundMetrics) -> list[float]:
-    """Return the losses of a round's steps, assuming that all its samples have the same loss.
-
-    An epoch's last step may have fewer batches, and another factor on each. The losses are NaN if
-    any step was skipped.
-    """
-    start, stop = spec.batch_range(metrics.round - 1)
-    size, loss = script.batch_size * script.accumulate, metrics.loss
-    sizes = [min(size, stop - first) for first in range(start, stop, size)]
-    if metrics.skipped or spec.loss_kind is LossKind.WEIGHTED:
-        return [math.nan if metrics.skipped else loss] * len(sizes)
-    is_sum = spec.loss_kind is LossKind.SUM  # the job reports such a loss per sample
-    terms = [float(samples if is_sum else -(-samples // script.batch_size)) for samples in sizes]
-    if sizes[-1] < size:
-        terms[-1] *= script.last_step_factor
-    total = sum(terms if is_sum else map(operator.mul, terms, sizes))
-    return [loss * (term * (stop - start) / total) for term in terms]
 
 
 def _hash_of(job: str) -> bytes:

@@ -7,6 +7,7 @@ closed. Its process holds a lock on the directory for as long as it runs.
 import contextlib
 import fcntl
 import os
+import secrets
 import shutil
 import signal
 import tempfile
@@ -32,6 +33,8 @@ PREEMPTED_EXIT: Final = 128 + signal.SIGTERM
 
 CHECKPOINT_PREFIX: Final = "greedw-step-"
 """Start of the names of the checkpoints that greedw writes to a run's shared directory."""
+
+_RESTART_PREFIX: Final = "restart-"
 
 
 class RunRecord(Record, frozen=True):
@@ -120,6 +123,17 @@ class RunDirectory:
     def update(self, **fields: object) -> None:
         """Change fields of the record. Only the holder of the lock may call this."""
         self.write(msgspec.structs.replace(self.read(), **fields))
+
+    def restart_path(self, step: int) -> Path:
+        """Return an unused path for a file or directory from which the script can restart."""
+        return self.path / f"{_RESTART_PREFIX}{step}-{secrets.token_hex(4)}"
+
+    def remove_restart_files(self, keep: Path | None = None) -> None:
+        """Delete the files at restart paths, except those that contain ``keep``."""
+        for path in self.path.glob(f"{_RESTART_PREFIX}*"):
+            if keep is None or not keep.is_relative_to(path):
+                shutil.rmtree(path, ignore_errors=True)
+                path.unlink(missing_ok=True)
 
     def lock(self) -> int | None:
         """Return a descriptor that holds the lock; None if the script is running."""

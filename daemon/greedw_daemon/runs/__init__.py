@@ -1,0 +1,1 @@
+"""Runs of scripts: their records, their life cycle, and the results that they read."""
