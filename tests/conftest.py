@@ -29,6 +29,8 @@ signal.signal(signal.SIGHUP, signal.SIG_DFL)
 os.environ.pop("GREEDW_STATE_DIR", None)
 os.environ["GREEDW_CONFIG"] = os.devnull
 os.environ.pop("NOTIFY_SOCKET", None)
+# Without this directory, greedw finds no systemd user instance, and creates no service or scope.
+os.environ["XDG_RUNTIME_DIR"] = os.devnull
 
 SLOW_DESELECTED = pytest.StashKey[int]()
 WITHOUT_KERNELS = frozenset(

@@ -343,11 +343,30 @@ def _try_run(command: tuple[str, ...]) -> DaemonError | None:
 
 
 def _run(command: tuple[str, ...]) -> None:
+    output_of(command)
+    print_line(f"Ran {shlex.join(command)}")
+
+
+def runtime_directory() -> Path:
+    """Return the directory with the socket of the user's systemd instance."""
+    return Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}")
+
+
+def output_of(command: tuple[str, ...]) -> str:
+    """Run one of systemd's programs and return its output; raises DaemonError if it fails."""
     command_line = shlex.join(command)
     try:
-        result = subprocess.run(  # noqa: S603 - systemctl with fixed arguments
-            command, capture_output=True, text=True, timeout=COMMAND_S, check=False
+        result = subprocess.run(  # noqa: S603 - a system program, without a shell
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            errors="replace",
+            env=os.environ | {"XDG_RUNTIME_DIR": str(runtime_directory())},
+            timeout=COMMAND_S,
+            check=False,
         )
+    except OSError as error:
+        raise DaemonError(f"cannot run {command[0]}: {error.strerror}") from error
     except subprocess.TimeoutExpired:
         raise DaemonError(f"{command_line} did not finish within {COMMAND_S:.0f} s") from None
     if result.returncode != 0:
@@ -356,4 +375,4 @@ def _run(command: tuple[str, ...]) -> None:
         raise DaemonError(
             f"{command_line} failed: {reason}", hint=_no_bus_hint() if has_no_bus else ""
         )
-    print_line(f"Ran {command_line}")
+    return result.stdout

@@ -72,6 +72,20 @@ def is_user_service(pid: int) -> bool:
     return "/user@" in (_PROC / str(pid) / "cgroup").read_text(encoding="utf-8")
 
 
+def is_in_user_slice() -> bool:
+    """Return whether this process belongs to a login or to a systemd user instance."""
+    with suppress(OSError):
+        return b"/user.slice/" in (_SELF / "cgroup").read_bytes()
+    return False
+
+
+def same_container_test() -> list[str]:
+    """Return a command that succeeds only with this process's network and root directory."""
+    own = _PROC / str(os.getpid())
+    network, root = ([str(_SELF / name), "-ef", str(own / name)] for name in ("ns/net", "root"))
+    return ["test", *network, "-a", *root]
+
+
 def schedstat_path(pid: int | None = None) -> Path:
     """Return the scheduler statistics of a process's main thread, or else the calling thread."""
     return _PROC / ("thread-self" if pid is None else str(pid)) / "schedstat"

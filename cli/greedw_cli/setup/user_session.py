@@ -1,0 +1,95 @@
+"""Let processes outlive the user's login, through the user's systemd instance.
+
+A logout can kill all processes of a login, even those in a new session: with logind's
+``KillUserProcesses``, and in graphical terminals. Processes of the user instance survive, but only
+with *lingering*. Without it the instance stops at the last logout, so it is then never used.
+"""
+
+import os
+import pwd
+import shlex
+import shutil
+from contextlib import suppress
+
+from greedw_cli.machine.service import output_of, runtime_directory
+from greedw_daemon.system import proc_files
+from greedw_p2p.errors import DaemonError
+
+
+def outliving_logout(command: list[str]) -> list[str]:
+    """Return a command that runs ``command`` outside the login, if that is needed and possible.
+
+    The process keeps its id, descriptors, directory and environment, and gains ``INVOCATION_ID``.
+    Its environment must have this process's ``XDG_RUNTIME_DIR``.
+    """
+    is_needed = proc_files.is_in_user_slice() and not _is_in_slurm_job()
+    # The caller must still get an OSError for a missing program.
+    is_possible = os.environ.get("XDG_RUNTIME_DIR") and shutil.which(command[0])
+    if is_needed and is_possible and _has_instance() and _is_lingering():
+        scope = ["systemd-run", "--user", "--scope", "--quiet", "--collect", "--description=greedw"]
+        # Versions before 254 lack the option, and never expand a $ in a scope's command.
+        for prefix in ([*scope, "--expand-environment=no", "--"], [*scope, "--"]):
+            if _succeeds(*prefix, "true"):
+                return [*prefix, *command]
+    return command
+
+
+def enable_lingering() -> None:
+    """Make the user instance run from boot to shutdown, if it can run a daemon for this process.
+
+    Raises:
+        DaemonError: that is impossible; the hint is the remedy.
+    """
+    if _is_in_slurm_job():
+        raise DaemonError("it belongs to a Slurm job", hint="Run greedw up in each job")
+    remedy = f"Run sudo loginctl enable-linger {_user_name()}, and repeat greedw up"
+    manual = "Repeat greedw up after a reboot, or let a supervisor run greedw up --foreground"
+    if not _has_instance():
+        if not os.path.isdir("/run/systemd/system"):  # see sd_booted(3)
+            raise DaemonError("systemd is not running", hint=manual)
+        raise DaemonError(f"you have no systemd instance in {runtime_directory()}", hint=remedy)
+    probe = ("systemd-run", "--user", "--quiet", "--collect", "--service-type=oneshot", "--")
+    if not _succeeds(*probe, *proc_files.same_container_test()):
+        raise DaemonError(
+            "systemd cannot start a service with this shell's network and file system", hint=manual
+        )
+    if not _is_lingering():
+        try:
+            output_of(("loginctl", "--no-ask-password", "enable-linger", str(os.getuid())))
+        except DaemonError as error:
+            raise DaemonError(str(error), hint=remedy) from error
+
+
+def _is_in_slurm_job() -> bool:
+    """Return whether Slurm tracks this process, whose children must then stay in its cgroup."""
+    return "SLURM_JOB_ID" in os.environ
+
+
+def _has_instance() -> bool:
+    """Return whether the runtime directory has this user's instance; after su, it is another's."""
+    try:
+        return (runtime_directory() / "systemd" / "private").stat().st_uid == os.getuid()
+    except OSError:
+        return False
+
+
+def _is_lingering() -> bool:
+    with suppress(DaemonError):
+        shown = output_of(("loginctl", "show-user", "--property=Linger", str(os.getuid())))
+        return shown.strip() == "Linger=yes"
+    return False
+
+
+def _user_name() -> str:
+    try:
+        return shlex.quote(pwd.getpwuid(os.getuid()).pw_name)
+    except KeyError:
+        return str(os.getuid())
+
+
+def _succeeds(*command: str) -> bool:
+    try:
+        output_of(command)
+    except DaemonError:
+        return False
+    return True
