@@ -35,7 +35,7 @@ from greedw_daemon.jobs.script_results import ScriptResults
 from greedw_daemon.jobs.snapshots import find_checkpoint
 from greedw_daemon.jobs.submissions import JobSubmitter
 from greedw_daemon.network.authenticator import TlsAuthenticator
-from greedw_daemon.network.content import Content
+from greedw_daemon.network.content import Content, ContentPart
 from greedw_daemon.network.exchange import PeerExchange
 from greedw_daemon.network.exclusions import Evictor
 from greedw_daemon.network.identity_alarm import IdentityAlarm
@@ -43,6 +43,7 @@ from greedw_daemon.network.mesh import Mesh
 from greedw_daemon.node_driver import NodeDriver
 from greedw_daemon.pending_requests import Requests
 from greedw_daemon.programs.files import ProgramFiles
+from greedw_daemon.store.file_store import FileStore
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.failures import run_isolated
 from greedw_daemon.system.log_setup import get_logger, is_debug_enabled
@@ -126,6 +127,14 @@ class NodeRuntime:
         self.throttle = throttle
         self.worker_threads, self.worker_resources = worker_threads, worker_resources
         self.device_losses = device_losses
+        self.store = FileStore(
+            directory.path,
+            directory.identity.name,
+            data_limits,
+            fetch=self.fetch,
+            send=self._send_content,
+            peers=self._peer_nodes,
+        )
         self.script_results = ScriptResults(self, self._peer_nodes)
         self._metrics_log = MetricsLog(directory.path, on_rounds=self.script_results.record_rounds)
         self._totals = RoundTotals()
@@ -176,7 +185,6 @@ class NodeRuntime:
         self.upgrade = ClusterUpgrade(
             self._node, self.member, upgrader, peers=self.mesh.members, name_of=self._name_of
         )
-        self.fetch = self.exchange.fetch
         self._names: dict[NodeId, str] = {m.node: m.name for m in record.contacts}
         self._data_server = DataServer(self._send_content)
         self.data_sets = DataSetResolver(
@@ -379,6 +387,7 @@ class NodeRuntime:
         await self.exchange.server.close()
         await self._jobs.close()
         await self.data_sets.close()
+        await self.store.close()
         await self.data_plane.close()
         await self.mesh.close()
         if not self.ended.done():
@@ -539,7 +548,11 @@ class NodeRuntime:
             if message.kind != PROGRAM or self._allows_programs():
                 self._jobs.prestart(message)
         elif not (
-            isinstance(message, GetBytes) and self._data_server.handle_request(sender, message)
+            isinstance(message, GetBytes)
+            and (
+                self.store.server.handle_request(sender, message)
+                or self._data_server.handle_request(sender, message)
+            )
         ):
             self.exchange.handle_message(sender, message, body)
 
@@ -569,6 +582,18 @@ class NodeRuntime:
         self.script_results.release(message.job, message.step)
         for member in self.mesh.members():
             self._send_content(member.id, message)
+
+    async def fetch(
+        self,
+        holder: NodeId,
+        digest: bytes,
+        target: memoryview,
+        *,
+        was_available: bool = False,
+        part: ContentPart | None = None,
+    ) -> None:
+        """Fill ``target`` with a peer's content; see ``PeerExchange.fetch``."""
+        await self.exchange.fetch(holder, digest, target, was_available=was_available, part=part)
 
     async def load_state(self, digest: StateDigest) -> Snapshot | None:
         """Open and verify the state with this digest in a local checkpoint, in a thread."""

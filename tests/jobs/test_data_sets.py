@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from greedw_daemon.configuration.data_limits import DataLimits
-from greedw_daemon.datasets import download
 from greedw_daemon.datasets.server import DataServer
 from greedw_daemon.datasets.store import DataStore
+from greedw_daemon.store import download
 from greedw_p2p.errors import DataSetError, MalformedMessageError
 from greedw_p2p.ids import ContentDigest, JobId, MemberId
 from greedw_p2p.jobs.data_files import (

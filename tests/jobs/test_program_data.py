@@ -9,12 +9,13 @@ import numpy as np
 import pytest
 
 from greedw_daemon.configuration.data_limits import DataLimits
-from greedw_daemon.datasets import download, program_data
+from greedw_daemon.datasets import program_data
 from greedw_daemon.datasets.program_data import ProgramData, restore_stored_files
 from greedw_daemon.datasets.resolver import CLEAN_EVERY_US, DataSetResolver
 from greedw_daemon.datasets.server import DataServer
 from greedw_daemon.datasets.store import DataStore
 from greedw_daemon.network.content import ContentClient
+from greedw_daemon.store import download
 from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.node.effects import FetchData

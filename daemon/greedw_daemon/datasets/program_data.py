@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.datasets.store import DataStore, PackIndex
-from greedw_daemon.datasets.working_copy import WorkingCopy, remove_unfinished_files
+from greedw_daemon.store.working_copy import WorkingCopy, remove_unfinished_files
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import DataSetError, MalformedMessageError, PeerError
 from greedw_p2p.ids import ContentDigest

@@ -18,10 +18,10 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from greedw_daemon.datasets.download import DataDownload, Fetch
 from greedw_daemon.datasets.program_data import ProgramData, ProgramDataCopy, WrongContentError
 from greedw_daemon.datasets.server import DataServer
 from greedw_daemon.datasets.store import DataStore
+from greedw_daemon.store.download import DataDownload, Fetch
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId

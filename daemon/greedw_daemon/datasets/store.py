@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 
 from greedw_daemon.cluster.state_files import sync_directory
 from greedw_daemon.configuration.data_limits import DataLimits
-from greedw_daemon.datasets.working_copy import remove_working_copy
+from greedw_daemon.store.working_copy import remove_working_copy
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.errors import DataSetError, MalformedMessageError

@@ -10,6 +10,7 @@ from greedw_daemon.datasets.resolver import DataSetResolver
 from greedw_daemon.jobs.programs import ProgramDistributor
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
 from greedw_daemon.network.content import ContentPart
+from greedw_daemon.store.file_store import FileStore
 from greedw_daemon.system.throttle import CpuThrottle
 from greedw_daemon.worker.messages import DeviceLost
 from greedw_daemon.worker.resources import WorkerResources
@@ -38,6 +39,7 @@ class JobContext(Protocol):
     device_losses: dict[JobId, list[DeviceLost]]
     """Rounds in which a worker's device became unusable, across this process's incarnations."""
 
+    store: FileStore
     programs: ProgramDistributor
     data_sets: DataSetResolver
     provisional_results: ProvisionalResults

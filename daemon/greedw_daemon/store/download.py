@@ -61,6 +61,13 @@ class DataDownload:
         self._received_bytes = 0
         self._pause_s = 0.0
 
+    async def start(self, key: bytes) -> tuple[int, memoryview]:
+        """Return the size and the first part of content of unknown size; raises PeerError."""
+        content, part = memoryview(bytearray(PART_BYTES_MAX)), ContentPart(0, 0, self._window)
+        await self._fetch(self._holder, key, content, was_available=True, part=part)
+        self._received_bytes = min(part.total, len(content))
+        return part.total, content[: part.total]
+
     async def run(
         self,
         key: bytes,
