@@ -6,7 +6,8 @@ exceptions:
 
 1. All peers receive the heartbeat if the sender's ``capable``, ``reaches_quorum`` or ``leaving``
    flag changed, while the sender is joining, and while it requests or announces a *hold* (a pause
-   of the rounds for a state transfer) or has just ended one.
+   of the rounds for a state transfer) or has just ended one. They also receive it when a wait for
+   disk space starts or ends.
 2. The leader receives one every tick, because it plans the next round from the heartbeats.
 """
 
@@ -38,6 +39,13 @@ class LiveProgress(Record, frozen=True):
     job: JobIdField
     rounds_done: Counter
     loss: float | None
+
+
+class StorageReport(Record, frozen=True):
+    """A node has disk space for a job's kept states up to ``rounds_max`` rounds; None for all."""
+
+    job: JobIdField
+    rounds_max: Counter | None
 
 
 class Heartbeat(Record, frozen=True):
@@ -95,6 +103,12 @@ class Heartbeat(Record, frozen=True):
     stored_jobs: Annotated[tuple[JobIdField, ...], msgspec.Meta(max_length=QUEUE_LENGTH_MAX)] = ()
     """The queued jobs whose program, data and initial state are on the sender's disk."""
 
+    storage: StorageReport | None = None
+    """The sender's disk space for the newest script's job."""
+
+    disk_shortage: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    """The members for whose disk space the sender, as the leader, is waiting."""
+
 
 def spacing_ticks(peers: int) -> int:
     """Return the number of ticks between two heartbeats to the same peer."""
@@ -115,7 +129,8 @@ class HeartbeatSchedule:
         self._ticks += 1
         spacing = spacing_ticks(len(peers))
         has_hold = heartbeat.requests_hold or heartbeat.held_for is not None
-        condition = (heartbeat.capable, heartbeat.reaches_quorum, heartbeat.leaving, has_hold)
+        flags = heartbeat.capable, heartbeat.reaches_quorum, heartbeat.leaving
+        condition = (*flags, has_hold, bool(heartbeat.disk_shortage))
         has_changed, self._condition = condition != self._condition, condition
         if spacing == 1 or has_changed or heartbeat.requests_admission or has_hold:
             return peers

@@ -22,7 +22,7 @@ from greedw_p2p.log.entry import Entry
 from greedw_p2p.log.job_queue import JobQueue
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.log.workload import state_bytes_of
-from greedw_p2p.membership.heartbeat import DEVICE_CHARS_MAX, LiveProgress
+from greedw_p2p.membership.heartbeat import DEVICE_CHARS_MAX, LiveProgress, StorageReport
 from greedw_p2p.membership.peers import Peers
 from greedw_p2p.membership.roster import Roster
 from greedw_p2p.node.effects import Persist
@@ -109,6 +109,15 @@ class Context:
 
     held_for: NodeId | None = None
     """A node that this node, as the leader, is waiting for with no attempt running."""
+
+    storage: StorageReport | None = None
+    """This node's disk space for a script's kept states, as last reported by the runtime."""
+
+    disk_shortage: tuple[NodeId, ...] = ()
+    """The members for whose disk space this node, as the leader, is waiting."""
+
+    job_waits_for: str = ""
+    """The running job's ``JobStatus.waits_for``; diagnostic only."""
 
     stored_jobs: tuple[JobId, ...] = ()
     """The queued jobs whose files are on this node's disk."""
@@ -291,6 +300,17 @@ class Context:
             return self.reaches_quorum
         peer = self.peers.get(leader)
         return peer is not None and peer.heartbeat is not None and peer.heartbeat.reaches_quorum
+
+    @property
+    def announced_disk_shortage(self) -> tuple[NodeId, ...]:
+        """The members for whose disk space the running job waits, according to the leader."""
+        job = None if self.ledger is None else self.ledger.running_job
+        if job is None or job.spec.script is None or (leader := self.leader) is None:
+            return ()
+        if leader == self.id:
+            return self.disk_shortage
+        peer = self.peers.get(leader) if self.peers.is_reachable(leader) else None
+        return () if peer is None or peer.heartbeat is None else peer.heartbeat.disk_shortage
 
     @property
     def takeover_candidates(self) -> tuple[MemberId, ...]:

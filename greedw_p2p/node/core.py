@@ -56,6 +56,7 @@ WorkerEvent = (
     | events.JobRefused
     | events.JobStored
     | events.JobMayLoad
+    | events.StorageReported
     | events.DataEvent
     | events.InstallProgress
     | events.StateInstalled
@@ -356,6 +357,9 @@ class Node:
                 self._submission.lost_workers.retry_load(job)
             case DataMissing() | DataProgress() | DataNotFetched() | DataWaitEnded():
                 self._submission.data.handle(event)
+                return
+            case events.StorageReported():
+                self._connections.report_storage(event)
                 return
             case events.InstallProgress():
                 self._submission.installations.report(event)

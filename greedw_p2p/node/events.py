@@ -313,6 +313,17 @@ class CheckpointEnded(msgspec.Struct, frozen=True):
     error: str
 
 
+class StorageReported(msgspec.Struct, frozen=True):
+    """This node's disk space for a script's job; posted at the job's start and on every tick.
+
+    All kept states fit while the job's ``next_round`` is at most ``rounds_max``; None means no
+    limit. The limit may rise and fall, but a round that has already started is still committed.
+    """
+
+    job: JobId
+    rounds_max: int | None
+
+
 class Recover(msgspec.Struct, frozen=True):
     """An operator abandons a permanently lost quorum, or previews the effects of doing so."""
 
@@ -395,6 +406,7 @@ Event = (
     | WorkerLost
     | StateLost
     | CheckpointEnded
+    | StorageReported
     | Recover
     | Restart
     | SubmitJob

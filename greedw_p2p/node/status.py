@@ -228,6 +228,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     efficiency: EfficiencyStatus | None = None
     """None without local SGD, and until the job has measured its gradient noise scale."""
 
+    waits_for: str = ""
+    """The resource that a running job is waiting for, such as "disk space on desk and shed"."""
+
     @property
     def newest_round(self) -> int:
         """The number of trained rounds, including those that are not committed yet."""

@@ -494,6 +494,8 @@ class SimProcess:
             exact = solo.train(spec, self._live, round_us)
             self._live, self._is_stale = with_rounding(exact, self._program.rounding), True
             self._report(StageReached(Stage.READY))
+            if spec.keeps_state_after(solo.next_round):
+                break
         yield from self._deliver(solo)
 
     def _deliver(self, solo: _SimSoloTraining) -> ProcessCoroutine:

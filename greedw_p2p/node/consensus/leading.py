@@ -19,12 +19,14 @@ Rules:
    itself before it starts a segment.
 6. Suspected peers are not sent every entry: a resumed machine would find thousands of stale
    messages in its sockets. They learn the commit index from heartbeats.
-7. No attempt starts during a hold for a node that is catching up (``Holds``).
+7. No attempt starts during a hold for a node that is catching up (``Holds``), or while the members
+   lack disk space for a script's next kept state (``Backpressure``). A coordinated restart then
+   reaches its entry through empty entries.
 """
 
 import msgspec
 
-from greedw_p2p.ids import MemberId
+from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import Entry, EntryKind
@@ -32,6 +34,7 @@ from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.log.proposer import BallotPhase, ReceivedPromise
 from greedw_p2p.node.consensus.admissions import Admissions
 from greedw_p2p.node.consensus.attempt_plan import plan_attempt
+from greedw_p2p.node.consensus.backpressure import Backpressure
 from greedw_p2p.node.consensus.first_voters import FirstVoters
 from greedw_p2p.node.consensus.leader_takeover import LeaderTakeover
 from greedw_p2p.node.consensus.participants import (
@@ -86,6 +89,7 @@ class Leading:
         self._takeover = takeover
         self._admissions = admissions
         self._holds = admissions.holds
+        self._backpressure = Backpressure(context)
         self._participant_selection = ParticipantSelection(context)
         self._first_voters = FirstVoters(context, self._participant_selection)
         self._segment_allowed_percent: int | None = None
@@ -117,6 +121,9 @@ class Leading:
         awaited = self._holds.awaited()
         is_holding = awaited and self.is_leader and self._takeover.is_idle
         self._context.held_for = awaited[0] if is_holding else None
+        entry = self._voting.open
+        is_between_attempts = entry is not None and entry.attempt is None and self.is_leader
+        self._context.disk_shortage = self._disk_shortage() if is_between_attempts else ()
 
     def _advance_ballot(self) -> None:
         entry = self._voting.open
@@ -149,16 +156,20 @@ class Leading:
         self._reachability.tick()
         entry = self._voting.open
         is_held = self._holds.announced() is not None
+        lacks_space = bool(self._context.announced_disk_shortage)
+        is_paused = lacks_space and self._context.restart_after is None
         has_no_work = self._takeover.is_idle and (
-            entry is None or not self._has_work(is_held=is_held)
+            entry is None or is_paused or not self._has_work(is_held=is_held)
         )
         self._takeover.tick(has_no_work=has_no_work)
         # A node that is still fetching a chosen result cannot judge whether a round is possible:
         # members that report being incapable may have finished the job.
         is_behind = entry is None or (entry.waiting_commit is not None and bool(entry.fetching))
         fault = "" if is_behind else self._participant_selection.no_round_reason()
-        self._holds.tick(is_waiting=self._context.held_for is not None and not fault)
-        self._context.no_round_reason = fault or self._holds.reason()
+        is_holding = self._context.held_for is not None
+        self._holds.tick(is_waiting=is_holding and not fault and not lacks_space)
+        self._context.no_round_reason = fault or ("" if lacks_space else self._holds.reason())
+        self._backpressure.update_status()
         if entry is None or self._context.now_us < entry.leader_state.resend_us:
             return
         self._resend_later(entry.leader_state)
@@ -188,6 +199,7 @@ class Leading:
         """Record that an entry was committed."""
         self._takeover.committed(entry)
         self._participant_selection.committed(entry)
+        self._backpressure.update_status()
 
     def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
         """Record a peer's heartbeat."""
@@ -277,7 +289,17 @@ class Leading:
         if proposals.pending_change() is not None or proposals.should_publish_links():
             return True
         entry = self._voting.open
-        return entry is not None and not is_held and self._can_run(entry)
+        if entry is None or is_held or not self._can_run(entry):
+            return False
+        return self._context.restart_after is not None or not self._disk_shortage()
+
+    def _disk_shortage(self, selected: SelectedParticipants | None = None) -> tuple[NodeId, ...]:
+        """Return the members whose lack of disk space keeps this node from starting an attempt."""
+        entry, job = self._voting.open, self._ledger().running_job
+        if entry is None or job is None or job.spec.script is None:
+            return ()
+        writers = (selected or self._participant_selection.select(entry)).participants
+        return self._backpressure.shortage(job, writers, is_solo=self._trains_solo(job))
 
     def _can_run(self, entry: OpenEntry) -> bool:
         running = self._ledger().running_job is not None
@@ -295,7 +317,7 @@ class Leading:
             if job is None
             else self._participant_selection.select(entry)
         )
-        if job is None or selected.fault or self._holds.awaited():
+        if job is None or selected.fault or self._holds.awaited() or self._disk_shortage(selected):
             self._propose(entry, self._proposals.config_entry(entry, Change()))
             return
         if self._trains_solo(job) and self._is_leader_unreachable():
@@ -313,6 +335,9 @@ class Leading:
             if late and self._context.now_us < entry.leader_state.gather_until_us:
                 return
             selected = self._participant_selection.select(entry, among=frozenset(promised))
+            if self._disk_shortage(selected):
+                self._propose(entry, self._proposals.config_entry(entry, Change()))
+                return
         kind = EntryKind.EVALUATION if job.evaluation_due else EntryKind.ROUND
         self._start_attempt(entry, job, selected, star=star, kind=kind)
 
@@ -326,14 +351,15 @@ class Leading:
         return leader is None or not self._context.peers.is_reachable(leader)
 
     def _end_segment_if_requested(self) -> None:
-        """End the solo segment early if a request is waiting; a segment may last minutes."""
+        """End the solo segment early for a request or a full disk; a segment may last minutes."""
         context, job = self._context, self._ledger().running_job
         if job is None or self._segment_allowed_percent is None:
             return
         change = self._proposals.pending_change() or Change()
         is_stopping = context.leaving or context.restart_after is not None
         is_requested = change != Change() or is_stopping or self._holds.awaited()
-        if is_requested or context.allowed_percent != self._segment_allowed_percent:
+        has_new_throttle = context.allowed_percent != self._segment_allowed_percent
+        if is_requested or has_new_throttle or self._disk_shortage():
             self._holds.segment_ended()
             self._segment_allowed_percent = None
             context.out.emit(EndSegment(job.spec.id))

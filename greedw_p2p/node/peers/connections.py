@@ -24,14 +24,16 @@ import msgspec
 
 from greedw_p2p.config import Member
 from greedw_p2p.ids import NO_ENTRY, NO_STATE, EntryIndex, MemberId, NodeId
+from greedw_p2p.jobs.spec import STEPS_MAX
 from greedw_p2p.limits import MEMBERS_MAX, TICK_US
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.membership.dissemination import TransmitQueue
 from greedw_p2p.membership.gossip_update import Liveness
-from greedw_p2p.membership.heartbeat import Heartbeat, HeartbeatSchedule
+from greedw_p2p.membership.heartbeat import Heartbeat, HeartbeatSchedule, StorageReport
 from greedw_p2p.membership.peers import Peer
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Dial
+from greedw_p2p.node.events import StorageReported
 from greedw_p2p.node.peers.link_monitor import LinkMonitor
 from greedw_p2p.wire.messages import CatchUp, Gossip
 
@@ -266,6 +268,15 @@ class PeerConnections:
         """Send a heartbeat to one peer immediately."""
         self._context.out.send(to, self._with_echo(self._heartbeat(), to))
 
+    def report_storage(self, event: StorageReported) -> None:
+        """Record this node's disk space, and send a change to the leader, which may be waiting."""
+        context, leader = self._context, self._context.leader
+        # Peers reject a heartbeat with a number that is out of range.
+        rounds_max = event.rounds_max and min(max(event.rounds_max, 0), STEPS_MAX)
+        before, context.storage = context.storage, StorageReport(event.job, rounds_max)
+        if context.storage != before and leader is not None and leader != context.id:
+            self.send_heartbeat(leader)
+
     def _with_echo(self, heartbeat: Heartbeat, peer: MemberId) -> Heartbeat:
         """Return the heartbeat with an echo of the peer's newest timestamp."""
         timestamp = self._state.timestamps.get(peer)
@@ -304,6 +315,8 @@ class PeerConnections:
             device=context.device,
             live=context.live,
             stored_jobs=context.stored_jobs,
+            storage=context.storage,
+            disk_shortage=context.disk_shortage,
         )
 
     def _gossip(self) -> None:

@@ -54,7 +54,8 @@ class HealthMonitor:
         # Exclude evaluations, which have no expected duration.
         trains = attempt is None or attempt.kind is not EntryKind.EVALUATION
         can_compute = context.is_capable and context.reaches_quorum and not context.no_round_reason
-        context.slow_rounds.tick(context.now_us, can_progress=can_compute and trains)
+        can_progress = can_compute and trains and not context.announced_disk_shortage
+        context.slow_rounds.tick(context.now_us, can_progress=can_progress)
         self._track_idle_members()
         self._report_stall()
         self._save_final_digests()
@@ -75,7 +76,14 @@ class HealthMonitor:
             *connectivity_warnings(context),
             *self._check_heartbeats(),
         )
-        return (*self._check_own_ticks(), *own, *others, *idle, *slow_rounds)
+        return (
+            *self._check_own_ticks(),
+            *own,
+            *self._check_disk_space(),
+            *others,
+            *idle,
+            *slow_rounds,
+        )
 
     def _track_idle_members(self) -> None:
         context = self._context
@@ -95,6 +103,8 @@ class HealthMonitor:
         context = self._context
         job = None if context.ledger is None else context.ledger.running_job
         reason = pause_reason(context, self._voting.open) if job and context.is_member else ""
+        if not reason and context.job_waits_for:
+            reason = f"it needs {context.job_waits_for}"
         was_stalled, self._is_stalled = self._is_stalled, bool(reason)
         if self._is_stalled == was_stalled or job is None:
             return
@@ -140,6 +150,22 @@ class HealthMonitor:
         text = f"job {job.spec.id} continues without {name}: {cause}"
         advice = f"greedw logs has the details; {name} will take part in the next job"
         return (HealthWarning("worker", text, advice),)
+
+    def _check_disk_space(self) -> tuple[HealthWarning, ...]:
+        """Warn while a script's job waits for disk space."""
+        context = self._context
+        job = None if context.ledger is None else context.ledger.running_job
+        if job is None or not context.job_waits_for:
+            return ()
+        text = (
+            f"job {job.spec.id} waits for {context.job_waits_for}, to store the next state that "
+            "its script needs"
+        )
+        advice = (
+            "the job continues when its script has read the stored states, or when you free up "
+            "disk space there; greedw clean lists what is stored"
+        )
+        return (HealthWarning("disk", text, advice),)
 
     def _check_idle_members(self) -> tuple[HealthWarning, ...]:
         """Warn about members whose worker failed or that have not computed for ``IDLE_US``."""

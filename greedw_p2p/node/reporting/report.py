@@ -291,7 +291,7 @@ def _job(
     if not newest or not running:
         return status
     ways, live = _mode_status(context, state.spec), _live_status(context, state)
-    return msgspec.structs.replace(status, ways=ways, live=live)
+    return msgspec.structs.replace(status, ways=ways, live=live, waits_for=context.job_waits_for)
 
 
 def _live_status(context: Context, state: JobState) -> LiveStatus | None:

@@ -351,7 +351,8 @@ class StateCatchUp:
         heartbeat = None if peer is None else peer.heartbeat
         if ledger.view.solo_trainer is None or context.is_member or heartbeat is None:
             return False
-        if not heartbeat.capable or not context.leader_has_quorum or context.no_round_reason:
+        is_idle = context.no_round_reason or heartbeat.disk_shortage
+        if not heartbeat.capable or not context.leader_has_quorum or is_idle:
             return False
         if self._segment_wait is None:
             deadline_us = context.now_us + hold_limit_us(job.spec)
@@ -387,6 +388,8 @@ class StateCatchUp:
 
     def _record_commit(self, ledger: Ledger) -> None:
         now_us, last = self._context.now_us, self._last_commit
+        if self._context.announced_disk_shortage:
+            last = None  # the wait is neither a stall nor a long round
         if last is not None and last[0] == ledger.index:
             return
         if last is not None:
@@ -495,8 +498,10 @@ class StateCatchUp:
         context.is_behind = newest > ledger.index or context.state is None
         # The view may list an earlier incarnation of this node. The current one then still needs to
         # be admitted.
-        if ledger.view.solo_trainer is not None and context.is_member and not context.is_behind:
-            self._end()  # single-node mode has no attempts that this node could join
+        is_paused = bool(context.job_waits_for) and not context.is_on_standby
+        has_no_rounds = ledger.view.solo_trainer is not None or is_paused
+        if has_no_rounds and context.is_member and not context.is_behind:
+            self._end()  # there is no attempt that this node could join
             return
         self._set_status(f"following job {job.spec.id}: entry {ledger.index} of {newest}")
         step = (ledger.index, context.is_behind)

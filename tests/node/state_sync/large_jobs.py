@@ -34,7 +34,7 @@ def report_slow_links(cluster: SimCluster, number: int) -> None:
     )
     gossip = Gossip((), cells, requests_reply=False)
     for host in cluster.hosts:
-        if host is not slow:
+        if host is not slow and host.is_up:
             host.deliver(events.MessageReceived(slow.member.id, host.node.lineage, gossip))
 
 

@@ -1,0 +1,98 @@
+"""Backpressure: a script's job waits until its next kept state fits on the members' disks.
+
+A *kept state* is the state after a step at which the script evaluates or saves. Its *writers* are
+the participants of the round, or the solo trainer and its followers. Rules:
+
+1. No attempt that can reach a kept step starts unless at least half of the writers report disk
+   space for that state. A member that has not reported for the job has no space.
+2. Followers may skip a state that the next segment has replaced. A solo trainer without space for
+   its current kept state therefore also waits until a follower with space has that state.
+3. The wait has no time limit, and config entries continue during it.
+4. The leader announces the wait in its heartbeats, so that all members report the same reason, and
+   none replaces a leader that seems stalled.
+"""
+
+from functools import lru_cache
+from typing import Final
+
+from greedw_p2p.ids import JobId, MemberId, NodeId
+from greedw_p2p.jobs.spec import JobSpec, JobState
+from greedw_p2p.limits import TICK_US
+from greedw_p2p.log.entry import SEGMENT_ROUNDS_MAX
+from greedw_p2p.node.context import Context
+from greedw_p2p.node.stats.plan_changes import NAMED_MAX
+from greedw_p2p.wire.messages import Participants
+
+REPORTED_AFTER_US: Final = 4 * TICK_US
+"""Delay before the status shows the start or the end of a wait. It hides the wait for a job's first
+storage reports, and the gap between the announcements of two leaders."""
+
+
+class Backpressure:
+    """Decides whether the next attempt waits for disk space, and describes the wait."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._position: tuple[JobId, int] | None = None
+        self._was_waiting = False
+        self._changed_us = context.now_us
+
+    def shortage(
+        self, job: JobState, writers: Participants, *, is_solo: bool
+    ) -> tuple[NodeId, ...]:
+        """Return the writers whose disks the next attempt waits for; empty if it may start."""
+        spec, done, me = job.spec, job.next_round, self._context.id
+        if spec.script is None or job.evaluation_due:
+            return ()
+        kept = _next_kept_round(spec, done, SEGMENT_ROUNDS_MAX if is_solo else 1)
+        full = [m.node for m in writers if kept and not self._has_space(m, spec.id, kept)]
+        if 2 * len(full) > len(writers):
+            return tuple(full)
+        if is_solo and spec.keeps_state_after(done) and not self._has_space(me, spec.id, done):
+            followers = [m for m in writers if self._has_space(m, spec.id, done)]
+            if followers and not any(map(self._has_newest_state, followers)):
+                return (me.node,)
+        return ()
+
+    def update_status(self) -> None:
+        """Update ``Context.job_waits_for``. Called on every tick and after every commit."""
+        context = self._context
+        job = None if context.ledger is None else context.ledger.running_job
+        position = None if job is None else (job.spec.id, job.next_round)
+        nodes = context.announced_disk_shortage
+        if position != self._position:
+            context.job_waits_for = ""
+        if (position, bool(nodes)) != (self._position, self._was_waiting):
+            self._position, self._was_waiting = position, bool(nodes)
+            self._changed_us = context.now_us
+        if context.now_us - self._changed_us >= REPORTED_AFTER_US:
+            names = sorted(map(context.name_of, nodes))
+            context.job_waits_for = f"disk space on {_join_names(names)}" if names else ""
+
+    def _has_space(self, member: MemberId, job: JobId, rounds_done: int) -> bool:
+        report = self._context.storage
+        if member != self._context.id:
+            peer = self._context.peers.get(member)
+            report = None if peer is None or peer.heartbeat is None else peer.heartbeat.storage
+        if report is None or report.job != job:
+            return False
+        return report.rounds_max is None or rounds_done <= report.rounds_max
+
+    def _has_newest_state(self, follower: MemberId) -> bool:
+        ledger, peer = self._context.ledger, self._context.peers.get(follower)
+        if ledger is None or peer is None or peer.heartbeat is None:
+            return False
+        return bool(peer.heartbeat.state) and peer.heartbeat.committed >= ledger.job_changed_at
+
+
+@lru_cache(4)  # called after every event during a wait
+def _next_kept_round(spec: JobSpec, rounds_done: int, within: int) -> int | None:
+    """Return the rounds done at the next kept step; None if it is over ``within`` rounds away."""
+    rounds = range(rounds_done + 1, min(rounds_done + within, spec.rounds) + 1)
+    return next(filter(spec.keeps_state_after, rounds), None)
+
+
+def _join_names(names: list[str]) -> str:
+    if len(names) > NAMED_MAX:
+        names = [*names[:NAMED_MAX], f"{len(names) - NAMED_MAX} more"]
+    return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
