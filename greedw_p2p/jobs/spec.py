@@ -7,7 +7,14 @@ from typing import Annotated, Final, Self
 
 import msgspec
 
-from greedw_p2p.ids import ContentDigestField, Counter, JobIdField, NodeIdField, StateDigestField
+from greedw_p2p.ids import (
+    ContentDigestField,
+    Counter,
+    JobId,
+    JobIdField,
+    NodeIdField,
+    StateDigestField,
+)
 from greedw_p2p.jobs.local_progress import LocalSgdProgress
 from greedw_p2p.jobs.script_rounds import ScriptRounds, stops_max
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
@@ -198,6 +205,9 @@ class JobSpec(Record, frozen=True):
     ``epochs`` then includes a partial last epoch. ``with_steps`` sets both fields.
     """
 
+    continued_run: JobIdField | None = None
+    """The run whose script follows this job, unless this is the run's first job."""
+
     def __post_init__(self) -> None:
         # A script's exact number of rounds needs a table, which decoding a message must not build.
         is_exact = self._script_rounds is None
@@ -302,12 +312,16 @@ class JobSpec(Record, frozen=True):
         findings = None if self.program is None else self.program.findings
         return None if findings is None else findings.script
 
-    def keeps_state_after(self, rounds_done: int) -> bool:
-        """Return whether a script needs the state after this many rounds.
+    @property
+    def run(self) -> JobId | None:
+        """The id of the run whose script follows this job. A run has the id of its first job."""
+        if self.script is None:
+            return None
+        return self.continued_run or (self.id if self.resumed_from is None else None)
 
-        No script follows a job from ``greedw resume``.
-        """
-        script = self.script if self.resumed_from is None else None
+    def keeps_state_after(self, rounds_done: int) -> bool:
+        """Return whether a script needs the state after this many rounds."""
+        script = None if self.run is None else self.script
         if script is None or rounds_done <= self.first_round:
             return False
         return script.keeps(self.steps_before(rounds_done))

@@ -1,10 +1,11 @@
 """A node's job history: each job's progress, audit trail and the rounds that the node missed."""
 
+from enum import StrEnum
 from typing import Annotated, Final
 
 import msgspec
 
-from greedw_p2p.ids import Counter, JobIdField
+from greedw_p2p.ids import Counter, JobIdField, NodeIdField
 from greedw_p2p.jobs.spec import JobState, Text
 from greedw_p2p.log.audit import AuditTrail
 from greedw_p2p.record import Record
@@ -44,11 +45,53 @@ class DataSummary(Record, frozen=True):
     lines: tuple[Text, ...]
 
 
+class RunState(StrEnum):
+    """The phases of a run, which lasts from ``greedw run`` until its script has ended."""
+
+    STARTING = "starting"
+    QUEUED = "queued"
+    RUNNING = "running"
+    FINISHING = "finishing"
+    """The job has ended, and the script still evaluates or saves."""
+
+    INTERRUPTED = "interrupted"
+    """The script's process has died. The job may continue."""
+
+    STOPPED = "stopped"
+    FAILED = "failed"
+    FINISHED = "finished"
+
+
+class RunSummary(Record, frozen=True):
+    """A script's side of its run. Only ``origin`` changes it, and raises ``version`` each time.
+
+    ``state`` is ``RUNNING`` whenever the script's process exists. ``job`` is the job that the
+    script last followed; its results after the step ``lost_after`` must be computed again. A run
+    that ``is_closed`` cannot be continued, and needs no more files.
+    """
+
+    id: JobIdField
+    origin: NodeIdField
+    machine: Text
+    command: Text
+    started_s: Counter
+    state: RunState
+    job: JobIdField | None = None
+    waits_for: Text = ""
+    lost_after: Counter | None = None
+    is_closed: bool = False
+    version: Counter = 0
+
+
+RunSummaries = Annotated[tuple[RunSummary, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)]
+
+
 class JobHistory(Record, frozen=True):
     """The jobs that a node persists across incarnations, newest last."""
 
     jobs: Annotated[tuple[JobRecord, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)]
     data: Annotated[tuple[DataSummary, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)] = ()
+    runs: RunSummaries = ()
 
 
 def unwitnessed_after(

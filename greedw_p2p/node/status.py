@@ -222,6 +222,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     live: LiveStatus | None = None
     """The solo trainer's progress beyond ``round``. It is lost if the trainer fails."""
 
+    run: JobId | None = None
+    """The run whose script follows the job."""
+
     position: int | None = None
     """The job's position in the queue, from 1 for the next job to start; None if it has none."""
 

@@ -116,6 +116,9 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.JobExpected: 81,
     messages.InstallStatus: 82,
     messages.StatesReleased: 90,
+    messages.GetHistory: 100,
+    messages.HistoryUpdate: 101,
+    messages.StopScript: 102,
 }
 """The wire number of each message type.
 

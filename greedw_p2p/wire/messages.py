@@ -29,7 +29,7 @@ from greedw_p2p.ids import (
     NodeIdField,
     StateDigestField,
 )
-from greedw_p2p.jobs.spec import JobSpec, Text
+from greedw_p2p.jobs.spec import JobSpec, JobState, Text
 from greedw_p2p.limits import (
     EVICTED_MAX,
     MEMBERS_MAX,
@@ -43,6 +43,7 @@ from greedw_p2p.links.probe import ELAPSED_US_MAX, ProbeConfidence
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import Ancestors, DurableState, Succession
 from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind
+from greedw_p2p.log.history import JOB_HISTORY_MAX, RunSummaries
 from greedw_p2p.log.job_queue import JobQueue
 from greedw_p2p.membership.gossip_update import GossipUpdate as GossipUpdate
 from greedw_p2p.membership.heartbeat import Heartbeat as Heartbeat
@@ -678,6 +679,38 @@ class StatesReleased(Record, frozen=True):
     step: Counter
 
 
+JobIds = Annotated[tuple[JobIdField, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)]
+
+
+class GetHistory(Record, frozen=True):
+    """Request for missed history, with the ended jobs and the run versions that the sender has."""
+
+    jobs: JobIds
+    runs: Annotated[
+        tuple[tuple[JobIdField, Counter], ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)
+    ]
+
+
+class HistoryUpdate(Record, frozen=True):
+    """Reply to ``GetHistory``, or notification that the sender's runs have changed.
+
+    ``jobs`` have ended. ``order`` lists the sender's jobs, oldest first.
+    """
+
+    runs: RunSummaries
+    jobs: Annotated[tuple[JobState, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)] = ()
+    order: JobIds = ()
+
+
+class StopScript(Record, frozen=True):
+    """Request to the machine of a run that it end the run's script."""
+
+    run: JobIdField
+
+
+RunMessage = GetHistory | HistoryUpdate | StopScript
+
+
 # -- work stealing ----------------------------------------------------------------------------
 
 # These messages travel on control connections between any two participants and change no agreed
@@ -923,6 +956,7 @@ ContentMessage = (
     | Evicted
     | JobExpected
     | StatesReleased
+    | RunMessage
     | UpgradeMessage
 )
 """Messages that the daemon handles without the node's state machine."""

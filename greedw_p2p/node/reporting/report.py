@@ -237,7 +237,8 @@ def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobS
     ledger, waiting = context.ledger, _waiting_jobs(context, submission)
     if ledger is None:
         return tuple(waiting.values())
-    states = list(ledger.jobs())
+    # A node that has skipped entries has not seen the end of the job that ran before them.
+    states = [s for s in ledger.jobs() if s is ledger.job or s.phase is not JobPhase.RUNNING]
     jobs: list[JobStatus] = []
     for state in states:
         job = _job(
@@ -352,6 +353,7 @@ def job_status(
         reason=reason,
         first_round=spec.first_round,
         resumed_from=spec.resumed_from,
+        run=spec.run,
         reduction=spec.reduction,
         held_out_loss=None if state is None else state.held_out_loss,
         warnings=tuple(skip.text for skip in skips),
