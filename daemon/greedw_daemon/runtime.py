@@ -21,8 +21,6 @@ from greedw_daemon.control.removals import Removals
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.data_plane.sampler import TrafficSampler
 from greedw_daemon.datasets.resolver import DataSetResolver
-from greedw_daemon.datasets.server import DataServer
-from greedw_daemon.datasets.store import DataStore
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.history.metrics_log import MetricsLog
@@ -186,16 +184,9 @@ class NodeRuntime:
             self._node, self.member, upgrader, peers=self.mesh.members, name_of=self._name_of
         )
         self._names: dict[NodeId, str] = {m.node: m.name for m in record.contacts}
-        self._data_server = DataServer(self._send_content)
-        self.data_sets = DataSetResolver(
-            DataStore(directory.path, identity.name, data_limits),
-            self._data_server,
-            self.fetch,
-            self.post,
-            is_busy=self._is_busy,
-        )
+        self.data_sets = DataSetResolver(self.store, self.fetch, self.post, is_busy=self._is_busy)
         files = ProgramFiles(directory.path, identity.name, allows_programs)
-        self.programs = ProgramDistributor(files, self.data_sets, self.fetch, self._peer_nodes)
+        self.programs = ProgramDistributor(self.store, files, self.data_sets)
         self._checkpoints = _cleaned_store(directory)
         self.provisional_results = ProvisionalResults(
             self._node, self._checkpoints, history, self._metrics_log, feed
@@ -548,11 +539,7 @@ class NodeRuntime:
             if message.kind != PROGRAM or self._allows_programs():
                 self._jobs.prestart(message)
         elif not (
-            isinstance(message, GetBytes)
-            and (
-                self.store.server.handle_request(sender, message)
-                or self._data_server.handle_request(sender, message)
-            )
+            isinstance(message, GetBytes) and self.store.server.handle_request(sender, message)
         ):
             self.exchange.handle_message(sender, message, body)
 
@@ -603,7 +590,7 @@ class NodeRuntime:
         self.mesh.send(to, self._node.lineage, message, body)
 
     def _find_content(self, digest: bytes) -> Content | None:
-        found = self.programs.content(digest) or self._jobs.content(digest)
+        found = self._jobs.content(digest)
         return found or self.script_results.content(digest)
 
     def _peer_nodes(self) -> list[NodeId]:

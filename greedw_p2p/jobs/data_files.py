@@ -5,7 +5,6 @@ content against the digest in the job's spec, so it need not trust the sender. O
 the data readers look for are accepted, and no path is ever sent.
 """
 
-import hashlib
 import re
 from pathlib import Path
 from typing import Annotated, Final
@@ -14,11 +13,11 @@ import msgspec
 
 from greedw_p2p.data.paths import path_of
 from greedw_p2p.errors import DataSetError, MalformedMessageError
-from greedw_p2p.ids import ContentDigest, Counter
+from greedw_p2p.ids import Counter
 from greedw_p2p.jobs.kinds import ALLREDUCE, PROGRAM, TEXT_CNN, is_pagerank
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB
-from greedw_p2p.record import DIGEST_BYTES, Record, pack, unpack
+from greedw_p2p.record import Record, pack, unpack
 
 FILES_MAX: Final = 16
 NAME_CHARS_MAX: Final = 100
@@ -46,6 +45,11 @@ class DataFile(Record, frozen=True):
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX)]
     nbytes: Counter
+
+    @property
+    def served_name(self) -> str:
+        """The name in requests. It has the size, as members may compress a file differently."""
+        return f"{self.name} {self.nbytes}"
 
 
 class DataListing(Record, frozen=True):
@@ -120,25 +124,6 @@ def unpack_listing(kind: str, encoded: bytes) -> DataListing:
     return listing
 
 
-def listing_key(data: ContentDigest) -> bytes:
-    """Return the key under which members request a data set's listing."""
-    return _key(b"greedw data listing 1\0", data)
-
-
-def file_key(data: ContentDigest, file: DataFile) -> bytes:
-    """Return the key under which members request one file of a data set.
-
-    The key is the same on all members that have the same file, so a download that started from one
-    member can resume from another.
-    """
-    return _key(b"greedw data file 1\0", data + pack(file))
-
-
-def stream_key(program: ContentDigest) -> bytes:
-    """Return the key under which members request a program's data (``programs.manifest``)."""
-    return _key(b"greedw data stream 1\0", program)
-
-
 def _files_in(kind: str, directory: Path) -> dict[str, Path]:
     """Return the files in a directory that the job kind's reader looks for."""
     files = sorted(directory.iterdir())
@@ -154,7 +139,3 @@ def _is_data_file_name(kind: str, name: str) -> bool:
     return (_TEXT_FILE_PATTERN if kind == TEXT_CNN else _IMAGE_FILE_PATTERN).fullmatch(
         name
     ) is not None
-
-
-def _key(prefix: bytes, content: bytes) -> bytes:
-    return hashlib.blake2b(prefix + content, digest_size=DIGEST_BYTES).digest()

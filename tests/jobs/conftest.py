@@ -15,10 +15,9 @@ import xxhash
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.datasets.resolver import DataSetResolver
-from greedw_daemon.datasets.server import DataServer
-from greedw_daemon.datasets.store import DataStore
 from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.network.content import ContentPart
+from greedw_daemon.store.file_store import FileStore
 from greedw_daemon.system.throttle import CpuThrottle, Hours
 from greedw_daemon.worker.messages import DeviceLost
 from greedw_daemon.worker.resources import WorkerResources
@@ -93,11 +92,15 @@ class FakeNode:
             on_finished=self._finished,
             on_aborted=self.post,
         )
-        store = DataStore(folder, "lab-2", self.data_limits)
-        server = DataServer(lambda _to, _message, _body: None)
-        self.data_sets = DataSetResolver(
-            store, server, self.fetch, self.post, is_busy=lambda: False
+        self.store = FileStore(
+            folder,
+            "lab-2",
+            self.data_limits,
+            fetch=self.fetch,
+            send=lambda _to, _message, _body: None,
+            peers=lambda: [HOLDER],
         )
+        self.data_sets = DataSetResolver(self.store, self.fetch, self.post, is_busy=lambda: False)
         self.jobs = JobTable(self)
         self._changed = asyncio.Event()
 

@@ -1,27 +1,24 @@
 """Fetching, verifying, storing and serving the data of a job."""
 
 import asyncio
-import os
-import shutil
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 import msgspec
 import pytest
 
-from greedw_daemon.configuration.data_limits import DataLimits
-from greedw_daemon.datasets.server import DataServer
-from greedw_daemon.datasets.store import DataStore
+from greedw_daemon.datasets.resolver import DataSetResolver
 from greedw_daemon.store import download
-from greedw_p2p.errors import DataSetError, MalformedMessageError
-from greedw_p2p.ids import ContentDigest, JobId, MemberId
+from greedw_daemon.store.entries import (
+    data_entry,
+)
+from greedw_daemon.store.server import file_key
+from greedw_p2p.errors import DataSetError, MalformedMessageError, PeerError
+from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.data_files import (
-    LISTING_BYTES,
     DataFile,
     DataListing,
-    file_key,
     list_data_files,
-    listing_key,
     pack_listing,
     unpack_listing,
 )
@@ -30,12 +27,11 @@ from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import FetchData
 from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataWaitEnded
-from greedw_p2p.wire.messages import Bytes, GetBytes
+from tests.store.test_file_store import Machine
 
 from .conftest import HOLDER, OTHER, FakeNode, run
 
 EDGES: Final = "".join(f"{n}\t{n * 7 % 100_000}\n" for n in range(100_000)).encode()
-DIGEST: Final = ContentDigest(b"d" * 16)
 
 
 @pytest.fixture(autouse=True)
@@ -65,8 +61,9 @@ def job_on(path: Path) -> JobSpec:
 def served_content(spec: JobSpec, path: Path) -> dict[bytes, bytes]:
     """Return the content served by a member that has the job's data at ``path``."""
     listing, paths = list_data_files(spec.kind, str(path))
-    files = {file_key(spec.data_digest, f): paths[f.name].read_bytes() for f in listing.files}
-    return {listing_key(spec.data_digest): pack_listing(listing), **files}
+    entry = data_entry(spec.data_digest)
+    files = {file_key(entry, f.served_name): paths[f.name].read_bytes() for f in listing.files}
+    return {file_key(entry, "listing"): pack_listing(listing), **files}
 
 
 async def open_job_data(node: FakeNode, spec: JobSpec) -> DataSetInfo:
@@ -148,78 +145,6 @@ async def close(node: FakeNode) -> None:
     await node.data_plane.close()
 
 
-# -- disk storage ----------------------------------------------------------------------------------
-
-
-class Usage(NamedTuple):
-    free: int
-
-
-class Disk:
-    """A data store on a simulated, otherwise empty disk of ``nbytes`` bytes."""
-
-    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int) -> None:
-        self.folder, self.nbytes = folder, nbytes
-        self.limits = DataLimits(10**6, 0, 100)
-        self.store = DataStore(folder, "lab-2", lambda: self.limits)
-        monkeypatch.setattr(shutil, "disk_usage", self._usage)
-
-    def add_data_set(self, number: int, nbytes: int, *, age_s: int = 0) -> ContentDigest:
-        """Store a data set that was last used ``age_s`` seconds ago."""
-        digest = ContentDigest(bytes([number]) * 16)
-        file = DataFile("data", nbytes)
-        listing = DataListing(False, (file,))
-        assert self.store.begin(digest, listing, ()) == {file: 0}
-        self.store.write(digest, file, 0, memoryview(bytes(nbytes)))
-        self.store.complete(digest, listing)
-        whole = self.folder / "data" / digest.hex() / "whole"
-        used_s = whole.stat().st_mtime - age_s
-        os.utime(whole, (used_s, used_s))
-        return digest
-
-    def _usage(self, _path: Path) -> Usage:
-        files = [path for path in self.folder.rglob("*") if path.is_file()]
-        return Usage(self.nbytes - sum(path.stat().st_size for path in files))
-
-
-def test_least_recently_used_data_is_evicted_and_expired_data_is_removed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    disk = Disk(tmp_path, monkeypatch, 500_000)
-    used, oldest, newer = (
-        disk.add_data_set(n, 100_000, age_s=age) for n, age in ((1, 50), (2, 40), (3, 5))
-    )
-    disk.store.begin(DIGEST, DataListing(False, (DataFile("data", 200_000),)), (used,))
-    assert [bool(disk.store.find(data)) for data in (used, oldest, newer)] == [True, False, True]
-
-    disk.limits = DataLimits(10**6, 0, 0)
-    disk.store.clean((used,))
-    assert [bool(disk.store.find(data)) for data in (used, newer)] == [True, False]
-
-
-def test_store_enforces_the_size_limit_and_the_free_disk_reserve(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    disk = Disk(tmp_path, monkeypatch, 500_000)
-    listing = DataListing(False, (DataFile("data", 300_000),))
-    for limits, message in (
-        (DataLimits(200_000, 0, 100), "300 kB, but lab-2 accepts at most 200 kB per job"),
-        (DataLimits(0, 0, 100), "300 kB, but lab-2 accepts no data from other members"),
-        (DataLimits(10**6, 250_000, 100), "250 kB must stay free"),
-    ):
-        disk.limits = limits
-        with pytest.raises(DataSetError, match=message) as refused:
-            disk.store.begin(DIGEST, listing, ())
-        assert "lab-2" in str(refused.value)
-        assert "greedwd --" in refused.value.hint
-    # Other processes may fill the disk during the transfer.
-    disk.limits = DataLimits(10**6, 100_000, 100)
-    disk.store.begin(DIGEST, listing, ())
-    (tmp_path / "other").write_bytes(bytes(200_000))
-    with pytest.raises(DataSetError, match="no room"):
-        disk.store.write(DIGEST, listing.files[0], 0, memoryview(bytes(250_000)))
-
-
 def test_full_digest_of_different_data_at_a_jobs_path_is_not_revealed(tmp_path: Path) -> None:
     """With the digest, a member could start a job on that data and fetch the file."""
     (tmp_path / "edges").write_bytes(EDGES)
@@ -271,37 +196,31 @@ def test_server_serves_only_unchanged_data_of_offered_jobs(tmp_path: Path) -> No
     path = tmp_path / "edges"
     path.write_bytes(EDGES)
     listing, _ = list_data_files("pagerank", str(path))
-    key, job = file_key(DIGEST, listing.files[0]), JobId("ranks-1")
-    answers: list[tuple[Bytes, bytes]] = []
+    spec = msgspec.structs.replace(job_on(path), data_dir=str(path))
+    entry, name = data_entry(spec.data_digest), listing.files[0].served_name
 
     async def main() -> None:
-        answered = asyncio.Event()
+        a = Machine(tmp_path / "a")
+        b = Machine(tmp_path / "b", a)
+        data_sets = DataSetResolver(a.store, a.fetch, lambda _: None, is_busy=lambda: False)
 
-        def send(to: MemberId, message: Any, body: bytes) -> None:
-            assert to == OTHER
-            answers.append((message, body))
-            answered.set()
+        async def served(name: str) -> bytes:
+            try:
+                return (await b.store.fetch(entry, name, verify=Path.stat)).read_bytes()
+            except PeerError:
+                return b""
 
-        async def ask(digest: bytes, offset: int) -> tuple[Bytes, bytes]:
-            answered.clear()
-            assert server.handle_request(OTHER, GetBytes(digest, offset, 1000))
-            await answered.wait()
-            return answers[-1]
-
-        server = DataServer(send)
-        assert not server.handle_request(OTHER, GetBytes(key, 0, 1000))
-        server.offer(job, "pagerank", DIGEST, str(path))
-        listed = GetBytes(listing_key(DIGEST), 0, LISTING_BYTES)
-        while not server.handle_request(OTHER, listed):  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.001)
-        assert unpack_listing("pagerank", answers[-1][1]) == listing
-        assert await ask(key, 5) == (Bytes(key, 5, len(EDGES)), EDGES[5:1005])
-        assert not server.handle_request(OTHER, GetBytes(b"another" * 2, 0, 1000))
-
+        assert await served(name) == b""
+        data_sets.offer(spec)
+        await data_sets._tasks.finish()
+        assert unpack_listing("pagerank", await served("listing")) == listing
+        assert await served("another") == b""
+        a.store.pin("queue", [entry])
+        data_sets.withdraw(spec.id)
+        assert await served(name) == EDGES
         path.write_bytes(EDGES[::-1])
-        assert await ask(key, 5) == (Bytes(key, 5, 0), b"")
-        server.withdraw(job)
-        assert not server.handle_request(OTHER, GetBytes(key, 0, 1000))
-        await server.close()
+        assert await served(name) == b""
+        a.store.release("queue")
+        assert await served("listing") == b""
 
     run(main())

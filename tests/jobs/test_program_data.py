@@ -1,5 +1,6 @@
 """Uploading, serving, fetching and storing the data files of programs."""
 
+import asyncio
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -11,11 +12,13 @@ import pytest
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.datasets import program_data
 from greedw_daemon.datasets.program_data import ProgramData, restore_stored_files
-from greedw_daemon.datasets.resolver import CLEAN_EVERY_US, DataSetResolver
-from greedw_daemon.datasets.server import DataServer
-from greedw_daemon.datasets.store import DataStore
+from greedw_daemon.datasets.resolver import DataSetResolver
 from greedw_daemon.network.content import ContentClient
 from greedw_daemon.store import download
+from greedw_daemon.store.entries import (
+    data_entry,
+)
+from greedw_daemon.store.file_store import FileStore
 from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.node.effects import FetchData
@@ -57,13 +60,17 @@ class Machine:
         """Bytes that this machine serves before its connections fail."""
 
         self.failures: list[DataNotFetched] = []
-        self.store = DataStore(state_dir, state_dir.name, lambda: self.limits)
         self.reply: Callable[..., None] = lambda *_: None
-        self.server = DataServer(lambda _, message, body: self.reply(OTHER, message, body))
-        self._client = ContentClient(self._request)
-        self.resolver = DataSetResolver(
-            self.store, self.server, self._fetch, self._post, is_busy=lambda: False
+        self.store = FileStore(
+            state_dir,
+            state_dir.name,
+            lambda: self.limits,
+            fetch=self._fetch,
+            send=lambda _, message, body: self.reply(OTHER, message, body),
+            peers=list,
         )
+        self._client = ContentClient(self._request)
+        self.resolver = DataSetResolver(self.store, self._fetch, self._post, is_busy=lambda: False)
 
     def data(self, manifest: DataManifest) -> ProgramData:
         program = ContentDigest(digest(manifest))
@@ -78,10 +85,12 @@ class Machine:
             (origin / name).write_bytes(content)
         manifest = DataManifest.create(origin, files, ["nothing/here"])
         stream = b"".join(dict.fromkeys(files[name] for name in sorted(files)))
-        data, position = self.data(manifest), 0
-        for start, nbytes in await self.resolver.begin_upload(data):
-            await self.resolver.continue_upload(data.program, position, stream[start:][:nbytes])
-            position += nbytes
+        data = self.data(manifest)
+        ranges = await self.resolver.begin_upload(data)
+        missing = b"".join(stream[start:][:nbytes] for start, nbytes in ranges)
+        for start in range(0, len(missing), 150_000):
+            await self.resolver.continue_upload(data.program, start, missing[start:][:150_000])
+        self.resolver.end_upload(data.program)
         return manifest
 
     async def provide(self, manifest: DataManifest) -> dict[str, bytes]:
@@ -114,7 +123,7 @@ class Machine:
         self.received_bytes += len(target)
 
     def _request(self, _to: object, request: Any, _body: bytes) -> None:
-        assert self.sources[0].server.handle_request(OTHER, request)
+        assert self.sources[0].store.server.handle_request(OTHER, request)
 
 
 def files_in(directory: Path) -> dict[str, bytes]:
@@ -241,8 +250,7 @@ def test_expired_data_is_deleted_with_its_working_copy_unless_a_job_uses_it(tmp_
         (data.directory / "output").touch()
         a.limits = DataLimits(0, 0, 0)
         for expected in (FILES | {"output": b""}, {"output": b""}):
-            a.resolver.tick(CLEAN_EVERY_US)
-            await a.resolver._tasks.finish()
+            a.store.expire()
             assert files_in(data.directory) == expected
             a.resolver.withdraw(JOB)
         assert list((a.state_dir / "data").iterdir()) == []
@@ -256,11 +264,22 @@ def test_needed_program_protects_its_packs_without_an_open_job(tmp_path: Path) -
         a = Machine(tmp_path / "a")
         needed, other = a.data(await a.upload(FILES)), a.data(await a.upload({"other": b"1"}))
         a.limits = DataLimits(0, 10**18, 0)
+        a.store.pin("queue", [data_entry(needed.program)])
         with pytest.raises(DataSetError, match="no room"):
-            a.store.reserve(1, [needed.program])
-        a.store.clean([needed.program])
+            a.store.make_room(1)
+        a.store.expire()
         assert restore_stored_files(a.store, needed)
         assert not restore_stored_files(a.store, other)
+
+    run(main())
+
+
+def test_concurrent_uploads_with_equal_or_overlapping_data_all_arrive(tmp_path: Path) -> None:
+    async def main() -> None:
+        a = Machine(tmp_path / "a")
+        variants = [FILES, FILES, FILES | {"more": b"1"}, FILES | {"other": b"2"}]
+        manifests = await asyncio.gather(*map(a.upload, variants))
+        assert [await a.provide(manifest) for manifest in manifests] == variants
 
     run(main())
 

@@ -1,7 +1,6 @@
 """Programs submitted on other members run only with this machine's program permission."""
 
 import asyncio
-import base64
 import os
 import signal
 from pathlib import Path
@@ -14,9 +13,15 @@ import xxhash
 
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.jobs.programs import ProgramDistributor, ProgramPart
-from greedw_daemon.network.content import Pending
+from greedw_daemon.jobs.programs import ProgramDistributor, UploadPart
 from greedw_daemon.programs.files import ProgramFiles
+from greedw_daemon.store.entries import (
+    PACKED,
+    Kind,
+    program_entry,
+)
+from greedw_daemon.store.local import LocalStore
+from greedw_daemon.store.server import file_key
 from greedw_p2p.errors import DaemonError, DataSetError
 from greedw_p2p.ids import NO_STATE, ContentDigest, StateDigest
 from greedw_p2p.jobs.registry import layout_of
@@ -29,6 +34,7 @@ from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.daemon.snapshots import write_state
 from tests.programs.tiny import TINY
+from tests.store.test_file_store import Machine
 
 from .conftest import HOLDER, FakeNode, run
 
@@ -39,6 +45,10 @@ def packed_of(source: str) -> bytes:
     return pack(Bundle("tiny.py", {"tiny.py": source.encode()}))
 
 
+def key_of(program: bytes) -> bytes:
+    return file_key(program_entry(program), PACKED)
+
+
 class ProgramNode(FakeNode):
     """A node that distributes programs. ``has_permission`` is its program permission."""
 
@@ -46,8 +56,8 @@ class ProgramNode(FakeNode):
         super().__init__(folder)
         self.has_permission, self.folder = has_permission, folder / "programs"
         folder.mkdir(exist_ok=True)
-        files = ProgramFiles(folder, "lab-2", lambda: self.has_permission)
-        self.programs = ProgramDistributor(files, self.data_sets, self.fetch, lambda: [HOLDER])
+        self.files = ProgramFiles(folder, "lab-2", lambda: self.has_permission)
+        self.programs = ProgramDistributor(self.store, self.files, self.data_sets)
 
     async def refusal(self, spec: JobSpec) -> str:
         """Return the reason why this node refuses another member's job."""
@@ -59,14 +69,14 @@ class ProgramNode(FakeNode):
         await self.data_plane.close()
 
 
-def parts_of(packed: bytes, size: int = 100) -> list[ProgramPart]:
+def parts_of(packed: bytes, size: int = 100) -> list[UploadPart]:
     digest = digest_of(packed).hex()
     return [
-        ProgramPart.parse({
+        UploadPart.parse({
             "digest": digest,
             "nbytes": len(packed),
-            "offset": offset,
-            "data": base64.b64encode(packed[offset : offset + size]).decode(),
+            "position": offset,
+            "body": packed[offset : offset + size],
         })
         for offset in range(0, len(packed), size)
     ]  # fmt: skip
@@ -77,7 +87,7 @@ async def submit_on(node: ProgramNode, packed: bytes, **settings: Any) -> JobSpe
     for part in parts_of(packed):
         await node.programs.upload(part)
     fields = {"kind": "program", "program": digest_of(packed).hex(), "program_name": "My Tiny.py"}
-    spec, _ = await node.jobs.prepare(JobRequest.parse(fields | settings))
+    spec, _, _ = await node.jobs.prepare(JobRequest.parse(fields | settings))
     return spec
 
 
@@ -89,9 +99,9 @@ def test_remote_program_is_not_fetched_or_run_without_permission(tmp_path: Path)
             spec = await submit_on(submitter, packed)
             assert spec.id.startswith("my-tiny-")
             assert spec.data_dir == ""
-            content = submitter.programs.content(spec.program.digest)
+            content = submitter.files.read_packed(spec.program.digest)
             assert content == packed
-            other.contents[spec.program.digest] = packed
+            other.contents[key_of(spec.program.digest)] = packed
             # A path supplied by a member is never used, whatever it contains.
             evil = tmp_path / "evil.py"
             evil.write_text(f"open({str(tmp_path / 'ran')!r}, 'w')")
@@ -113,7 +123,7 @@ def test_remote_program_is_not_fetched_or_run_without_permission(tmp_path: Path)
                 LoadJob(msgspec.structs.replace(spec, data_dir=str(evil)), NO_STATE, HOLDER)
             )
             await other.next(JobLoaded)
-            assert other.programs.content(spec.program.digest) == packed
+            assert other.files.read_packed(spec.program.digest) == packed
             assert not (tmp_path / "ran").exists()
 
             other.has_permission = False  # a replacement worker needs the permission again
@@ -136,7 +146,7 @@ def test_corrupt_or_oversized_program_or_missing_package_is_rejected_with_a_reas
         try:
             spec = await submit_on(submitter, packed_of(TINY))
             packed = packed_of(TINY)
-            other.contents[spec.program.digest] = packed[:-1] + b"?"
+            other.contents[key_of(spec.program.digest)] = packed[:-1] + b"?"
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr("greedw_daemon.jobs.programs.FETCH_TIMEOUT_S", 0)
                 assert "do not match the digest" in await other.refusal(spec)
@@ -147,7 +157,7 @@ def test_corrupt_or_oversized_program_or_missing_package_is_rejected_with_a_reas
             program = msgspec.structs.replace(
                 spec.program, digest=digest_of(lacking), nbytes=len(lacking)
             )
-            other.contents[program.digest] = lacking
+            other.contents[key_of(program.digest)] = lacking
             reason = await other.refusal(msgspec.structs.replace(spec, program=program))
             assert "no module named 'rarelib'" in reason
             assert "-m pip install python-rarelib==3.1\nOr let greedw install" in reason
@@ -172,7 +182,7 @@ def test_member_with_a_different_package_version_runs_the_program_and_reports_it
             listed = msgspec.msgpack.encode([[["numpy", "numpy", "0.9"], ["msgspec", "", ""]]])
             packed = pack(Bundle("tiny.py", {"tiny.py": TINY.encode(), PACKAGE_LIST_FILE: listed}))
             spec = await submit_on(submitter, packed)
-            other.contents[spec.program.digest] = packed
+            other.contents[key_of(spec.program.digest)] = packed
             other.jobs.load(LoadJob(spec, NO_STATE, HOLDER))
             note = (await other.next(JobLoaded)).note
             assert note == f"has other versions: numpy {np.__version__} instead of 0.9"
@@ -182,7 +192,7 @@ def test_member_with_a_different_package_version_runs_the_program_and_reports_it
     run(main())
 
 
-@pytest.mark.parametrize("numbers", [(1,), (0, 2), (0, 1, 1)])
+@pytest.mark.parametrize("numbers", [(1,), (0, 2), (0, 1, 1, 3)])
 def test_upload_with_a_missing_part_is_not_stored(tmp_path: Path, numbers: tuple[int, ...]) -> None:
     async def main() -> None:
         node = ProgramNode(tmp_path / "a")
@@ -217,7 +227,9 @@ def test_program_is_kept_while_a_checkpoint_of_its_job_exists(tmp_path: Path) ->
         msgspec.structs.replace(checkpoint, entry=entry, state=digest),
         state,
     )
-    files.remove_unneeded([incoming])
+    store = LocalStore(tmp_path)
+    with store.pinning(program_entry(incoming)):
+        store.evict(Kind)
     assert files.read_packed(trained) == packed[0]
     assert files.read_packed(incoming) == packed[1]
     assert files.read_packed(unneeded) is None
@@ -230,11 +242,32 @@ def test_stored_program_is_served_after_a_restart(tmp_path: Path) -> None:
     )
 
     async def main() -> None:
+        peer = Machine(tmp_path / "peer", Machine(tmp_path))
+        path = await peer.store.fetch(program_entry(digest_of(packed)), PACKED, verify=Path.stat)
+        assert path.read_bytes() == packed
+
+    run(main())
+
+
+def test_interleaved_uploads_stay_stored_and_permitted_until_submitted(tmp_path: Path) -> None:
+    programs = [packed_of(f"{TINY}# {number % 6}") for number in range(12)]
+
+    async def main() -> None:
         node = ProgramNode(tmp_path)
-        assert node.programs.content(b"x" * 16) is None
-        while isinstance(content := node.programs.content(digest_of(packed)), Pending):  # noqa: ASYNC110 - a peer polls too
-            await asyncio.sleep(0.001)
-        assert content == packed
+
+        async def upload(packed: bytes) -> None:
+            for part in parts_of(packed):
+                await node.programs.upload(part)
+
+        await asyncio.gather(*map(upload, programs))
+        for packed in programs[:6]:
+            digest = digest_of(packed)
+            with node.programs.submitting(JobRequest("program", program=digest.hex())):
+                node.store.evict(Kind)
+                node.files.check_digest(digest)
+                assert node.files.read_packed(digest) == packed
+        node.store.evict(Kind)
+        assert list(node.folder.iterdir()) == []
         await node.close()
 
     run(main())

@@ -44,7 +44,7 @@ def test_steps_survive_evaluations_and_replicas_match_after_a_node_dies(
     a, b, c = cluster.daemons.values()
     packed = packed_of(source_of(OPTIMIZER, has_batch_norm=False) + SLOW_STEPS)
     (part,) = parts_of(packed, len(packed))
-    a.call("program", **msgspec.to_builtins(part))
+    a.call("upload", **msgspec.structs.asdict(part))
     request = {"kind": "program", "program": part.digest, "batch": 4}
     request |= {"local_steps": 5, "overlap_steps": 2, "reduction": "int8", "evaluate_rounds": 1}
     job = Training(cluster, a.call("train", timeout_s=WAIT_S, epochs=100_000, **request)["job"])

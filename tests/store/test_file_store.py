@@ -48,12 +48,12 @@ class Machine:
             path,
             path.name,
             lambda: self.limits,
-            fetch=self._fetch,
+            fetch=self.fetch,
             send=lambda _, message, body: self.reply(OTHER, message, body),
             peers=lambda: self._peers,
         )
 
-    async def _fetch(self, holder: NodeId, key: bytes, target: memoryview, **options: Any) -> None:
+    async def fetch(self, holder: NodeId, key: bytes, target: memoryview, **options: Any) -> None:
         peer = self._peers[holder]
         client = ContentClient(lambda to, request, _: peer.store.server.handle_request(to, request))
         peer.reply = client.handle_piece

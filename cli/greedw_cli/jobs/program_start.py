@@ -1,9 +1,9 @@
 """Pack a program's files, arguments and variables, and upload them to the local daemon."""
 
-import base64
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final, Self
 
@@ -34,9 +34,6 @@ PANEL: Final = "Your own program"
 
 _SOURCE: Final = ".source"
 """Directory for the source of a script that is outside the directory of its data."""
-
-PART_BYTES: Final = 45_000
-"""Program bytes per control call. Base64 adds a third, and the daemon accepts 64 KiB per line."""
 
 BUNDLED_BYTES_MAX: Final = 1 * MIB
 """Total size of the data files that are packed with the source. Such files, like a vocabulary, stay
@@ -233,15 +230,15 @@ def upload_program(client: ControlClient, program: PackedProgram) -> dict[str, s
             manifest = DataManifest.create(program.origin, *names, progress.add)
             packed = program.pack(manifest)
     digest = digest_of(packed).hex()
-    for offset in range(0, len(packed), PART_BYTES):
-        data = base64.b64encode(packed[offset : offset + PART_BYTES]).decode()
-        client.call("program", digest=digest, nbytes=len(packed), offset=offset, data=data)
+    upload = partial(client.call, "upload", digest=digest, nbytes=len(packed))
+    missing: Ranges = ()
+    for start in range(0, len(packed), BODY_BYTES_MAX):
+        missing = upload(position=start, body=packed[start : start + BODY_BYTES_MAX])["missing"]
     if manifest is not None:
-        missing: Ranges = client.call("program_data", digest=digest)["missing"]
         progress = _Progress("copying the data to greedwd", sum(size for _, size in missing))
         with reporting_wait(progress.describe):
             for body in _read_ranges(program.origin, manifest, missing):
-                client.call("program_data", digest=digest, position=progress.done_bytes, body=body)
+                upload(position=len(packed) + progress.done_bytes, body=body)
                 progress.add(len(body))
     return {"kind": PROGRAM, "program": digest, "program_name": program.bundle.main}
 

@@ -9,19 +9,29 @@ All functions and methods block.
 
 import os
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from greedw_daemon.datasets.store import DataStore, PackIndex
-from greedw_daemon.store.working_copy import WorkingCopy, remove_unfinished_files
+from greedw_daemon.store.entries import (
+    COMPLETE,
+    Entry,
+    Kind,
+    data_entry,
+    program_entry,
+    working_copy_entry,
+)
+from greedw_daemon.store.local import LocalStore
+from greedw_daemon.store.packs import INDEX, MANIFEST, PACK, PackIndex, locate, manifest_in
+from greedw_daemon.store.working_copy import WorkingCopy
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import DataSetError, MalformedMessageError, PeerError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.programs.manifest import DataManifest, DataStream, FileContent, Ranges
-from greedw_p2p.record import digest
+from greedw_p2p.record import digest, pack
 
 PACK_BYTES_MAX: Final = 64 * MIB
 """Maximum size of a pack with several contents. A pack is kept while any content of it is in use,
@@ -42,6 +52,12 @@ class ProgramData:
     manifest: bytes
     directory: Path
 
+    @property
+    def entries(self) -> tuple[Entry, ...]:
+        """The store's entries of the program, its manifest and its working copy."""
+        program = self.program
+        return program_entry(program), data_entry(program), working_copy_entry(program)
+
 
 class WrongContentError(PeerError):
     """The received bytes of a file do not have the digest that the manifest lists."""
@@ -58,7 +74,7 @@ class _NewPack:
     """A pack to receive. ``resumed_bytes`` of its ``stored_bytes`` are from an earlier transfer."""
 
     index: PackIndex
-    entry: ContentDigest
+    entry: Entry
     nbytes: int
     resumed_bytes: int
     stored_bytes: int
@@ -67,8 +83,10 @@ class _NewPack:
 class ProgramDataCopy:
     """One attempt to complete a program's data. After an error, start a new attempt."""
 
-    def __init__(self, store: DataStore, data: ProgramData) -> None:
+    def __init__(self, store: LocalStore, data: ProgramData) -> None:
         """Find out which contents are stored, and which files of the working copy are intact.
+
+        The caller pins ``data.entries`` before, and ``packs`` afterward.
 
         Raises:
             DataSetError: the manifest is invalid, or the state directory cannot be written.
@@ -78,13 +96,20 @@ class ProgramDataCopy:
         except MalformedMessageError as error:
             raise DataSetError(str(error)) from error
         self.program: Final = data.program
-        self._store, self._directory, self._nbytes = store, data.directory, manifest.nbytes
+        self._store, self._nbytes = store, manifest.nbytes
         self._working_copy = WorkingCopy(data.directory)
-        store.add_program(data.program, data.manifest, data.directory)
+        entry, copy_entry = data_entry(data.program), working_copy_entry(data.program)
+        if manifest_in(store.path(entry)) != manifest or not manifest.files:
+            store.put(entry, MANIFEST, data.manifest, reserve_max=0)
+        store.wait_for_eviction()
         with store.writing():
+            store.path(entry, COMPLETE).touch()
+            with suppress(FileExistsError):
+                target = os.path.relpath(data.directory.resolve(), store.path(entry).resolve())
+                store.path(copy_entry).symlink_to(target)
             self._working_copy.make_directories(manifest)
         self._paths = manifest.paths_by_content()
-        self._locations = store.locate(self._paths)
+        self._locations = locate(store.state_dir, self._paths)
         self._missing = deque(c for c in self._paths if c.nbytes and c not in self._locations)
         self._stale = [
             content
@@ -94,10 +119,7 @@ class ProgramDataCopy:
         ]
         self._packs = deque(map(self._new_pack, _group(self._missing)))
         stored_packs = {location.pack for location in self._locations.values()}
-        store.mark_used(stored_packs)
-        self.entries: Final = {data.program, *stored_packs, *(new.entry for new in self._packs)}
-        """The store's entries that the program uses."""
-
+        self.packs: Final = {*stored_packs, *(new.entry for new in self._packs)}
         self.stream_bytes: Final = sum(content.nbytes for content in self._paths)
         self.missing_bytes: Final = sum(new.nbytes for new in self._packs)
         """Size of the contents that are in no complete pack."""
@@ -110,8 +132,8 @@ class ProgramDataCopy:
         self.has_damaged_packs = False
         """Whether ``restore`` has deleted a pack, so that more contents are missing."""
 
-    def reserve(self, needed: Collection[ContentDigest], *, is_download: bool) -> None:
-        """Check the owner's limits and make room, without evicting the entries in ``needed``.
+    def reserve(self, *, is_download: bool) -> None:
+        """Check the owner's limits and make room.
 
         Raises:
             DataSetError: the data exceeds the limit for downloads, or the disk is too full.
@@ -123,8 +145,8 @@ class ProgramDataCopy:
             for content in (*self._stale, *self._missing)
         )
         if copy_bytes:
-            remove_unfinished_files(self._directory)
-            self._store.reserve(self.remaining_bytes + copy_bytes, {*needed, *self.entries})
+            self._store.evict([Kind.WORKING_COPY])  # each version of a program has its own
+            self._store.make_room(self.remaining_bytes + copy_bytes)
 
     def restore(self) -> Iterator[int]:
         """Copy the stored contents that the working copy lacks. Damaged packs are deleted.
@@ -135,7 +157,7 @@ class ProgramDataCopy:
         Raises:
             DataSetError: the working copy cannot be written.
         """
-        by_pack: dict[ContentDigest, list[FileContent]] = {}
+        by_pack: dict[Entry, list[FileContent]] = {}
         for content in self._stale:
             if content.nbytes:
                 by_pack.setdefault(self._locations[content].pack, []).append(content)
@@ -172,18 +194,21 @@ class ProgramDataCopy:
                 path = self._paths[self._missing[0]][0]
                 raise WrongContentError(path, is_resumed=new.resumed_bytes > 0) from error
             if new.stored_bytes == new.nbytes:
-                self._store.complete_pack(self._packs.popleft().index)
+                # No sync is needed, because a pack's contents are verified on every use.
+                self._store.write(new.entry, INDEX, 0, memoryview(pack(new.index)))
+                self._store.write(new.entry, COMPLETE, 0, memoryview(b""))
+                self._packs.popleft()
             part = part[size:]
 
     def _write_to_pack(self, new: _NewPack, part: memoryview) -> None:
         if new.stored_bytes == new.resumed_bytes > 0:
-            path = os.fsencode(self._store.pack_path(new.entry))
+            path = os.fsencode(self._store.path(new.entry, PACK))
             with self._store.writing():
                 for _ in self._copy_stream(
                     DataStream([(path, 0, new.stored_bytes)]), self._missing
                 ):
                     pass
-        self._store.write_pack(new.entry, new.stored_bytes, part)
+        self._store.write(new.entry, PACK, new.stored_bytes, part)
         new.stored_bytes += len(part)
         self._copy_part(part, self._missing)
 
@@ -207,16 +232,16 @@ class ProgramDataCopy:
                     contents.popleft()
                 part = part[size:]
 
-    def _drop(self, entry: ContentDigest) -> None:
+    def _drop(self, entry: Entry) -> None:
         self._working_copy.discard()
-        self._store.drop(entry)
+        self._store.delete(entry)
 
     def _new_pack(self, contents: list[FileContent]) -> _NewPack:
         index, nbytes = PackIndex(tuple(contents)), sum(content.nbytes for content in contents)
-        entry = ContentDigest(digest(index))
+        entry = data_entry(digest(index))
         try:
             # The last byte is always transferred, because its arrival completes the pack.
-            stored_bytes = min(self._store.pack_path(entry).stat().st_size, nbytes - 1)
+            stored_bytes = min(self._store.path(entry, PACK).stat().st_size, nbytes - 1)
         except OSError:
             stored_bytes = 0
         return _NewPack(index, entry, nbytes, stored_bytes, stored_bytes)
@@ -239,10 +264,10 @@ class ProgramDataCopy:
         return ranges
 
 
-def restore_stored_files(store: DataStore, data: ProgramData) -> bool:
+def restore_stored_files(store: LocalStore, data: ProgramData) -> bool:
     """Copy a program's stored data into its working copy. Return whether nothing is missing.
 
-    A command may call this function while the daemon uses the store, because it evicts nothing.
+    A command may call this function while the daemon uses the store.
 
     Raises:
         DataSetError: the manifest is invalid, or the working copy cannot be written.

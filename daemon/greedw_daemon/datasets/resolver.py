@@ -9,29 +9,47 @@ Rules:
 - A program gets a working copy of its data files, which is made from the store. Only the files
   that the store lacks are uploaded by the submitting command, or downloaded.
 - While several members train, fetches are throttled to leave most bandwidth to the all-reduce.
+
+A built-in model's data set is stored under the digest of its parsed contents::
+
+    data/<digest>/listing     the names and sizes of its files
+                  files/      its files, identical to those of the source member
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
 
 from greedw_daemon.datasets.program_data import ProgramData, ProgramDataCopy, WrongContentError
-from greedw_daemon.datasets.server import DataServer
-from greedw_daemon.datasets.store import DataStore
 from greedw_daemon.store.download import DataDownload, Fetch
+from greedw_daemon.store.entries import (
+    COMPLETE,
+    Entry,
+    data_entry,
+    job_entries,
+)
+from greedw_daemon.store.file_store import FileStore
+from greedw_daemon.store.packs import STREAM
+from greedw_daemon.store.server import ExternalFile, file_key
+from greedw_daemon.store.working_copy import remove_unfinished_files
+from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.data.paths import path_text
 from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.jobs.data_files import (
     LISTING_BYTES,
+    SINGLE_FILE_NAME,
     DataFile,
-    file_key,
+    DataListing,
     has_transferable_data,
-    listing_key,
-    stream_key,
+    list_data_files,
+    pack_listing,
     unpack_listing,
 )
 from greedw_p2p.jobs.job import DataSetInfo, check_data
@@ -47,14 +65,25 @@ from greedw_p2p.node.events import (
 from greedw_p2p.programs.manifest import Ranges
 from greedw_p2p.sizes import format_size
 
-CLEAN_EVERY_US: Final = 3_600_000_000
-
 UPLOAD_IDLE_US: Final = 600_000_000
 """Time without a part after which an upload is abandoned. Its stored bytes are kept."""
 
 _START_AGAIN: Final = "start the job again from the program's file"
 
+_LISTING: Final = "listing"
+_FILES: Final = "files"
+
 ResultT = TypeVar("ResultT")
+
+log = get_logger()
+
+
+@dataclass(slots=True)
+class _Upload:
+    """An uploaded program that has no job yet. ``copy`` is set while its data is incomplete."""
+
+    copy: ProgramDataCopy | None = None
+    idle_us: int = 0
 
 
 class DataSetResolver:
@@ -62,8 +91,7 @@ class DataSetResolver:
 
     def __init__(
         self,
-        store: DataStore,
-        server: DataServer,
+        store: FileStore,
         fetch: Fetch,
         post: Callable[[Event], None],
         *,
@@ -71,15 +99,11 @@ class DataSetResolver:
     ) -> None:
         """``post`` sends an event to the node; ``is_busy`` is as for ``DataDownload``."""
         self._store = store
-        self._server = server
         self._fetch = fetch
         self._post = post
         self._is_busy = is_busy
-        self._entries: dict[JobId, Collection[ContentDigest]] = {}
-        """The store's entries that each local job uses."""
-
-        self.kept: tuple[ContentDigest, ...] = ()
-        """The data sets and programs of queued jobs, whose data is not deleted."""
+        self._writers: list[ContentDigest] = []
+        """The programs whose working copies are being written for jobs."""
 
         self._copy_paths: dict[JobId, str] = {}
         """Path of the fetched copy, for each job that uses one."""
@@ -88,12 +112,8 @@ class DataSetResolver:
         """The node's fetch instructions, for each job whose data is missing."""
 
         self._tasks = TaskSet()
-        self._until_cleanup_us = 0
-        self._upload: ProgramDataCopy | None = None
-        self._upload_idle_us = 0
+        self._uploads: dict[ContentDigest, _Upload] = {}
         self._upload_lock = asyncio.Lock()
-        for program in store.programs():
-            server.offer_program(store, program)
 
     def localize_spec(self, spec: JobSpec) -> JobSpec:
         """Return the spec for a local worker, with the local path of the data."""
@@ -112,7 +132,7 @@ class DataSetResolver:
         """
         if not has_transferable_data(spec):
             return await open_job()
-        self._entries[spec.id] = (spec.data_digest,)
+        self.pin(spec.id, job_entries(spec))
         first_error: DataSetError | None = None
         source: NodeId | None = None
         try:
@@ -145,13 +165,17 @@ class DataSetResolver:
     def offer(self, spec: JobSpec) -> None:
         """Serve the data of an open job to members that lack it."""
         if has_transferable_data(spec):
-            path = self.localize_spec(spec).data_dir
-            self._server.offer(spec.id, spec.kind, spec.data_digest, path)
+            self.pin(spec.id, job_entries(spec))
+            work = asyncio.to_thread(self._offer_files, self.localize_spec(spec))
+            self._tasks.start(work, f"list the data of {spec.id}")
+
+    def pin(self, job: JobId, entries: Collection[Entry]) -> None:
+        """Pin entries for a job's worker, until ``withdraw``."""
+        self._store.pin(f"worker {job}", entries)
 
     def withdraw(self, job: JobId) -> None:
         """Release a job that has ended on this node. Its data stays stored for later jobs."""
-        self._server.withdraw(job)
-        self._entries.pop(job, None)
+        self._store.release(f"worker {job}")
         self._copy_paths.pop(job, None)
 
     def handle_fetch_request(self, request: FetchData) -> None:
@@ -161,38 +185,41 @@ class DataSetResolver:
             requests.put_nowait(request)
 
     def tick(self, elapsed_us: int) -> None:
-        """Advance the timer that periodically deletes old, unused data sets."""
-        self._upload_idle_us += elapsed_us
-        if self._upload_idle_us >= UPLOAD_IDLE_US:
-            self._upload = None
-        self._until_cleanup_us -= elapsed_us
-        if self._until_cleanup_us <= 0:
-            self._until_cleanup_us = CLEAN_EVERY_US
-            work = asyncio.to_thread(self._store.clean, self._needed())
-            self._tasks.start(work, "clean the data store")
+        """Advance the timers of idle uploads."""
+        for program, upload in tuple(self._uploads.items()):
+            upload.idle_us += elapsed_us
+            if upload.idle_us >= UPLOAD_IDLE_US:
+                upload.copy = None
+                self.end_upload(program)
 
     async def close(self) -> None:
-        """Cancel the background tasks and stop the server."""
+        """Cancel the background tasks."""
         await self._tasks.close()
-        await self._server.close()
 
     # -- data of programs -----------------------------------------------------------------------
 
     async def begin_upload(self, data: ProgramData) -> Ranges:
         """Prepare for a local command's upload. Return the missing ranges of the data stream.
 
-        An earlier upload is abandoned.
+        Commands that upload the same program at the same time share one upload.
 
         Raises:
             DataSetError: this machine has no room for the data.
         """
         async with self._upload_lock:
-            self._upload = None
-            copy = await asyncio.to_thread(ProgramDataCopy, self._store, data)
-            await asyncio.to_thread(copy.reserve, self._needed(), is_download=False)
-            self._server.offer_program(self._store, data.program)
-            self._upload, self._upload_idle_us = copy if copy.ranges else None, 0
-            return copy.ranges
+            upload, owner = (
+                self._uploads.setdefault(data.program, _Upload()),
+                _uploader(data.program),
+            )
+            upload.idle_us = 0
+            self._store.pin(owner, data.entries)
+            if upload.copy is None and data.manifest:
+                copy = await asyncio.to_thread(ProgramDataCopy, self._store, data)
+                self._store.pin(owner, copy.packs)
+                await asyncio.to_thread(copy.reserve, is_download=False)
+                upload.copy = copy if copy.ranges else None
+            self._uploads[data.program] = upload  # another command's submission may have ended it
+            return () if upload.copy is None else upload.copy.ranges
 
     async def continue_upload(self, program: ContentDigest, position: int, part: bytes) -> None:
         """Store the part of the missing ranges that follows the first ``position`` bytes.
@@ -201,24 +228,33 @@ class DataSetResolver:
             DataSetError: the part is out of sequence or cannot be stored, or a file has changed.
         """
         async with self._upload_lock:
-            copy = self._upload
-            is_next = copy is not None and (copy.program, copy.written_bytes) == (program, position)
-            if copy is None or not is_next or len(part) > copy.remaining_bytes:
+            upload = self._uploads.get(program)
+            if upload is None or (copy := upload.copy) is None:
+                return  # another command has ended the upload; the job reports any missing data
+            new = memoryview(part)[max(copy.written_bytes - position, 0) :]
+            if position > copy.written_bytes or len(new) > copy.remaining_bytes:
                 raise DataSetError(
-                    "the upload of the program's data was interrupted, probably by another upload",
-                    hint=_START_AGAIN,
+                    "the upload of the program's data was interrupted", hint=_START_AGAIN
                 )
+            upload.idle_us = 0
             try:
-                await asyncio.to_thread(copy.write, memoryview(part))
-            except WrongContentError as error:
-                self._upload = None
+                await asyncio.to_thread(copy.write, new)
+            except (WrongContentError, DataSetError) as error:
+                upload.copy = None
+                if isinstance(error, DataSetError):
+                    raise
                 raise DataSetError(
                     f"{error.name} has changed while it was being read", hint=_START_AGAIN
                 ) from error
-            self._upload_idle_us = 0
             if not copy.remaining_bytes:
-                self._upload = None
+                upload.copy = None
                 self._sync(copy)
+
+    def end_upload(self, program: ContentDigest) -> None:
+        """Release the files of a complete upload, once its submission has pinned them."""
+        if program in self._uploads and self._uploads[program].copy is None:
+            del self._uploads[program]
+            self._store.release(_uploader(program))
 
     async def provide_program_data(self, job: JobId, data: ProgramData, holder: NodeId) -> None:
         """Complete a program's working copy, downloading the files that the store lacks.
@@ -228,6 +264,16 @@ class DataSetResolver:
         Raises:
             DataSetError: no member provides the data, or it exceeds this machine's limits.
         """
+        self.pin(job, data.entries)
+        self._writers.append(data.program)
+        try:
+            await self._provide_program_data(job, data, holder)
+        finally:
+            self._writers.remove(data.program)
+
+    # -- internals ------------------------------------------------------------------------------
+
+    async def _provide_program_data(self, job: JobId, data: ProgramData, holder: NodeId) -> None:
         copy = await self._restore(job, data)
         if not copy.ranges:
             return
@@ -247,7 +293,11 @@ class DataSetResolver:
                 report()
                 try:
                     await DataDownload(self._fetch, source, self._is_busy).run(
-                        stream_key(data.program), copy.stream_bytes, copy.ranges, copy.write, report
+                        file_key(data_entry(data.program), STREAM),
+                        copy.stream_bytes,
+                        copy.ranges,
+                        copy.write,
+                        report,
                     )
                 except WrongContentError as error:
                     if not error.is_resumed:  # otherwise the stored start may have been wrong
@@ -262,25 +312,15 @@ class DataSetResolver:
             self._end_wait(job)
         self._sync(copy)
 
-    async def sync_program_data(self, job: JobId) -> None:
-        """Wait until the data that was provided for a job would survive a power failure."""
-        await asyncio.to_thread(self._store.sync, self._entries.get(job, ()))
-
-    # -- internals ------------------------------------------------------------------------------
-
-    def _needed(self) -> set[ContentDigest]:
-        """Return the store's entries that must not be deleted."""
-        uploaded = () if self._upload is None else self._upload.entries
-        in_use = (entry for entries in self._entries.values() for entry in entries)
-        return {*uploaded, *in_use, *self.kept}
-
     async def _restore(self, job: JobId, data: ProgramData) -> ProgramDataCopy:
         """Copy a program's stored files into its working copy, and make room for the others."""
         while True:
             copy = await asyncio.to_thread(ProgramDataCopy, self._store, data)
-            self._entries[job] = copy.entries
-            await asyncio.to_thread(copy.reserve, self._needed(), is_download=True)
-            self._server.offer_program(self._store, data.program)
+            self.pin(job, copy.packs)
+            async with self._upload_lock:
+                if self._writers.count(data.program) == 1 and data.program not in self._uploads:
+                    await asyncio.to_thread(remove_unfinished_files, data.directory)
+            await asyncio.to_thread(copy.reserve, is_download=True)
             steps = copy.restore()
             while await asyncio.to_thread(next, steps, 0):
                 pass
@@ -288,7 +328,7 @@ class DataSetResolver:
                 return copy
 
     def _sync(self, copy: ProgramDataCopy) -> None:
-        self._tasks.start(asyncio.to_thread(self._store.sync, copy.entries), "sync the data store")
+        self._tasks.start(asyncio.to_thread(self._store.sync, copy.packs), "sync the data")
 
     def _begin_wait(self, job: JobId, holder: NodeId, error: DataSetError) -> None:
         self._fetch_requests.setdefault(job, asyncio.Queue())
@@ -307,11 +347,11 @@ class DataSetResolver:
         error: DataSetError,
     ) -> NodeId | None:
         """Replace data that the worker rejected. Return the source, or None for a stored copy."""
-        job, data = spec.id, spec.data_digest
+        job, entry = spec.id, data_entry(spec.data_digest)
         was_copy = self._copy_paths.pop(job, None) is not None
         if was_copy:
-            await asyncio.to_thread(self._store.drop, data)
-        elif stored_path := await asyncio.to_thread(self._store.find, data):
+            await asyncio.to_thread(self._store.delete, entry)
+        elif stored_path := await asyncio.to_thread(self._stored_path, entry):
             self._copy_paths[job] = stored_path
             return None
         if source is None:
@@ -351,14 +391,16 @@ class DataSetResolver:
             PeerError: the member does not have the files, or the transfer fails.
             DataSetError: this machine has no room for them.
         """
-        data = spec.data_digest
+        entry = data_entry(spec.data_digest)
         packed_listing = bytearray(LISTING_BYTES)
-        await self._fetch(holder, listing_key(data), memoryview(packed_listing), was_available=True)
+        await self._fetch(
+            holder, file_key(entry, _LISTING), memoryview(packed_listing), was_available=True
+        )
         listing = unpack_listing(spec.kind, bytes(packed_listing))
-        stored_bytes = await asyncio.to_thread(self._store.begin, data, listing, self._needed())
+        stored_bytes = await asyncio.to_thread(self._begin_data_set, entry, listing)
 
         def write(file: DataFile, content: memoryview) -> None:
-            self._store.write(data, file, stored_bytes[file], content)
+            self._store.write(entry, f"{_FILES}/{file.name}", stored_bytes[file], content)
             stored_bytes[file] += len(content)
 
         def report() -> None:
@@ -367,6 +409,49 @@ class DataSetResolver:
         report()
         download = DataDownload(self._fetch, holder, self._is_busy)
         for file in listing.files:
-            key, rest = file_key(data, file), (stored_bytes[file], file.nbytes - stored_bytes[file])
+            key = file_key(entry, file.served_name)
+            rest = stored_bytes[file], file.nbytes - stored_bytes[file]
             await download.run(key, file.nbytes, (rest,), partial(write, file), report)
-        return await asyncio.to_thread(self._store.complete, data, listing)
+        await asyncio.to_thread(self._store.sync, [entry])
+        await asyncio.to_thread(self._store.put, entry, COMPLETE, b"", reserve_max=0)
+        return await asyncio.to_thread(self._stored_path, entry)
+
+    def _begin_data_set(self, entry: Entry, listing: DataListing) -> dict[DataFile, int]:
+        """Prepare to receive a data set and return the bytes already stored of each file."""
+        store, packed = self._store, pack_listing(listing)
+        store.check_size(listing.nbytes)
+        with suppress(OSError):
+            if store.path(entry, _LISTING).read_bytes() != packed:
+                store.delete(entry)
+        store.delete(entry, COMPLETE)
+        store.put(entry, _LISTING, packed, reserve_max=0)
+        stored_bytes: dict[DataFile, int] = {}
+        with store.writing():
+            store.path(entry, _FILES).mkdir(exist_ok=True)
+            for file in listing.files:
+                (path := store.path(entry, _FILES) / file.name).touch()
+                stored_bytes[file] = min(path.stat().st_size, file.nbytes)
+        store.make_room(listing.nbytes - sum(stored_bytes.values()))
+        return stored_bytes
+
+    def _stored_path(self, entry: Entry) -> str:
+        """Return a complete data set's only file or its directory; empty if it is not stored."""
+        if not self._store.path(entry, COMPLETE).exists():
+            return ""
+        single = self._store.path(entry, _FILES) / SINGLE_FILE_NAME
+        return path_text(single if single.exists() else single.parent)
+
+    def _offer_files(self, spec: JobSpec) -> None:
+        server, entry = self._store.server, data_entry(spec.data_digest)
+        try:
+            listing, paths = list_data_files(spec.kind, spec.data_dir)
+            for file in listing.files:
+                server.offer(entry, file.served_name, ExternalFile(paths[file.name]))
+            server.offer(entry, _LISTING, pack_listing(listing))
+        except (OSError, DataSetError) as error:
+            log.warning("data cannot be given to members", job=spec.id, reason=str(error))
+        server.withdraw_unpinned()  # the job may have ended meanwhile
+
+
+def _uploader(program: ContentDigest) -> str:
+    return f"upload {program.hex()}"

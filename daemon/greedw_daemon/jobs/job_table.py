@@ -52,7 +52,7 @@ from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected, StealingMessage
 
 ACTIVE_JOBS_MAX: Final = 4
-"""Maximum number of workers at a time."""
+"""Maximum number of workers at a time, besides those that are exiting."""
 
 ERROR_OUTPUT_LINES: Final = 20
 """Number of trailing output lines shown when a program is refused."""
@@ -86,9 +86,6 @@ class JobTable:
         self._final_state_fetch: tuple[JobId, asyncio.Task[None]] | None = None
         """Id of an ended job, and the task that fetches its final state."""
 
-        self.data_description: tuple[str, ...] = ()
-        """Lines that describe the data of the newest job submitted on this node."""
-
         self.baselines: Final[dict[JobId, MajorityBaseline]] = {}
         """Majority-class baselines of ended jobs, where known."""
 
@@ -102,8 +99,13 @@ class JobTable:
 
     # -- job lifecycle ----------------------------------------------------------------------------
 
-    async def prepare(self, request: JobRequest | PageRankRequest) -> tuple[JobSpec, StateDigest]:
+    async def prepare(
+        self, request: JobRequest | PageRankRequest
+    ) -> tuple[JobSpec, StateDigest, tuple[str, ...]]:
         """Prepare a job submitted on this node: its worker, data, code and initial state.
+
+        Returns:
+            The spec, the initial state's digest, and lines that describe the data.
 
         Raises:
             DaemonError: preparation failed; the job has been discarded.
@@ -115,9 +117,8 @@ class JobTable:
                 programs, me = self._context.programs, self._context.me.node
                 request, data_dir = await programs.prepare_uploaded(request, job, me)
             data_info = await active_job.probe_data(request.kind, data_dir, request.data_use())
-            self.data_description = data_info.description
             spec = request.spec(job, data_info)
-            return spec, await active_job.initialise(spec)
+            return spec, await active_job.initialise(spec), data_info.description
 
     async def prepare_all_reduce(
         self, request: AllReduceRequest, units: int
@@ -205,7 +206,7 @@ class JobTable:
         if known is not None:
             known.load_again(request)
             return
-        if len(self._jobs) >= ACTIVE_JOBS_MAX:
+        if len(self._jobs.keys() - self._ending_jobs) >= ACTIVE_JOBS_MAX:
             self._context.post(JobRefused(job, "too many jobs are starting or ending here"))
             return
         active_job = self._jobs[job] = self._prestarted.take(
@@ -273,6 +274,7 @@ class JobTable:
         self._cache.expire()
         self._prestarted.tick(elapsed_us)
         self._context.data_sets.tick(elapsed_us)
+        self._context.store.tick(elapsed_us)
 
     @property
     def progress(self) -> int:
@@ -364,7 +366,7 @@ class JobTable:
 
     def content(self, digest: bytes) -> Content | None:
         """Return the content with a digest, or None. A result's bytes may change later."""
-        cached = self._cache.find(digest) or self.queue.content(digest)
+        cached = self._cache.find(digest)
         if cached is not None:
             return cached
         candidates = (active_job.content(digest) for active_job in self._jobs.values())
@@ -415,7 +417,7 @@ class JobTable:
         self, job: JobId, kind: str, excluded_nodes: Collection[str] = ()
     ) -> AsyncGenerator[ActiveJob]:
         """Register a job while a user's command prepares it; discard the job on failure."""
-        if len(self._jobs) >= ACTIVE_JOBS_MAX:
+        if len(self._jobs.keys() - self._ending_jobs) >= ACTIVE_JOBS_MAX:
             raise DaemonError(
                 "too many jobs are starting or ending on this node",
                 hint="try again in a few seconds; greedw jobs lists them",

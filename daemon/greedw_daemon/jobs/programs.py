@@ -11,9 +11,8 @@ Rules:
 """
 
 import asyncio
-import time
-from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Generator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any, Final, Self
 
@@ -22,28 +21,37 @@ import msgspec
 from greedw_daemon.datasets.program_data import ProgramData
 from greedw_daemon.datasets.resolver import DataSetResolver
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.network.content import Pending
 from greedw_daemon.programs.files import ExtractedProgram, ProgramFiles
+from greedw_daemon.store.entries import (
+    PACKED,
+    data_entry,
+    program_entries,
+    program_entry,
+)
+from greedw_daemon.store.file_store import FileStore
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.bundle import PACKED_BYTES_MAX, digest_of
 from greedw_p2p.programs.manifest import Ranges
 
-CACHED_PROGRAMS_MAX: Final = 4
-"""Number of programs cached in memory for peers; equal to the maximum number of workers."""
+PARTIAL_UPLOADS_MAX: Final = 64
+"""Number of incomplete bundles that are kept in memory: one for each control connection."""
 
 FETCH_TIMEOUT_S: Final = 20.0
 """Time for which fetching is retried while no member has the program."""
 
-_RETRY_S: Final = 0.5
 
-Fetch = Callable[[NodeId, bytes, memoryview], Awaitable[None]]
-_HexDigest = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
+class UploadPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A part of a command's upload, which follows ``position`` bytes of earlier parts.
 
+    An upload is the packed program, of ``nbytes`` bytes, followed by the data that the store lacks.
+    """
 
-class _UploadCall(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    digest: _HexDigest
+    digest: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
+    nbytes: Annotated[int, msgspec.Meta(ge=1, le=PACKED_BYTES_MAX)]
+    position: Annotated[int, msgspec.Meta(ge=0)]
+    body: bytes
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
@@ -58,82 +66,23 @@ class _UploadCall(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise DaemonError(f"program: {error}", exit_code=Exit.WRONG_USAGE) from error
 
 
-class ProgramPart(_UploadCall, frozen=True):
-    """A part of a packed program that a command uploads. ``data`` is Base64 in JSON."""
-
-    nbytes: Annotated[int, msgspec.Meta(ge=1, le=PACKED_BYTES_MAX)]
-    offset: Annotated[int, msgspec.Meta(ge=0)]
-    data: bytes
-
-
-class ProgramDataPart(_UploadCall, frozen=True):
-    """A part of an uploaded program's data, which follows ``position`` bytes of earlier parts.
-
-    A part without a body starts the upload.
-    """
-
-    position: Annotated[int, msgspec.Meta(ge=0)] = 0
-    body: bytes = b""
-
-
 class ProgramDistributor:
-    """Receives, fetches and serves the programs of this node's jobs."""
+    """Receives and fetches the programs of this node's jobs."""
 
-    def __init__(
-        self,
-        files: ProgramFiles,
-        data_sets: DataSetResolver,
-        fetch: Fetch,
-        peers: Callable[[], Iterable[NodeId]],
-    ) -> None:
-        """``fetch`` fills a buffer with content from one of the ``peers``."""
+    def __init__(self, store: FileStore, files: ProgramFiles, data_sets: DataSetResolver) -> None:
+        self._store = store
         self._files = files
         self._data_sets = data_sets
-        self._fetch = fetch
-        self._peers = peers
-        self._uploads: dict[str, bytearray] = {}
-        self._recent_programs: deque[tuple[ContentDigest, bytes]] = deque(
-            maxlen=CACHED_PROGRAMS_MAX
-        )
-        self._stored: set[bytes] = set(files.digests())
-        self._reading: tuple[bytes, asyncio.Future[bytes | None]] | None = None
-        """The digest and the content of the program that a peer last requested from disk."""
-
+        self._partial_uploads: dict[ContentDigest, bytearray] = {}
         self._write_lock = asyncio.Lock()
-        self.kept: tuple[ContentDigest, ...] = ()
-        """The programs of queued jobs, which are not deleted."""
 
     # -- local submission -----------------------------------------------------------------------
 
-    async def upload(self, part: ProgramPart) -> None:
+    async def upload(self, part: UploadPart) -> Ranges:
         """Receive the next part of a program that is being submitted on this machine.
 
-        Raises:
-            DaemonError: the part is out of sequence, or the complete program has the wrong digest.
-            DataSetError: the program cannot be stored.
-        """
-        received = bytearray() if part.offset == 0 else self._uploads.pop(part.digest, bytearray())
-        if part.offset != len(received) or part.offset + len(part.data) > part.nbytes:
-            raise DaemonError("program: a part is missing", hint="start the job again")
-        received += part.data
-        if len(received) < part.nbytes:
-            while len(self._uploads) >= CACHED_PROGRAMS_MAX:
-                del self._uploads[next(iter(self._uploads))]
-            self._uploads[part.digest] = received
-            return
-        packed = bytes(received)
-        digest = digest_of(packed)
-        if digest.hex() != part.digest:
-            raise DaemonError(
-                "program: the uploaded bytes do not match the digest", hint="start the job again"
-            )
-        await self._store(digest, packed, is_local=True)
-
-    async def upload_data(self, part: ProgramDataPart) -> Ranges:
-        """Receive the data of an uploaded program.
-
         Returns:
-            For the part that starts the upload, the ranges of the data stream that this machine
+            For the last part of the packed program, the ranges of the data stream that this machine
                 lacks. The following parts hold the bytes of these ranges.
 
         Raises:
@@ -141,15 +90,27 @@ class ProgramDistributor:
         """
         digest = ContentDigest(bytes.fromhex(part.digest))
         try:
-            if part.body:
-                await self._data_sets.continue_upload(digest, part.position, part.body)
+            if part.position >= part.nbytes:
+                position = part.position - part.nbytes
+                await self._data_sets.continue_upload(digest, position, part.body)
                 return ()
-            self._files.check_digest(digest)
-            program = await self._extract(digest)
-            data = ProgramData(digest, program.manifest, program.directory)
-            return await self._data_sets.begin_upload(data)
+            with self._store.pinning(program_entry(digest)):
+                async with self._write_lock:
+                    if not await asyncio.to_thread(self._receive_packed, digest, part):
+                        return ()
+                program = await self._extract(digest)
+                data = ProgramData(digest, program.manifest, program.directory)
+                return await self._data_sets.begin_upload(data)
         except DataSetError as error:
             raise DaemonError(str(error), hint=error.hint, exit_code=Exit.INCOMPATIBLE) from error
+
+    @contextmanager
+    def submitting(self, request: JobRequest) -> Generator[None]:
+        """Pin an uploaded program and its data while their submission waits for earlier ones."""
+        digest = ContentDigest(bytes.fromhex(request.program))
+        with self._store.pinning(*((program_entry(digest), data_entry(digest)) if digest else ())):
+            self._data_sets.end_upload(digest)
+            yield
 
     async def prepare_uploaded(
         self, request: JobRequest, job: JobId, me: NodeId
@@ -161,7 +122,6 @@ class ProgramDistributor:
         """
         digest = ContentDigest(bytes.fromhex(request.program))
         self._files.check_digest(digest)
-        await self._make_room(digest)
         program = await self._prepare_directory(job, digest, me)
         return msgspec.structs.replace(request, program_bytes=len(program.packed)), program.main
 
@@ -174,10 +134,9 @@ class ProgramDistributor:
             DataSetError: the program is not permitted on this machine, or cannot be fetched.
         """
         digest = self._files.check(spec)
-        if await asyncio.to_thread(self._files.read_packed, digest) is None:
-            packed = await self._fetch_from_peers(spec, digest, holder)
-            await self._make_room(digest)
-            await self._store(digest, packed, is_local=False)
+        with self._store.pinning(program_entry(digest)):
+            if await asyncio.to_thread(self._files.read_packed, digest) is None:
+                await self._fetch(spec, digest, holder)
 
     async def prepare_directory(self, spec: JobSpec, holder: NodeId) -> None:
         """Put a stored program's files and data into its working directory, for a new worker.
@@ -204,35 +163,35 @@ class ProgramDistributor:
         main = await asyncio.to_thread(self._files.main_path, self._files.check(spec))
         return msgspec.structs.replace(spec, data_dir=main)
 
-    def content(self, digest: bytes) -> memoryview | Pending | None:
-        """Return a packed program to serve to a member, or None if it is not stored."""
-        for cached_digest, packed in self._recent_programs:
-            if cached_digest == digest:
-                return memoryview(packed)
-        if digest not in self._stored:
-            return None
-        if self._reading is None or self._reading[0] != digest:
-            if self._reading is None or self._reading[1].done():
-                read = asyncio.to_thread(self._files.read_packed, ContentDigest(digest))
-                self._reading = digest, asyncio.ensure_future(read)
-            return Pending()
-        if not self._reading[1].done():
-            return Pending()
-        if (stored := self._reading[1].result()) is None:
-            self._stored.discard(digest)
-            self._reading = None
-        return None if stored is None else memoryview(stored)
-
     # -- internals ------------------------------------------------------------------------------
 
-    async def _store(self, digest: ContentDigest, packed: bytes, *, is_local: bool) -> None:
-        async with self._write_lock:
-            await asyncio.to_thread(self._files.write_packed, digest, packed, is_local=is_local)
-        self._stored.add(digest)
+    def _receive_packed(self, digest: ContentDigest, part: UploadPart) -> bool:
+        """Add a part of a packed program. Return whether it is the last one, and then store it.
+
+        Several commands may upload the same program at a time, so a part may arrive repeatedly.
+        """
+        uploads, stop = self._partial_uploads, part.position + len(part.body)
+        received = uploads.pop(digest, None) or bytearray(self._files.read_packed(digest) or b"")
+        if part.position > len(received) or stop > part.nbytes:
+            raise DaemonError("program: a part is missing", hint="start the job again")
+        received[part.position : stop] = part.body
+        if stop < part.nbytes:
+            uploads[digest] = received
+            if len(uploads) > PARTIAL_UPLOADS_MAX:
+                del uploads[next(iter(uploads))]
+            return False
+        if digest_of(packed := bytes(received)) != digest:
+            raise DaemonError(
+                "program: the uploaded bytes do not match the digest", hint="start the job again"
+            )
+        self._store.make_room(len(packed), reserve_max=0)
+        self._files.write_packed(digest, packed, is_local=True)
+        return True
 
     async def _prepare_directory(
         self, job: JobId, digest: ContentDigest, holder: NodeId
     ) -> ExtractedProgram:
+        self._data_sets.pin(job, program_entries(digest, job))
         program = await self._extract(digest)
         if program.manifest:
             data = ProgramData(digest, program.manifest, program.directory)
@@ -240,44 +199,31 @@ class ProgramDistributor:
         return program
 
     async def _extract(self, digest: ContentDigest) -> ExtractedProgram:
-        """Unpack a program and cache its packed bytes for peers."""
         async with self._write_lock:
-            program = await asyncio.to_thread(self._files.extract, digest)
-        if all(cached_digest != digest for cached_digest, _ in self._recent_programs):
-            self._recent_programs.append((digest, program.packed))
-        return program
+            return await asyncio.to_thread(self._files.extract, digest)
 
-    async def _make_room(self, incoming: ContentDigest) -> None:
-        """Delete unused programs, except recent ones, whose jobs may have no checkpoint yet."""
-        needed = incoming, *self.kept, *(digest for digest, _ in self._recent_programs)
-        async with self._write_lock:
-            await asyncio.to_thread(self._files.remove_unneeded, needed)
-
-    async def _fetch_from_peers(
-        self, spec: JobSpec, digest: ContentDigest, holder: NodeId
-    ) -> bytes:
+    async def _fetch(self, spec: JobSpec, digest: ContentDigest, holder: NodeId) -> None:
         """Fetch a packed program, trying all peers: on a joining node, ``holder`` is its own id."""
         nbytes = 0 if spec.program is None else spec.program.nbytes
         if not 0 < nbytes <= PACKED_BYTES_MAX:
             raise DataSetError(f"the program of {spec.id} has an invalid size of {nbytes:,} bytes")
-        deadline_s = time.monotonic() + FETCH_TIMEOUT_S
-        reason = "no member is connected"
-        while True:
-            peers = list(self._peers())
-            for node in sorted(peers, key=lambda node: node != holder):
-                buffer = bytearray(nbytes)
-                try:
-                    await self._fetch(node, digest, memoryview(buffer))
-                except PeerError as error:
-                    reason = str(error)
-                    continue
-                packed = bytes(buffer)
-                if digest_of(packed) == digest:
-                    return packed
-                reason = "the received bytes do not match the digest"
-            if time.monotonic() > deadline_s:
-                raise DataSetError(
-                    f"cannot fetch the program of {spec.id} from any member: {reason}",
-                    hint="start the job again from the program's file: greedw train FILE",
-                )
-            await asyncio.sleep(_RETRY_S)
+
+        def verify(path: Path) -> None:
+            if digest_of(path.read_bytes()) != digest:
+                raise PeerError("the received bytes do not match the digest")
+
+        try:
+            await self._store.fetch(
+                program_entry(digest),
+                PACKED,
+                verify=verify,
+                holder=holder,
+                retry_for_s=FETCH_TIMEOUT_S,
+                nbytes_max=nbytes,
+                reserve_max=0,
+            )
+        except PeerError as error:
+            raise DataSetError(
+                f"cannot fetch the program of {spec.id} from any member: {error}",
+                hint="start the job again from the program's file: greedw train FILE",
+            ) from error

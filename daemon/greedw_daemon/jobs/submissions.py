@@ -60,6 +60,18 @@ NEW_LINKS_TIMEOUT_S: Final = 10.0
 """Maximum wait for the first measurements of new links before a job's mode is chosen."""
 
 
+class SubmittedJob(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The response to a submission."""
+
+    job: JobId
+    data_description: tuple[str, ...] = msgspec.field(default=(), name="about")
+    fastest_speedup: float | None = msgspec.field(default=None, name="local_times")
+    """Estimated speedup with ``--fastest``, if it is large enough to recommend."""
+
+    mode_choice: ModeChoice | None = msgspec.field(default=None, name="local_steps")
+    """The chosen mode, if the user left the choice to greedw."""
+
+
 class JobSubmitter:
     """Submits jobs during one incarnation of this node."""
 
@@ -89,16 +101,10 @@ class JobSubmitter:
         self._last_checkpoint = last_checkpoint
         self._status = status
         self._turn = asyncio.Lock()
-        self.mode_choice: ModeChoice | None = None
-        """Mode choice for the newest job, or None unless the user left the choice to greedw."""
 
-        self.fastest_speedup = 0.0
-        """Estimated speedup of the newest job with ``--fastest``; 0 if too small to recommend."""
-
-        self.data_description: tuple[str, ...] = ()
-        """Lines that describe the data of the newest job."""
-
-    async def train(self, request: JobRequest | PageRankRequest, *, may_queue: bool) -> JobId:
+    async def train(
+        self, request: JobRequest | PageRankRequest, *, may_queue: bool
+    ) -> SubmittedJob:
         """Start or queue a job; return once it is running, or is queued on a quorum.
 
         Raises:
@@ -107,24 +113,25 @@ class JobSubmitter:
         async with self._take_turn(may_queue=may_queue):
             return await self._train(request, may_queue=may_queue)
 
-    async def _train(self, request: JobRequest | PageRankRequest, *, may_queue: bool) -> JobId:
-        self.mode_choice, self.fastest_speedup = None, 0.0
+    async def _train(
+        self, request: JobRequest | PageRankRequest, *, may_queue: bool
+    ) -> SubmittedJob:
+        choice, speedup = None, 0.0
         if isinstance(request, JobRequest):
             excluded = self._resolve_excluded(request.without)
             members = self._count_participants(excluded)
             request = msgspec.structs.replace(request, without=excluded, members=max(members, 1))
             request.check_members(members)
             if request.chooses_mode:
-                request = await self._choose_mode(request)
-        spec, state = await self._jobs.prepare(request)
-        self.data_description = self._jobs.data_description
-        self._history.set_data_description(spec.id, self.data_description)
+                request, choice = await self._choose_mode(request)
+        spec, state, description = await self._jobs.prepare(request)
+        self._history.set_data_description(spec.id, description)
         cost = self._jobs.round_us(spec.id), self._jobs.fixed_units(spec.id)
         await self._submit(spec, state, may_queue=may_queue)
-        if isinstance(request, JobRequest) and spec.local is None and self.mode_choice is None:
+        if isinstance(request, JobRequest) and spec.local is None and choice is None:
             # The log now has the speeds that the members measured while loading the job.
-            self.fastest_speedup = self._speedup_with_fastest(request, spec, *cost)
-        return spec.id
+            speedup = self._speedup_with_fastest(request, spec, *cost)
+        return SubmittedJob(spec.id, description, speedup or None, choice)
 
     async def all_reduce(self, request: AllReduceRequest) -> tuple[JobId, list[str]]:
         """Start an all-reduce benchmark on all members.
@@ -231,19 +238,18 @@ class JobSubmitter:
         eligible = (m for m in members if m["state"] == "alive" and m["id"] not in excluded)
         return {m["id"]: m["name"] for m in eligible}
 
-    async def _choose_mode(self, request: JobRequest) -> JobRequest:
+    async def _choose_mode(self, request: JobRequest) -> tuple[JobRequest, ModeChoice]:
         """Time the job on the members, and return the request for the fastest mode."""
         request, spec, choice = await self._time_modes(request)
         if whole := request.with_whole_batches(spec):
             whole, _, whole_choice = await self._time_modes(whole)
             is_split, choice = compare_splits(choice, whole_choice)
             request = request if is_split else whole
-        self.mode_choice = choice
-        return request.with_mode(choice, spec.batch)
+        return request.with_mode(choice, spec.batch), choice
 
     async def _time_modes(self, request: JobRequest) -> tuple[JobRequest, JobSpec, ModeChoice]:
         """Return the request with the current number of members, its spec, and its best mode."""
-        spec, _ = await self._jobs.prepare(request)
+        spec, _, _ = await self._jobs.prepare(request)
         try:
             cost = self._jobs.round_us(spec.id), self._jobs.fixed_units(spec.id)
             round_us = await self._time_on_members(spec)

@@ -1,6 +1,6 @@
-"""On-disk store of users' programs, keyed by digest, and the program permission check.
+"""The files of users' programs, and the program permission check.
 
-Each program has a directory in the state directory::
+Each program is an entry of the file store::
 
     programs/<digest>/packed      the bundle (its files, serialized), as sent between members
                       own         marks a program that was uploaded on this machine
@@ -11,31 +11,29 @@ Each program has a directory in the state directory::
 All methods block.
 """
 
-import re
-import shutil
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from greedw_daemon.checkpoints.store import CheckpointStore
-from greedw_daemon.cluster.state_files import read_file, write_file
+from greedw_daemon.cluster.state_files import read_file
+from greedw_daemon.store.entries import (
+    PACKED,
+    program_entry,
+)
+from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import DataSetError, MalformedMessageError, StateDirError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.bundle import Bundle, digest_of, unpack, write
 from greedw_p2p.programs.manifest import MANIFEST_FILE
-from greedw_p2p.programs.settings import MODELS_DIRECTORY
 from greedw_p2p.record import DIGEST_BYTES
 
 DIRECTORY: Final = "programs"
 ENVIRONMENT_LINK: Final = "python"
-_PACKED: Final = "packed"
 _LOCAL_MARKER: Final = "own"
 _FILES: Final = "files"
-_NEWEST_MODELS: Final = 4
-"""Number of recent model files that are kept even if their job has no checkpoint yet."""
 
 log = get_logger()
 
@@ -56,8 +54,7 @@ class ProgramFiles:
 
     def __init__(self, state_dir: Path, name: str, allows_members: Callable[[], bool]) -> None:
         """``allows_members`` returns whether other members' programs may run on this machine."""
-        self._directory = state_dir / DIRECTORY
-        self._checkpoints = CheckpointStore(state_dir)
+        self._store = LocalStore(state_dir, name)
         self._name = name
         self._allows_members = allows_members
 
@@ -80,7 +77,7 @@ class ProgramFiles:
             DataSetError: the machine's owner has not permitted it. The hint names the command that
                 grants the permission.
         """
-        if self._allows_members() or (self._directory / digest.hex() / _LOCAL_MARKER).exists():
+        if self._allows_members() or self._path(digest, _LOCAL_MARKER).exists():
             return
         raise DataSetError(
             f"{self._name} does not run programs submitted on other machines",
@@ -88,16 +85,10 @@ class ProgramFiles:
             "\nOr, to also install missing packages: greedw up --programs --packages",
         )
 
-    def digests(self) -> list[ContentDigest]:
-        """Return the digests of the stored programs."""
-        names = (path.name for path in self._directory.glob("*"))
-        pattern = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
-        return [ContentDigest(bytes.fromhex(name)) for name in names if pattern.fullmatch(name)]
-
     def read_packed(self, digest: ContentDigest) -> bytes | None:
         """Return a stored packed program, or None if it is missing or damaged."""
         try:
-            packed = read_file(self._directory / digest.hex() / _PACKED)
+            packed = read_file(self._path(digest, PACKED))
         except StateDirError as error:
             log.warning("program cannot be read", reason=str(error))
             return None
@@ -109,20 +100,13 @@ class ProgramFiles:
         Raises:
             DataSetError: the program cannot be written.
         """
-        directory = self._directory / digest.hex()
-        try:
-            directory.mkdir(parents=True, exist_ok=True)
-            write_file(directory / _PACKED, packed)
-            if is_local:
-                write_file(directory / _LOCAL_MARKER, b"")
-        except OSError as error:
-            raise DataSetError(f"cannot store the program in {directory}: {error}") from error
-        except StateDirError as error:
-            raise DataSetError(str(error), hint=error.hint) from error
+        if is_local:
+            self._store.put(program_entry(digest), _LOCAL_MARKER, b"")
+        self._store.put(program_entry(digest), PACKED, packed)
 
     def working_directory(self, digest: ContentDigest) -> Path:
         """Return the directory into which ``extract`` puts a program's files."""
-        return self._directory / digest.hex() / _FILES
+        return self._path(digest, _FILES)
 
     def main_path(self, digest: ContentDigest) -> str:
         """Return the path at which ``extract`` puts a program's main file, without writing."""
@@ -155,24 +139,8 @@ class ProgramFiles:
             ) from error
         return ExtractedProgram(packed, main, directory, bundle.files.get(MANIFEST_FILE, b""))
 
-    def remove_unneeded(self, needed: Collection[ContentDigest]) -> None:
-        """Delete the programs that no checkpoint refers to, except those in ``needed``."""
-        names = {digest.hex() for digest in needed}
-        jobs = set(self._checkpoints.jobs())
-        models = sorted(
-            self._directory.glob(f"*/{MODELS_DIRECTORY}/*"), key=lambda p: p.stat().st_mtime
-        )
-        for path in models[:-_NEWEST_MODELS]:
-            if path.name not in jobs:
-                path.unlink(missing_ok=True)
-        for stored in self._checkpoints.list_checkpoints():
-            job = stored.checkpoint.entry.job
-            if job is not None and job.spec.program is not None:
-                names.add(job.spec.program.digest.hex())
-        for directory in self._directory.iterdir() if self._directory.is_dir() else ():
-            if directory.name not in names:
-                log.info("program removed", path=str(directory))
-                shutil.rmtree(directory, ignore_errors=True)
+    def _path(self, digest: ContentDigest, name: str) -> Path:
+        return self._store.path(program_entry(digest), name)
 
 
 def unpack_program(packed: bytes) -> Bundle:

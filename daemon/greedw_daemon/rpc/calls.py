@@ -10,7 +10,7 @@ import msgspec
 
 from greedw_daemon.control.arguments import integer_argument, string_list_argument
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
-from greedw_daemon.jobs.programs import ProgramDataPart, ProgramPart
+from greedw_daemon.jobs.programs import UploadPart
 from greedw_daemon.jobs.resumption import ResumeRequest
 from greedw_daemon.network.link_check import PeerLink
 from greedw_daemon.network.tracing import ROUNDS_MAX
@@ -42,8 +42,7 @@ class NodeCalls:
             "allreduce": self._all_reduce,
         }
         return {name: _with_build_check(submit) for name, submit in submission_calls.items()} | {
-            "program": self._program,
-            "program_data": self._program_data,
+            "upload": self._upload,
             "environment": _environment,
             "measurements": self._measurements,
             "printed": self._printed,
@@ -61,35 +60,22 @@ class NodeCalls:
 
     async def _train(self, arguments: dict[str, Any]) -> dict[str, Any]:
         may_queue = _pop_queue_argument(arguments)
-        request, submissions = JobRequest.parse(arguments), self._require_runtime().submissions
-        response: dict[str, Any] = {"job": await submissions.train(request, may_queue=may_queue)}
-        response |= (
-            {"about": list(submissions.data_description)} if submissions.data_description else {}
-        )
-        if submissions.fastest_speedup:
-            response["local_times"] = submissions.fastest_speedup
-        mode_choice = submissions.mode_choice
-        return (
-            response
-            if mode_choice is None
-            else response | {"local_steps": msgspec.to_builtins(mode_choice)}
-        )
+        request, runtime = JobRequest.parse(arguments), self._require_runtime()
+        with runtime.programs.submitting(request):
+            submitted = await runtime.submissions.train(request, may_queue=may_queue)
+        response: dict[str, Any] = msgspec.to_builtins(submitted)
+        return response
 
-    async def _program(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Receive one part of a user's program, which may not fit in a single request line."""
-        await self._require_runtime().programs.upload(ProgramPart.parse(arguments))
-        return {}
-
-    async def _program_data(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Receive one part of the data files of an uploaded program."""
-        part = ProgramDataPart.parse(arguments)
-        return {"missing": await self._require_runtime().programs.upload_data(part)}
+    async def _upload(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Receive one part of a user's program or of its data."""
+        part = UploadPart.parse(arguments)
+        return {"missing": await self._require_runtime().programs.upload(part)}
 
     async def _pagerank(self, arguments: dict[str, Any]) -> dict[str, Any]:
         may_queue = _pop_queue_argument(arguments)
         request, submissions = PageRankRequest.parse(arguments), self._require_runtime().submissions
-        job = await submissions.train(request, may_queue=may_queue)
-        return {"job": job, "about": list(submissions.data_description)}
+        submitted = await submissions.train(request, may_queue=may_queue)
+        return {"job": submitted.job, "about": list(submitted.data_description)}
 
     async def _resume(self, arguments: dict[str, Any]) -> dict[str, Any]:
         may_queue = _pop_queue_argument(arguments)

@@ -30,7 +30,8 @@ from greedw_p2p.sizes import format_size
 
 GRACE_S: Final = 600.0
 """Minimum time for which programs and results stay after their last use. A job's worker may exit
-before the checkpoint that pins them is written."""
+before the checkpoint that pins them is written. A start of the daemon counts as a use, because it
+does not know the running job yet."""
 
 _KINDS_WITH_GRACE: Final = Kind.PROGRAM, Kind.MODEL, Kind.SCRIPT
 _TRANSIENT_KINDS: Final = Kind.WORKING_COPY, Kind.QUEUE
@@ -53,12 +54,17 @@ class LocalStore:
         self,
         state_dir: Path,
         name: str = "this machine",
-        limits: Callable[[], DataLimits] = lambda: DataLimits(0, 0, 0),
+        limits: Callable[[], DataLimits] | None = None,
     ) -> None:
-        """``name`` is the machine's name in messages; ``limits`` returns the current limits."""
+        """``name`` is the machine's name in messages; ``limits`` returns the current limits.
+
+        A store without limits never evicts to make room. Commands use it, because they do not know
+        the daemon's pins.
+        """
         self.state_dir: Final = state_dir
         self.name: Final = name
-        self._limits = limits
+        self._limits = limits or (lambda: DataLimits(0, 0, 0))
+        self._evicts_for_room, self._opened_s = limits is not None, time.time()
         self._pins: dict[str, frozenset[Entry]] = {}
         for path in (state_dir / _PINS).glob("[!.]*"):
             with suppress(OSError, ValueError):
@@ -212,7 +218,7 @@ class LocalStore:
         def is_short() -> bool:
             return self._free_bytes() < nbytes + reserve
 
-        if is_short():
+        if is_short() and self._evicts_for_room:
             # An unpinned script entry is small, and records a release that a peer may have missed.
             kinds = [kind for kind in Kind if kind is not Kind.SCRIPT]
             self.evict(kinds, lambda entry: not self._is_in_grace(entry) and is_short())
@@ -320,7 +326,7 @@ class LocalStore:
         return marker if kind_of(entry) is Kind.DATA and marker.exists() else self.path(entry)
 
     def _is_in_grace(self, entry: Entry) -> bool:
-        is_recent = time.time() - self._last_used_s(entry) < GRACE_S
+        is_recent = time.time() - max(self._last_used_s(entry), self._opened_s) < GRACE_S
         return is_recent and kind_of(entry) in _KINDS_WITH_GRACE
 
     def _free_bytes(self) -> int:

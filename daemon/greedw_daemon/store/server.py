@@ -85,8 +85,9 @@ class FileServer:
 
     def withdraw_unpinned(self) -> None:
         """End the offers of the entries that have no explicit pin."""
+        offers = self._offers.copy()  # first, because an entry is pinned before it is offered
         pinned = set[Entry]().union(*self._store.pins().values())
-        for key, (entry, _) in self._offers.copy().items():
+        for key, (entry, _) in offers.items():
             if entry not in pinned:
                 self._offers.pop(key, None)
 
