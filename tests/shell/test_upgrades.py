@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tarfile
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,8 @@ import greedw_p2p
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.lab import set_conditions
 from greedw_p2p.wire.messages import PROTOCOL_VERSION
+from tests.stored import archives
+from tests.stored.make import RUN_EPOCHS
 
 STORED = Path(__file__).parents[1] / "stored"
 PROGRAM = STORED / "programs" / "arrays.py"
@@ -212,6 +215,53 @@ def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
         for unplanned in ("lost its memory", "members has restarted", "has restarted ("):
             assert unplanned not in daemon.log()
     assert stop_and_audit(greedw, cluster, job)
+
+
+@pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
+def test_upgrade_from_0_3_0_keeps_a_running_script_and_its_job(
+    prepare, greedw, pytestconfig, tmp_path
+):
+    release = unpack("0.3.0", pytestconfig)
+    sample = archives.unpack(STORED / "runs" / "0.3.0.tar.xz", tmp_path / "sample")
+    installed, pauses = tmp_path / "installed", tmp_path / "pauses"
+    installed.symlink_to(release / "code")
+    pauses.mkdir()
+    for pause in ("running.job", "running.script"):
+        (pauses / pause).touch()
+    cluster = prepare("a", "b")
+    run_from(cluster, installed, release / "kernels")
+    a, b = cluster.daemons.values()
+    for daemon in (a, b):  # the first compiles the kernels for both
+        daemon.environment.update(PAUSES=str(pauses), GREEDW_PROGRAMS="members")
+        cluster.start(daemon.name)
+    cluster.form()
+    old_build, at_a = a.status()["build"], ("--state-dir", a.state_dir)
+    script = ("--together", "train.py", "running", str(RUN_EPOCHS["running"]))
+    with subprocess.Popen(
+        [sys.executable, "-P", "-m", "greedw_cli", "run", *at_a, *script],
+        cwd=sample / "project",
+        env=os.environ | a.environment,  # with the cluster's tag, so that closing kills the script
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as run:
+        try:
+            (job,) = cluster.wait_for(lambda: a.call("jobs")["jobs"], TRAIN_S, "a job")
+            wait_for_round(cluster, b, job["id"], 45)  # past a state that the script has not read
+            installed.unlink()
+            installed.mkdir()
+            for package in PACKAGES:
+                (installed / package.name).symlink_to(package)
+            target = greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()["target"]
+            assert a.status()["build"] == b.status()["build"] == target != old_build
+            wait_for_round(cluster, b, job["id"], round_at(a, job["id"]) + 1)
+            shutil.rmtree(pauses)
+            output, _ = run.communicate(timeout=TRAIN_S)
+        finally:
+            run.kill()
+    assert run.returncode == 0
+    archives.assert_same_output(sample, "running", output, first_epoch=1)
+    archives.assert_same_weights(sample, "running", sample / "project" / "running.npz")
+    assert a.call("audit", job=job["id"])["audit"]["complete"]
 
 
 def health_warning(daemon, subject):

@@ -1,7 +1,12 @@
-"""Unpacks the stored samples of earlier releases."""
+"""Unpacks the stored samples of earlier releases, and compares results with them."""
 
+import re
 import tarfile
 from pathlib import Path
+
+import numpy as np
+
+EPOCH_LINE = re.compile(r"^epoch (\d+) loss (\S+) norm (\S+)$", re.MULTILINE)
 
 
 def unpack(archive: Path, directory: Path) -> Path:
@@ -10,3 +15,19 @@ def unpack(archive: Path, directory: Path) -> Path:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         packed.extractall(directory)  # noqa: S202 - a trusted archive
     return directory
+
+
+def assert_same_weights(sample: Path, case: str, file: Path) -> None:
+    """Check that a file has the weights of a run under ``python``, within rounding."""
+    with np.load(sample / "expected" / f"{case}.npz") as expected, np.load(file) as found:
+        for name, weights in expected.items():
+            np.testing.assert_allclose(found[name], weights, atol=1e-4)
+
+
+def assert_same_output(sample: Path, case: str, output: str, first_epoch: int) -> None:
+    """Check that a run has printed the same numbers as under ``python``, from an epoch on."""
+    texts = output, (sample / "expected" / f"{case}.txt").read_text()
+    found, expected = (np.array(EPOCH_LINE.findall(text), float) for text in texts)
+    np.testing.assert_allclose(
+        found[found[:, 0] >= first_epoch], expected[first_epoch - 1 :], atol=1e-4
+    )

@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import shutil
+import signal
 import socket
 import struct
 import subprocess
@@ -32,6 +33,9 @@ DATA = "/proc/self/cwd"
 """Location of the jobs' data, which is part of the sample. A job stores this path; it resolves
 through the daemon's working directory, so it is valid wherever the sample is unpacked."""
 
+RUN_EPOCHS = {"completed": 2, "finished": 4, "running": 20, "queued": 3}
+"""The runs of the sample in runs/, in order of submission. Only the first script has ended."""
+
 
 class Release:
     """Runs one commit's daemons and commands in the sample directory."""
@@ -39,10 +43,12 @@ class Release:
     def __init__(self, source, sample):
         self.sample = sample
         self.daemons = {}
+        self._commands = []
         self._ports = {name: free_port() for name in (*MEMBERS, GUEST)}
         kept = {name: value for name, value in os.environ.items() if "GREEDW" not in name}
         path = os.pathsep.join(str(source / part) for part in ("", "daemon", "cli"))
-        self._environment = kept | {"PYTHONPATH": path, "GREEDW_CONFIG": os.devnull}
+        self.environment = kept | {"PYTHONPATH": path, "GREEDW_CONFIG": os.devnull}
+        self.environment["PAUSES"] = str(sample.parent / "pauses")  # see programs/train.py
 
     def start(self, *names):
         for name in names:
@@ -51,7 +57,7 @@ class Release:
             command += ["--state-dir", name, "--listen", listen]
             with (self.sample.parent / f"{name}.log").open("ab") as log:
                 self.daemons[name] = subprocess.Popen(
-                    command, cwd=self.sample, env=self._environment, stderr=log
+                    command, cwd=self.sample, env=self.environment, stderr=log
                 )
         for name in names:
             wait_for(lambda name=name: self.run(name, "status", "--json", check=False))
@@ -62,13 +68,32 @@ class Release:
         done = subprocess.run(
             [*command, "--state-dir", name],
             cwd=self.sample,
-            env=self._environment,
+            env=self.environment,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE if not check else None,
             text=True,
             check=check,
         )
         return done.stdout.strip() if done.returncode == 0 else None
+
+    def start_script(self, name, *arguments):
+        """Start ``greedw run`` in the sample's project, and return its process."""
+        command = [sys.executable, "-P", "-m", "greedw_cli", "run", "--state-dir", f"../{name}"]
+        process = subprocess.Popen(
+            [*command, *map(str, arguments)], cwd=self.sample / "project", env=self.environment
+        )
+        self._commands.append(process)
+        return process
+
+    def kill_scripts(self):
+        """Kill each running ``greedw run`` and its script, which has a session of its own."""
+        for process in self._commands:
+            if process.poll() is None:
+                children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()
+                process.kill()
+                process.wait()
+                for child in children.split():
+                    os.kill(int(child), signal.SIGKILL)
 
     def run_json(self, name, *arguments):
         return json.loads(self.run(name, *arguments, "--json"))
@@ -106,8 +131,11 @@ def main():
     parser.add_argument("commit", help="the release's commit, or a directory with its source")
     parser.add_argument("name", help="name of the sample: the release's version")
     parser.add_argument("--jobs", action="store_true", help="create the sample in jobs/")
+    parser.add_argument("--runs", action="store_true", help="create the sample in runs/")
     options = parser.parse_args()
     scenario, target = (run_jobs, HERE / "jobs") if options.jobs else (run_cluster, HERE)
+    if options.runs:
+        scenario, target = run_scripts, HERE / "runs"
     with tempfile.TemporaryDirectory() as scratch:
         source, sample = Path(scratch) / "source", Path(scratch) / "sample"
         sample.mkdir()
@@ -115,7 +143,10 @@ def main():
             source = Path(options.commit).absolute()
         else:
             archive = subprocess.run(
-                ["git", "archive", options.commit], cwd=HERE, stdout=subprocess.PIPE, check=True
+                ["git", "archive", options.commit],
+                cwd=HERE.parents[1],
+                stdout=subprocess.PIPE,
+                check=True,
             )
             source.mkdir()
             subprocess.run(["tar", "x"], cwd=source, input=archive.stdout, check=True)
@@ -127,6 +158,7 @@ def main():
                 sys.stderr.write(f"--- {log.name}\n{log.read_text()[-3000:]}\n")
             raise
         finally:
+            release.kill_scripts()
             release.kill()
         pack(target / f"{options.name}.tar.xz", {path.name: path for path in sample.iterdir()})
         pack(HERE / "code" / f"{options.name}.tar.xz", code_of(source))
@@ -146,6 +178,7 @@ def code_of(source):
         source / "greedw_p2p",
         source / "daemon/greedw_daemon",
         source / "cli/greedw_cli",
+        source / "cli/greedw",
     )
     return {
         str(path.relative_to(directory.parent)): path
@@ -255,6 +288,63 @@ def run_jobs(release):
     prune(release, (first,))
 
 
+def run_scripts(release):
+    """Cut the power during several ``greedw run``, and record their results under ``python``."""
+    write_project(release.sample / "project")
+    pauses = release.sample.parent / "pauses"
+    pauses.mkdir()
+    for pause in ("finished.script", "running.script", "running.job"):
+        (pauses / pause).touch()
+    first, second = MEMBERS[:2]
+    release.start(first, second)
+    release.run(first, "init", "--name", "house")
+    release.run(second, "join", "--programs", release.run_json(first, "invite")["token"])
+    release.wait_for_members(first, second)
+    ids = {}
+
+    def new_job():
+        jobs = release.run_json(first, "jobs")["jobs"]
+        return {job["id"] for job in jobs if job["state"] != "preparing"} - set(ids.values())
+
+    def has_printed(text, runs):
+        outputs = (release.sample / first).glob("runs/*/std*")
+        return sum(text in output.read_text() for output in outputs) == runs
+
+    for case, epochs in RUN_EPOCHS.items():
+        process = release.start_script(first, "--together", "train.py", case, epochs)
+        (ids[case],) = wait_for(new_job)
+        if case in {"completed", "finished"}:
+            release.wait_for_end(ids[case])
+        if case == "completed":
+            assert process.wait(WAIT_S) == 0
+    wait_for(lambda: has_printed("epoch 1 ", 3) and has_printed("is queued", 1))
+    wait_for(lambda: release.job(first, ids["running"])["round"] > 70)
+    jobs = {case: release.job(first, job) for case, job in ids.items()}
+    release.kill_scripts()
+    release.kill()
+    assert [job["state"] for job in jobs.values()] == ["finished", "finished", "running", "queued"]
+    (release.sample / "jobs.json").write_text(json.dumps(jobs, indent=2) + "\n")
+    shutil.rmtree(pauses)
+    expected = write_project(release.sample / "expected")
+    for case, epochs in RUN_EPOCHS.items():
+        with (expected / f"{case}.txt").open("w") as output:
+            command = [sys.executable, "train.py", case, str(epochs)]
+            subprocess.run(
+                command, cwd=expected, env=release.environment, stdout=output, check=True
+            )
+    prune(release, (first,))
+
+
+def write_project(directory):
+    """Create a directory with a training script and its data, and return it."""
+    directory.mkdir()
+    shutil.copy(HERE / "programs" / "train.py", directory)
+    points = np.random.default_rng(1).normal(size=(200, 4))
+    labels = points[:, 0] * points[:, 1] > 0
+    np.savetxt(directory / "points.txt", np.column_stack((points, labels)), "%.3f")
+    return directory
+
+
 def digests_of(file):
     """Return the type, shape and SHA-256 of each array in an ``.npz`` file."""
     with np.load(file) as arrays:
@@ -316,7 +406,7 @@ def wait_for(condition):
     while not (result := condition()):
         if time.monotonic() > end:
             raise TimeoutError("the condition was not met in time")
-        time.sleep(0.2)
+        time.sleep(1)
     return result
 
 
