@@ -9,12 +9,12 @@ until the write is durable, while the loop keeps serving sockets.
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final, Protocol
 
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
-from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.log.durable import DurableState
 from greedw_p2p.node import effects as fx
@@ -66,11 +66,11 @@ class NodeDriver:
         self._inbox: deque[events.Event] = deque()
         self._effects: deque[fx.Effect] = deque()
         self._is_scheduled = False
-        self._is_persisting = False
         self._is_reading_paused = False
         self._is_halted = False
         self._pending_write: asyncio.Future[None] | None = None
-        self._tasks = TaskSet()
+        # Not the loop's shared threads: a vote must not wait behind checkpoints and data files.
+        self._writer = ThreadPoolExecutor(1, "consensus-state")
 
     @property
     def backlog(self) -> int:
@@ -109,9 +109,13 @@ class NodeDriver:
         self.halt()
         self._inbox.clear()
         self._effects.clear()
-        await self._tasks.close()
+        self._writer.shutdown(wait=False)
         if self._pending_write is not None:
             await asyncio.wait((self._pending_write,))
+
+    @property
+    def _is_persisting(self) -> bool:
+        return self._pending_write is not None
 
     def _schedule(self) -> None:
         if not self._is_scheduled and not self._is_persisting and not self._is_halted:
@@ -129,8 +133,11 @@ class NodeDriver:
         except Exception as error:
             # After any exception the state machine may be inconsistent and must not vote again.
             log.exception("node failed")
-            self.halt()
-            self._end(fx.Stopped(f"internal error: {error!r}", failed=True))
+            self._fail(f"internal error: {error!r}")
+
+    def _fail(self, reason: str) -> None:
+        self.halt()
+        self._end(fx.Stopped(reason, failed=True))
 
     def _handle_batch(self) -> None:
         has_sent = False
@@ -145,8 +152,7 @@ class NodeDriver:
                     return
                 effect = self._effects.popleft()
                 if isinstance(effect, fx.Persist):
-                    self._is_persisting = True
-                    self._tasks.start(self._persist(effect), "persist")
+                    self._start_write(effect.durable)
                     return
                 has_sent = has_sent or isinstance(effect, fx.Send)
                 self._perform(effect)
@@ -159,22 +165,19 @@ class NodeDriver:
         if self._inbox or self._effects:
             self._schedule()
 
-    async def _persist(self, effect: fx.Persist) -> None:
-        """Write in a thread, because a slow disk must not block heartbeats."""
-        self._durable = effect.durable
-        writing = self._loop.run_in_executor(
-            None, self._directory.write_consensus_state, effect.durable
-        )
-        self._pending_write = writing
-        # The write is not canceled with this task: its thread would continue and write after
-        # ``close``.
-        await asyncio.wait((writing,))
-        error = writing.exception()
-        if error is not None:
-            # A vote must not be sent unless it is durable.
-            if not isinstance(error, StateDirError):
-                log.error("agreement could not be persisted", exc_info=error)
-            self._end(fx.Stopped(f"the consensus state cannot be persisted: {error}", failed=True))
+    def _start_write(self, durable: DurableState) -> None:
+        """Write in a thread, because a slow disk must not block transfers and control calls."""
+        self._durable = durable
+        write = self._directory.write_consensus_state
+        self._pending_write = self._loop.run_in_executor(self._writer, write, durable)
+        self._pending_write.add_done_callback(self._on_written)
+
+    def _on_written(self, write: asyncio.Future[None]) -> None:
+        self._pending_write = None
+        if (error := write.exception()) is None:
+            self._schedule()
             return
-        self._is_persisting = False
-        self._schedule()
+        if not isinstance(error, StateDirError):
+            log.error("agreement could not be persisted", exc_info=error)
+        # A vote must not be sent unless it is durable.
+        self._fail(f"the consensus state cannot be persisted: {error}")
