@@ -67,6 +67,23 @@ def test_tcp_info_is_available_for_connected_peers(run_scenario: RunScenario) ->
     run_scenario(scenario)
 
 
+def test_connection_that_opens_while_reading_is_paused_is_not_read(
+    run_scenario: RunScenario,
+) -> None:
+    async def scenario() -> None:
+        async with Host(1) as a, Host(2) as b:
+            b.mesh.pause_reading()
+            await connected(a, b)
+            a.send(b, 1)
+            b.send(a, 2)
+            await a.expect(("message", (b.id, message(2))))
+            assert b.events.empty()
+            b.mesh.resume_reading()
+            await b.expect(("message", (a.id, message(1))))
+
+    run_scenario(scenario)
+
+
 def test_probe_and_content_carry_their_bodies(run_scenario: RunScenario) -> None:
     async def scenario() -> None:
         async with Host(1) as a, Host(2) as b:
@@ -390,6 +407,6 @@ def test_bulk_dial_fails_when_the_peers_address_refers_to_this_node(
             a.mesh = Mesh(a.member, CLUSTER, a, process=a.process, greet=a.authenticator.greet)
             await connected(a, b)
             with pytest.raises(HandshakeError, match="you dialled yourself"):
-                await b.mesh.dial_bulk(a.node, 0)
+                await b.mesh.dial_bulk(a.node, 0, may_reverse=False)
 
     run_scenario(scenario)

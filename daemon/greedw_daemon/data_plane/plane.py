@@ -14,7 +14,8 @@ Rules:
 3. Two neighbors in a stripe share one connection for it, regardless of their roles in its trees.
    The child dials (if each is the other's child, the sender of partial sums does), unless either
    side has already opened a connection for that stripe. A parent replies on the connection on which
-   the child opened its stream. Connections outlive attempts.
+   the child opened its stream. Connections outlive attempts. The mesh reverses a dial to a node
+   that accepts no connections, which is invisible here.
 4. Every attempt ends as finished, failed (reported once, with the peer and the phase), cancelled or
    replaced. Ending never waits for a peer. A peer's protocol violation in one stripe ends the
    attempt in all stripes, and never raises an exception in the caller.

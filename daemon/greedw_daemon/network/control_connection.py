@@ -8,7 +8,7 @@ from greedw_daemon.network.handshake import reason_of
 from greedw_daemon.system.tcp_info import TcpInfo, tcp_info_of
 from greedw_p2p.config import Member
 from greedw_p2p.errors import PeerError
-from greedw_p2p.ids import LineageId, NodeId
+from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import CONTROL_HEADER_BYTES_MAX
 from greedw_p2p.wire.codec import CONTROL_LIMITS
 from greedw_p2p.wire.framing import Frame, FrameDecoder
@@ -33,13 +33,18 @@ class ControlConnection(asyncio.Protocol):
         transport: asyncio.Transport,
         *,
         dialled_by: NodeId,
-        decode: Callable[[Frame], tuple[LineageId, AnyMessage]],
-        on_message: "Callable[[ControlConnection, LineageId, AnyMessage, bytes], None]",
+        on_frame: "Callable[[ControlConnection, Frame], None]",
         on_closed: "Callable[[ControlConnection, str], None]",
     ) -> None:
         self.member = member
         self.process = process
         self.dialled_by = dialled_by
+        self.dials_directly = dialled_by != member.node
+        """Whether this node dials bulk connections itself, instead of asking the peer to dial."""
+
+        self.request_deadlines_s: dict[int, float] = {}
+        """The loop time at which each stripe's unanswered request to dial expires."""
+
         self.is_open = True
         self._loop = asyncio.get_running_loop()  # cached: each lookup makes a system call
         self.last_received_s = self._loop.time()
@@ -48,8 +53,7 @@ class ControlConnection(asyncio.Protocol):
 
         self._transport = transport
         self._decoder = FrameDecoder(CONTROL_LIMITS)
-        self._decode = decode
-        self._on_message = on_message
+        self._on_frame = on_frame
         self._on_closed = on_closed
         self._retirement: asyncio.TimerHandle | None = None
 
@@ -70,15 +74,14 @@ class ControlConnection(asyncio.Protocol):
             self.abort(f"the peer is not reading: {queued} bytes were queued for it")
 
     def data_received(self, data: bytes) -> None:
-        """Decode the received bytes and dispatch each complete message."""
+        """Decode the received bytes and dispatch each complete frame."""
         self.last_received_s = self._loop.time()
         self.has_received = True
         try:
             for frame in self._decoder.feed(data):
                 if not self.is_open:
                     return
-                lineage, message = self._decode(frame)
-                self._on_message(self, lineage, message, frame.body)
+                self._on_frame(self, frame)
         except PeerError as error:
             self.abort(str(error))
 

@@ -1,11 +1,14 @@
 """Peer requests outside consensus: content, link checks, traces, evictions, upgrades."""
 
+import asyncio
 from collections.abc import Callable
+from functools import partial
+from typing import Protocol
 
 from greedw_daemon.events.spans import SpanRecorder
 from greedw_daemon.network.content import ContentClient, ContentPart, ContentServer, Find, Send
 from greedw_daemon.network.exclusions import Evictor
-from greedw_daemon.network.link_check import DialStripe, LinkChecker
+from greedw_daemon.network.link_check import LinkChecker
 from greedw_daemon.network.tracing import PeerTracer
 from greedw_daemon.upgrading.upgrader import Upgrader
 from greedw_p2p.config import Member
@@ -37,6 +40,14 @@ ExchangeMessage = (
 )
 
 
+class DialBulk(Protocol):
+    """The signature of ``Mesh.dial_bulk``."""
+
+    async def __call__(self, node: NodeId, stripe: int, *, may_reverse: bool) -> asyncio.Transport:
+        """Open a bulk connection."""
+        ...
+
+
 class PeerExchange:
     """Dispatches peer requests and replies. ``find`` looks up a job's content by digest."""
 
@@ -49,11 +60,11 @@ class PeerExchange:
         member_of: Callable[[NodeId], Member | None],
         name_of: Callable[[NodeId], str],
         evictor: Evictor,
-        dial: DialStripe,
+        dial: DialBulk,
         upgrader: Upgrader,
     ) -> None:
         self.client = ContentClient(send)
-        self.link_checker = LinkChecker(send, dial=dial)
+        self.link_checker = LinkChecker(send, dial=partial(dial, may_reverse=False))
         self.tracer = PeerTracer(recorder, send, self.fetch)
         self.server = ContentServer(
             send, lambda digest: self.tracer.content(digest) or find(digest)

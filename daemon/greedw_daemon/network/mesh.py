@@ -14,12 +14,14 @@ Rules:
 3. Send queues are bounded: a peer that does not read is disconnected and reported.
 4. The ``MeshListener`` is notified exactly once of the end of a connection, with the reason, and
    receives nothing from that connection afterward.
+5. Two nodes with a control connection can also open bulk connections, even if one of them is
+   outbound-only (``bulk_connector.py``). Plans can therefore ignore which end accepts connections.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
+from greedw_daemon.network.bulk_connector import BulkConnector, Greet
 from greedw_daemon.network.control_connection import AnyMessage, ControlConnection
 from greedw_daemon.network.handshake import HandshakeStream, RefusedError, greet
 from greedw_daemon.network.identities import Identities
@@ -61,13 +63,11 @@ DIALS_MAX: Final = 32
 BULK_WAIT_S: Final = 1.0
 """How long the admission of a bulk connection waits for the same peer's control connection."""
 
-
-Greet = Callable[[Address, Hello], Awaitable[tuple[HandshakeStream, Welcome]]]
-
 _IDENTITY_REFUSALS: Final = (RefusalCode.IDENTITY, RefusalCode.EVICTED)
 """Refusal codes that reject this node's identity."""
 
 _COMMIT: Final = KIND_OF[Commit]
+_HELLO: Final = KIND_OF[Hello]
 _PADDING: Final = bytes(CONTROL_LIMITS.body_bytes_max)
 
 log = get_logger()
@@ -111,7 +111,7 @@ class MeshListener(Protocol):
         ...
 
     def bulk_accepted(self, member: MemberId, tree: int, transport: asyncio.Transport) -> None:
-        """Handle a bulk connection that a peer opened for a stripe. Reading is paused."""
+        """Handle a bulk connection that a peer dialed or requested. Reading is paused."""
         ...
 
 
@@ -142,7 +142,9 @@ class Mesh:
         self._dials = asyncio.Semaphore(DIALS_MAX)
         self._peers_changed = asyncio.Condition()
         self._tasks = TaskSet()
+        self._bulk = BulkConnector(self._hello(Channel.BULK), greet, listener.bulk_accepted)
         self._is_closed = False
+        self._is_reading_paused = False
         self._last_frame: tuple[AnyMessage, LineageId, int, bytes] | None = None
         self._config = Config(())
         """Config of the last received entry, reused because it rarely changes."""
@@ -215,8 +217,12 @@ class Mesh:
         if connection is not None and connection.member.id == peer:
             connection.abort(reason)
 
-    async def dial_bulk(self, node: NodeId, stripe: int) -> asyncio.Transport:
+    async def dial_bulk(
+        self, node: NodeId, stripe: int, *, may_reverse: bool = True
+    ) -> asyncio.Transport:
         """Open a bulk connection to a connected peer. Reading is paused on return.
+
+        With ``may_reverse``, the peer may be asked to dial this node instead.
 
         Raises:
             PeerError: the peer is not connected, is unreachable, or refuses.
@@ -224,20 +230,19 @@ class Mesh:
         connection = self._peers.get(node)
         if connection is None:
             raise HandshakeError("there is no control connection to it")
-        member = connection.member
-        stream, welcome = await self._greet(member.address, self._hello(Channel.BULK, stripe))
-        if welcome.member.id != member.id:
-            stream.close()
-            raise HandshakeError(f"{member.address} answers as another node or incarnation")
-        return stream.detach(member.name)
+        if may_reverse and not connection.dials_directly:
+            return await self._bulk.request(connection, stripe)
+        return await self._bulk.dial(connection, stripe)
 
     def pause_reading(self) -> None:
         """Stop reading from all peers until ``resume_reading`` is called."""
+        self._is_reading_paused = True
         for connection in (*self._peers.values(), *self._retired):
             connection.pause_reading()
 
     def resume_reading(self) -> None:
         """Resume reading after ``pause_reading``."""
+        self._is_reading_paused = False
         for connection in (*self._peers.values(), *self._retired):
             connection.resume_reading()
 
@@ -249,6 +254,7 @@ class Mesh:
             connection.close("this node is shutting down")
         self._peers.clear()
         self._retired.clear()
+        await self._bulk.close()
 
     # -- inbound connections -----------------------------------------------------------------
 
@@ -309,12 +315,12 @@ class Mesh:
             )
             return
         stream.write(Welcome(self.me, self._process))
-        self._listener.bulk_accepted(member.id, hello.stripe, stream.detach(member.name))
+        self._bulk.accept(self._peers[member.node], hello.stripe, stream.detach(member.name))
 
     # -- internals ---------------------------------------------------------------------------
 
-    def _hello(self, channel: Channel, stripe: int = 0) -> Hello:
-        return Hello(PROTOCOL_VERSION, channel, self._cluster, self.me, stripe, self._process)
+    def _hello(self, channel: Channel) -> Hello:
+        return Hello(PROTOCOL_VERSION, channel, self._cluster, self.me, 0, self._process)
 
     async def _dial(self, node: NodeId, address: Address) -> None:
         try:
@@ -363,8 +369,7 @@ class Mesh:
             process,
             stream.detach(member.name),
             dialled_by=dialled_by,
-            decode=self._decode,
-            on_message=self._handle_message,
+            on_frame=self._handle_frame,
             on_closed=self._handle_closed,
         )
 
@@ -383,6 +388,8 @@ class Mesh:
             # Notify the listener before the first message is read.
             self._listener.peer_connected(new.member)
         new.start()
+        if self._is_reading_paused:
+            new.pause_reading()
         self._tasks.start(self._notify_waiters(), "notify waiters")
 
     def _resolve_duplicate(self, old: ControlConnection, new: ControlConnection) -> None:
@@ -408,16 +415,14 @@ class Mesh:
             return lineage_of(frame), expected[1]
         return decode_control(frame)
 
-    def _handle_message(
-        self,
-        connection: ControlConnection,
-        lineage: LineageId,
-        message: AnyMessage,
-        body: bytes,
-    ) -> None:
+    def _handle_frame(self, connection: ControlConnection, frame: Frame) -> None:
+        if frame.kind == _HELLO:
+            self._bulk.handle_request(connection, frame)
+            return
+        lineage, message = self._decode(frame)
         sender = connection.member.id
         if isinstance(message, ContentMessage):
-            self._listener.content_received(sender, message, body)
+            self._listener.content_received(sender, message, frame.body)
             return
         if isinstance(message, Accept):
             entry = message.entry.with_shared_config(self._config)
