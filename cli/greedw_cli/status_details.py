@@ -12,6 +12,7 @@ import msgspec
 
 from greedw_cli import formatting
 from greedw_daemon.history.totals import SmoothedLoss, TimeBreakdown
+from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.jobs.model_labels import MajorityBaseline
 from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
 
@@ -55,6 +56,7 @@ class NodeDetails(NodeStatus, frozen=True, kw_only=True):
 
     jobs: tuple[JobDetails, ...]
     totals: Totals = Totals()
+    runs: tuple[RunStatus, ...] = ()
 
 
 def with_losses(status: Mapping[str, Any]) -> dict[str, Any]:

@@ -42,6 +42,7 @@ _REASONS: Final = {
     "join": "asking the cluster to admit this machine",
     "leave": "the current round must finish, and the other members must agree",
     "stop": "the current round must finish",
+    "stop_script": "the script must exit",
     "shutdown": "finishing the current round and notifying the other members",
     "evict": "the other members must agree",
     "upgrade": "each machine is test-starting its installed version and compiling its kernels",

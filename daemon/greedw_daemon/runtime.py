@@ -29,7 +29,6 @@ from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.programs import ProgramDistributor
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
-from greedw_daemon.jobs.script_results import ScriptResults
 from greedw_daemon.jobs.snapshots import find_checkpoint
 from greedw_daemon.jobs.submissions import JobSubmitter
 from greedw_daemon.network.authenticator import TlsAuthenticator
@@ -41,6 +40,8 @@ from greedw_daemon.network.mesh import Mesh
 from greedw_daemon.node_driver import NodeDriver
 from greedw_daemon.pending_requests import Requests
 from greedw_daemon.programs.files import ProgramFiles
+from greedw_daemon.runs.registry import RunRegistry
+from greedw_daemon.runs.script_results import ScriptResults
 from greedw_daemon.store.file_store import FileStore
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.failures import run_isolated
@@ -67,6 +68,7 @@ from greedw_p2p.wire.messages import (
     GetBytes,
     JobExpected,
     ProbeTiming,
+    RunMessage,
     StatesReleased,
     StealingMessage,
 )
@@ -133,8 +135,6 @@ class NodeRuntime:
             send=self._send_content,
             peers=self._peer_nodes,
         )
-        self.script_results = ScriptResults(self, self._peer_nodes)
-        self._metrics_log = MetricsLog(directory.path, on_rounds=self.script_results.record_rounds)
         self._totals = RoundTotals()
         self.record = record
         identity = directory.identity
@@ -187,15 +187,12 @@ class NodeRuntime:
         self.data_sets = DataSetResolver(self.store, self.fetch, self.post, is_busy=self._is_busy)
         files = ProgramFiles(directory.path, identity.name, allows_programs)
         self.programs = ProgramDistributor(self.store, files, self.data_sets)
-        self._checkpoints = _cleaned_store(directory)
+        self._open_results()
         self.provisional_results = ProvisionalResults(
             self._node, self._checkpoints, history, self._metrics_log, feed
         )
         self._last_checkpoint = LastCheckpoint(self._node, self.provisional_results)
         self._jobs = self._create_job_table()
-        self._checkpoint_writer = CheckpointWriter(
-            self._checkpoints, self.post, self.script_results.keep_checkpoint
-        )
         requests = self._requests = Requests(self.post, lambda: self.transfer_allowance_s)
         self.removals = Removals(self._node, self._evictor, requests, self._alarm, self.ended)
         self.submissions = JobSubmitter(
@@ -208,12 +205,31 @@ class NodeRuntime:
             history,
             self.provisional_results,
             last_checkpoint=self._last_checkpoint,
+            runs=self.runs,
+            results=self.script_results,
             status=self.status,
         )
         self._closing: asyncio.Task[None] | None = None
         self._last_tick_us = monotonic_us()
         self._ticks = self._progress = 0
         self._active_peers: tuple[NodeId, ...] = ()
+
+    def _open_results(self) -> None:
+        """Create the components that store the results of jobs and runs."""
+        self._checkpoints = _cleaned_store(self._directory)
+        results = ScriptResults(self.store, self._checkpoints, self._history, self.post)
+        self.script_results = results
+        self._metrics_log = MetricsLog(self.state_dir, on_rounds=results.record_rounds)
+        self._checkpoint_writer = CheckpointWriter(results.write_checkpoint, self.post)
+        self.runs = RunRegistry(
+            self.member,
+            self._node,
+            self.state_dir,
+            self._history,
+            peers=self.mesh.members,
+            send=self._send_content,
+            on_change=results.on_run_changed,
+        )
 
     def _create_job_table(self) -> JobTable:
         jobs = JobTable(self)
@@ -229,6 +245,8 @@ class NodeRuntime:
         elapsed_us, self._last_tick_us = now_us - self._last_tick_us, now_us
         run_isolated("maintaining connections", lambda: self.data_plane.tick(now_us))
         run_isolated("supervising workers", lambda: self._jobs.tick(elapsed_us))
+        run_isolated("sharing runs", self.runs.tick)
+        run_isolated("reserving disk space", self._reserve_disk_space)
         self._ticks += 1
         if self._ticks % ROUND_TRIPS_EVERY_TICKS == 0:
             run_isolated("reading round-trip times", self._post_round_trips)
@@ -236,6 +254,10 @@ class NodeRuntime:
         run_isolated("counting received traffic", self._update_progress)
         host = self.throttle.percent, self._live_progress()
         self.post(events.Ticked(lag_us, self._progress, self._active_peers, *host))
+
+    def _reserve_disk_space(self) -> None:
+        job = None if self._node.ledger is None else self._node.ledger.running_job
+        self.script_results.update(job, is_writing=bool(self._checkpoint_writer.pending))
 
     def _live_progress(self) -> LiveProgress | None:
         """Return this node's progress in the running job, if it is the solo trainer."""
@@ -292,6 +314,7 @@ class NodeRuntime:
         for job in status["jobs"]:
             job["about"] = self._history.data_description(job["id"])
             job["guess"] = msgspec.to_builtins(self._jobs.baseline_of(job["id"]))
+        status["runs"] = self.runs.statuses(status["jobs"])
         return status
 
     def cluster_snapshot(self) -> ClusterSnapshot:
@@ -372,6 +395,7 @@ class NodeRuntime:
         await self._jobs.finish_snapshots()
         await self._checkpoint_writer.close()
         await self._metrics_log.flush()
+        await self.runs.close()
         await self.script_results.flush()
         await self.exchange.link_checker.close()
         await self.exchange.upgrader.close()
@@ -466,6 +490,8 @@ class NodeRuntime:
         history, records = self._history, self._node.records
         if entry.job is not None:
             self._jobs.set_running(entry.job.spec.id)
+        if entry.kind is EntryKind.CONFIG:
+            self._reserve_disk_space()
         if entry.dropped is not None:
             run_isolated("recording a dropped job", lambda: history.update(records()))
         run_isolated("recording the end of a job", lambda: history.on_commit(effect.job, records))
@@ -500,6 +526,7 @@ class NodeRuntime:
         self._evictor.peer_connected(member.id)
         self.script_results.repeat_releases(lambda message: self._send_content(member.id, message))
         self.post(events.PeerConnected(member))
+        self.runs.request_history(member.id)
 
     def peer_disconnected(self, peer: MemberId, reason: str) -> None:
         """Abort fetches from the peer and notify the node."""
@@ -535,6 +562,8 @@ class NodeRuntime:
             self._jobs.handle_stealing_message(sender, message)
         elif isinstance(message, StatesReleased):
             self.script_results.release(message.job, message.step)
+        elif isinstance(message, RunMessage):
+            self.runs.handle_message(sender, message)
         elif isinstance(message, JobExpected):
             if message.kind != PROGRAM or self._allows_programs():
                 self._jobs.prestart(message)
@@ -564,6 +593,13 @@ class NodeRuntime:
             if member.node not in without:
                 self._send_content(member.id, message)
 
+    def is_saving(self, run: JobId, step: int) -> bool:
+        """Return whether this node is about to store the state of a run's step itself."""
+        jobs = (checkpoint.entry.job for checkpoint in self._checkpoint_writer.pending)
+        return any(
+            j and j.spec.run == run and j.spec.steps_before(j.next_round) == step for j in jobs
+        )
+
     def release_states(self, message: StatesReleased) -> None:
         """Delete the states that a script has read, on this node and on its peers."""
         self.script_results.release(message.job, message.step)
@@ -590,8 +626,7 @@ class NodeRuntime:
         self.mesh.send(to, self._node.lineage, message, body)
 
     def _find_content(self, digest: bytes) -> Content | None:
-        found = self._jobs.content(digest)
-        return found or self.script_results.content(digest)
+        return self._jobs.content(digest)
 
     def _peer_nodes(self) -> list[NodeId]:
         return [member.node for member in self.mesh.members()]

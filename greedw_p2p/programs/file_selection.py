@@ -41,7 +41,7 @@ _ENVIRONMENT_MARKERS: Final = ("pyvenv.cfg", "conda-meta", "node.key")
 """Entries of a virtual environment, a conda environment and a node's state directory."""
 
 _GENERATED_SUFFIXES: Final = ("__pycache__", ".egg-info", ".dist-info")
-_RESERVED_NAMES: Final = (LAUNCH_FILE, MANIFEST_FILE, PACKAGE_LIST_FILE, SCRIPT_FILE)
+RESERVED_NAMES: Final = (LAUNCH_FILE, MANIFEST_FILE, PACKAGE_LIST_FILE, SCRIPT_FILE)
 
 _PRIVATE: Final = (
     "hidden files and possible credentials are not sent: {names}. To send one to all members: "
@@ -136,7 +136,7 @@ class _Selector:
                     "every member and do not send it"
                 ),
             )
-        if name.partition(os.sep)[0] in _RESERVED_NAMES:
+        if name.partition(os.sep)[0] in RESERVED_NAMES:
             raise ProgramError(f"greedw uses the name {name} itself", hint="give it another name")
         self._add(name, is_given=True, may_be_secret=True)
 

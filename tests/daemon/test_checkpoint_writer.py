@@ -48,7 +48,7 @@ def test_newest_request_replaces_queued_ones_and_all_are_reported_as_ended(tmp_p
     reports: list[CheckpointEnded] = []
 
     async def run() -> None:
-        writer = CheckpointWriter(store, reports.append)
+        writer = CheckpointWriter(store.write, reports.append)
         writer.write(checkpoint_at(1), snapshot_at(1), 3)
         await asyncio.to_thread(hook.reached.wait, LIMIT_S)
         for index in (2, 3, 4):
@@ -77,7 +77,7 @@ def test_disk_failure_is_reported_and_the_next_checkpoint_is_still_attempted(
 
     async def run() -> None:
         nonlocal is_full
-        writer = CheckpointWriter(store, reports.append)
+        writer = CheckpointWriter(store.write, reports.append)
         for index in (1, 2):
             writer.write(checkpoint_at(index), snapshot_at(index), 3)
             async with asyncio.timeout(LIMIT_S):
@@ -112,7 +112,7 @@ def test_final_checkpoint_is_retried_when_disk_space_is_available_again(
 
     async def run() -> None:
         nonlocal is_full
-        writer = CheckpointWriter(store, reports.append)
+        writer = CheckpointWriter(store.write, reports.append)
         writer.write(last, snapshot_at(1), 3)
         async with asyncio.timeout(LIMIT_S):
             await writer.finish()
@@ -131,7 +131,7 @@ def test_writing_does_not_block_the_event_loop(tmp_path: Path) -> None:
     hook = BlockingHook()
 
     async def run() -> int:
-        writer = CheckpointWriter(store_of(tmp_path, hook), lambda _: None)
+        writer = CheckpointWriter(store_of(tmp_path, hook).write, lambda _: None)
         writer.write(checkpoint_at(1), snapshot_at(1), 3)
         await asyncio.to_thread(hook.reached.wait, LIMIT_S)
         turns = 0
@@ -173,7 +173,7 @@ def test_queued_final_checkpoint_of_a_job_is_not_replaced(tmp_path: Path) -> Non
     )
 
     async def run() -> None:
-        writer = CheckpointWriter(store, lambda _: None)
+        writer = CheckpointWriter(store.write, lambda _: None)
         writer.write(checkpoint_at(1), snapshot_at(1), 3)
         writer.write(last, snapshot_at(2), 3)
         writer.write(checkpoint_at(3), snapshot_at(3), 3)
@@ -189,7 +189,7 @@ def test_snapshots_that_finish_out_of_order_are_written_in_order(tmp_path: Path)
     store = store_of(tmp_path, lambda _step, _path: None)
 
     async def run() -> None:
-        writer = CheckpointWriter(store, lambda _: None)
+        writer = CheckpointWriter(store.write, lambda _: None)
         savings = {index: asyncio.Future[Snapshot | str]() for index in (1, 2)}
         for index in (1, 2):
             writer.write_when_saved(checkpoint_at(index), savings[index], 3)
@@ -206,7 +206,9 @@ def test_snapshot_that_the_worker_could_not_save_is_reported(tmp_path: Path) -> 
     reports: list[CheckpointEnded] = []
 
     async def run() -> None:
-        writer = CheckpointWriter(store_of(tmp_path, lambda _step, _path: None), reports.append)
+        writer = CheckpointWriter(
+            store_of(tmp_path, lambda _step, _path: None).write, reports.append
+        )
         saving = asyncio.Future[Snapshot | str]()
         writer.write_when_saved(checkpoint_at(1), saving, 3)
         saving.set_result("the worker exited")

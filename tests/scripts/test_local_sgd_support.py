@@ -1,14 +1,13 @@
 """The scripts that cannot use local SGD, and the losses that the other scripts are given."""
 
-import asyncio
 import math
-from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from greedw_daemon.history.metrics_log import RoundMetrics
-from greedw_daemon.jobs.script_results import ScriptFiles, ScriptResults
+from greedw_daemon.runs.script_files import ScriptFiles
+from greedw_daemon.runs.step_losses import stored_losses
 from greedw_p2p.programs.settings import LossKind, ProgramFindings, ProgramSettings, ScriptSettings
 from tests.scripts.test_script_rounds import BATCH, spec_of
 
@@ -60,10 +59,9 @@ def test_steps_of_a_round_get_its_loss_on_the_frameworks_scale(
     script = ScriptSettings(6, 5, 2, batch_size=BATCH, last_step_factor=last_step_factor)
     program = ProgramSettings(findings=ProgramFindings(kind, script=script))
     spec = msgspec.structs.replace(spec_of(script, round_steps=3), program=program)
-    results = ScriptResults(SimpleNamespace(state_dir=tmp_path), tuple)
+    rounds = [RoundMetrics(0.0, 2, 2.0, 20, mean, None, 2, skipped=skipped)]
 
-    results.record_rounds(spec, [RoundMetrics(0.0, 2, 2.0, 20, mean, None, 2, skipped=skipped)])
-    asyncio.run(results.flush())
+    ScriptFiles(tmp_path, spec.id).write_losses(stored_losses(spec, script, rounds))
 
     found = list(map(ScriptFiles(tmp_path, spec.id).loss_of, range(3, 8)))
     assert found == pytest.approx([None, *expected, None], nan_ok=True)

@@ -8,6 +8,7 @@ import msgspec
 from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.errors import DaemonError, Exit
 
 ENDED: Final = frozenset({"finished", "paused", "stopped", "failed", "interrupted"})
@@ -15,9 +16,37 @@ _LIST_HINT: Final = "greedw jobs lists them"
 
 
 class JobList(msgspec.Struct, frozen=True):
-    """The jobs in a daemon's response, newest last."""
+    """The jobs and runs in a daemon's response, newest last."""
 
     jobs: tuple[JobDetails, ...]
+    runs: tuple[RunStatus, ...] = ()
+    prepared: bool = True
+    """Whether the node is in a cluster."""
+
+    def run_named(self, given: str) -> RunStatus | None:
+        """Return the run that an id or a prefix names, also through one of its jobs.
+
+        The result is None unless all matching ids belong to that run.
+        """
+        owners = {job.id: job.run or job.id for job in self.jobs} | {r.id: r.id for r in self.runs}
+        named = {run for name, run in owners.items() if name == given} or {
+            run for name, run in owners.items() if given and name.startswith(given)
+        }
+        return next((run for run in self.runs if named == {run.id}), None)
+
+    def job_of(self, run: RunStatus) -> JobDetails | None:
+        """Return a run's newest job."""
+        return next((job for job in self.jobs if job.id == run.job), None)
+
+
+def current_runs(client: ControlClient) -> JobList:
+    """Return the jobs and runs, after the daemon has read the local runs again."""
+    try:
+        client.call("refresh_runs")
+    except DaemonError as error:
+        if error.exit_code != Exit.INCOMPATIBLE:  # an older daemon, or one without a cluster
+            raise
+    return convert(fetch_status(client), JobList)
 
 
 def known_jobs(client: ControlClient) -> tuple[JobDetails, ...]:

@@ -13,35 +13,50 @@ from greedw_cli.jobs.job_text import (
     terms_of,
     warnings_of,
 )
+from greedw_cli.jobs.run_text import run_lines
 from greedw_cli.status_details import JobDetails
+from greedw_daemon.runs.status import RunStatus
 
 _HEADER: Final = ("job", "state", "round", "loss", "change", "accuracy", "replica")
 _RIGHT_ALIGNED: Final = frozenset({"round", "loss", "change", "accuracy"})
 _DIGEST_CHARS: Final = 10
 
 
-def job_lines(jobs: Sequence[JobDetails]) -> list[str]:
-    """Return the table's lines; each job is followed by its metrics, data and messages.
+def job_lines(jobs: Sequence[JobDetails], runs: Sequence[RunStatus] = ()) -> list[str]:
+    """Return the table's lines; each job is followed by its run, metrics, data and messages.
 
-    The queued jobs come last, in their order.
+    The queued jobs come last, in their order, followed by the runs that have no job yet.
     """
     jobs = sorted(jobs, key=lambda job: job.position or 0)
     rows = [_row(job) for job in jobs]
+    starting = {run: (run.id, str(run.state), *[""] * 5) for run in runs if run.job is None}
+    by_id = {run.id: run for run in runs}
     kinds = {terms_of(job.kind).loss for job in jobs}
     widths = {
         name: max(map(len, (name, *column)))
-        for name, *column in zip(_HEADER, *rows, strict=True)
+        for name, *column in zip(_HEADER, *rows, *starting.values(), strict=True)
         if name not in {TRAINING.loss, RANKING.loss} - kinds
     }
     lines = [_format(_HEADER, widths)]
     for job, row in zip(jobs, rows, strict=True):
         lines.append(_format(row, widths))
+        if (run := by_id.get(job.run or job.id)) is not None and run.job == job.id:
+            lines += _run_lines(run)
+        elif run is not None:
+            lines.append(f"  its run continues in {run.job}")
         if metrics := metric_texts(job):
             lines.append(f"  {', '.join(metrics)}")
         lines += [f"  {line}" for line in (*job.about[:1], *job.reason.splitlines())]
         lines += [f"  warning: {text}".replace("\n", "\n  ") for text in warnings_of(job)]
         lines += [f"  {line}" for line in job.lesson.splitlines()]
+    for run, cells in starting.items():
+        lines += [_format(cells, widths), *_run_lines(run)]
     return lines
+
+
+def _run_lines(run: RunStatus) -> list[str]:
+    first, *rest = run_lines(run)
+    return [f"  {line}" for line in (f"run of {first}", *rest)]
 
 
 def replica(job: JobDetails) -> str:

@@ -1,10 +1,9 @@
-"""The ``resume``, ``jobs`` and ``stop`` commands, and submitting and following a job."""
+"""The ``jobs`` command, and submitting and following a job."""
 
 import contextlib
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 from types import MappingProxyType
 from typing import Annotated, Any, Final
 
@@ -15,7 +14,6 @@ from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, connect, convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, known_jobs
-from greedw_cli.jobs.job_options import checked_learning_rate, parse_resumed_steps
 from greedw_cli.jobs.job_table import job_lines
 from greedw_cli.jobs.job_text import (
     RANKING,
@@ -33,7 +31,6 @@ from greedw_cli.status_details import JobDetails
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.spec import STEPS_MAX
 
 PREPARE_TIMEOUT_S: Final = 300.0
 """Timeout of a submission: every member first loads the data and may compile kernels."""
@@ -84,94 +81,6 @@ NoQueue = Annotated[
 ]
 
 
-def resume(
-    context: typer.Context,
-    job: Annotated[
-        str | None,
-        typer.Argument(
-            metavar="JOB",
-            show_default=False,
-            help="The job's id, or a prefix of it. Default: the job of the newest checkpoint.",
-        ),
-    ] = None,
-    *,
-    checkpoint: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="DIR",
-            show_default=False,
-            help="Checkpoint directory. Default: the newest valid checkpoint on this machine.",
-        ),
-    ] = None,
-    epochs: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            max=1_000_000,
-            show_default=False,
-            help="Total passes over the data, including those already done. Default: as before.",
-        ),
-    ] = None,
-    steps: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            max=STEPS_MAX,
-            show_default=False,
-            help=(
-                "Total optimizer steps, including those already done, instead of --epochs. With "
-                "local SGD, the steps of all nodes together, rounded up to whole rounds."
-            ),
-        ),
-    ] = None,
-    lr: Annotated[
-        float | None,
-        typer.Option(
-            "--lr",
-            callback=checked_learning_rate,
-            show_default=False,
-            help="Learning rate from now on. Default: as before.",
-        ),
-    ] = None,
-    local_steps: Annotated[
-        int | None,
-        typer.Option(
-            parser=parse_resumed_steps,
-            metavar="N",
-            show_default=False,
-            help="Local SGD steps per node and round from now on. Default: as before.",
-        ),
-    ] = None,
-    without: Without = None,
-    all_members: Annotated[
-        bool,
-        typer.Option(
-            "--all-members",
-            help="Include the members that the job excluded, except those given by --without.",
-        ),
-    ] = False,
-    no_queue: NoQueue = False,
-    detach: Detach = False,
-    as_json: AsJson = False,
-    state_dir: StateDir = None,
-) -> None:
-    """Resume an unfinished job from its newest checkpoint on this machine."""
-    request = {
-        "job": job or "",
-        "checkpoint": "" if checkpoint is None else str(checkpoint.absolute()),
-        "epochs": epochs,
-        "steps": steps,
-        "learning_rate": lr,
-        "local_steps": local_steps,
-        "without": without or [],
-        "all_members": all_members,
-    }
-    submission = Submission(
-        connect(context, state_dir, PREPARE_TIMEOUT_S), "resume", request, may_queue=not no_queue
-    )
-    submission.run(detach=detach, as_json=as_json, embedded=False)
-
-
 def jobs(
     context: typer.Context,
     job: Annotated[
@@ -200,7 +109,7 @@ def jobs(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """List the jobs, newest last, and then the queue; or follow one: greedw jobs JOB.
+    """List the jobs and their runs, newest last, then the queue; or follow one: greedw jobs JOB.
 
     The loss is the mean over about an epoch.
     """
@@ -208,55 +117,37 @@ def jobs(
         return
     client = connect(context, state_dir)
     if follow_it:
-        _reattach(client, choose_job(known_jobs(client), job), as_json=as_json)
+        reattach(client, choose_job(known_jobs(client), job), as_json=as_json)
         return
     response = fetch_status(client)
-    listed = convert(response, JobList).jobs
+    known = convert(response, JobList)
+    listed, runs = known.jobs, known.runs
     if job is not None:
+        runs = tuple(filter(None, [known.run_named(job)]))
+    if job is not None and runs and runs[0].job is None:
+        listed = ()
+    elif job is not None:
         chosen = choose_job(listed, job)
         follows_by_default = follow_it is None and not as_json and sys.stdout.isatty()
         if follows_by_default and chosen.state not in ENDED:
-            _reattach(client, chosen, as_json=False)
+            reattach(client, chosen, as_json=False)
             return
         listed = (chosen,)
     if as_json:
         ids = {entry.id for entry in listed}
         entries = [entry for entry in response["jobs"] if entry["id"] in ids]
-        print_json({"schema": response["schema"], "jobs": entries})
-    elif listed:
-        for line in job_lines(listed):
+        print_json(
+            {"schema": response["schema"], "jobs": entries, "runs": msgspec.to_builtins(runs)}
+        )
+    elif listed or runs:
+        for line in job_lines(listed, runs):
             print_line(line)
     else:
         print_line("No job has been started here. Next: greedw train mnist-2nn")
 
 
-def stop(
-    context: typer.Context,
-    job: Annotated[
-        str | None,
-        typer.Argument(
-            metavar="JOB",
-            show_default=False,
-            help="The job's id, or a prefix of it. Default: the running job.",
-        ),
-    ] = None,
-    *,
-    state_dir: StateDir = None,
-) -> None:
-    """Stop a job on every member, after the current round; or remove it from the queue."""
-    client = connect(context, state_dir, STOP_TIMEOUT_S)
-    chosen = choose_job(known_jobs(client), job)
-    job_id = chosen.id
-    client.call("stop", job=job_id)
-    if any(known.id == job_id and known.state == "finished" for known in known_jobs(client)):
-        print_line(f"The job {job_id} finished before it could be stopped.")
-    elif chosen.state == "queued":
-        print_line(f"The job {job_id} is removed from the queue.")
-    else:
-        print_line(f"The job {job_id} is stopped.")
-
-
-def _reattach(client: ControlClient, job: JobDetails, *, as_json: bool) -> None:
+def reattach(client: ControlClient, job: JobDetails, *, as_json: bool) -> None:
+    """Follow a job that has been submitted before, and report its end."""
     try:
         _follow_and_report(client, job.id, time.monotonic(), as_json=as_json, embedded=False)
     except KeyboardInterrupt:
@@ -289,7 +180,7 @@ class Submission:
         try:
             response = self.send()
             if detach:
-                _print_detached(response, as_json=as_json)
+                print_detached(response, as_json=as_json)
             else:
                 _follow_and_report(
                     self._client,
@@ -328,14 +219,16 @@ class Submission:
             print_stderr(line)
         response.pop("local_times", None)
         with contextlib.suppress(DaemonError):  # the job is running even if this call fails
-            started = [job for job in known_jobs(self._client) if job.id == self._job]
-            for job in started:
+            known = convert(fetch_status(self._client), JobList)
+            for job in (job for job in known.jobs if job.id == self._job):
                 if job.position is not None:
                     response["position"] = job.position
                     print_stderr(
                         f"The job {job.id} is queued at position {job.position}. It starts when "
                         "the jobs before it have ended."
                     )
+                    if (run := known.run_named(job.id)) is not None and run.waits_for:
+                        print_stderr(f"It waits for {run.waits_for}.")
                 if note := steps_note(job, self._request.get("steps")):
                     print_stderr(f"note: {note}")
                 skip_warnings = {
@@ -359,7 +252,8 @@ def _print_still_running(job_id: str) -> None:
     print_stderr(f"To stop it: greedw stop {job_id}")
 
 
-def _print_detached(response: dict[str, Any], *, as_json: bool) -> None:
+def print_detached(response: dict[str, Any], *, as_json: bool) -> None:
+    """Print the id of a job that the command does not follow."""
     if as_json:
         print_json(response)
         return

@@ -1,19 +1,22 @@
 """Select and load the checkpoint that ``export`` and ``predict`` use."""
 
 import os
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import dropwhile
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from greedw_cli.console import print_stderr
 from greedw_daemon.checkpoints.store import READ_ATTEMPTS, STATE, CheckpointStore, StoredCheckpoint
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.history.job_history import INTERRUPTED, stored_status_entries
 from greedw_daemon.jobs.provisional_results import BUSY_STATES
 from greedw_daemon.jobs.resumption import ResumeRequest, choose_checkpoint
 from greedw_p2p.errors import CheckpointError, DaemonError
-from greedw_p2p.jobs.kinds import training_kinds
+from greedw_p2p.jobs.kinds import is_benchmark, training_kinds
 from greedw_p2p.jobs.model_labels import ModelLabels
-from greedw_p2p.jobs.spec import JobState
+from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.snapshot import Snapshot
 
 _CALL_TIMEOUT_S: Final = 2.0
@@ -43,7 +46,11 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
         CheckpointError: the checkpoint cannot be read.
     """
     damaged: dict[str, str] = {}
-    loaded = _load_newest(CheckpointStore(directory), ResumeRequest(job=job or ""), damaged)
+    store, known = CheckpointStore(directory), _known_jobs(directory)
+    matches = [one["id"] for one in known if job and one["id"].startswith(job)]
+    if len(matches) > 1 and job not in matches and not set(matches) <= set(store.jobs()):
+        print_stderr(f"warning: {job!r} also matches jobs that have no checkpoint on this machine")
+    loaded = _load_newest(store, ResumeRequest(job=job or ""), damaged)
     for reason in damaged.values():
         print_stderr(f"warning: skipped a damaged checkpoint: {reason}")
     state = loaded.job
@@ -54,7 +61,48 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
                 f"warning: using the older job {state.spec.id}: {running} is still running and "
                 f"has no checkpoint here yet; to wait for it: greedw jobs {running}"
             )
+    for warning in outdated_warnings(state, known, is_named=bool(job)):
+        print_stderr(f"warning: {warning}")
     return loaded
+
+
+def outdated_warnings(
+    saved: JobState, jobs: Sequence[Mapping[str, Any]], *, is_named: bool
+) -> Iterator[str]:
+    """Yield the reasons for which a checkpoint may not have the weights that the user expects.
+
+    ``jobs`` are status entries, oldest first. ``is_named`` means that the user chose the job.
+    """
+    job, rounds = saved.spec.id, saved.next_round
+    known, *later = [*dropwhile(lambda one: one["id"] != job, jobs)] or [{"state": INTERRUPTED}]
+    elsewhere = "run this command on a member that took part until the end"
+    if known["state"] in {INTERRUPTED, "waiting"}:
+        if saved.phase is JobPhase.RUNNING and rounds < saved.spec.rounds:
+            yield (
+                f"these weights are from round {rounds:,} of {saved.spec.rounds:,}, and this "
+                f"machine has not seen the end of {job}; other members may have newer ones"
+            )
+    elif known["round"] > rounds:
+        advice = (
+            f"to wait for it: greedw jobs {job}" if known["state"] in BUSY_STATES else elsewhere
+        )
+        yield (
+            f"these weights are from round {rounds:,}, but {job} is {known['state']} at round "
+            f"{known['round']:,}; {advice}"
+        )
+    trained = [one for one in later if one["round"] and not is_benchmark(one["kind"])]
+    if same_run := [one for one in trained if one.get("run") and one["run"] == saved.spec.run]:
+        yield f"the run of {job} has continued in the job {same_run[-1]['id']}, with newer weights"
+    elif not is_named and trained and trained[-1]["state"] not in BUSY_STATES:
+        yield f"using the older job {job}: {trained[-1]['id']} has no checkpoint here; {elsewhere}"
+
+
+def _known_jobs(directory: Path) -> list[dict[str, Any]]:
+    """Return the daemon's jobs, or without a daemon those of the stored history."""
+    try:
+        return list(ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).call("jobs")["jobs"])
+    except DaemonError:
+        return stored_status_entries(directory)
 
 
 def _load_newest(

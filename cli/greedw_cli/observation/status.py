@@ -23,6 +23,7 @@ from greedw_cli.jobs.job_text import (
     warnings_of,
     work_text,
 )
+from greedw_cli.jobs.run_text import notable_runs, run_lines
 from greedw_cli.observation import event_text
 from greedw_cli.observation.node_table import node_table
 from greedw_cli.observation.status_advice import NAMED_MAX, advice, remedies
@@ -214,6 +215,7 @@ def status_lines(
                 ):  # the prediction assumes that all members take part
                     lines += _bottleneck_lines(bottleneck)
     lines += _queue_lines(node.jobs)
+    lines += [("run", f"{run.id}, " + "\n".join(run_lines(run))) for run in notable_runs(node)]
     lines += _tree_lines(node.topology, node.jobs)
     lines += _checkpoint_lines(node)
     if node.last_event is not None:

@@ -24,7 +24,7 @@ from greedw_daemon.runs.directory import (
     PREEMPTION_SIGNALS,
     RunDirectory,
 )
-from greedw_p2p.errors import CheckpointError, DaemonError
+from greedw_p2p.errors import DaemonError, StateDirError
 from greedw_p2p.programs.scripts.outline import Outline, save_start, with_kept_steps
 from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.programs.settings import ScriptSettings
@@ -67,7 +67,7 @@ class PreemptibleJob(RemoteJob):
                 save_start(self._recipe, Path(path))
             super().record_resume_point(step, path)
             self._shared.write(self._directory.read())
-        except (OSError, RuntimeError, CheckpointError) as error:  # PyTorch raises RuntimeError
+        except (OSError, RuntimeError, StateDirError) as error:  # PyTorch raises RuntimeError
             print_stderr(f"warning: step {step:,} is not saved in {self._shared.path}: {error}")
         newest = os.path.basename(os.fsdecode(self._shared.read().resume_path))
         for old in self._shared.path.glob(f"{CHECKPOINT_PREFIX}*"):

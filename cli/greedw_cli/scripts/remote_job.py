@@ -6,27 +6,29 @@ node lacks, as after a restart, the daemon is asked to fetch them from another m
 
 import contextlib
 import math
-import os
+import re
 import time
 from collections.abc import Callable
-from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, NoReturn, TypeVar
 
+from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList
 from greedw_cli.jobs.job_text import efficiency_text
 from greedw_cli.jobs.member_notices import MemberNotices
 from greedw_cli.scripts.step_outcome import checked_loss
-from greedw_cli.status_details import JobDetails
+from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_members
+from greedw_cli.waiting import reporting_wait, transfer_allowance_s
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.jobs.script_results import ALL_STEPS, ScriptFiles
-from greedw_daemon.programs.files import DIRECTORY as PROGRAMS_DIRECTORY
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_p2p.errors import CheckpointError, DaemonError
+from greedw_daemon.runs.script_files import ScriptFiles, open_state
+from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.programs.trained import read_model_file
+from greedw_p2p.node.status import NodeState
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.scripts.outline import Outline
 from greedw_p2p.programs.settings import MODELS_DIRECTORY, ScriptSettings
@@ -38,29 +40,54 @@ _CALL_TIMEOUT_S: Final = 60.0
 _FETCH_TIMEOUT_S: Final = 24 * 3600.0
 """The daemon ends a transfer that makes no progress, so this limit only guards against a hang."""
 
-_FETCH_DELAY_S: Final = 3.0
-"""Time that this node gets to write the results of a committed step itself."""
+_REPORT_AFTER_S: Final = 5.0
+_LOST_AFTER_S: Final = 60.0
+"""Time after which a result counts as lost if all members are connected and none has it. The time
+to write and transfer a large state is added."""
 
-_MISSING_S_MAX: Final = 600.0
-"""Time after which the script gives up on results that no reachable member delivers."""
+_NO_DAEMON: Final = "the daemon on this machine, which is not running (greedw up starts it)"
+
+_ROUTINE_WAITS: Final = (
+    "the members to compute the next step",
+    "the next losses, which arrive in groups in single-node mode",
+)
+"""Waits that may recur in every step, and are printed once per script."""
 
 ResultT = TypeVar("ResultT")
+
+
+class _Wait(NamedTuple):
+    """What a script waits for. If it ``is_local``, the daemon learns it only from the script."""
+
+    text: str
+    is_local: bool = False
 
 
 class RemoteJob:
     """Implements :class:`greedw_p2p.programs.scripts.following.ScriptJob`."""
 
     def __init__(self, directory: RunDirectory, job: str, outline: Outline) -> None:
+        record = directory.read()
         self.outline: Final = outline
-        self.allows_local_sgd: Final = directory.read().fastest
-        self._directory, self._job = directory, job
+        self.allows_local_sgd: Final = record.fastest
+        self._directory, self._run, self._job = directory, record.id, job
         self._client = ControlClient(directory.state_dir, _CALL_TIMEOUT_S, starting_s=0)
-        self._files = ScriptFiles(directory.state_dir, job)
+        self._files = ScriptFiles(directory.state_dir, self._run)
         self._model_file: ModelFile | None = None
-        self._notice, self._members = "", MemberNotices()
-        self._last_step = outline.settings.first_step
+        self._notices, self._members = set[str](), MemberNotices()
+        self._last_step = max(outline.settings.first_step, record.resume_step)
+        self._steps_done = 0
+        self._waits_for, self._missing_since_s = "", math.inf
+        self.keeps_job = False
+        """Whether the job continues when the script leaves its training early, for a restart."""
+
         self.is_abandoned = False
-        """Whether the script has given up waiting. The job then continues, for a restart."""
+        """Whether the script has given up waiting, although it has not failed itself."""
+
+    @property
+    def is_trained(self) -> bool:
+        """Whether the script has taken its last step."""
+        return self._last_step == self.settings.steps
 
     @property
     def settings(self) -> ScriptSettings:
@@ -81,15 +108,8 @@ class RemoteJob:
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
         """Return the state after a kept step; raises DaemonError."""
         snapshot = self._wait_for("state", step, lambda: self._open_state(step))
-        programs = self._directory.state_dir / PROGRAMS_DIRECTORY
         if self._model_file is None:
-            paths = programs.glob(f"*/{MODELS_DIRECTORY}/{self._job}")
-            self._model_file = read_model_file(next(paths, None))
-        if self._model_file is None:
-            raise DaemonError(
-                f"the model file of the job {self._job} is missing from {programs}",
-                hint="free up disk space, and run the script again",
-            )
+            self._model_file = self._wait_for("model file", step, self._read_model_file)
         return snapshot, self._model_file
 
     def restart_path(self, step: int) -> str:
@@ -98,10 +118,13 @@ class RemoteJob:
 
     def record_resume_point(self, step: int, path: str) -> None:
         """Record the step after which a restart continues, and release the states before it."""
-        self._directory.update(resume_step=step, resume_path=os.fsencode(path))
-        self._directory.remove_restart_files(keep=Path(path))
+        try:
+            self._directory.record_resume_point(step, path)
+        except (OSError, StateDirError) as error:
+            self._notify(f"warning: the job's earlier states stay on disk: {error}")
+            return
         with contextlib.suppress(DaemonError):  # the next release includes this one
-            self._client.call("script_release", job=self._job, step=step)
+            self._client.call("script_release", job=self._run, step=step)
 
     def requested_checkpoint(self, step: int) -> str:
         """Return "", because this job continues if its script is interrupted."""
@@ -110,9 +133,12 @@ class RemoteJob:
 
     def end(self) -> None:
         """Stop the job if the script has ended its training early."""
-        if self._last_step < self.settings.steps and not self.is_abandoned:
+        if not (self.is_trained or self.keeps_job or self.is_abandoned):
             self._last_step = self.settings.steps
-            with contextlib.suppress(DaemonError):  # the job may have ended by itself
+            with (
+                contextlib.suppress(DaemonError),  # the job may have ended by itself
+                reporting_wait(lambda: "the job must finish its current round"),
+            ):
                 self._client.call("stop", job=self._job)
                 return
             with contextlib.suppress(DaemonError):
@@ -123,13 +149,19 @@ class RemoteJob:
             )
 
     def close(self) -> None:
-        """End the job, and release all its states, because the script has ended."""
+        """End the job, because the script has ended."""
+        self.keeps_job = False
         self.end()
         with contextlib.suppress(DaemonError):
-            self._client.call("script_release", job=self._job, step=ALL_STEPS)
             if (job := self._status()) is not None and job.efficiency is not None:
                 self._members.print_waste(job)
                 print_stderr(efficiency_text(job))
+
+    def _read_model_file(self) -> ModelFile | None:
+        """Return the model file of any job of the run. No other run has the same program."""
+        program = self._directory.program_directory()
+        paths = () if program is None else program.glob(f"{MODELS_DIRECTORY}/*")
+        return next(filter(None, map(read_model_file, paths)), None)
 
     def _read_loss(self, step: int) -> float | None:
         return self._files.loss_of(step)
@@ -137,8 +169,7 @@ class RemoteJob:
     def _open_state(self, step: int) -> Snapshot | None:
         path = self._files.state_path(step)
         try:
-            snapshot = Snapshot(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
-            snapshot.verify()
+            snapshot = open_state(path)
         except FileNotFoundError:
             return self._open_checkpoint(step)
         except CheckpointError as error:
@@ -162,60 +193,111 @@ class RemoteJob:
         return stored.is_provisional and step == self.settings.steps
 
     def _wait_for(self, subject: str, step: int, read: Callable[[], ResultT | None]) -> ResultT:
-        """Wait until ``read`` returns the loss or the state of a step."""
-        next_status_s, missing_since_s = time.monotonic() + _STATUS_INTERVAL_S, math.inf
-        failures: list[str] | None = None
+        """Wait until ``read`` returns a result of a step, and explain a long wait."""
+        started_s, self._missing_since_s = time.monotonic(), math.inf
+        next_status_s = started_s + (_STATUS_INTERVAL_S if step > self._steps_done else 0)
         self._members.poll(self._status)
         while (found := read()) is None:
             self._members.poll(self._status)
-            time.sleep(_POLL_S)
-            if (now_s := time.monotonic()) < next_status_s:
+            if time.monotonic() < next_status_s:
+                time.sleep(_POLL_S)
                 continue
-            if not self._may_be_missed(step):
-                missing_since_s, failures = math.inf, None
-            elif failures is not None and now_s - missing_since_s > _MISSING_S_MAX:
-                self.is_abandoned = True
-                reasons = "; ".join(failures) or "no member that has it is connected"
-                raise DaemonError(f"the {subject} of step {step:,} cannot be fetched: {reasons}")
-            elif now_s - (missing_since_s := min(missing_since_s, now_s)) > _FETCH_DELAY_S:
-                failures = self._fetch(subject, step)
+            wait = self._obtain(subject, step)
+            if (found := read()) is not None:
+                break
+            if time.monotonic() - started_s > _REPORT_AFTER_S:
+                self._notify(f"Waiting for {wait.text} ...")
+                self._report_wait(wait.text if wait.is_local else "")
             next_status_s = time.monotonic() + _STATUS_INTERVAL_S
+        self._report_wait("")
+        self._notices &= {f"Waiting for {text} ..." for text in _ROUTINE_WAITS}
         return found
 
-    def _may_be_missed(self, step: int) -> bool:
-        """Return whether the job may have passed a step; raises DaemonError if it never will."""
-        try:
-            job = self._status()
-        except DaemonError:
-            self._notify("The daemon on this machine is not running. The script waits for it.")
-            return False
-        # A node that was down does not learn the end of a job if another job has followed it.
-        if job is None or job.state == "interrupted" or job.steps_done >= step:
-            return True
-        self._check_running(job, step)
-        return False
+    def _obtain(self, subject: str, step: int) -> _Wait:
+        """Fetch a result that the job has passed, or else return what it waits for.
 
-    def _fetch(self, subject: str, step: int) -> list[str]:
+        Raises:
+            DaemonError: the result will never come.
+        """
+        missing_since_s, self._missing_since_s = self._missing_since_s, math.inf
+        try:
+            status = fetch_status(self._client)
+        except DaemonError as error:
+            is_down = error.exit_code == Exit.NOT_RUNNING
+            return _Wait(_NO_DAEMON if is_down else f"the daemon on this machine: {error}")
+        if not status.get("prepared", True):
+            self.is_abandoned = True
+            raise DaemonError(
+                "this machine has left the cluster", hint="greedw join TOKEN joins it again"
+            )
+        known, node = convert(status, JobList), convert(status, NodeDetails)
+        job, run = self._job_in(known), known.run_named(self._run)
+        if job is not None and job.state != "interrupted" and job.steps_done < step:
+            return self._wait_of_job(job, run, step)
+        if (wait := self._fetch(subject, step)) is not None:
+            return wait
+        result = f"the {subject} of step {step:,}"
+        absent = [m.name for m in unavailable_members(node.members) if m.name != node.name]
+        if absent or node.state is not NodeState.MEMBER:
+            return _Wait(
+                f"{formatting.listing(absent or ['the cluster'])}, which may have {result}",
+                is_local=True,
+            )
+        self._missing_since_s = min(missing_since_s, time.monotonic())
+        if time.monotonic() - self._missing_since_s > _LOST_AFTER_S + transfer_allowance_s(status):
+            self._give_up(result)
+        return _Wait(f"{result}, which no member has stored yet", is_local=True)
+
+    def _wait_of_job(self, job: JobDetails, run: RunStatus | None, step: int) -> _Wait:
+        if job.state in ENDED:
+            if job.state == "stopped":
+                self._directory.set_stopped(is_stopped=True)
+            reason = f": {job.reason}" if job.reason else ""
+            raise DaemonError(f"the job {job.id} is {job.state} before step {step:,}{reason}")
+        if run is not None and run.waits_for:
+            return _Wait(run.waits_for)
+        return _Wait(_ROUTINE_WAITS[job.ways is not None and bool(job.ways.alone)])
+
+    def _fetch(self, subject: str, step: int) -> _Wait | None:
+        """Let the daemon fetch a result. Return None if no connected member has it."""
         client = ControlClient(self._directory.state_dir, _FETCH_TIMEOUT_S, starting_s=0)
         try:
-            response = client.call("script_fetch", job=self._job, step=step, subject=subject)
+            with reporting_wait(lambda: f"this machine is fetching the {subject} of step {step:,}"):
+                response = client.call("script_fetch", job=self._run, step=step, subject=subject)
         except DaemonError as error:
-            return [str(error)]
-        return list(response["failures"])
+            return _Wait(f"the daemon on this machine: {error}")
+        if response["failures"]:
+            return None
+        return _Wait(response.get("waits_for") or f"an intact copy of the {subject}", is_local=True)
 
-    def _check_running(self, job: JobDetails, step: int) -> None:
-        if job.state in ENDED:
-            reason = f": {job.reason}" if job.reason else ""
-            raise DaemonError(f"the job {self._job} is {job.state} before step {step:,}{reason}")
-        if job.state not in {"running", "preparing"}:
-            self._notify(f"The job {self._job} is {job.state}.")
+    def _give_up(self, result: str) -> NoReturn:
+        self.is_abandoned, step = True, self._directory.read().resume_step
+        self._directory.update(job=self._job, lost_after=step)
+        raise DaemonError(
+            f"no member has {result}",
+            hint=f"If a machine that is switched off has it, start that machine and attach again. "
+            f"To compute the steps after {step:,} again: greedw resume {self._run}",
+        )
 
     def _status(self) -> JobDetails | None:
         """Return the job's status, or None if the daemon does not know it; raises DaemonError."""
-        jobs = convert(fetch_status(self._client), JobList).jobs
-        return next((job for job in jobs if job.id == self._job), None)
+        return self._job_in(convert(fetch_status(self._client), JobList))
+
+    def _job_in(self, known: JobList) -> JobDetails | None:
+        """Return the run's newest job. Another machine may have resumed the run."""
+        if (run := known.run_named(self._run)) is not None and run.job is not None:
+            self._job = run.job
+        job = next((job for job in known.jobs if job.id == self._job), None)
+        self._steps_done = self.settings.steps if job is None else job.steps_done
+        return job
+
+    def _report_wait(self, waits_for: str) -> None:
+        if waits_for != self._waits_for:
+            self._waits_for = waits_for
+            self._directory.report_wait(waits_for)
 
     def _notify(self, text: str) -> None:
-        if text != self._notice:
+        """Print a notice, unless only its numbers, such as a duration, have changed."""
+        if (pattern := re.sub(r"\b[\d.,]*\d\b", "", text)) not in self._notices:
+            self._notices.add(pattern)
             print_stderr(text)
-        self._notice = text

@@ -3,30 +3,32 @@
 import contextlib
 import os
 import secrets
-import shlex
-import signal
-import subprocess
-import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from greedw_cli.console import print_stderr
+from greedw_cli import formatting
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
+from greedw_cli.jobs.job_choice import current_runs
 from greedw_cli.jobs.jobs import Fastest, Without
 from greedw_cli.jobs.program_start import Extra, Variables
-from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
+from greedw_cli.observation.status import health_of
+from greedw_cli.scripts.attachment import Attachment
+from greedw_cli.scripts.script_process import POLL_S, start_script
 from greedw_cli.setup.local_daemon import is_running
 from greedw_cli.slurm.allocation import JOB_VARIABLE, Task, run_with_srun
 from greedw_cli.slurm.tasks import run_task
+from greedw_cli.status_details import unavailable_members
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.log.history import RunState
 
-_ATTACH_BYTES: Final = 4096
-"""Size of the earlier output that ``--attach`` shows."""
+_QUORUM_WAIT_S: Final = 5.0
+"""Time that a machine gets to reach the other members after it has started or woken up."""
 
 
 def run(
@@ -45,7 +47,10 @@ def run(
         typer.Option(
             metavar="JOB",
             show_default=False,
-            help="Show the output of an earlier run. If its script has died, restart the script.",
+            help=(
+                "Show the output of an earlier run, given its id or a prefix. If its script has "
+                "died, restart the script as it was submitted."
+            ),
         ),
     ] = None,
     resume: Annotated[
@@ -104,7 +109,7 @@ def run(
         options = resume, keep_every, micro_batch, fastest, together, without, extra, variables
         if command or any(options):
             raise typer.BadParameter("takes no script and no other option", param_hint="--attach")
-        raise typer.Exit(_attach(RunDirectory.of_job(directory, attach)))
+        raise typer.Exit(_attach(connect(context, state_dir), directory, attach))
     if not command or not Path(command[0]).is_file():
         problem = f"{command[0]} is not a file" if command else "name a Python file"
         raise typer.BadParameter(problem, param_hint="SCRIPT")
@@ -120,6 +125,8 @@ def run(
         tuple(without or ()),
         fastest=fastest,
         local_steps=local_steps,
+        name=new_job_id(Path(command[0]).stem),
+        started_s=int(time.time()),
     )
     if JOB_VARIABLE in os.environ and state_dir is None and not isinstance(context.obj, Path):
         task = Task.from_environment()
@@ -127,62 +134,42 @@ def run(
             raise typer.Exit(run_task(task or run_with_srun(), record, resume=resume))
     if resume:
         raise typer.BadParameter("applies only to Slurm jobs; see --attach", param_hint="--resume")
-    member_status(connect(context, state_dir))
+    _require_quorum(connect(context, state_dir), record)
     created = RunDirectory.create(directory, record)
-    raise typer.Exit(_show(created, start_script(created), (0, 0)))
+    raise typer.Exit(Attachment(created, start_script(created), (0, 0)).follow())
 
 
 run.context_settings = {"allow_interspersed_args": False}  # type: ignore[attr-defined]
 
 
-def _attach(directory: RunDirectory) -> int:
-    sizes = [path.stat().st_size if path.exists() else 0 for path in directory.outputs]
-    record, process = directory.read(), None
-    if record.exit_code is None and not directory.is_running():
-        script = shlex.join(map(os.fsdecode, record.command))
-        print_stderr(f"Restarting {script}, which continues after step {record.resume_step:,}.")
-        process = start_script(directory)
-    shown = 0 if process else _ATTACH_BYTES
-    return _show(directory, process, (max(sizes[0] - shown, 0), max(sizes[1] - shown, 0)))
+def _require_quorum(client: ControlClient, record: RunRecord) -> None:
+    """Raise DaemonError if the cluster cannot start a job, before the script spends time."""
+    deadline_s = time.monotonic() + _QUORUM_WAIT_S
+    while health_of(node := member_status(client)) == "frozen":
+        if time.monotonic() > deadline_s:
+            absent = [m.name for m in unavailable_members(node.members) if m.name != node.name]
+            names = formatting.listing(absent or ["its other members"])
+            raise DaemonError(
+                f"the cluster has no quorum without {names}, so it cannot start a job",
+                hint="Start or reconnect the other machines; greedw status has the details.\n"
+                f"To train on this machine alone: python {record.command_line}",
+            )
+        time.sleep(POLL_S)
 
 
-def _show(
-    directory: RunDirectory, process: subprocess.Popen[bytes] | None, offsets: tuple[int, int]
-) -> int:
-    """Copy the script's output until it ends, and return its exit code."""
-    is_alive: Callable[[], bool] = (
-        directory.is_running if process is None else lambda: process.poll() is None
-    )
-    try:
-        with ScriptOutput(directory, offsets) as output:
-            has_ended = False
-            while not has_ended:
-                has_ended = not is_alive()
-                output.copy_to((sys.stdout.buffer, sys.stderr.buffer))
-                time.sleep(0 if has_ended else POLL_S)
-    except KeyboardInterrupt:
-        return _detach(directory, process)
-    record = directory.read()
-    if record.exit_code is not None:
-        return record.exit_code
-    cause = "" if process is None else f" with status {process.returncode}"
-    raise DaemonError(
-        f"the script's process has ended{cause} before the script was complete",
-        hint=record.job
-        and f"the job continues. greedw run --attach {record.job} restarts the script, and "
-        f"greedw stop {record.job} ends the job",
-    )
-
-
-def _detach(directory: RunDirectory, process: subprocess.Popen[bytes] | None) -> int:
-    """Leave the script running if it has a job, and otherwise interrupt it."""
-    if job := directory.read().job:
-        print_stderr(
-            f"\nThe script and its job continue. To see its output: greedw run --attach {job}. "
-            f"To end both: greedw stop {job}"
+def _attach(client: ControlClient, state_dir: Path, given: str) -> int:
+    run = None
+    with contextlib.suppress(DaemonError):  # a restarted script waits for the daemon
+        run = current_runs(client).run_named(given)
+    if run is not None and not run.is_local:
+        raise DaemonError(
+            f"the script of {run.id} is on {run.machine}",
+            hint=f"run there: greedw run --attach {run.id}",
+            exit_code=Exit.WRONG_USAGE,
         )
-    elif process is not None:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGTERM)
-        print_stderr("\nThe script is canceled. If its job had just started, greedw jobs shows it.")
-    return Exit.INTERRUPTED
+    directory = RunDirectory.named(state_dir, given if run is None else run.id)
+    state = directory.state() if run is None else run.state
+    has_steps = state is RunState.STOPPED and run is not None and not run.needs_job
+    if (state is RunState.INTERRUPTED or has_steps) and not directory.is_closed():
+        return Attachment.restart(directory, None if run is None else run.job).follow()
+    return Attachment.to_earlier(directory).follow()

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self
 
 from greedw_cli.jobs.program_environment import interpreter_for
-from greedw_daemon.runs.directory import RunDirectory
+from greedw_cli.setup.user_session import outliving_logout
+from greedw_daemon.runs.directory import RunDirectory, RunRecord
 from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
 from greedw_p2p.errors import DaemonError
 
@@ -20,13 +21,56 @@ _MODULE: Final = "greedw_cli.scripts.user_process"
 _READ_BYTES: Final = 2**20
 
 
-def start_script(directory: RunDirectory) -> subprocess.Popen[bytes] | None:
-    """Start the script in its own session. Return None if another command has just done so."""
+def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[bytes] | None:
+    """Start the script in its own session. Return None if it is running already.
+
+    ``job`` is the job that a restarted script follows.
+    """
+    record = directory.read()
+    interpreter = _interpreter(directory, record)
     if (lock := directory.lock()) is None:
         return None
-    record = directory.read()
+    command = outliving_logout([interpreter, "-P", "-m", _MODULE, str(directory.path), str(lock)])
+    try:
+        directory.update(
+            name=record.id,
+            job=job,
+            interpreter=os.fsencode(interpreter),
+            exit_code=None,
+            has_failed=False,
+            waits_for="",
+            lost_after=record.lost_after if job == record.job else None,
+        )
+        directory.set_stopped(is_stopped=False)
+        with directory.outputs[0].open("ab") as stdout, directory.outputs[1].open("ab") as stderr:
+            process = subprocess.Popen(  # noqa: S603 - interpreter from the local settings
+                command,
+                cwd=record.directory,
+                env=_environment(record),
+                stdout=stdout,
+                stderr=stdout if os.path.sameopenfile(1, 2) else stderr,
+                pass_fds=(lock,),
+                start_new_session=True,
+            )
+        directory.record_process(process.pid)
+    except OSError as error:
+        name = f": {os.fsdecode(error.filename)}" if error.filename else ""
+        raise DaemonError(f"the script cannot be started: {error.strerror}{name}") from error
+    finally:
+        os.close(lock)
+    return process
+
+
+def _interpreter(directory: RunDirectory, record: RunRecord) -> str:
+    """Return the script's interpreter. A restart ignores later edits of its declared packages."""
+    is_own = directory.state_dir.stat().st_uid == os.geteuid()
+    if record.job and is_own and os.path.exists(record.interpreter):
+        return os.fsdecode(record.interpreter)
     script = Path(os.fsdecode(os.path.join(record.directory, record.command[0])))
-    interpreter = interpreter_for(script, directory.state_dir)
+    return interpreter_for(script, directory.state_dir)
+
+
+def _environment(record: RunRecord) -> dict[str, str]:
     given = dict(one.split(b"=", 1) for one in record.variables if b"=" in one) | record.environment
     decoded = {os.fsdecode(name): os.fsdecode(value) for name, value in given.items()}
     environment = os.environ | decoded | PYTHON_VARIABLES
@@ -37,22 +81,7 @@ def start_script(directory: RunDirectory) -> subprocess.Popen[bytes] | None:
             "COLUMNS": columns,
             "TQDM_NCOLS": columns,
         } | environment
-    is_one_stream = os.path.sameopenfile(1, 2)
-    try:
-        with directory.outputs[0].open("ab") as stdout, directory.outputs[1].open("ab") as stderr:
-            return subprocess.Popen(  # noqa: S603 - interpreter from the local settings
-                [interpreter, "-P", "-m", _MODULE, directory.path],
-                cwd=record.directory,
-                env=environment,
-                stdout=stdout,
-                stderr=stdout if is_one_stream else stderr,
-                pass_fds=(lock,),
-                start_new_session=True,
-            )
-    except OSError as error:
-        raise DaemonError(f"the script cannot be started: {error}") from error
-    finally:
-        os.close(lock)
+    return environment
 
 
 class ScriptOutput:

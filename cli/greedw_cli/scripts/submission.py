@@ -1,5 +1,6 @@
 """Submits a script's job from the user's process, at the script's first training step."""
 
+import json
 import os
 import re
 import secrets
@@ -19,7 +20,7 @@ from greedw_cli.jobs.program_start import PackedProgram, upload_program
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.jobs.mode_choice import ModeName
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_p2p.errors import DaemonError
+from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.programs.bundle import collect
 from greedw_p2p.programs.declared_requirements import read_declaration
 from greedw_p2p.programs.file_access import FileAccesses, FileRecorder
@@ -69,6 +70,7 @@ class ScriptSubmission:
         settings, orders = outline.settings, recipe.orders
         request |= {
             "program_name": self._script.name,
+            "run": self._record.id,
             "steps": settings.steps,
             "batch": min(orders.batch_size * settings.accumulate, orders.samples),
             "precision": settings.precision,
@@ -81,9 +83,19 @@ class ScriptSubmission:
             print_stderr(f"--fastest is not used, and the training is exact: {obstacle}.")
         elif self._record.fastest:
             request |= {"fastest": True, "local_steps": self._record.local_steps}
+        # The record names the submission first, in case this process dies before the response.
+        self._directory.update(
+            outline=pack(outline), request=json.dumps(request).encode(), program=request["program"]
+        )
         submission = Submission(client, "train", request)
-        response = submission.send(can_use_fastest=lambda: not recipe.local_sgd_obstacle())
+        try:
+            response = submission.send(can_use_fastest=lambda: not recipe.local_sgd_obstacle())
+        except DaemonError as error:
+            if error.exit_code not in {Exit.NOT_RUNNING, Exit.UNREACHABLE}:  # no job has started
+                self._directory.update(request=b"")
+            raise
         job, choice = str(response["job"]), response.get("local_steps")
+        self._directory.update(job=job)
         if choice and choice["best"] == ModeName.LOCAL_SGD:
             print_stderr(
                 "The script gets each round's mean loss, and its checkpoints have no optimizer "

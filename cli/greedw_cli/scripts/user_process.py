@@ -1,9 +1,11 @@
 """The process in which the user's script runs, and the submission of its job."""
 
 import os
+import signal
 import sys
 import warnings
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -11,11 +13,15 @@ import msgspec
 from greedw_cli.console import print_stderr, report_error
 from greedw_cli.scripts.preemption import PLAIN_SUFFIX, PreemptibleJob
 from greedw_cli.scripts.remote_job import RemoteJob
+from greedw_cli.scripts.script_input import use_attached_input
 from greedw_cli.scripts.submission import ScriptSubmission
+from greedw_cli.scripts.submitted_files import SubmittedFiles, changed_files
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
+from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.parent_death import die_with_parent
-from greedw_p2p.errors import GreedwError
-from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.errors import GreedwError, MalformedMessageError
+from greedw_p2p.programs.bundle import unpack as unpack_bundle
+from greedw_p2p.programs.errors import ProgramError, format_names
 from greedw_p2p.programs.scripts.following import Following
 from greedw_p2p.programs.scripts.outline import Outline, load_start, with_kept_steps
 from greedw_p2p.programs.scripts.recipe import Recipe
@@ -31,34 +37,96 @@ class _UserRun:
         self._directory, self._record = directory, directory.read()
         self._script = Path(os.path.abspath(os.fsdecode(self._record.command[0])))
         self._job: RemoteJob | ScriptSubmission
-        if self._record.job:
-            self._follow(self._record.job, unpack(self._record.outline, Outline))
+        self._is_restart, self._has_begun, self._is_terminated = (
+            bool(self._record.job),
+            False,
+            False,
+        )
+        self._submitted = SubmittedFiles(self._changed_files() if self._is_restart else {})
+        if self._is_restart:
+            self._follow(self._record.job, unpack(self._record.outline, Outline)).keeps_job = True
         else:
             self._job = ScriptSubmission(directory, self._script)
 
     def run(self) -> int:
-        """Run the script, end its job, and record and return its exit code."""
+        """Run the script, and return its exit code. If that ends the run, record it."""
         record = self._record
         if record.shared:
             die_with_parent(os.getppid())
             warnings.filterwarnings("ignore", "The `srun` command is available")  # from Lightning
+        else:
+            use_attached_input(self._directory)
+            signal.signal(signal.SIGTERM, self._terminate)
+            os.register_at_fork(
+                after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL)
+            )
         point = ResumePoint(record.resume_step, os.fsdecode(record.resume_path))
         session = ScriptSession(False, self._begin, resume_point=point if point.step else None)
         sys.argv = list(map(os.fsdecode, record.command))
-        code = _exit_code_of(lambda: run_script(session, self._script, record.seed), self._script)
-        if isinstance(self._job, RemoteJob) and self._job.is_abandoned:
-            return code
+        self._submitted.install()
+        source, process = self._submitted.content_of(self._script), os.getpid()
+        code = _exit_code_of(
+            partial(run_script, session, self._script, record.seed, source), self._script
+        )
+        if os.getpid() == process and not self._is_interrupted(code):
+            self._end_run(code)
+        return 1 if code is None else code
+
+    def _is_interrupted(self, code: int | None) -> bool:
+        """Return whether the run and its job stay as they are, although the script has ended."""
+        job = self._job
+        if self._is_terminated or self._directory.is_stopped:
+            return True
+        if not isinstance(job, RemoteJob):
+            return False
+        is_complete = self._has_begun and code is not None and (job.is_trained or not code)
+        return job.is_abandoned or (self._is_restart and not is_complete)
+
+    def _end_run(self, code: int | None) -> None:
         if isinstance(self._job, RemoteJob):
             self._job.close()
-        elif not code and not record.resume_step:
+        elif code == 0 and not self._record.resume_step:
             print_stderr(f"warning: {self._script.name} has ended without starting a job")
-        self._directory.update(exit_code=code)
-        return code
+        self._directory.update(exit_code=1 if code is None else code, has_failed=code is None)
+        if code is not None:
+            self._directory.remove_restart_files()
+
+    def _terminate(self, number: int, _frame: object) -> None:
+        """Exit without ending the job: the machine may be shutting down."""
+        self._is_terminated = True
+        if isinstance(self._job, RemoteJob):
+            self._job.keeps_job = True
+        raise SystemExit(128 + number)
+
+    def _changed_files(self) -> dict[str, bytes]:
+        program, working = (
+            self._directory.program_directory(),
+            Path(os.fsdecode(self._record.directory)),
+        )
+        try:
+            bundle = unpack_bundle(b"" if program is None else (program / PACKED).read_bytes())
+        except (OSError, MalformedMessageError):
+            print_stderr("warning: the submitted source is not stored, so the current files run")
+            return {}
+        if changed := changed_files(bundle, self._script, working):
+            names = format_names(sorted(map(os.path.relpath, changed)))
+            print_stderr(f"note: the script uses the submitted version of {names}")
+        return changed
+
+    def _check_restart(self, outline: Outline, recipe: Recipe) -> None:
+        try:
+            outline.check_structure(recipe)
+            outline.check_samples(recipe)
+        except ProgramError as error:
+            raise ProgramError(
+                str(error), hint="restore the data and the packages that it was submitted with"
+            ) from error
 
     def _begin(self, recipe: Recipe) -> Following:
         if isinstance(self._job, RemoteJob):
-            self._job.outline.check_structure(recipe)
-            self._job.outline.check_samples(recipe)
+            self._check_restart(self._job.outline, recipe)
+            self._submitted.end_setup()
+            self._has_begun = True
             return Following(recipe, self._job)
         if self._record.resume_step:  # a new job continues a run of an earlier Slurm job
             self._load_checkpoint(recipe)
@@ -87,7 +155,7 @@ class _UserRun:
             load_start(recipe, path, with_model=True)
 
     def _follow(self, job: str, outline: Outline, recipe: Recipe | None = None) -> RemoteJob:
-        # The script may now outlive the command, and must not read the shell's input.
+        # The script may now outlive the command, so only ``sys.stdin`` may read the terminal.
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         if self._record.shared and recipe is not None:
             self._job = PreemptibleJob(self._directory, job, outline, recipe)
@@ -96,14 +164,15 @@ class _UserRun:
         return self._job
 
 
-def _exit_code_of(run: Callable[[], None], script: Path) -> int:
-    """Run a script, and report its end as ``python`` would."""
+def _exit_code_of(run: Callable[[], None], script: Path) -> int | None:
+    """Run a script, and report its end as ``python`` would. Return None after an exception."""
     try:
         run()
     except SystemExit as error:
         if error.code is None or isinstance(error.code, int):
             return error.code or 0
         print_stderr(str(error.code))
+        return 1
     except GreedwError as error:
         report_error(str(error), getattr(error, "hint", ""))
     except BaseException as error:  # noqa: BLE001 - reported like an uncaught exception
@@ -113,8 +182,16 @@ def _exit_code_of(run: Callable[[], None], script: Path) -> int:
         sys.excepthook(type(error), error.with_traceback(frames), frames)
     else:
         return 0
-    return 1
+    return None
+
+
+def _keep_lock_private(lock: int) -> None:
+    """Keep the script's child processes from holding the run's lock after the script has ended."""
+    os.set_inheritable(lock, False)
+    held = [lock]
+    os.register_at_fork(after_in_child=lambda: os.close(held.pop()) if held else None)
 
 
 if __name__ == "__main__":
+    _keep_lock_private(int(sys.argv[2]))
     sys.exit(_UserRun(RunDirectory(Path(sys.argv[1]))).run())

@@ -5,16 +5,19 @@ from typing import Final, NamedTuple
 
 from greedw_cli import formatting
 from greedw_cli.jobs.job_text import live_loss_text, loss_text, scores_text, skipped_text, terms_of
+from greedw_cli.jobs.run_text import run_of_newest_job
 from greedw_cli.observation.status import HEALTHY, health_of, status_lines
 from greedw_cli.status_details import JobDetails, NodeDetails, newest_job, unavailable_members
+from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.explain.responses import BottleneckStatus
 from greedw_p2p.jobs.kinds import PROGRAM, is_pagerank
 from greedw_p2p.jobs.spec import Reduction
+from greedw_p2p.log.history import RunState
 
 ENDED: Final = frozenset({"finished", "stopped", "failed", "paused", "interrupted"})
 
 _TONES: Final = {
-    "healthy": "good", "ready": "good", "finished": "good",
+    "healthy": "good", "ready": "good", "finished": "good", "finishing": "good",
     "frozen": "bad", "failed": "bad", "no daemon": "bad", "no answer": "bad",
     "stopped": "calm", "preparing": "calm", "joining": "calm", "starting": "calm", "new": "calm",
 }  # fmt: skip
@@ -23,10 +26,18 @@ _TONES: Final = {
 _ROUTINE_LABELS: Final = frozenset(
     {
         "members", "outbound", "excluded", "job", "work", "balance", "tree", "checkpoint",
-        "devices", "last event", "next", "warning", "queue",
+        "devices", "last event", "next", "warning", "queue", "run",
     }
 )  # fmt: skip
 """Labels of ``greedw status`` lines that report no problem or appear elsewhere on the page."""
+
+_SCRIPT_OUTCOMES: Final = {
+    RunState.FINISHING: "still evaluates or saves",
+    RunState.INTERRUPTED: "was interrupted, and may not have saved its model",
+    RunState.STOPPED: "was stopped, and may not have saved its model",
+    RunState.FAILED: "has failed",
+    RunState.FINISHED: "is complete",
+}
 
 _LAST_CLAUSE: Final = re.compile(r"(?:(.*)[.;] )?(.*)", re.DOTALL)
 
@@ -72,15 +83,23 @@ def headline_of(node: NodeDetails) -> Headline:
         ready += " is ready" if members == 1 else " are ready"
         return headline("ready" if health == HEALTHY else health, f"{ready}. No job is running.")
     if job.state in ENDED:
-        # The cluster is also healthy after a job was stopped, so prefer the job's state.
-        word = job.state if health in {HEALTHY, job.state} else health
-        ended = headline(word, _ended_text(job))
-        has_warnings = bool(job.lesson or job.skips)
-        return ended._replace(tone="warn") if has_warnings and ended.tone == "good" else ended
+        return _ended_headline(node, job, health)
     if job.state in {"preparing", "queued"}:
         activity = "the machines are loading data and compiling kernels"
         return headline("preparing", f"{display_name(job)} is starting: {activity}.")
     return headline(health, _running_text(node, job, members - unavailable, machines))
+
+
+def _ended_headline(node: NodeDetails, job: JobDetails, health: str) -> Headline:
+    run = run_of_newest_job(node)
+    if run is not None and run.state != job.state and run.state in _SCRIPT_OUTCOMES:
+        text = f"The training has ended. The script on {run.machine} {_SCRIPT_OUTCOMES[run.state]}."
+        return headline(run.state if health == HEALTHY else health, text)
+    # The cluster is also healthy after a job was stopped, so prefer the job's state.
+    word = job.state if health in {HEALTHY, job.state} else health
+    ended = headline(word, _ended_text(job))
+    has_warnings = bool(job.lesson or job.skips)
+    return ended._replace(tone="warn") if has_warnings and ended.tone == "good" else ended
 
 
 def _running_text(node: NodeDetails, job: JobDetails, available: int, machines: str) -> str:
@@ -181,6 +200,8 @@ def next_steps(node: NodeDetails, *, has_checkpoint: bool = True) -> list[NextSt
             NextStep("Invite a machine", "greedw invite"),
             NextStep("Then, on that machine", "greedw join TOKEN"),
         ]
+    if (run := run_of_newest_job(node)) is not None and job.state in ENDED:
+        return _run_steps(run)
     if job.state not in ENDED:
         return []
     is_ranking = is_pagerank(job.kind)
@@ -200,6 +221,12 @@ def next_steps(node: NodeDetails, *, has_checkpoint: bool = True) -> list[NextSt
         _, resume = _split_reason(job)
         steps += [resume] if job.state == "failed" else [resume, save]
     return steps
+
+
+def _run_steps(run: RunStatus) -> list[NextStep]:
+    if run.is_closed or run.state is RunState.FINISHING:
+        return [NextStep(f"Read the output on {run.machine}", f"greedw run --attach {run.id}")]
+    return [NextStep(f"Complete the run on {run.machine}", f"greedw resume {run.id}")]
 
 
 def display_name(job: JobDetails) -> str:

@@ -15,6 +15,7 @@ from greedw_cli import formatting
 from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.jobs.job_history import CurveHistory, seconds_left
 from greedw_cli.jobs.job_text import terms_of
+from greedw_cli.jobs.run_text import notable_runs, run_note
 from greedw_cli.observation import event_text
 from greedw_cli.observation.status import unavailable_text
 from greedw_cli.status_details import PARTICIPATING_STATES, JobDetails, NodeDetails, newest_job
@@ -117,6 +118,7 @@ class DashboardView:
             "headline": status_text.headline_of(node),
             "trouble": status_text.problems_of(node, self._bottleneck),
             "steps": status_text.next_steps(node, has_checkpoint=self._has_checkpoint(job)),
+            "runs": [(run, run_note(run)) for run in notable_runs(node)],
             "node": node,
             "alone": "" if job is None or job.ways is None else job.ways.alone,
             "members": self._members(node, job),

@@ -199,6 +199,12 @@ class CheckpointStore:
                 if stored.is_provisional:
                     self._remove(stored.path)
 
+    def remove_older(self, job: JobId) -> None:
+        """Remove all but the newest checkpoint of a job; raises CheckpointError."""
+        with self._write_lock, self._wrap_removal_errors():
+            for stored in [s for s in _readable(self.root / job) if not s.is_provisional][1:]:
+                self._remove(stored.path)
+
     # -- reading --------------------------------------------------------------------------------
 
     def newest(

@@ -9,10 +9,8 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
-from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import EntryIndex
@@ -54,12 +52,11 @@ class CheckpointWriter:
 
     def __init__(
         self,
-        store: CheckpointStore,
+        write: Callable[[Checkpoint, Snapshot | None, int], object],
         notify: Callable[[CheckpointEnded], None],
-        after_write: Callable[[Checkpoint, Path], None] = lambda _checkpoint, _path: None,
     ) -> None:
-        """``after_write`` is called in the writing thread, with the checkpoint's directory."""
-        self._store, self._after_write = store, after_write
+        """``write`` is called in a thread, like ``CheckpointStore.write``."""
+        self._write = write
         self._notify = notify
         self._awaiting_snapshot: deque[tuple[asyncio.Future[Snapshot | str], Checkpoint, int]] = (
             deque()
@@ -69,9 +66,15 @@ class CheckpointWriter:
         """The most recent final checkpoint whose write failed."""
 
         self._retry_timer: asyncio.TimerHandle | None = None
-        self._is_writing = False
+        self._writing: _WriteRequest | None = None
         self._idle = asyncio.Event()
         self._idle.set()
+
+    @property
+    def pending(self) -> list[Checkpoint]:
+        """The checkpoints that are being written, or wait for their turn or their snapshots."""
+        queued = [request.checkpoint for request in (self._writing, *self._queue) if request]
+        return queued + [checkpoint for _, checkpoint, _ in self._awaiting_snapshot]
 
     def write(self, checkpoint: Checkpoint, snapshot: Snapshot | None, keep: int) -> None:
         """Start writing a checkpoint, or queue it behind the write in progress.
@@ -85,7 +88,7 @@ class CheckpointWriter:
             replaces = (*replaced.replaces, replaced.checkpoint.index)
         self._queue.append(_WriteRequest(checkpoint, snapshot, keep, replaces))
         self._idle.clear()
-        if not self._is_writing:
+        if self._writing is None:
             self._write_next()
 
     def write_when_saved(
@@ -121,16 +124,14 @@ class CheckpointWriter:
 
     def _write_next(self) -> None:
         request = self._queue.popleft() if self._queue else None
-        self._is_writing = request is not None
+        self._writing = request
         if request is None:
             self._idle.set()
             return
-        writing = asyncio.get_running_loop().run_in_executor(None, self._write, request)
+        writing = asyncio.get_running_loop().run_in_executor(
+            None, self._write, request.checkpoint, request.snapshot, request.keep
+        )
         writing.add_done_callback(lambda done: self._on_written(request, done.exception()))
-
-    def _write(self, request: _WriteRequest) -> None:
-        path = self._store.write(request.checkpoint, request.snapshot, request.keep)
-        self._after_write(request.checkpoint, path)
 
     def _on_written(self, request: _WriteRequest, error: BaseException | None) -> None:
         reason = ""
@@ -153,7 +154,7 @@ class CheckpointWriter:
         request, self._failed_request = self._failed_request, None
         if request is None:
             return
-        if self._is_writing:
+        if self._writing is not None:
             self._failed_request = request
             self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self._retry)
             return

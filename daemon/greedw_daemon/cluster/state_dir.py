@@ -272,7 +272,7 @@ class StateDir:
 
     def history(self) -> JobHistory | None:
         """Return the job history, or None if none was written."""
-        return self._read_record(HISTORY, _HISTORY_MAGIC, JobHistory)
+        return read_history(self.path)
 
     def write_history(self, history: JobHistory) -> None:
         """Durably replace the job history."""
@@ -297,16 +297,7 @@ class StateDir:
         self._write_json(EVICTED, EvictedNodes(SCHEMA, nodes))
 
     def _read_record(self, name: str, magic: bytes, kind: type[RecordT]) -> RecordT | None:
-        data = self._read(name)
-        if data is None:
-            return None
-        head, body = len(magic), len(magic) + DIGEST_BYTES
-        if data[:head] != magic or data[head:body] != _checksum(data[body:]):
-            raise damaged_file_error(self.path / name, "its checksum does not match")
-        try:
-            return unpack(data[body:], kind)
-        except MalformedMessageError as error:
-            raise damaged_file_error(self.path / name, str(error)) from error
+        return _read_record(self.path / name, magic, kind)
 
     def _read_json(self, name: str, kind: type[StructT]) -> StructT | None:
         data = self._read(name)
@@ -437,6 +428,24 @@ def _parse_json(path: Path, data: bytes, kind: type[StructT]) -> StructT:
 
 def _format_json(value: msgspec.Struct) -> bytes:
     return msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n"
+
+
+def read_history(state_dir: Path) -> JobHistory | None:
+    """Return the job history without locking the directory; raises StateDirError."""
+    return _read_record(state_dir / HISTORY, _HISTORY_MAGIC, JobHistory)
+
+
+def _read_record(path: Path, magic: bytes, kind: type[RecordT]) -> RecordT | None:
+    data = read_file(path)
+    if data is None:
+        return None
+    head, body = len(magic), len(magic) + DIGEST_BYTES
+    if data[:head] != magic or data[head:body] != _checksum(data[body:]):
+        raise damaged_file_error(path, "its checksum does not match")
+    try:
+        return unpack(data[body:], kind)
+    except MalformedMessageError as error:
+        raise damaged_file_error(path, str(error)) from error
 
 
 def _encode_record(magic: bytes, record: Record) -> bytes:

@@ -1,12 +1,18 @@
-"""The job history: records of recent jobs, persisted across incarnations of this node."""
+"""The job history: recent jobs and runs, persisted across incarnations of this node.
+
+The log repeats only the newest job. A node that was down learns the end of the others from its
+peers' histories.
+"""
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
+from itertools import dropwhile
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from greedw_daemon.cluster.state_dir import StateDir
+from greedw_daemon.cluster.state_dir import StateDir, read_history
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.errors import DaemonError, StateDirError
@@ -14,9 +20,17 @@ from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.goodput import ASSUMED_NOISE_BATCHES
 from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.log.audit_report import audit
-from greedw_p2p.log.history import JOB_HISTORY_MAX, DataSummary, JobHistory, JobRecord
+from greedw_p2p.log.history import (
+    JOB_HISTORY_MAX,
+    DataSummary,
+    JobHistory,
+    JobRecord,
+    RunSummary,
+    unwitnessed_after,
+)
 from greedw_p2p.node.reporting.report import job_status
 from greedw_p2p.programs.settings import DIGEST_LAYOUT
+from greedw_p2p.wire.messages import GetHistory, HistoryUpdate
 
 INTERRUPTED: Final = "interrupted"
 """Displayed state of a job that was still running in this node's last record of it."""
@@ -35,6 +49,7 @@ class JobHistoryStore:
         self._directory = directory
         self._records: dict[JobId, JobRecord] = {}
         self._data_descriptions: dict[JobId, DataSummary] = {}
+        self.runs: dict[JobId, RunSummary] = {}
         self._is_dirty = False
         self._is_failing = False
         self._write_task: asyncio.Task[None] | None = None
@@ -47,6 +62,7 @@ class JobHistoryStore:
         if history is not None:
             self._records = {record.state.spec.id: record for record in history.jobs}
             self._data_descriptions = {found.job: found for found in history.data}
+            self.runs = {run.id: run for run in history.runs}
 
     def on_commit(self, job: JobState | None, records: Callable[[], Iterable[JobRecord]]) -> None:
         """Record the end of a job once. ``records`` returns the node's current job records."""
@@ -58,10 +74,58 @@ class JobHistoryStore:
 
     def update(self, records: Iterable[JobRecord]) -> None:
         """Merge the node's job records, oldest first, and schedule a write."""
+        records = list(records)
         for record in records:
-            job = record.state.spec.id
-            known = self._records.pop(job, None)
-            self._records[job] = record if known is None else _prefer_complete(known, record)
+            job, known = record.state.spec.id, self._records.get(record.state.spec.id)
+            is_outdated = record is not records[-1] and not _has_ended(record)
+            if known is None or not (is_outdated and _has_ended(known)):
+                self._records[job] = record if known is None else _prefer_complete(known, record)
+        self._save()
+
+    def states(self) -> list[JobState]:
+        """Return the last known state of each job, oldest first."""
+        return [record.state for record in self._records.values()]
+
+    def request(self) -> GetHistory:
+        """Return the request for the jobs and runs that a peer knows better."""
+        ended = (job for job, record in self._records.items() if _has_ended(record))
+        return GetHistory(tuple(ended), tuple((r.id, r.version) for r in self.runs.values()))
+
+    def reply_to(self, request: GetHistory) -> HistoryUpdate | None:
+        """Return what a peer lacks, or None."""
+        known, versions, jobs = set(request.jobs), dict(request.runs), list(self._records)
+        if not known.isdisjoint(jobs) and len(known) >= JOB_HISTORY_MAX - 1:
+            jobs = list(dropwhile(lambda job: job not in known, jobs))  # it has discarded these
+        records = (self._records[job] for job in jobs if job not in known)
+        ended = tuple(record.state for record in records if _has_ended(record))
+        runs = tuple(run for run in self.runs.values() if run.version > versions.get(run.id, -1))
+        return HistoryUpdate(runs, ended, tuple(jobs)) if runs or ended else None
+
+    def merge(self, update: HistoryUpdate, current: Container[JobId] = ()) -> list[RunSummary]:
+        """Add the ends of jobs, except ``current`` ones, and return the runs that have changed."""
+        order, records = list(self._records), dict(self._records)
+        for state in update.jobs:
+            job, known = state.spec.id, records.get(state.spec.id)
+            if job in current or (known is not None and _has_ended(known)):
+                continue
+            missed, before = ((), None) if known is None else (known.unwitnessed, known.state)
+            records[job] = JobRecord(state, None, unwitnessed_after(missed, before, state))
+            if known is None:
+                later = dropwhile(job.__ne__, update.order)
+                order.insert(next((order.index(j) for j in later if j in order), len(order)), job)
+        runs = dict(self.runs)
+        for run in update.runs:
+            if run.id not in runs or run.version > runs[run.id].version:
+                runs[run.id] = run
+        by_importance = sorted(runs.values(), key=lambda r: (not r.is_closed, r.started_s, r.id))
+        runs = {run.id: run for run in by_importance[-JOB_HISTORY_MAX:]}
+        changed = [run for run in runs.values() if run != self.runs.get(run.id)]
+        if changed or records != self._records:
+            self._records, self.runs = {job: records[job] for job in order}, runs
+            self._save()
+        return changed
+
+    def _save(self) -> None:
         while len(self._records) > JOB_HISTORY_MAX:
             del self._records[next(iter(self._records))]
         self._is_dirty = True
@@ -100,7 +164,9 @@ class JobHistoryStore:
         Raises:
             DaemonError: neither contains the job.
         """
-        known = {**self._records, **{record.state.spec.id: record for record in records}}
+        current = list(records)
+        valid = (record for record in current if record is current[-1] or _has_ended(record))
+        known = {r.state.spec.id: r for r in (*current, *self._records.values(), *valid)}
         found = known.get(JobId(job))
         if found is None:
             raise DaemonError(
@@ -143,7 +209,9 @@ class JobHistoryStore:
             while self._is_dirty:
                 self._is_dirty = False
                 history = JobHistory(
-                    tuple(self._records.values()), tuple(self._data_descriptions.values())
+                    tuple(self._records.values()),
+                    tuple(self._data_descriptions.values()),
+                    tuple(self.runs.values()),
                 )
                 await asyncio.to_thread(self._directory.write_history, history)
                 self._is_failing = False
@@ -155,6 +223,15 @@ class JobHistoryStore:
             self._is_failing = True
         finally:
             self._write_task = None
+
+
+def stored_status_entries(state_dir: Path) -> list[dict[str, Any]]:
+    """Return the status entries of the jobs in a history file; none if it is unreadable."""
+    try:
+        history = read_history(state_dir)
+    except StateDirError:
+        return []
+    return [] if history is None else list(map(_status_entry, history.jobs))
 
 
 def _trains_the_same(one: JobSpec, other: JobSpec) -> bool:
@@ -179,6 +256,10 @@ def _trains_the_same(one: JobSpec, other: JobSpec) -> bool:
 
 def _step_size(spec: JobSpec) -> int:
     return spec.batch if spec.local is None else spec.micro_batch_size
+
+
+def _has_ended(record: JobRecord) -> bool:
+    return record.state.phase is not JobPhase.RUNNING
 
 
 def _prefer_complete(known: JobRecord, record: JobRecord) -> JobRecord:

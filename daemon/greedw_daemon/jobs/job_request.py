@@ -13,7 +13,7 @@ from greedw_daemon.jobs.local_sgd_request import (
 )
 from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.ids import NO_CONTENT, ContentDigest, JobId, NodeId
+from greedw_p2p.ids import NO_CONTENT, ContentDigest, JobId, JobIdField, NodeId
 from greedw_p2p.jobs.job import DataSetInfo, GraphOptions
 from greedw_p2p.jobs.kinds import (
     ADAM_LEARNING_RATE,
@@ -128,6 +128,10 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Digest of a previously uploaded program. ``program_name`` is its file name."""
 
     program_name: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
+    run: JobIdField | None = None
+    """The run of a script. The job gets its id, unless the submission ``is_repeated``."""
+
+    is_repeated: bool = False
     program_bytes: int = 0
     """Size of the packed program. Set by the daemon."""
 

@@ -110,14 +110,16 @@ class JobTable:
         Raises:
             DaemonError: preparation failed; the job has been discarded.
         """
-        job, data_dir = new_job_id(request.name), request.data_dir
+        job, data_dir, run = new_job_id(request.name), request.data_dir, None
+        if isinstance(request, JobRequest) and request.run is not None:
+            job, run = (job, request.run) if request.is_repeated else (request.run, None)
         excluded_nodes = request.without if isinstance(request, JobRequest) else ()
         async with self._registered(job, request.kind, excluded_nodes) as active_job:
             if isinstance(request, JobRequest) and request.program:
                 programs, me = self._context.programs, self._context.me.node
                 request, data_dir = await programs.prepare_uploaded(request, job, me)
             data_info = await active_job.probe_data(request.kind, data_dir, request.data_use())
-            spec = request.spec(job, data_info)
+            spec = msgspec.structs.replace(request.spec(job, data_info), continued_run=run)
             return spec, await active_job.initialise(spec), data_info.description
 
     async def prepare_all_reduce(

@@ -17,7 +17,7 @@ from greedw_daemon.jobs.job_request import (
 )
 from greedw_daemon.jobs.local_sgd_request import LOCAL_STEPS_MAX
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
-from greedw_p2p.ids import JobId
+from greedw_p2p.ids import JobId, JobIdField
 from greedw_p2p.jobs.kinds import PROGRAM, training_kinds
 from greedw_p2p.jobs.spec import EPOCHS_MAX, JobSpec, JobState
 from greedw_p2p.limits import TEXT_CHARS_MAX
@@ -51,6 +51,8 @@ class ResumeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     without: ExcludedMembers = ()
     all_members: bool = False
     steps: Steps | None = None
+    run: JobIdField | None = None
+    """A run to continue for its script, instead of ``job``."""
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
@@ -135,13 +137,25 @@ def resumed_spec(stored: StoredCheckpoint, request: ResumeRequest) -> JobSpec:
         learning_rate=request.learning_rate or spec.learning_rate,
         first_round=job.next_round,
         resumed_from=spec.id,
+        continued_run=None,
         target_accuracy=0.0 if job.has_reached_target else spec.target_accuracy,
         target_loss=0.0 if job.has_reached_target else spec.target_loss,
     )
 
 
+def continued_spec(spec: JobSpec, rounds_done: int) -> JobSpec:
+    """Return the spec of the job that continues a job's run after some rounds."""
+    return msgspec.structs.replace(
+        spec,
+        id=new_job_id(spec.id.rpartition("-")[0]),
+        first_round=rounds_done,
+        resumed_from=spec.id,
+        continued_run=spec.run,
+    )
+
+
 def resume_reply(
-    spec: JobSpec, stored: StoredCheckpoint, warnings: tuple[str, ...]
+    spec: JobSpec, checkpoint: Path, written_s: int, warnings: tuple[str, ...]
 ) -> dict[str, Any]:
     """Return the reply to a resume command."""
     return {
@@ -149,8 +163,8 @@ def resume_reply(
         "resumed_from": spec.resumed_from,
         "round": spec.first_round,
         "rounds": spec.rounds,
-        "checkpoint": str(stored.path),
-        "checkpoint_written": stored.manifest.written_s,
+        "checkpoint": str(checkpoint),
+        "checkpoint_written": written_s,
         "warnings": list(warnings),
     }
 

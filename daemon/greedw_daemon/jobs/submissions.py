@@ -34,12 +34,16 @@ from greedw_daemon.jobs.provisional_results import BUSY_STATES, ProvisionalResul
 from greedw_daemon.jobs.resumption import (
     ResumeRequest,
     choose_checkpoint,
+    continued_spec,
     resume_reply,
     resume_warnings,
     resumed_spec,
 )
 from greedw_daemon.jobs.snapshots import open_checkpoint
 from greedw_daemon.pending_requests import SEE_STATUS, Requests
+from greedw_daemon.runs.continuation import find_continuation
+from greedw_daemon.runs.registry import RunRegistry
+from greedw_daemon.runs.script_results import ScriptResults
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.config import Config
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
@@ -87,6 +91,8 @@ class JobSubmitter:
         provisional: ProvisionalResults,
         *,
         last_checkpoint: LastCheckpoint,
+        runs: RunRegistry,
+        results: ScriptResults,
         status: Callable[[], dict[str, Any]],
     ) -> None:
         """Store the collaborators. ``status`` returns the node's status, including all jobs."""
@@ -99,6 +105,7 @@ class JobSubmitter:
         self._history = history
         self._provisional = provisional
         self._last_checkpoint = last_checkpoint
+        self._runs, self._results = runs, results
         self._status = status
         self._turn = asyncio.Lock()
 
@@ -125,6 +132,7 @@ class JobSubmitter:
             if request.chooses_mode:
                 request, choice = await self._choose_mode(request)
         spec, state, description = await self._jobs.prepare(request)
+        self._results.pin(spec)
         self._history.set_data_description(spec.id, description)
         cost = self._jobs.round_us(spec.id), self._jobs.fixed_units(spec.id)
         await self._submit(spec, state, may_queue=may_queue)
@@ -170,6 +178,8 @@ class JobSubmitter:
             if job["saving"] and job["id"].startswith(request.job) and not request.checkpoint:
                 await self._last_checkpoint.wait(job["id"], monotonic_us())
         await self._writer.finish()  # this also retries a final checkpoint that failed
+        if request.run is not None:
+            return await self._continue_run(request.run, request, may_queue=may_queue)
         damaged: dict[str, str] = {}
         try:
             stored = await asyncio.to_thread(choose_checkpoint, self._checkpoints, request, damaged)
@@ -182,10 +192,7 @@ class JobSubmitter:
             if saved is not None and job["id"] == saved.spec.id:
                 _require_ended(job)  # its newest checkpoint is not its last one
         spec, digest = resumed_spec(stored, request), stored.checkpoint.state
-        previously_excluded = () if request.all_members else spec.excluded_nodes
-        spec = msgspec.structs.replace(
-            spec, excluded_nodes=self._resolve_excluded(request.without, previously_excluded)
-        )
+        spec = self._with_exclusions(spec, request)
         completed_rounds = self._history.completed_rounds(spec.resumed_from, self._node.records())
         warnings = resume_warnings(spec, request, damaged, completed_rounds)
         if request.local_steps is not None:
@@ -198,7 +205,34 @@ class JobSubmitter:
         spec = await self._jobs.resume(spec, snapshot)
         del snapshot  # the job keeps its own reference; this one would keep the file open
         await self._submit(spec, digest, may_queue=may_queue)
-        return resume_reply(spec, stored, warnings)
+        return resume_reply(spec, stored.path, stored.manifest.written_s, warnings)
+
+    async def _continue_run(
+        self, run: JobId, request: ResumeRequest, *, may_queue: bool
+    ) -> dict[str, Any]:
+        """Start a job for the remaining steps of a run."""
+        for job in self._status()["jobs"]:
+            if job["run"] == run:
+                _require_ended(job)
+        summary, jobs = self._history.runs.get(run), self._runs.jobs_of(run)
+        if summary is None or summary.is_closed:
+            raise DaemonError(f"there is no run {run} to continue", hint="greedw jobs lists them")
+        found = await find_continuation(summary, jobs, self._checkpoints, self._results)
+        spec = self._with_exclusions(continued_spec(jobs[-1].spec, found.rounds_done), request)
+        repeated = jobs[-1].next_round - found.rounds_done
+        warning = f"{repeated:,} rounds are repeated, because their results are not available"
+        reply = resume_reply(
+            spec, found.path, int(found.path.stat().st_mtime), (warning,) if repeated else ()
+        )
+        spec = await self._jobs.resume(spec, found.snapshot)
+        await self._submit(spec, found.snapshot.state, may_queue=may_queue)
+        return reply
+
+    def _with_exclusions(self, spec: JobSpec, request: ResumeRequest) -> JobSpec:
+        before = () if request.all_members else spec.excluded_nodes
+        return msgspec.structs.replace(
+            spec, excluded_nodes=self._resolve_excluded(request.without, before)
+        )
 
     def output_after(self, job: str, after: int) -> dict[str, Any]:
         """Return the output of a job's program on this machine after line number ``after``."""
@@ -249,7 +283,7 @@ class JobSubmitter:
 
     async def _time_modes(self, request: JobRequest) -> tuple[JobRequest, JobSpec, ModeChoice]:
         """Return the request with the current number of members, its spec, and its best mode."""
-        spec, _, _ = await self._jobs.prepare(request)
+        spec, _, _ = await self._jobs.prepare(msgspec.structs.replace(request, is_repeated=True))
         try:
             cost = self._jobs.round_us(spec.id), self._jobs.fixed_units(spec.id)
             round_us = await self._time_on_members(spec)

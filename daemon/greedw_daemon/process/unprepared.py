@@ -43,6 +43,7 @@ def unprepared_status(identity: Identity, address: str, history: JobHistoryStore
         "members": [],
         "newcomers": [],
         "jobs": history.status_entries(set()),
+        "runs": [],
         "topology": {
             "entry": 0,
             "root": None,

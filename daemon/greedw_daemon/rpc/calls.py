@@ -14,12 +14,11 @@ from greedw_daemon.jobs.programs import UploadPart
 from greedw_daemon.jobs.resumption import ResumeRequest
 from greedw_daemon.network.link_check import PeerLink
 from greedw_daemon.network.tracing import ROUNDS_MAX
+from greedw_daemon.rpc.run_calls import RunCalls
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.explain.explanation import explain, peer_bandwidths
 from greedw_p2p.explain.forecast import forecast
-from greedw_p2p.jobs.spec import STEPS_MAX
-from greedw_p2p.wire.messages import StatesReleased
 
 if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime
@@ -46,8 +45,7 @@ class NodeCalls:
             "environment": _environment,
             "measurements": self._measurements,
             "printed": self._printed,
-            "script_fetch": self._script_fetch,
-            "script_release": self._script_release,
+            **RunCalls(self._require_runtime).by_name(),
             "explain": self._explain,
             "foresee": self._forecast,
             "examine": self._examine,
@@ -94,18 +92,6 @@ class NodeCalls:
     async def _printed(self, arguments: dict[str, Any]) -> dict[str, Any]:
         job, after = str(arguments.get("job") or ""), integer_argument(arguments, "after", 0)
         return self._require_runtime().submissions.output_after(job, after)
-
-    async def _script_fetch(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Fetch the loss or the state of a script's step from another member."""
-        step, results = _script_step(arguments), self._require_runtime().script_results
-        fetch = results.fetch_state if arguments.get("subject") == "state" else results.fetch_loss
-        if not 1 <= step.step <= STEPS_MAX:
-            raise DaemonError(f"step must be from 1 to {STEPS_MAX}", exit_code=Exit.WRONG_USAGE)
-        return {"failures": await fetch(step.job, step.step)}
-
-    async def _script_release(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        self._require_runtime().release_states(_script_step(arguments))
-        return {}
 
     async def _explain(self, arguments: dict[str, Any]) -> dict[str, Any]:
         node = arguments.get("node")
@@ -183,14 +169,6 @@ class NodeCalls:
     async def _recover(self, arguments: dict[str, Any]) -> dict[str, Any]:
         is_confirmed = arguments.get("confirmed") is True
         return {"text": await self._require_runtime().recover(is_confirmed=is_confirmed)}
-
-
-def _script_step(arguments: dict[str, Any]) -> StatesReleased:
-    """Return the validated arguments ``job`` and ``step``; raises DaemonError (exit 2)."""
-    try:
-        return msgspec.convert([arguments.get("job"), arguments.get("step")], StatesReleased)
-    except msgspec.ValidationError as error:
-        raise DaemonError(f"invalid job or step: {error}", exit_code=Exit.WRONG_USAGE) from error
 
 
 async def _environment(arguments: dict[str, Any]) -> dict[str, Any]:

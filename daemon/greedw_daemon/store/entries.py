@@ -8,7 +8,7 @@ An entry's name is its path in the state directory::
                                     program's manifest, or a pack (``store.packs``)
     data/<digest>/copy              a link that stands for a program's working copy
     queue/<job>                     a queued job's initial state (``jobs.queue_store``)
-    scripts/<job>                   a script's losses and kept states (``jobs.script_results``)
+    scripts/<run>                   a script's losses and kept states (``runs.script_files``)
 """
 
 from enum import StrEnum

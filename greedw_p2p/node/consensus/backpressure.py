@@ -74,8 +74,6 @@ class Backpressure:
         if member != self._context.id:
             peer = self._context.peers.get(member)
             report = None if peer is None or peer.heartbeat is None else peer.heartbeat.storage
-        if self._context.storage is None:
-            return True  # the daemon does not post ``StorageReported`` yet
         if report is None or report.job != job:
             return False
         return report.rounds_max is None or rounds_done <= report.rounds_max

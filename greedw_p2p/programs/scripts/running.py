@@ -6,6 +6,7 @@ import sys
 from functools import partial
 from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 from typing import Final
 
 from greedw_p2p.programs.errors import CONVERSION_HINT, ProgramError
@@ -26,8 +27,11 @@ _ENVIRONMENT_PACKAGES: Final = ("gym", "gymnasium", "torchrl", "stable_baselines
 """Packages of reinforcement learning."""
 
 
-def run_script(session: ScriptSession, path: Path, seed: int) -> None:
-    """Run a script as the main module. ``sys.argv`` must hold its arguments."""
+def run_script(session: ScriptSession, path: Path, seed: int, source: bytes | None = None) -> None:
+    """Run a script as the main module. ``sys.argv`` must hold its arguments.
+
+    ``source`` replaces the content of the file.
+    """
     SESSIONS[:] = [session]
     for name, install in _ADAPTERS.items():
         after_import(name, partial(install, session))
@@ -36,7 +40,12 @@ def run_script(session: ScriptSession, path: Path, seed: int) -> None:
     sys.path.insert(0, str(path.resolve().parent))
     seed_future_generators()
     seed_global_generators(seed)
-    runpy.run_path(str(path), run_name="__main__")
+    if source is None:
+        runpy.run_path(str(path), run_name="__main__")
+        return
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    main.__file__ = sys.argv[0] = str(path)
+    exec(compile(source, path, "exec", dont_inherit=True), vars(main))  # noqa: S102
 
 
 def _refuse_own_loop(session: ScriptSession, name: str, *_: object) -> None:

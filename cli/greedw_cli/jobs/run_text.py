@@ -1,0 +1,39 @@
+"""Describes runs for ``greedw jobs``, ``greedw status`` and the dashboard."""
+
+import time
+
+from greedw_cli.status_details import NodeDetails, newest_job
+from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.log.history import RunState
+
+
+def run_of_newest_job(node: NodeDetails) -> RunStatus | None:
+    """Return the run that the running or most recent job belongs to."""
+    job = newest_job(node)
+    return next((run for run in node.runs if job is not None and run.job == job.id), None)
+
+
+def notable_runs(node: NodeDetails) -> list[RunStatus]:
+    """Return the runs that have not ended, and that of the newest job."""
+    newest = run_of_newest_job(node)
+    return [run for run in node.runs if not run.has_ended or run is newest]
+
+
+def run_lines(run: RunStatus) -> list[str]:
+    """Return a run's command line with its state and start, and its note."""
+    started = time.strftime("%Y-%m-%d %H:%M", time.localtime(run.started))
+    lines = f"{run.command}: {run.state}, started {started} on {run.machine}", run_note(run)
+    return [line.replace("\n", "\\n") for line in lines if line]
+
+
+def run_note(run: RunStatus) -> str:
+    """Return what a run waits for, or how to continue it; may be empty."""
+    if run.waits_for:
+        return f"waits for {run.waits_for}"
+    if run.state is RunState.FINISHING:
+        return "waits for its script to evaluate and save"
+    if run.state is RunState.STARTING:
+        return "waits for its script to reach the training"
+    if run.has_ended and not run.is_closed:
+        return f"to continue it: greedw resume {run.id}"
+    return ""

@@ -1,0 +1,136 @@
+"""``greedw stop``: end a job, or a run in any phase."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from greedw_cli.console import print_line, print_stderr
+from greedw_cli.daemon import StateDir, chosen_state_dir, connect
+from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, current_runs, known_jobs
+from greedw_cli.jobs.jobs import STOP_TIMEOUT_S
+from greedw_cli.status_details import JobDetails
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.log.history import RunState
+
+
+def stop(
+    context: typer.Context,
+    job: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="JOB",
+            show_default=False,
+            help="The id of a job or run, or a prefix of it. Default: the running one.",
+        ),
+    ] = None,
+    *,
+    state_dir: StateDir = None,
+) -> None:
+    """Stop a job after the current round, or remove it from the queue; end its script too."""
+    client, directory = (
+        connect(context, state_dir, STOP_TIMEOUT_S),
+        chosen_state_dir(context, state_dir),
+    )
+    try:
+        known = current_runs(client)
+    except DaemonError:
+        if not _stop_script_only(directory, job):
+            raise
+        return
+    run = _default_run(known) if job is None else known.run_named(job)
+    if run is not None and not run.has_ended:
+        _stop_run(client, directory, run)
+    elif known.prepared or not _stop_script_only(directory, job):
+        _stop_job(client, choose_job(known.jobs, job))
+
+
+def _default_run(known: JobList) -> RunStatus | None:
+    """Return the run of the running job, or without one the only run that has not ended."""
+    if any(job.state not in ENDED for job in known.jobs):
+        return known.run_named(choose_job(known.jobs, None).id)
+    runs = [run for run in known.runs if not run.has_ended]
+    runs = [run for run in runs if run.state is not RunState.INTERRUPTED] or runs
+    if len(runs) > 1:
+        raise DaemonError(
+            "more than one run has not ended",
+            hint=f"specify one of: {', '.join(run.id for run in runs)}",
+            exit_code=Exit.WRONG_USAGE,
+        )
+    return next(iter(runs), None)
+
+
+def _stop_job(client: ControlClient, job: JobDetails) -> None:
+    client.call("stop", job=job.id)
+    if any(known.id == job.id and known.state == "finished" for known in known_jobs(client)):
+        print_line(f"The job {job.id} finished before it could be stopped.")
+    elif job.state == "queued":
+        print_line(f"The job {job.id} is removed from the queue.")
+    else:
+        print_line(f"The job {job.id} is stopped.")
+
+
+def _stop_run(client: ControlClient, state_dir: Path, run: RunStatus) -> None:
+    local = RunDirectory.named(state_dir, run.id) if run.is_local else None
+    if local is not None and run.state is RunState.STARTING:
+        local.stop()  # first, because the script may be about to submit its job
+    try:
+        had_job = _stop_active_job(client, run)
+    finally:
+        if local is not None:
+            local.stop()  # the daemon may belong to another user, or have no quorum
+    try:
+        client.call("stop_script", run=run.id)
+    except DaemonError as error:
+        if not had_job:
+            raise
+        print_stderr(f"note: {error}. It ends when it reaches the job's last step.")
+        return
+    _stop_active_job(client, run)
+    after = current_runs(client).run_named(run.id)
+    if after is not None and after.state is RunState.FINISHED:
+        print_line(f"The run {run.id} finished before it could be stopped.")
+    elif after is None or after.is_closed:
+        print_line(f"The run {run.id} is stopped.")
+    else:
+        print_line(f"The run {run.id} is stopped. To continue it: greedw resume {run.id}")
+        print_line(f"To free its disk space instead: greedw clean {run.id}")
+
+
+def _stop_active_job(client: ControlClient, run: RunStatus) -> bool:
+    """Stop a run's job, and return whether it had not ended before."""
+
+    def active_job() -> JobDetails | None:
+        jobs = (job for job in known_jobs(client) if (job.run or job.id) == run.id)
+        return next((job for job in jobs if job.state not in ENDED), None)
+
+    if (job := active_job()) is not None:
+        try:
+            _stop_job(client, job)
+        except DaemonError:
+            if active_job() is not None:
+                raise
+    return job is not None
+
+
+def _stop_script_only(state_dir: Path, given: str | None) -> bool:
+    """End a script that no daemon lists. Return False unless exactly one matches."""
+    runs = [
+        (run, record)
+        for run, record in RunDirectory.all(state_dir)
+        if any(name.startswith(given or "") for name in (record.id, record.job))
+        and run.is_running()
+    ]
+    if len(runs) != 1 or given == "":
+        return False
+    run, record = runs[0]
+    run.stop()
+    print_line(f"The script of {record.id} is stopped.")
+    print_stderr(
+        "note: this machine is not connected to the cluster. If other members still compute the "
+        f"job, run there: greedw stop {record.id}"
+    )
+    return True

@@ -1,0 +1,170 @@
+"""``greedw resume``: continue a job from a checkpoint, or a run with its script."""
+
+import json
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from greedw_cli.console import print_stderr
+from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
+from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, current_runs, known_jobs
+from greedw_cli.jobs.job_options import checked_learning_rate, parse_resumed_steps
+from greedw_cli.jobs.jobs import (
+    PREPARE_TIMEOUT_S,
+    Detach,
+    NoQueue,
+    Submission,
+    Without,
+    print_detached,
+    reattach,
+)
+from greedw_cli.scripts.attachment import Attachment
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.runs.continuation import NO_STATE_TEXT
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.jobs.spec import STEPS_MAX
+from greedw_p2p.log.history import RunState
+
+
+def resume(
+    context: typer.Context,
+    job: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="JOB",
+            show_default=False,
+            help="The job's id, or a prefix of it. Default: the job of the newest checkpoint.",
+        ),
+    ] = None,
+    *,
+    checkpoint: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            show_default=False,
+            help="Checkpoint directory. Default: the newest valid checkpoint on this machine.",
+        ),
+    ] = None,
+    epochs: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=1_000_000,
+            show_default=False,
+            help="Total passes over the data, including those already done. Default: as before.",
+        ),
+    ] = None,
+    steps: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=STEPS_MAX,
+            show_default=False,
+            help=(
+                "Total optimizer steps, including those already done, instead of --epochs. With "
+                "local SGD, the steps of all nodes together, rounded up to whole rounds."
+            ),
+        ),
+    ] = None,
+    lr: Annotated[
+        float | None,
+        typer.Option(
+            "--lr",
+            callback=checked_learning_rate,
+            show_default=False,
+            help="Learning rate from now on. Default: as before.",
+        ),
+    ] = None,
+    local_steps: Annotated[
+        int | None,
+        typer.Option(
+            parser=parse_resumed_steps,
+            metavar="N",
+            show_default=False,
+            help="Local SGD steps per node and round from now on. Default: as before.",
+        ),
+    ] = None,
+    without: Without = None,
+    all_members: Annotated[
+        bool,
+        typer.Option(
+            "--all-members",
+            help="Include the members that the job excluded, except those given by --without.",
+        ),
+    ] = False,
+    no_queue: NoQueue = False,
+    detach: Detach = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Resume an unfinished job from its newest checkpoint on this machine.
+
+    A run of greedw run continues with its script, unless an option changes the training.
+    """
+    request = {
+        "job": job or "",
+        "checkpoint": "" if checkpoint is None else str(checkpoint.absolute()),
+        "epochs": epochs,
+        "steps": steps,
+        "learning_rate": lr,
+        "local_steps": local_steps,
+        "without": without or [],
+        "all_members": all_members,
+    }
+    client = connect(context, state_dir, PREPARE_TIMEOUT_S)
+    known = current_runs(client)
+    run = known.run_named(job or (known.jobs[-1].id if known.jobs else ""))
+    if run is None or run.is_closed or any((checkpoint, epochs, steps, lr, local_steps)):
+        if run is not None and not run.is_closed:
+            print_stderr("note: the script does not follow this job; greedw export has its weights")
+        submission = Submission(client, "resume", request, may_queue=not no_queue)
+        submission.run(detach=detach, as_json=as_json, embedded=False)
+        return
+    directory = (
+        RunDirectory.named(chosen_state_dir(context, state_dir), run.id) if run.is_local else None
+    )
+    response = _continue_training(client, known, run, directory, request | {"queue": not no_queue})
+    attachment = None if directory is None else Attachment.restart(directory, response["job"])
+    if attachment is None:
+        print_stderr(f"To complete the script, run on {run.machine}: greedw run --attach {run.id}")
+    if detach:
+        print_detached(response, as_json=as_json)
+        return
+    code = 0 if attachment is None else attachment.follow(uses_stdout=not as_json)
+    if attachment is None or (as_json and code != Exit.INTERRUPTED):
+        reattach(client, choose_job(known_jobs(client), response["job"]), as_json=as_json)
+    raise typer.Exit(code)
+
+
+def _continue_training(
+    client: ControlClient,
+    known: JobList,
+    run: RunStatus,
+    directory: RunDirectory | None,
+    request: dict[str, Any],
+) -> dict[str, Any]:
+    """Start a job for the steps that a run lacks, if any. Return the response that names it."""
+    job = known.job_of(run)
+    if not run.needs_job or run.state is RunState.STARTING:
+        if run.has_ended or run.state is RunState.INTERRUPTED:
+            return {"job": run.job}
+        raise DaemonError(
+            f"the run {run.id} is {run.state} already",
+            hint=f"to see its output on {run.machine}: greedw run --attach {run.id}",
+            exit_code=Exit.REFUSED,
+        )
+    if job is not None and job.state not in ENDED:  # it has passed results that are lost
+        client.call("stop", job=job.id)
+    try:
+        return Submission(client, "resume", request | {"run": run.id}).send()
+    except DaemonError as error:
+        submitted = b"" if directory is None else directory.read().request
+        if NO_STATE_TEXT not in str(error) or not submitted:
+            raise
+    print_stderr(f"The run {run.id} has no stored state, so its job starts from the beginning.")
+    again = json.loads(submitted) | {"queue": request["queue"], "is_repeated": True}
+    again["without"] = [*([] if request["all_members"] else again["without"]), *request["without"]]
+    return Submission(client, "train", again).send(can_use_fastest=lambda: False)

@@ -1,0 +1,218 @@
+"""Shares this machine's runs and the job history with the peers, and stops scripts for them."""
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable, Container, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.status import run_statuses
+from greedw_daemon.system.log_setup import get_logger
+from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.config import Member
+from greedw_p2p.errors import DaemonError, Exit, GreedwError, MalformedMessageError, StateDirError
+from greedw_p2p.ids import JobId, MemberId
+from greedw_p2p.jobs.spec import JobState
+from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.log.history import RunState, RunSummary
+from greedw_p2p.node.core import Node
+from greedw_p2p.wire.messages import GetHistory, HistoryUpdate, RunMessage, StopScript
+
+_SCAN_TICKS: Final = 4
+_REQUEST_TICKS: Final = 20
+"""Interval of history requests. A suspended machine can miss jobs without losing a connection."""
+
+_STOP_TIMEOUT_S: Final = 30.0
+_POLL_S: Final = 0.05
+
+UNREAD_STATES_KEPT: Final = 2
+RETRAINING_S_MAX: Final = 300.0
+"""Most stopped runs are never resumed. One keeps only its next ``UNREAD_STATES_KEPT`` states if the
+later ones took less than this time to compute."""
+
+log = get_logger()
+
+
+class RunRegistry:
+    """The runs of all machines, as far as this node knows them."""
+
+    def __init__(
+        self,
+        me: Member,
+        node: Node,
+        state_dir: Path,
+        history: JobHistoryStore,
+        *,
+        peers: Callable[[], Sequence[Member]],
+        send: Callable[[MemberId, RunMessage], None],
+        on_change: Callable[[RunSummary], None],
+    ) -> None:
+        """``on_change`` is called with each new version of a run."""
+        self._me, self._node, self._state_dir, self._history = me, node, state_dir, history
+        self._peers, self._send, self._on_change = peers, send, on_change
+        self._scanning = asyncio.Lock()
+        self._tasks = TaskSet()
+        self._ticks = 0
+
+    def tick(self) -> None:
+        """Look for changes of the local runs, and ask the peers in turn for missed history."""
+        if self._ticks % _SCAN_TICKS == 0 and not self._scanning.locked():
+            self._tasks.start(self.refresh(), "read the runs")
+        self._ticks += 1
+        if self._ticks % _REQUEST_TICKS == 0 and (peers := self._peers()):
+            self.request_history(peers[self._ticks // _REQUEST_TICKS % len(peers)].id)
+
+    def request_history(self, peer: MemberId) -> None:
+        """Ask a peer for the jobs and runs that this node has missed."""
+        self._send(peer, self._history.request())
+
+    def handle_message(self, sender: MemberId, message: RunMessage) -> None:
+        """Handle a peer's message."""
+        match message:
+            case GetHistory():
+                if (reply := self._history.reply_to(message)) is not None:
+                    self._send(sender, reply)
+            case HistoryUpdate():
+                self._merge(message)
+            case StopScript(run):
+                self._tasks.start(self._stop_for_peer(run), f"stop {run}")
+
+    def statuses(self, jobs: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Return the status entries of the runs, given those of the jobs."""
+        order = {state.spec.id: n for n, state in enumerate(self._history.states())}
+        jobs = sorted(jobs, key=lambda job: order.get(job["id"], len(order)))
+        peers = {peer.node for peer in self._peers()}
+        runs = run_statuses(self._history.runs.values(), jobs, self._me.node, peers)
+        return [msgspec.to_builtins(run) for run in runs]
+
+    def jobs_of(self, run: JobId) -> list[JobState]:
+        """Return the jobs of a run that have left the queue, oldest first."""
+        states = {state.spec.id: state for state in self._history.states()}
+        states |= {record.state.spec.id: record.state for record in self._node.records()[-1:]}
+        return [state for state in states.values() if state.spec.run == run]
+
+    async def refresh(self) -> None:
+        """Read the local runs, and send the changed ones to the peers."""
+        async with self._scanning:
+            found = await asyncio.to_thread(self._read_runs)
+        known, changed = self._history.runs, list[RunSummary]()
+        for run in known.values():
+            if run.origin == self._me.node and run.id not in found:  # its directory is gone
+                state = RunState.STOPPED if run.state is RunState.RUNNING else run.state
+                found[run.id] = replace(run, state=state, is_closed=True)
+        for run in found.values():
+            before = known.get(run.id)
+            if before is None:
+                changed.append(run)
+            elif (
+                same := replace(run, version=before.version, started_s=before.started_s)
+            ) != before:
+                changed.append(replace(same, version=max(before.version + 1, run.version)))
+        if changed and (kept := self._merge(HistoryUpdate(tuple(changed)))):
+            for peer in self._peers():
+                self._send(peer.id, HistoryUpdate(tuple(kept)))
+
+    async def stop_script(self, run: JobId) -> None:
+        """End a run's script on its machine, and mark the run as stopped.
+
+        Raises:
+            DaemonError: that machine is not connected, or the script does not end.
+        """
+        summary = self._history.runs.get(run)
+        if summary is None or summary.origin == self._me.node:
+            await self._stop_local(run)
+            return
+        for peer in (peer for peer in self._peers() if peer.node == summary.origin):
+            self._send(peer.id, StopScript(run))
+            deadline_s, open_states = (
+                time.monotonic() + _STOP_TIMEOUT_S,
+                {RunState.RUNNING, RunState.INTERRUPTED},
+            )
+            while time.monotonic() < deadline_s and peer in self._peers():
+                if self._history.runs.get(run, summary).state not in open_states:
+                    return
+                await asyncio.sleep(_POLL_S)
+        raise DaemonError(
+            f"the script of {run} is on {summary.machine}, which does not respond",
+            hint=f"run on {summary.machine}: greedw stop {run}",
+            exit_code=Exit.UNREACHABLE,
+        )
+
+    async def close(self) -> None:
+        """Cancel the background tasks."""
+        await self._tasks.close()
+
+    def _merge(self, update: HistoryUpdate) -> list[RunSummary]:
+        changed = self._history.merge(update, self._current_jobs())
+        for run in changed:
+            self._on_change(run)
+        return changed
+
+    def _current_jobs(self) -> Container[JobId]:
+        """Return the jobs whose ends this node will learn from the log."""
+        if (ledger := self._node.ledger) is None:
+            return ()
+        return {job.spec.id for job in (ledger.job, *ledger.entry.queue) if job is not None}
+
+    def _read_runs(self) -> dict[JobId, RunSummary]:
+        runs: dict[JobId, RunSummary] = {}
+        for directory, _ in RunDirectory.all(self._state_dir):
+            with contextlib.suppress(OSError, MalformedMessageError):  # it is being deleted
+                state, record = directory.state(), directory.read()
+                if record.id:
+                    runs[record.id] = RunSummary(
+                        record.id,
+                        self._me.node,
+                        self._me.name,
+                        record.command_line[:TEXT_CHARS_MAX],
+                        record.started_s or int(directory.path.stat().st_mtime),
+                        state,
+                        JobId(record.job) or None,
+                        record.waits_for,
+                        record.lost_after,
+                        directory.is_closed(),
+                        # The time keeps versions rising if a crash has lost the newest ones.
+                        time.time_ns() // 1_000_000,
+                    )
+        return runs
+
+    async def _stop_for_peer(self, run: JobId) -> None:
+        try:
+            await self._stop_local(run)
+        except GreedwError as error:
+            log.warning("script not stopped", run=run, reason=str(error))
+
+    async def _stop_local(self, run: JobId) -> None:
+        directory = await asyncio.to_thread(RunDirectory.named, self._state_dir, run)
+        await asyncio.to_thread(directory.stop)
+        for job in self.jobs_of(run)[-1:]:
+            await asyncio.to_thread(_record_stop, directory, job)
+        await self.refresh()
+
+
+def _record_stop(directory: RunDirectory, job: JobState) -> None:
+    """Record a stopped run's job, and give up the unread states that are cheap to compute again."""
+    spec, script = job.spec, job.spec.script
+    if script is None or (lock := directory.lock()) is None:
+        return
+    try:
+        record, done = directory.read(), spec.steps_before(job.next_round)
+        lost_after = record.lost_after if record.job == spec.id else None
+        steps = range(max(record.resume_step, script.first_step) + 1, done + 1)
+        unread = list(islice(filter(script.keeps, steps), UNREAD_STATES_KEPT + 1))
+        if lost_after is None and len(unread) > UNREAD_STATES_KEPT:
+            fraction = (done - unread[-2]) / (done - script.first_step)
+            if 0 <= fraction * (time.time() - record.started_s) < RETRAINING_S_MAX:
+                lost_after = unread[-2]
+        with contextlib.suppress(StateDirError):  # the run then keeps all its states
+            directory.update(name=record.id, job=spec.id, lost_after=lost_after)
+    finally:
+        os.close(lock)

@@ -1,0 +1,80 @@
+"""The results that a script reads, in the store's entry ``scripts/<run>`` on each member.
+
+- ``losses`` has one float64 per step. All-zero bytes mark a step that this node did not see. With
+  local SGD, each step has the mean loss of its round.
+- ``<step>.safetensors`` is the state after a kept step, or after the last step of a stopped job. It
+  is usually a hard link to its checkpoint.
+- ``released`` holds the step before which no state is needed any more.
+"""
+
+import contextlib
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from greedw_daemon.runs.step_losses import LOSS
+from greedw_daemon.store.entries import RELEASED, script_entry
+from greedw_p2p.snapshot import Snapshot
+
+LOSSES: Final = "losses"
+_UNKNOWN: Final = bytes(LOSS.size)
+
+
+class ScriptFiles:
+    """The results of one run. All methods block."""
+
+    def __init__(self, state_dir: Path, run: str) -> None:
+        self.entry: Final = script_entry(run)
+        self.directory: Final = state_dir / self.entry
+        self._losses = self.directory / LOSSES
+
+    def loss_of(self, step: int) -> float | None:
+        """Return the loss of a step, counted from 1; None if this node lacks it."""
+        stored = b""
+        with contextlib.suppress(OSError), self._losses.open("rb", buffering=0) as file:
+            stored = os.pread(file.fileno(), LOSS.size, (step - 1) * LOSS.size)
+        return None if stored == _UNKNOWN or len(stored) < LOSS.size else LOSS.unpack(stored)[0]
+
+    def write_losses(self, losses: Iterable[tuple[int, bytes]], *, syncs: bool = False) -> None:
+        """Store the losses of some steps; raises OSError."""
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        descriptor = os.open(self._losses, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            for step, stored in losses:
+                os.pwrite(descriptor, stored, (step - 1) * LOSS.size)
+            if syncs:
+                os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+    def state_path(self, step: int) -> Path:
+        """Return the path of the state after a step. A file at that path is complete."""
+        return self.directory / f"{step}.safetensors"
+
+    def steps(self) -> list[int]:
+        """Return the steps whose states are stored, in order."""
+        stems = (path.stem for path in self.directory.glob("*.safetensors"))
+        return sorted(int(stem) for stem in stems if stem.isdecimal())
+
+    def released_step(self) -> int:
+        """Return the step before which no state is needed."""
+        try:
+            return int((self.directory / RELEASED).read_text())
+        except (OSError, ValueError):
+            return 0
+
+
+def read_losses(path: Path, first: int) -> dict[int, bytes]:
+    """Return the known losses in a file, from the step ``first`` on; raises OSError."""
+    content = path.read_bytes()
+    steps = range(first, len(content) // LOSS.size + 1)
+    stored = ((step, content[(step - 1) * LOSS.size : step * LOSS.size]) for step in steps)
+    return {step: loss for step, loss in stored if loss != _UNKNOWN}
+
+
+def open_state(path: Path) -> Snapshot:
+    """Return a verified state; raises OSError and CheckpointError."""
+    snapshot = Snapshot(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+    snapshot.verify()
+    return snapshot

@@ -1,0 +1,288 @@
+"""Keeps the losses and states of runs in the file store until their scripts have read them.
+
+Each member keeps them, so a node that was down can fetch them from any other. One thread does all
+writing. A write that fails is retried, and the job gets no further disk space until it succeeds.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from greedw_daemon.checkpoints.store import STATE, CheckpointStore
+from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_daemon.history.metrics_log import RoundMetrics
+from greedw_daemon.runs.reservations import Reservations
+from greedw_daemon.runs.script_files import LOSSES, ScriptFiles, open_state, read_losses
+from greedw_daemon.runs.step_losses import stored_losses
+from greedw_daemon.store.entries import (
+    ALL_STEPS,
+    RELEASED,
+    Kind,
+    job_entries,
+    list_entries,
+    model_entry,
+)
+from greedw_daemon.store.file_store import FileStore
+from greedw_daemon.system import proc_files
+from greedw_daemon.system.failures import report_failure
+from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.errors import CheckpointError, DataSetError, PeerError
+from greedw_p2p.ids import JobId
+from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
+from greedw_p2p.log.checkpoint import Checkpoint
+from greedw_p2p.log.history import RunState, RunSummary
+from greedw_p2p.log.workload import state_bytes_of
+from greedw_p2p.node.events import StorageReported
+from greedw_p2p.snapshot import Snapshot
+from greedw_p2p.wire.messages import StatesReleased
+
+_FETCHED_LOSSES: Final = "fetched-losses"
+
+log = get_logger()
+
+
+class ScriptResults:
+    """Records, releases and fetches the results of runs."""
+
+    def __init__(
+        self,
+        store: FileStore,
+        checkpoints: CheckpointStore,
+        history: JobHistoryStore,
+        report: Callable[[StorageReported], None],
+    ) -> None:
+        """``report`` tells the node how far the running job may train."""
+        self._store, self._checkpoints, self._history = store, checkpoints, history
+        self._loop, self._report = asyncio.get_running_loop(), report
+        self._thread = ThreadPoolExecutor(1, "script-results")
+        self._reservations: Reservations | None = None
+        self._failed_writes: list[Callable[[], None]] = []
+        self._update = self._submit(self._recover)
+
+    def pin(self, spec: JobSpec) -> None:
+        """Keep a job's program and data until its run is closed."""
+        if spec.run is not None:
+            self._submit(partial(self._pin, spec, spec.run))
+
+    def update(self, job: JobState | None, *, is_writing: bool) -> None:
+        """Retry failed writes, and reserve space for the running job.
+
+        ``is_writing`` means that a checkpoint of an earlier round may still be written.
+        """
+        is_followed = job is not None and job.spec.run is not None
+        if self._update.done() and (is_followed or self._failed_writes):
+            self._update = self._submit(partial(self._reserve, job, is_writing=is_writing))
+
+    def record_rounds(self, spec: JobSpec, rounds: Sequence[RoundMetrics]) -> None:
+        """Store the losses of committed rounds as the script's framework would compute them."""
+        if spec.script is not None and spec.run is not None:
+            losses = stored_losses(spec, spec.script, rounds)
+            self._submit(partial(self._files(spec.run).write_losses, losses))
+
+    def write_checkpoint(
+        self, checkpoint: Checkpoint, snapshot: Snapshot | None, keep: int
+    ) -> None:
+        """Write a checkpoint, and keep its state if a script needs it. Blocks.
+
+        Raises:
+            CheckpointError: the write has failed, or the checkpoint of a run has no room.
+        """
+        job = checkpoint.entry.job
+        if job is None or job.spec.run is None or snapshot is None:
+            self._checkpoints.write(checkpoint, snapshot, keep)
+            return
+        if not self._thread.submit(self._has_room_for, job, snapshot.nbytes).result():
+            raise CheckpointError(
+                f"a checkpoint would leave less than free-disk free on {self._store.name}",
+                hint="free up disk space, for example with greedw clean",
+            )
+        # A job that continues from this checkpoint after a power failure repeats no earlier loss.
+        self._submit(partial(self._files(job.spec.run).write_losses, (), syncs=True)).result()
+        path = None
+        try:
+            path = self._checkpoints.write(checkpoint, snapshot, keep) / STATE
+        finally:
+            self._submit(partial(self._keep, job, path, snapshot)).result()
+
+    def release(self, run: JobId, step: int) -> None:
+        """Delete a run's states before a step, now and when they are added."""
+        self._submit(partial(self._release, run, step))
+
+    def on_run_changed(self, run: RunSummary) -> None:
+        """Delete the states that a run has given up."""
+        jobs = [state.spec.id for state in self._history.states() if state.spec.run == run.id]
+        if run.is_closed:
+            self.release(run.id, ALL_STEPS)
+        elif (
+            run.state is RunState.STOPPED
+            and run.lost_after is not None
+            and run.job not in jobs[:-1]
+        ):
+            self._submit(partial(self._delete_states, run.id, range(run.lost_after + 1, ALL_STEPS)))
+
+    def repeat_releases(self, send: Callable[[StatesReleased], None]) -> None:
+        """Send this node's releases to a peer that has connected, as it may have missed them."""
+
+        def read() -> None:
+            for run in self._stored_runs():
+                if step := self._files(run).released_step():
+                    self._loop.call_soon_threadsafe(send, StatesReleased(run, step))
+
+        self._submit(read)
+
+    async def fetch_loss(self, run: JobId, step: int) -> None:
+        """Fetch the losses from a step on; raises as ``FileStore.fetch`` does."""
+        files, losses = self._files(run), dict[int, bytes]()
+
+        def verify(path: Path) -> None:
+            losses.update(read_losses(path, step))
+            if step not in losses:
+                raise PeerError(f"a member has not seen step {step:,}")
+
+        await self.flush()
+        if files.loss_of(step) is None:
+            await self._store.fetch(
+                files.entry, LOSSES, verify=verify, save_as=_FETCHED_LOSSES, reserve_max=0
+            )
+            self._submit(partial(self._store.delete, files.entry, _FETCHED_LOSSES))
+            self._submit(partial(files.write_losses, losses.items()))
+            await self.flush()
+
+    async def fetch_state(self, run: JobId, step: int) -> Path:
+        """Fetch the state after a step, unless it is stored; raises as ``FileStore.fetch`` does."""
+        files = self._files(run)
+        if not (path := files.state_path(step)).exists():
+            await self._store.fetch(files.entry, path.name, verify=open_state)
+        return path
+
+    async def fetch_model_file(self, specs: Sequence[JobSpec]) -> None:
+        """Fetch the model file of any of a run's jobs; raises PeerError and DataSetError."""
+        for entry in (model_entry(s.program.digest, s.id) for s in specs if s.program is not None):
+            with contextlib.suppress(PeerError):
+                await self._store.fetch(entry, verify=lambda _: None)  # the script verifies it
+                return
+        raise PeerError("no connected member has the model file")
+
+    @property
+    def has_failed_writes(self) -> bool:
+        """Whether some results are only in memory."""
+        return bool(self._failed_writes)
+
+    def released_step(self, run: JobId) -> int:
+        """Return the step before which a run needs no state."""
+        summary = self._history.runs.get(run)
+        return ALL_STEPS if summary and summary.is_closed else self._files(run).released_step()
+
+    async def flush(self) -> None:
+        """Wait for the pending writes."""
+        await asyncio.wrap_future(self._submit(lambda: None))
+
+    def _files(self, run: JobId) -> ScriptFiles:
+        return ScriptFiles(self._store.state_dir, run)
+
+    def _submit(self, write: Callable[[], None]) -> Future[None]:
+        return self._thread.submit(self._try, write)
+
+    # -- the writing thread -----------------------------------------------------------------------
+
+    def _try(self, write: Callable[[], None]) -> None:
+        try:
+            write()
+        except (OSError, DataSetError) as error:
+            if not self._failed_writes:
+                log.warning("script results not written", reason=str(error))
+            self._failed_writes.append(write)
+        except Exception as error:  # noqa: BLE001 - the executor would hide it
+            self._loop.call_soon_threadsafe(report_failure, "storing a script's results", error)
+
+    def _stored_runs(self) -> list[JobId]:
+        return [JobId(Path(e).name) for e in list_entries(self._store.state_dir, Kind.SCRIPT)]
+
+    def _recover(self) -> None:
+        """Complete the releases and links that the end of the previous process has interrupted."""
+        for run in self._stored_runs():
+            self._release(run, self.released_step(run))
+        checkpoints = self._checkpoints.list_checkpoints(on_damaged=lambda _path, _error: None)
+        for stored in islice(checkpoints, 1) if self._stored_runs() else ():
+            if (
+                (job := stored.checkpoint.entry.job)
+                and stored.checkpoint.state
+                and not stored.is_provisional
+            ):
+                self._keep(job, stored.path / STATE, None)
+
+    def _pin(self, spec: JobSpec, run: JobId) -> None:
+        if self.released_step(run) < ALL_STEPS:
+            self._store.pin(_owner(run), job_entries(spec), is_durable=True)
+
+    def _reserve(self, job: JobState | None, *, is_writing: bool) -> None:
+        with contextlib.suppress(OSError, DataSetError):
+            while self._failed_writes:
+                self._failed_writes[0]()
+                del self._failed_writes[0]
+        if job is None or (run := job.spec.run) is None:
+            return
+        spec, reservations = job.spec, self._reservations
+        if reservations is None or reservations.spec.id != spec.id:
+            self._pin(spec, run)
+            reservations = self._reservations = Reservations(
+                spec, state_bytes_of(spec), self._has_room
+            )
+        if not is_writing:  # this node has skipped the states of these rounds
+            reservations.rounds -= {n for n in reservations.rounds if n < job.next_round}
+        stored = len(self._files(run).steps())
+        if not self._failed_writes and not reservations.extend(job.next_round, stored):
+            with contextlib.suppress(CheckpointError):
+                self._checkpoints.remove_older(spec.id)
+        limit = None if self.released_step(run) >= ALL_STEPS else reservations.rounds_max
+        self._loop.call_soon_threadsafe(self._report, StorageReported(spec.id, limit))
+
+    def _has_room(self, nbytes: int) -> bool:
+        try:
+            self._store.make_room(nbytes)
+        except DataSetError:
+            return False
+        return True
+
+    def _has_room_for(self, job: JobState, nbytes: int) -> bool:
+        """Return whether a checkpoint may be written. A job's last state is never given up."""
+        reservations = self._reservations
+        if job.phase is not JobPhase.RUNNING:
+            return True
+        if reservations is None or reservations.spec.id != job.spec.id:
+            return self._has_room(nbytes)
+        reservations.state_bytes = nbytes
+        return job.next_round in reservations.rounds or reservations.fits(2)
+
+    def _keep(self, job: JobState, path: Path | None, snapshot: Snapshot | None) -> None:
+        spec, step = job.spec, job.spec.steps_before(job.next_round)
+        is_needed = spec.keeps_state_after(job.next_round) or job.phase is JobPhase.STOPPED
+        if path is None or not path.exists():
+            path = None if snapshot is None else proc_files.descriptor_path(snapshot.descriptor)
+        if path and spec.run and is_needed and step >= self.released_step(spec.run):
+            files = self._files(spec.run)
+            self._store.put(files.entry, files.state_path(step).name, path)
+        if self._reservations is not None and self._reservations.spec.id == spec.id:
+            self._reservations.rounds.discard(job.next_round)
+
+    def _release(self, run: JobId, step: int) -> None:
+        files = self._files(run)
+        self._delete_states(run, range(step))
+        if step >= ALL_STEPS:
+            self._store.release(_owner(run))
+        if step > files.released_step() and files.directory.is_dir():
+            self._store.put(files.entry, RELEASED, str(step).encode(), reserve_max=0)
+
+    def _delete_states(self, run: JobId, steps: range) -> None:
+        files = self._files(run)
+        for step in filter(steps.__contains__, files.steps()):
+            self._store.delete(files.entry, files.state_path(step).name)
+
+
+def _owner(run: JobId) -> str:
+    return f"run {run}"
