@@ -40,6 +40,7 @@ determinism:
 # too long for .ci/run. The mutants are planted bugs, and each must be found.
 simulation: mutants
 	$(PYTHON) -m greedw_cli simulate --seeds 0:10000
+	$(PYTHON) -m greedw_cli simulate --seeds 0:500 --profile tie-breaker
 
 mutants:
 	$(PYTHON) -m greedw_cli simulate --mutants

@@ -1,4 +1,4 @@
-"""The cluster config: the members in order of admission, and the quorum rule."""
+"""The cluster config: the ordered members, and the quorum rule."""
 
 from collections.abc import Iterable
 from functools import cached_property
@@ -40,13 +40,15 @@ class Member(Record, frozen=True, dict=True):
 
 
 class Config(Record, frozen=True, dict=True):
-    """The members after one log entry, oldest first; new members are appended.
+    """The members after one log entry; new members are appended.
 
-    At most one incarnation of a node is a member. Ties are broken by order of admission, not by id:
-    a new member must not become the tie-breaker of a two-node cluster.
+    At most one incarnation of a node is a member. The first member breaks ties, so that a new
+    member does not become the tie-breaker of a two-node cluster. ``chosen_tie_breaker`` is the node
+    that a user wants in that position (``node/peers/tie_breaker.py``); it need not be a member.
     """
 
     members: Annotated[tuple[Member, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
+    chosen_tie_breaker: NodeIdField | None = None
 
     def __post_init__(self) -> None:
         nodes = [member.node for member in self.members]
@@ -57,12 +59,12 @@ class Config(Record, frozen=True, dict=True):
 
     @cached_property
     def nodes(self) -> tuple[NodeId, ...]:
-        """The members' node ids, oldest member first."""
+        """The members' node ids, in order."""
         return tuple(member.node for member in self.members)
 
     @cached_property
     def ids(self) -> tuple[MemberId, ...]:
-        """The members' ids (node and incarnation), oldest member first."""
+        """The members' ids (node and incarnation), in order."""
         return tuple(member.id for member in self.members)
 
     def __contains__(self, member: object) -> bool:
@@ -91,8 +93,22 @@ class Config(Record, frozen=True, dict=True):
             named[member.name] = (*named.get(member.name, ()), member.node)
         return named
 
+    @property
+    def tie_breaker(self) -> Member:
+        """The member that makes half of the members a quorum."""
+        return self.members[0]
+
+    @property
+    def is_tie_breaker_chosen(self) -> bool:
+        """Whether the tie-breaker is the node that a user has chosen."""
+        return self.tie_breaker.node == self.chosen_tie_breaker
+
+    def with_tie_breaker(self, node: NodeId) -> "Config":
+        """Return a new config in which a member is the chosen tie-breaker, and comes first."""
+        return Config(tuple(sorted(self.members, key=lambda member: member.node != node)), node)
+
     def is_quorum(self, voters: Iterable[MemberId]) -> bool:
-        """Return whether ``voters`` are a majority, or exactly half including the oldest member.
+        """Return whether ``voters`` are a majority, or exactly half including the tie-breaker.
 
         Of any set of members and its complement, exactly one is a quorum; recovery relies on this.
         """
@@ -102,7 +118,7 @@ class Config(Record, frozen=True, dict=True):
 
     @property
     def quorum_size(self) -> int:
-        """The size of the smallest quorum, which may have to include the oldest member."""
+        """The size of the smallest quorum, which may have to include the tie-breaker."""
         return (len(self.members) + 1) // 2
 
     def changed(
@@ -116,4 +132,4 @@ class Config(Record, frozen=True, dict=True):
         newcomers = tuple(joined)
         replaced = {member.node for member in newcomers}
         kept = (m for m in self.members if m.id not in removed_ids and m.node not in replaced)
-        return Config((*kept, *newcomers))
+        return Config((*kept, *newcomers), self.chosen_tie_breaker)

@@ -159,6 +159,7 @@ class Daemon:
             "init": self._init,
             "join": self._join,
             "leave": self._leave,
+            "tie_breaker": self._tie_breaker,
             "jobs": self._jobs,
             "audit": self._audit,
             "topology": self._topology,
@@ -492,6 +493,15 @@ class Daemon:
             self._program_permission.update(arguments)
             await self._start_first_incarnation()
             return response | self._program_permission.fields()
+
+    async def _tie_breaker(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        node = arguments.get("node")
+        if not isinstance(node, str) or not node:
+            raise DaemonError(
+                f"node must be a member's name or id, not {node!r}", exit_code=Exit.WRONG_USAGE
+            )
+        await self._require_runtime().removals.choose_tie_breaker(node)
+        return {"node": node}
 
     async def _leave(self, arguments: dict[str, Any]) -> dict[str, Any]:
         del arguments

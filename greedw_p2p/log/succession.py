@@ -23,6 +23,7 @@ Rules:
    the value. An already accepted value is kept even then.
 7. A new value has the newest job queue on any respondent's disk, even if its state is older. A
    queue is persisted like a config, so rule 3 ensures that it has every acknowledged job.
+8. Likewise, a new value has the chosen tie-breaker of the newest committed or accepted config.
 """
 
 import hashlib
@@ -95,7 +96,7 @@ def required_configs(records: Iterable[DurableState]) -> tuple[Config, ...]:
 
 
 def dead_members(config: Config, incarnations: Incarnations) -> tuple[MemberId, ...]:
-    """Return the members whose nodes responded with a later incarnation, oldest first."""
+    """Return the members whose nodes responded with a later incarnation, in config order."""
     return tuple(m for m in config.ids if incarnations.get(m.node, 0) > m.incarnation)
 
 
@@ -261,7 +262,16 @@ class SuccessionBallot:
         members = [promise.member for promise in self._in_member_order()][:MEMBERS_MAX]
         if holder is not None:
             members = [self.promises[holder].member, *(m for m in members if m.node != holder)]
-        return Config(tuple(members[:MEMBERS_MAX]))
+        return Config(tuple(members[:MEMBERS_MAX]), self._chosen_tie_breaker())
+
+    def _chosen_tie_breaker(self) -> NodeId | None:
+        """Return the newest choice. An accepted one counts, because it may have been committed."""
+        records = [self.promises[node].durable for node in sorted(self.promises)]
+        committed = self._newest_record()
+        later = (r.accepted for r in records if r.accepted and r.accepted.index > committed.index)
+        accepted = max(later, key=lambda change: (change.index, change.ballot), default=None)
+        config = (accepted or committed).config
+        return None if config is None else config.chosen_tie_breaker
 
     def _genesis(self, config: Config, base: Checkpoint | None) -> Entry:
         job = None if base is None else base.entry.job
@@ -283,8 +293,11 @@ class SuccessionBallot:
         )
 
     def _newest_queue(self) -> JobQueue:
+        return self._newest_record().queue
+
+    def _newest_record(self) -> DurableState:
         records = (self.promises[node].durable for node in sorted(self.promises))
-        return max(records, key=lambda record: (record.config is not None, record.index)).queue
+        return max(records, key=lambda record: (record.config is not None, record.index))
 
 
 def _lineage_age(promise: SuccessorPromise) -> int:

@@ -35,6 +35,7 @@ from greedw_p2p.node.peers.departure import Departure, phase_of
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.link_monitor import LinkMonitor
 from greedw_p2p.node.peers.probing import PeerProber
+from greedw_p2p.node.peers.tie_breaker import TieBreaker
 from greedw_p2p.node.peers.versions import VersionTracker
 from greedw_p2p.node.recovery.lost_state import LostStateMonitor
 from greedw_p2p.node.recovery.recovery import Recovery
@@ -73,6 +74,7 @@ UserEvent = (
     | events.SubmitJob
     | events.StopJob
     | events.EvictMember
+    | events.ChooseTieBreaker
     | events.Leave
 )
 
@@ -116,6 +118,7 @@ class Node:
         self.evictions = Evictions(self._context)
         """The eviction rules and requests, exposed for the daemon to query."""
 
+        self._tie_breaker = TieBreaker(self._context)
         self._takeover = LeaderTakeover(self._context, self._voting)
         self._admissions = Admissions(self._context)
         self._leading = Leading(
@@ -125,6 +128,7 @@ class Node:
             self.evictions,
             self._takeover,
             self._admissions,
+            self._tie_breaker,
         )
         self._changes = ChangeReporter(self._context)
         self._prober = PeerProber(self._context, self._log_peer_loss, self._voting.abort_attempt)
@@ -302,6 +306,7 @@ class Node:
                 | events.SubmitJob()
                 | events.StopJob()
                 | events.EvictMember()
+                | events.ChooseTieBreaker()
                 | events.Leave()
             ):
                 self._on_user_event(event)
@@ -324,6 +329,8 @@ class Node:
                 self._submission.stop(event, submission_blocker(self._context, self._voting.open))
             case events.EvictMember():
                 self.evictions.request(event)
+            case events.ChooseTieBreaker():
+                self._tie_breaker.request(event)
             case events.Leave(request):
                 self._departure.begin(request)
                 self._checkpointing.leaving()
@@ -390,6 +397,7 @@ class Node:
         self._catch_up.tick()
         self._recovery.tick()
         self.evictions.tick()
+        self._tie_breaker.tick()
         self._leading.tick()
         self._departure.tick()
         self._checkpointing.tick()
@@ -499,16 +507,26 @@ class Node:
                 | m.RecoveryNack()
             ):
                 self._recovery.on_message(sender, message)
-            case m.Propose():
-                self._submission.on_propose(sender, message, is_leader=self._leading.is_leader)
-            case m.Evict():
-                self.evictions.on_evict(message)
+            case m.Propose() | m.Evict() | m.TieBreakerRequest():
+                self._on_request(sender, message)
             case m.Declined() | m.PrepareJob() | m.JobPrepared() | m.DataFetchStatus():
                 self._submission.on_message(sender, message)
             case m.InstallStatus():
                 self._submission.installations.on_status(sender, message)
             case m.Prepare() | m.Promise() | m.Nack() | m.AttemptFailureReport():
                 self._message_filter.on_message(sender, message)
+
+    def _on_request(
+        self, sender: MemberId, message: m.Propose | m.Evict | m.TieBreakerRequest
+    ) -> None:
+        """Handle a user's request that a node has forwarded."""
+        match message:
+            case m.Propose():
+                self._submission.on_propose(sender, message, is_leader=self._leading.is_leader)
+            case m.Evict():
+                self.evictions.on_evict(message)
+            case m.TieBreakerRequest():
+                self._tie_breaker.on_request(message)
 
     def _prepare(self, sender: MemberId, message: m.Prepare) -> None:
         self._changes.on_prepare(message)
@@ -542,6 +560,7 @@ class Node:
         context = self._context
         self._submission.committed(entry)
         self.evictions.committed(entry)
+        self._tie_breaker.committed(entry)
         self._leading.committed(entry)
         self._checkpointing.committed(entry)
         self._changes.committed(entry)

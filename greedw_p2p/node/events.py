@@ -370,6 +370,13 @@ class EvictMember(msgspec.Struct, frozen=True):
     name_or_id: str
 
 
+class ChooseTieBreaker(msgspec.Struct, frozen=True):
+    """A user gives the tie-breaking vote to the member with this name or id."""
+
+    request: int
+    name_or_id: str
+
+
 class Leave(msgspec.Struct, frozen=True):
     """A user or a signal asks this node to leave after the round in progress.
 
@@ -412,5 +419,6 @@ Event = (
     | SubmitJob
     | StopJob
     | EvictMember
+    | ChooseTieBreaker
     | Leave
 )

@@ -341,3 +341,9 @@ class NodeStatus(msgspec.Struct, frozen=True):
 
     concerns: tuple[HealthWarning, ...] = ()
     """This node's health warnings."""
+
+    tie_breaker: str = ""
+    """Name of the member that breaks ties in a quorum; empty while the members are unknown."""
+
+    is_tie_breaker_chosen: bool = False
+    """Whether that member has the vote because a user chose it."""

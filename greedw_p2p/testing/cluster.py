@@ -225,6 +225,12 @@ class SimCluster:
         self.hosts[number].deliver(events.EvictMember(self._last_request_id, victim_name))
         return self._last_request_id
 
+    def choose_tie_breaker(self, number: int, name_or_id: str) -> int:
+        """Ask a host to give a node the tie-breaking vote, and return the request id."""
+        self._last_request_id += 1
+        self.hosts[number].deliver(events.ChooseTieBreaker(self._last_request_id, name_or_id))
+        return self._last_request_id
+
     def stop_job(self, number: int, job: JobId) -> int:
         """Ask a host to stop a job, and return the request id."""
         self._last_request_id += 1
@@ -514,5 +520,5 @@ class SimCluster:
 
 
 def member_names(cluster: SimCluster, number: int) -> tuple[str, ...]:
-    """Return the members' names as a host reports them, oldest member first."""
+    """Return the members' names as a host reports them, in config order."""
     return tuple(member.name for member in cluster.status(number).members)

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from greedw_p2p.config import Config
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.testing.arithmetic import with_rounding
@@ -31,6 +32,10 @@ class LivenessCheck:
         """Return the job that is running in the newest lineage, if any."""
         job = running_job(self._newest_entry())
         return None if job is None else job.spec.id
+
+    def newest_config(self) -> Config:
+        """Return the newest chosen config of the newest lineage."""
+        return self._newest_entry().config
 
     def queued_jobs(self) -> tuple[JobId, ...]:
         """Return the jobs in the queue of the newest lineage."""

@@ -147,6 +147,8 @@ def check_entry(require: Require, before: Entry, before_id: EntryId, entry: Entr
     )
     kept = [m.id for m in entry.config.members if m.id in before.config]
     in_order = [m for m in before.config.ids if m in kept]
+    if entry.config.is_tie_breaker_chosen:  # only the chosen member may move, and only to the front
+        in_order.sort(key=lambda member: member.node != entry.config.chosen_tie_breaker)
     require(
         list(entry.config.ids[: len(kept)]) == in_order,
         f"{label} does not keep the members in admission order",

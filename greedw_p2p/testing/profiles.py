@@ -113,6 +113,9 @@ class RunProfile:
     queues_jobs: bool = False
     """Whether short jobs are submitted while other jobs run, and some queued ones are stopped."""
 
+    moves_tie_breaker: bool = False
+    """Whether users keep giving the tie-breaking vote to random hosts."""
+
     batches: int = 5
     """Number of rounds per epoch, and thus between evaluations."""
 
@@ -428,7 +431,19 @@ LONG_ROUNDS: Final = RunProfile(
 )
 """Not part of the default cycle, because one run takes as long as ten other runs."""
 
-NAMED_ONLY: Final = (CHURN, LONG_ROUNDS)
+TIE_BREAKER: Final = RunProfile(
+    "tie-breaker",
+    "the tie-breaking vote moves while machines crash, leave and lose power",
+    (2, 4),
+    _MIXED | {"power": 4, "leaves": 2},
+    spare_hosts=1,
+    targeted_steps=(*COMMON_STEPS, *STEPS, *("change", "persisted") * 4),
+    horizon_us=15 * SECOND,
+    moves_tie_breaker=True,
+)
+"""Not part of the default cycle, because another profile there would change every seed's run."""
+
+NAMED_ONLY: Final = (CHURN, LONG_ROUNDS, TIE_BREAKER)
 """Profiles that run only when they are selected by name."""
 
 

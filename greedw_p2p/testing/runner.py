@@ -24,6 +24,7 @@ from greedw_p2p.testing.profiles import profile_named
 from greedw_p2p.testing.run_plan import RunPlan, plan_seed
 from greedw_p2p.testing.scenarios import ChainedFaultHooks, FaultScenario, ScenarioInjector
 from greedw_p2p.testing.targeted_faults import TargetedFault, TargetedFaultInjector
+from greedw_p2p.testing.tie_breaker_requests import TieBreakerRequests
 
 SECOND: Final = 1_000_000
 POLL_INTERVAL_US: Final = 100_000
@@ -90,6 +91,7 @@ class Run:
             tuple(item for item in planned.faults if isinstance(item, PlannedFault))
         )
         self._next_request_us = 0
+        self._tie_breaker = TieBreakerRequests(cluster, planned.replay)
         self._progress_required = True
         round_us = max(planned.unit_us) * planned.batch
         self._stall_monitor = JobStallMonitor(
@@ -155,6 +157,8 @@ class Run:
             cluster.agenda.now_us < profile.horizon_us
             or cluster.oracle.rounds < profile.train_rounds
         ):
+            if profile.moves_tie_breaker:
+                self._tie_breaker.make_request()
             if profile.queues_jobs:
                 self._use_queue()
             else:
@@ -176,6 +180,7 @@ class Run:
         """Advance virtual time by one poll interval, and check that the job is not stalled."""
         self.cluster.run_for(POLL_INTERVAL_US)
         self._stall_monitor.check()
+        self._tie_breaker.check()
 
     def _join(self, number: int) -> None:
         """Join a host to the cluster as soon as a running host can serve as its contact."""
@@ -213,7 +218,7 @@ class Run:
             if not self._progress_required:
                 return True
             self._submit_job_if_idle()
-            admitted = cluster.oracle.liveness.all_are_members()
+            admitted = cluster.oracle.liveness.all_are_members() and self._tie_breaker.is_settled()
             settled = admitted and cluster.oracle.liveness.running_job() is not None
             if not settled or not cluster.oracle.liveness.no_worker_hangs():
                 continue

@@ -115,6 +115,7 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.DataFetchStatus: 80,
     messages.JobExpected: 81,
     messages.InstallStatus: 82,
+    messages.TieBreakerRequest: 83,
     messages.StatesReleased: 90,
     messages.GetHistory: 100,
     messages.HistoryUpdate: 101,

@@ -613,6 +613,16 @@ class Evict(Record, frozen=True):
     member: MemberId
 
 
+class TieBreakerRequest(Record, frozen=True):
+    """Request that the leader give a node the tie-breaking vote; repeated until it is committed.
+
+    ``known`` is the sender's newest committed entry.
+    """
+
+    node: NodeIdField
+    known: EntryIndexField
+
+
 class Declined(Record, frozen=True):
     """Response from the leader that it will not propose the request, with the reason.
 
@@ -936,6 +946,7 @@ ControlMessage = (
     | NewLineage
     | Propose
     | Evict
+    | TieBreakerRequest
     | Declined
     | PrepareJob
     | JobPrepared

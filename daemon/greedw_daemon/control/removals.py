@@ -1,4 +1,4 @@
-"""Removal from a cluster: this node's own leave, and evictions requested through it."""
+"""Config changes that users request: this node's leave, evictions and the tie-breaking vote."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from greedw_p2p.node.effects import Stopped
 
 
 class Removals:
-    """Removes nodes from the cluster, during one incarnation of this node."""
+    """Removes nodes and moves the tie-breaking vote, during one incarnation of this node."""
 
     def __init__(
         self,
@@ -45,6 +45,15 @@ class Removals:
         self._evictor.evict(evictions.evictable(name_or_id))
         await self._requests.make(lambda number: events.EvictMember(number, name_or_id))
         return True
+
+    async def choose_tie_breaker(self, name_or_id: str) -> None:
+        """Give a member the tie-breaking vote, and wait until that is committed.
+
+        Raises:
+            DaemonError: no member has that name or id, it is unavailable, or there is no quorum.
+        """
+        self.check_not_evicted()
+        await self._requests.make(lambda number: events.ChooseTieBreaker(number, name_or_id))
 
     async def leave(self) -> None:
         """Remove this node from the cluster, and wait until it may stop.

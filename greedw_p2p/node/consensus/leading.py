@@ -52,6 +52,7 @@ from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.open_entry import LeaderState, OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reachability import LeaderReachability
+from greedw_p2p.node.peers.tie_breaker import TieBreaker
 from greedw_p2p.plan.mode import trains_solo
 from greedw_p2p.wire.messages import (
     Accept,
@@ -83,6 +84,7 @@ class Leading:
         evictions: Evictions,
         takeover: LeaderTakeover,
         admissions: Admissions,
+        tie_breaker: TieBreaker,
     ) -> None:
         self._context = context
         self._voting = voting
@@ -103,6 +105,7 @@ class Leading:
             admissions,
             self._participant_selection,
             self._reachability,
+            tie_breaker,
         )
 
     @property

@@ -44,6 +44,7 @@ from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reachability import LeaderReachability
+from greedw_p2p.node.peers.tie_breaker import TieBreaker
 from greedw_p2p.plan.fold import preferred_root
 from greedw_p2p.plan.mode import substitutes
 from greedw_p2p.record import Record
@@ -64,6 +65,7 @@ class Change(Record, frozen=True):
     joined: tuple[Member, ...] = ()
     job: JobState | None = None
     queue: QueueChange | None = None
+    tie_breaker: NodeId | None = None
 
 
 class Proposals:
@@ -77,6 +79,7 @@ class Proposals:
         admissions: Admissions,
         participant_selection: ParticipantSelection,
         reachability: LeaderReachability,
+        tie_breaker: TieBreaker,
     ) -> None:
         self._context = context
         self._submission = submission
@@ -84,6 +87,7 @@ class Proposals:
         self._admissions = admissions
         self._participant_selection = participant_selection
         self._reachability = reachability
+        self._tie_breaker = tie_breaker
         self._links_published_us = 0
         self._link_update_inputs: tuple[Cells, Cells, tuple[NodeId, ...]] = (), (), ()
         """The link table, view links and members from which ``_link_updates`` was computed."""
@@ -101,6 +105,9 @@ class Proposals:
         queue = None if starts else self._submission.queue_changes.pending_change(ledger)
         if removed or joined or job is not None or queue is not None:
             return Change(removed, joined, job, queue)
+        # The vote moves in its own entry, because the other changes assume the current quorums.
+        if (tie_breaker := self._tie_breaker.pending(ledger.config)) is not None:
+            return Change(tie_breaker=tie_breaker)
         return Change() if self._should_hand_over() or self._follower_reports() else None
 
     def should_publish_links(self) -> bool:
@@ -117,6 +124,8 @@ class Proposals:
         self._links_published_us = self._context.now_us
         ledger = self._ledger()
         config = ledger.config.changed(removed=change.removed, joined=change.joined)
+        if change.tie_breaker is not None:
+            config = config.with_tie_breaker(change.tie_breaker)
         job = ledger.job if change.job is None else change.job
         starts_job = (
             job is not None and ledger.running_job is None and job.phase is JobPhase.RUNNING

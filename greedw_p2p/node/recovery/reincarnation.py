@@ -22,8 +22,8 @@ Rules:
    others recover without them once this incarnation has ended.
 5. A member that lacks the job's state also ends its incarnation if no node can have that state
    (``lost_state.py``). This happens if the workers of all its holders died, or if half of the
-   members, including the oldest, chose a round and then all failed. The job then resumes from a
-   checkpoint.
+   members, including the tie-breaker, chose a round and then all failed. The job then resumes from
+   a checkpoint.
 6. If the checkpoint cannot be written, the node keeps its state, logs an error and retries later.
 7. For an upgrade, all members end their incarnations after the same entry, on an operator's
    request. They take part in no later entry, so their checkpoints hold the newest state. A member

@@ -81,6 +81,8 @@ def report_status(
         advice=_advice(context),
         apart=tuple(sorted(context.name_of(node) for node in context.diverged_nodes)),
         why_apart="; ".join(sorted(set(context.diverged_nodes.values()))),
+        tie_breaker="" if config is None else context.name_of(config.tie_breaker.node),
+        is_tie_breaker_chosen=config is not None and config.is_tie_breaker_chosen,
     )
 
 

@@ -14,7 +14,7 @@ class StallReason:
 
     ``missing`` lists the members with no reachable incarnation. The log resumes automatically when
     ``needed`` of them return, restarted or not. If ``needed`` is 0, the reachable nodes suffice and
-    are waiting out a grace period for the others. ``tie_breaker`` is the oldest member if it is
+    are waiting out a grace period for the others. ``tie_breaker`` is the first member if it is
     missing and its return alone would complete a quorum, although ``needed`` is above 1.
     ``is_recovering`` means that the reachable nodes are running recovery or are about to.
     ``round_number`` is the round of this node's own state, or None if it has no state.
@@ -98,7 +98,7 @@ def stall_advice(stall: StallReason, names: tuple[str, ...]) -> str:
 def _count_needed(config: Config, present: list[MemberId], missing: tuple[Member, ...]) -> int:
     """Return how many missing members are needed to form a quorum with ``present``.
 
-    The count holds for any choice of members, so it does not rely on the oldest member, which
+    The count holds for any choice of members, so it does not rely on the first member, which
     breaks ties.
     """
     for count in range(len(missing) + 1):

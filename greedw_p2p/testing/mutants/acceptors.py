@@ -104,7 +104,7 @@ ACCEPTORS: Final = (
     ),
     Mutant(
         "half-without-tie-break",
-        "any half of the members is a quorum, even without the oldest member",
+        "any half of the members is a quorum, even without the tie-breaker",
         patch_attribute(Config, "is_quorum", _half_is_enough),
         profiles=("two", "mixed", "leave"),
     ),

@@ -70,6 +70,10 @@ def _chooses_without_votes(self: RecoveryProposer, run: object) -> None:
     self._on_chosen(value, started.succession.forced)
 
 
+def _chooses_no_tie_breaker(_self: SuccessionBallot) -> None:
+    return None
+
+
 def _never_reincarnates(_self: Reincarnation) -> None:
     pass
 
@@ -134,6 +138,12 @@ RECOVERY: Final = (
         "any responding nodes may choose a successor, without proof that a quorum is dead",
         _patch_all_imports("qualifies", _requires_no_proof),
         profiles=("power", "mixed"),
+    ),
+    Mutant(
+        "tie-breaker-lost",
+        "a recovery discards the user's choice of the tie-breaker",
+        patch_attribute(SuccessionBallot, "_chosen_tie_breaker", _chooses_no_tie_breaker),
+        profiles=("tie-breaker",),
     ),
     Mutant(
         "no-rebirth",
