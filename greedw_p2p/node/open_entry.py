@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from greedw_p2p.ids import Ballot, ContentDigest, EntryId, EntryIndex, MemberId, NodeId
+from greedw_p2p.ids import Ballot, ContentDigest, EntryId, EntryIndex, MemberId, NodeId, StateDigest
 from greedw_p2p.log.acceptor import Acceptor
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import Ledger
@@ -88,6 +88,9 @@ class OpenEntry:
     """Time of the first refusal of a proposal with a different state, and the highest refused
     ballot."""
 
+    expected_state: StateDigest | None = None
+    """The state that replaces a diverged one: that of the highest refused ballot, or a quorum's."""
+
     waiting_commit: Entry | None = None
     holder: NodeId | None = None
     missing_since_us: int | None = None
@@ -127,10 +130,12 @@ class OpenEntry:
         if self.active_ballot is None or ballot > self.active_ballot:
             self.active_ballot = ballot
 
-    def record_refusal(self, ballot: Ballot, now_us: int) -> None:
+    def record_refusal(self, ballot: Ballot, state: StateDigest, now_us: int) -> None:
         """Record the refusal of a proposal that starts from a different state than this node's."""
         since_us, newest = self.state_refusal or (now_us, ballot)
         self.state_refusal = since_us, max(newest, ballot)
+        if ballot >= newest:
+            self.expected_state = state
 
     def should_drop_state(self, now_us: int, after_us: int) -> bool:
         """Return whether refusals have lasted ``after_us`` and no accepted value can be chosen.

@@ -73,6 +73,16 @@ def test_job_does_not_stall(profile: str, seed: int) -> None:
     assert (outcome.fault, outcome.progress_required) == ("", True)
 
 
+def test_diverged_replica_is_replaced_once_although_the_nearest_peer_has_copied_it() -> None:
+    """The reference member crashes before the repair, restarts, and fetches host 1's state."""
+    seed = 760345
+    campaign = CampaignSpec(seed, seed + 1, profile="unlike", only=frozenset({4}))
+    simulation = Run(campaign.run_plan(seed))
+    assert simulation.go().fault == ""
+    notes = simulation.cluster.hosts[1].notes
+    assert [note.event for note in notes].count("replica rounded differently") == 1
+
+
 def test_trace_is_determined_by_the_seed() -> None:
     campaign = CampaignSpec(0, 100, profile="mixed")
     one = run_seed(campaign, 7).trace

@@ -257,6 +257,8 @@ class Voting:
         """Record the awaited state's digest, and process any pending accept or commit."""
         self._context.awaits_state = False
         self._set_state(state)
+        if self.open is not None:
+            self.open.state_refusal = None  # the refusals say nothing about this state
         self._unload_when_applied()
         self._process_pending()
 
@@ -386,7 +388,7 @@ class Voting:
         if context.id not in self._ledger().config or entry.acceptor.refuses(message.ballot):
             return
         if self._has_state_mismatch(value) or context.is_minority_state(value.state):
-            entry.record_refusal(message.ballot, context.now_us)
+            entry.record_refusal(message.ballot, value.state, context.now_us)
             return
         self._persist_before_ack(entry, message)
         entry.acceptor.accept(message.ballot, value)

@@ -430,7 +430,8 @@ class StateCatchUp:
     def _holders(self, ledger: Ledger) -> list[MemberId]:
         """Return the peers whose state is at least as new as this node's log, nearest first.
 
-        Peers without a worker come last, because the next round makes their state stale.
+        Peers without a worker come later, because the next round makes their state stale. Peers
+        with a diverged state come last, because this node would have to discard it.
         """
         context = self._context
         capable: list[MemberId] = []
@@ -446,7 +447,17 @@ class StateCatchUp:
             elif heartbeat.state and peer.committed >= ledger.index:
                 holding.append(member)
         links, me = context.links, context.me.node
-        return [*nearest_first(links, me, capable), *nearest_first(links, me, holding)]
+        holders = [*nearest_first(links, me, capable), *nearest_first(links, me, holding)]
+        return sorted(holders, key=lambda holder: self._has_diverged(holder, ledger))
+
+    def _has_diverged(self, holder: MemberId, ledger: Ledger) -> bool:
+        """Return whether a peer reports a state from which the next entry will not start."""
+        entry, peer = self._voting.open, self._context.peers.get(holder)
+        expected = (None if entry is None else entry.expected_state) or ledger.logged_state_digest
+        if not expected or peer is None or peer.heartbeat is None:
+            return False
+        is_current = peer.heartbeat.entry_id == ledger.entry_id
+        return is_current and peer.heartbeat.state not in (expected, NO_STATE)
 
     def _checkpoint_of(self, ledger: Ledger, job: JobState) -> Checkpoint | None:
         """Return the local checkpoint if it holds the state after the newest entry."""

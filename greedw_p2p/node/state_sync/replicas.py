@@ -11,8 +11,8 @@ differs has suffered a compute or memory error. Rules:
    proposes, computes nor promises.
 4. If no state has a quorum because members are down, the proposer's state wins. A node that has
    rejected it for ``MISMATCH_TIMEOUT_US``, or ``ROUNDING_TIMEOUT_US``, discards its own.
-5. A node that has discarded its state fetches it from another member and rejoins, once per job.
-   After a second mismatch the job ends on this node, and the daemon keeps running.
+5. A node that has discarded its state fetches it from a peer with the winning state and rejoins,
+   once per job. After a second mismatch the job ends on this node, and the daemon keeps running.
 6. A mismatch does not count as a hardware fault if the program has its own optimizer or a member's
    rounding signature is not 0, because such optimizers round differently on different devices.
    The node fetches the state again, however often that happens. It also switches to a unique
@@ -164,6 +164,8 @@ class ReplicaChecker:
             known = self._last_discard
             times = known[1] + 1 if known is not None and known[0] == job.spec.id else 1
             self._last_discard = job.spec.id, times, job.next_round
+        if theirs is not None and self._voting.open is not None:
+            self._voting.open.expected_state = theirs
         self._reported_peers.clear()
         context.has_minority_state = False
         other = "the other replicas" if theirs is None else short(theirs)
