@@ -470,10 +470,14 @@ class JobState(Record, frozen=True):
     ) -> "JobState":
         """Return the state after a skipped round, whose result was not applied.
 
+        A script's job fails before that round instead, because the script alone would not skip it.
+
         Args:
             faults: why the round's result is unusable.
             failures: why members have stopped computing the job.
         """
+        if self.spec.script is not None:
+            return self.ended(JobPhase.FAILED, self._step_failure(faults))
         done, consecutive = self.next_round + 1, self.consecutive_skips + 1
         after = msgspec.structs.replace(
             self,
@@ -503,6 +507,15 @@ class JobState(Record, frozen=True):
         causes = "\n".join(map(str, self.with_earlier_machines((*faults, *failures))))
         causes = causes[: TEXT_CHARS_MAX - len(ending) - 2]
         return after.ended(JobPhase.PAUSED, causes + ("\n" if "\n" in causes else ". ") + ending)
+
+    def _step_failure(self, faults: Sequence[Fault]) -> str:
+        """Return the reason for the failure of a script's job in its next round."""
+        done, last = (self.spec.steps_before(self.next_round + n) for n in (0, 1))
+        steps = f"step {last:,}" if last == done + 1 else f"a step from {done + 1:,} to {last:,}"
+        text = f"{steps} has failed: " + "\n".join(map(str, faults))
+        if all(fault.is_numeric for fault in faults):
+            text += ". Check the samples for NaN, or lower the learning rate"
+        return text[:TEXT_CHARS_MAX]
 
     def with_earlier_machines(self, faults: Sequence[Fault]) -> tuple[Fault, ...]:
         """Group faults by cause, adding the machines that skipped work for that cause before."""

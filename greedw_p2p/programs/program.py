@@ -167,8 +167,8 @@ class Program:
         """Return the sample orders of a job with this seed."""
         return _shuffled(seed, len(self.train))
 
-    def locate(self, step: int, positions: range, start: int, kind: LossKind) -> None:
-        """Note that the next loss is of the samples from ``start`` on, in a step's ``positions``.
+    def locate(self, step: int, positions: range, part: range, kind: LossKind) -> None:
+        """Note that the next loss is of the samples in a ``part`` of a step's ``positions``.
 
         Only a script's loss depends on that.
         """

@@ -16,6 +16,10 @@ MODELS_DIRECTORY: Final = "models"
 SCRIPT_FILE: Final = ".script"
 """Name of the main file of a job from ``greedw run``, which describes the script."""
 
+ZERO_LOSS: Final = 2.0**-100
+"""The loss per sample that a script's job reports in place of 0. An exact 0 marks a step whose
+batches the script has all skipped."""
+
 DIGEST_LAYOUT: Final = struct.Struct("<IId")
 """Layout of a program's data digest: the checksum of the model's array layout, the checksum of some
 samples, and a scalar summary of the frozen tensors (``ModelBackend.frozen_projection``)."""

@@ -45,3 +45,38 @@ def test_fit_validates_logs_saves_and_resumes_as_it_does_alone(greedw, pair):
     assert resumed.code == 0, resumed
     assert_same_output(resumed.out, reference.output())
     assert_same_values("resumed", "resumed-alone")
+
+
+def test_training_step_that_returns_none_skips_its_batch_as_it_does_alone(greedw, pair):
+    reference = Reference.start("lightning_mlp.py", "alone", "--skip")
+    words = "--together", "lightning_mlp.py", "out", "--skip", "--breakpoint"
+    done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
+
+    assert done.code == 0, done
+    assert_same_output(done.out, reference.output())
+    assert_same_values("out", "alone")
+    assert "may skip a batch by returning None, so batches stay whole" in done.err
+    assert done.err.count("a breakpoint in the loss or the data set is ignored") == 1
+
+
+DAMAGED_SAMPLE = """
+import greedw, torch
+class Pictures(list):
+    def __getitem__(self, number):
+        if number == 301:
+            raise OSError("picture 301 is truncated")
+        return torch.ones(1)
+model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(Pictures(range(640)), 64)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in greedw.train(model, loader, optimizer, lambda m, b: m(b).mean(), epochs=1):
+    print(step.number)
+"""
+
+
+def test_sample_that_raises_ends_the_script_at_its_step(greedw, pair):
+    Path("script.py").write_text(DAMAGED_SAMPLE)
+    done = greedw("run", "--state-dir", pair.first.state_dir, "script.py", limit_s=WAIT_S)
+
+    assert (done.code, done.out.split()) == (1, ["1", "2", "3", "4"]), done
+    assert "step 5 has failed" in done.err
+    assert "OSError: picture 301 is truncated" in done.err

@@ -34,7 +34,7 @@ def fit(lightning, monkeypatch):
 
     def begin(recipe):
         job = Mock(settings=recipe.settings, loss_of=lambda _: 1.0)
-        job.requested_checkpoint.return_value = ""
+        job.requested_checkpoint.return_value = job.restart_path.return_value = ""
         return Following(recipe, job)
 
     def run(callbacks=(), **hooks):

@@ -1,13 +1,15 @@
 """A script's rounds of local SGD end at kept steps and cover each sample once."""
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from greedw_p2p.ids import NO_CONTENT, JobId
+from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, JobSpec, LocalSgdSettings
+from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, JobPhase, JobSpec, JobState, LocalSgdSettings
 from greedw_p2p.programs.settings import ProgramFindings, ProgramSettings, ScriptSettings
+from greedw_p2p.reduction.faults import Fault
 
 BATCH = 4
 
@@ -91,3 +93,12 @@ def test_spec_with_extreme_sizes_needs_no_table_of_stops():
     program = ProgramSettings(findings=ProgramFindings(script=script))
     changed = msgspec.structs.replace(spec, program=program, samples=2**39, batch=1, steps=2**30)
     assert changed.rounds >= changed.steps
+
+
+@pytest.mark.parametrize(("round_steps", "steps"), [(1, "step 2"), (5, "a step from 6 to 10")])
+def test_scripts_job_fails_before_a_round_that_other_jobs_would_skip(round_steps, steps):
+    job = JobState.started(spec_of(ScriptSettings(10, 10), round_steps), NO_STATE).after_round(1.0)
+    after = job.after_skipped_round([Fault.parse("OSError: truncated", "b")])
+
+    assert (after.phase, after.next_round, after.consecutive_skips) == (JobPhase.FAILED, 1, 0)
+    assert after.reason == f"{steps} has failed: OSError: truncated (on b)"

@@ -25,9 +25,11 @@ from greedw_daemon.runs.directory import (
     RunDirectory,
 )
 from greedw_p2p.errors import DaemonError, StateDirError
+from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.scripts.outline import Outline, save_start, with_kept_steps
 from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.programs.settings import ScriptSettings
+from greedw_p2p.snapshot import Snapshot
 
 PLAIN_SUFFIX: Final = ".pt"
 """Suffix of a plain loop's checkpoint, which greedw itself writes and loads."""
@@ -53,6 +55,18 @@ class PreemptibleJob(RemoteJob):
     def settings(self) -> ScriptSettings:
         """The job's settings, in which the step of the exit is a kept step."""
         return with_kept_steps(self.outline.settings, self._exit_step or 0)
+
+    def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
+        """Return a kept state, and release the earlier ones: a restart submits a new job."""
+        state = super().state_after(step)
+        with contextlib.suppress(DaemonError):  # the next release includes this one
+            self._client.call("script_release", job=self._job, step=step)
+        return state
+
+    def restart_path(self, step: int) -> str:
+        """Return "", because the job's states do not outlast its cluster."""
+        del step
+        return ""
 
     def requested_checkpoint(self, step: int) -> str:
         """Return a path for a checkpoint if the script exits after this step, or else ""."""

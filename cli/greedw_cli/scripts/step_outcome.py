@@ -8,7 +8,10 @@ from greedw_p2p.errors import DaemonError
 
 
 def checked_loss(step: int, loss: float, status: Callable[[], JobDetails | None]) -> float:
-    """Return the loss that the script gets; raises DaemonError if the step has failed."""
+    """Return the loss that the script gets; raises DaemonError if the step has failed.
+
+    Only version 0.3.0 stores NaN for a failed step. Later versions fail the job before that step.
+    """
     if math.isfinite(loss):
         return loss
     job = status()

@@ -267,15 +267,17 @@ def _detect_splitting(
 
         analyze = partial(analyze_splitting, observe, program.epoch_samples, batch, program.name)
         analysis, script = analyze(), program.script
+        if program.obstacle and analysis is not None:
+            analysis = replace(analysis, obstacle=program.obstacle)
         if script is not None and analysis is not None and not analysis.obstacle:
             # A script's loss knows its step, and may have a term that starts late.
-            program.locate(script.steps - 1, range(batch), 0, LossKind.MEAN)
+            program.locate(script.steps - 1, range(batch), range(batch), LossKind.MEAN)
             late = analyze() or analysis
-            program.locate(0, range(batch), 0, LossKind.MEAN)
+            program.locate(0, range(batch), range(batch), LossKind.MEAN)
             change = (
                 "" if late.kind is analysis.kind else "the loss changes its form during training"
             )
-            analysis = replace(analysis, obstacle=program.obstacle or late.obstacle or change)
+            analysis = replace(analysis, obstacle=late.obstacle or change)
     is_weighted = program.script is not None and backend.declared_kind is LossKind.WEIGHTED
     if is_weighted and analysis is not None and analysis.kind is not LossKind.WEIGHTED:
         obstacle = analysis.obstacle or "the loss is not a sum that its weight divides"

@@ -121,7 +121,7 @@ class ProgramRunner:
         for micro_batch, content in zip(micro_batches, batches, strict=True):
             seed = self._seed(round_number, micro_batch.start)
             count, is_last = micro_batch.stop - micro_batch.start, micro_batch is micro_batches[-1]
-            self._program.locate(round_number, whole_round, micro_batch.start, self._spec.loss_kind)
+            self._locate(round_number, whole_round, micro_batch)
             try:
                 results.append(compute(SampleBatch(content, count, seed, round_samples, is_last)))
             except UnsupportedError:
@@ -139,7 +139,7 @@ class ProgramRunner:
         whole_round = range(*self._spec.batch_range(round_number))
         for part in split(self._spec, round_number, positions, self.size_limit):
             content, seed = self._read(part), self._seed(round_number, part.start)
-            self._program.locate(round_number, whole_round, part.start, self._spec.loss_kind)
+            self._locate(round_number, whole_round, part)
             yield SampleBatch(content, part.stop - part.start, seed, len(whole_round), False)  # noqa: FBT003
 
     def halve_micro_batches(self) -> bool:
@@ -219,6 +219,10 @@ class ProgramRunner:
                 hint="return the same names for every batch; (0, 0) gives a value no weight",
             )
         return tuple(score.named.get(name, (0.0, 0.0)) for name in names)
+
+    def _locate(self, round_number: int, whole_round: range, micro_batch: MicroBatch) -> None:
+        part = range(micro_batch.start, micro_batch.stop)
+        self._program.locate(round_number, whole_round, part, self._spec.loss_kind)
 
     def _upcoming(self) -> Iterator[MicroBatch]:
         return self._share_tracker.upcoming(self.size_limit)

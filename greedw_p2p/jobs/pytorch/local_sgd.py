@@ -155,7 +155,8 @@ class LocalSgdTorchReplica:
         assert trajectory is not None, "a share has begun"
         total = MetricSums(0, 0.0, 0)
         for first in range(start, start + count, size):
-            if self._device_fault:
+            if self._device_fault or math.isnan(total.loss_sum):
+                total = MetricSums(count, math.nan, 0, fault=total.fault)
                 break
             positions = range(first, min(first + size, start + count))
             total = total.plus(self._take_step(round_number, positions, trajectory))
@@ -208,7 +209,10 @@ class LocalSgdTorchReplica:
         return self.trainer.backend.is_device_lost()
 
     def _take_step(self, round_number: int, positions: range, trajectory: Trajectory) -> MetricSums:
-        """Take one step, or skip it if its loss or its gradient is not finite."""
+        """Take one step, or skip it if its loss or its gradient is not finite.
+
+        A script's step is not skipped: its loss is NaN, which fails the job.
+        """
         rate = self._spec.learning_rate * trajectory.step_factor(round_number)
         job_step = trajectory.job_step(round_number)
         if self._overlap is not None:  # a snapshot needs the schedulers at the end of its round
@@ -223,6 +227,8 @@ class LocalSgdTorchReplica:
             return metrics
         if metrics.fault and self.is_device_lost():
             self._device_fault = metrics.fault
+        if self._spec.script is not None:
+            return metrics
         return MetricSums(len(positions), 0.0, 0, skipped=len(positions), fault=metrics.fault)
 
     def _merge(self) -> None:

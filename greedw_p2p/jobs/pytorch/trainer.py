@@ -18,6 +18,7 @@ from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.share_sums import BucketSink
 from greedw_p2p.programs.pytorch.tensors import Tensor, floats_of, torch
 from greedw_p2p.programs.pytorch.torch_backend import MicroBatchLoss, TorchBackend
+from greedw_p2p.programs.settings import ZERO_LOSS
 from greedw_p2p.reduction.parts import MetricSums
 
 
@@ -193,7 +194,10 @@ class Trainer:
             self.state.buffers.warn()
             if sink is not None:
                 self.backend.sums.flush(sink)
-        return MetricSums(len(positions), total.loss_sum, 0, total.weight)
+        loss_sum = total.loss_sum
+        if not loss_sum and self._spec.script is not None:
+            loss_sum = ZERO_LOSS * sum(loss.samples for loss in losses if loss.has_gradient)
+        return MetricSums(len(positions), loss_sum, 0, total.weight)
 
 
 def _are_finite(tensors: Sequence[Tensor | None]) -> bool:

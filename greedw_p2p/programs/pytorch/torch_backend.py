@@ -45,6 +45,7 @@ class MicroBatchLoss:
     value: Tensor
     second: float | None
     samples: int
+    has_gradient: bool = False
 
 
 class TorchBackend:
@@ -163,7 +164,7 @@ class TorchBackend:
         """Add a micro-batch to ``sums``. The last one has a sink for the final buckets."""
         batch, sums = to_device(batch, self._trial.device), self.sums
         loss, second = self._forward(batch, seed)
-        result = MicroBatchLoss(loss.detach(), second, samples)
+        result = MicroBatchLoss(loss.detach(), second, samples, loss.requires_grad)
         weight = (second or 0.0) if self._loss.kind is LossKind.WEIGHTED else 0.0
         # The root of the all-reduce divides by the round's sample count.
         factors = {LossKind.MEAN: samples, LossKind.SUM: round_samples}

@@ -8,5 +8,6 @@ script runs in two roles:
 - In the user's process, its own loop continues without computing gradients (``following.py``).
   Losses and weights come from the job, so the script itself evaluates, logs and saves.
 
-The adapters are ``hugging_face.py``, ``lightning_fit.py`` and ``plain_loop.py``.
+The adapters are ``hugging_face.py``, ``lightning_fit.py`` and ``plain_loop.py``. After each kept
+step they record a resume point (``restart.py``), which releases the earlier states of the job.
 """

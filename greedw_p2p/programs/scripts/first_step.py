@@ -82,6 +82,7 @@ def _backward(recipe: Recipe, batches: Sequence[Batch]) -> None:
     for index, batch in enumerate(batches):
         recipe.seed(index)
         loss: Any = recipe.loss(batch, BatchPosition(0, index))
+        loss = recipe.substitute_loss() if loss is None else loss
         if is_pair(loss):  # a sum over tokens could overflow in half precision
             weights.append(float(loss[1]))
             (loss[0] / (weights[0] or 1)).backward()

@@ -8,12 +8,16 @@ With local SGD, a kept step ends a round, and its snapshot has no moments of the
 """
 
 import math
+import shutil
+from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, Final, Protocol
 
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.programs.buffers import decode_buffer
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.flat_layout import PARAMETERS
+from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.pytorch.program_optimizer import OPTIMIZER, load_optimizer
 from greedw_p2p.programs.pytorch.state_tree import decode_tree
@@ -22,8 +26,12 @@ from greedw_p2p.programs.pytorch.tensors import torch
 from greedw_p2p.programs.scripts.guards import LossGuard, OutdatedParameters, ScheduleGuard
 from greedw_p2p.programs.scripts.outline import named_tensors
 from greedw_p2p.programs.scripts.recipe import Recipe
-from greedw_p2p.programs.settings import ScriptSettings
+from greedw_p2p.programs.scripts.restart import RestartCheckpoint
+from greedw_p2p.programs.settings import ZERO_LOSS, Precision, ScriptSettings
 from greedw_p2p.snapshot import Snapshot, no_progress
+
+_ZERO_LOSS_MAX: Final = ZERO_LOSS * 2**20
+"""Upper bound on the sum of ``ZERO_LOSS`` over the samples of a step."""
 
 
 class ScriptJob(Protocol):
@@ -45,6 +53,10 @@ class ScriptJob(Protocol):
 
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
         """Return the verified snapshot of a kept step, and the locations of its tensors."""
+        ...
+
+    def restart_path(self, step: int) -> str:
+        """Return an unused path for a restart checkpoint; "" if a restart needs a full one."""
         ...
 
     def record_resume_point(self, step: int, path: str) -> None:
@@ -75,12 +87,29 @@ class Following:
         if self.step != job.settings.first_step:
             self._load()
         self._loss_guard = LossGuard(recipe, self.step)
+        self.is_skipped = False
+        """Whether the script has skipped all batches of the step that ``loss`` last waited for."""
+
+        if job.settings.precision is Precision.FLOAT16:
+            PROGRAM_HOST.warn(
+                "a step whose float16 gradient overflows is repeated with a smaller loss scale, "
+                "whereas python would skip it"
+            )
         self._hook = recipe.optimizer.register_step_post_hook(self._after_step)
 
     @property
     def is_outdated(self) -> bool:
         """Whether the weights in this process are those of an earlier step."""
         return self._loaded_step != self.step
+
+    @property
+    def is_at_kept_step(self) -> bool:
+        """Whether the weights in this process are current, and a restart could load them."""
+        return not self.is_outdated and self.step != self._job.settings.first_step
+
+    def accept_set_up(self) -> None:
+        """Accept the changes to the loss that a restarted script makes before its first batch."""
+        self._loss_guard = LossGuard(self._recipe, self.step)
 
     def loss(self) -> float:
         """Wait for the loss of the current step, which is the total over its batches.
@@ -93,11 +122,34 @@ class Following:
                 f"the script continues after its {self.step:,} planned steps",
                 hint="set the number of steps or epochs before the training call",
             )
-        return self._job.loss_of(self.step + 1)
+        loss = self._job.loss_of(self.step + 1)
+        self.is_skipped = not loss
+        return loss if abs(loss) > _ZERO_LOSS_MAX else 0.0
 
-    def record_resume_point(self, path: str = "") -> None:
-        """Record that the script has saved a checkpoint of the current step, or needs none."""
+    def record_resume_point(self) -> None:
+        """Record that a restart needs only the job's state after the current step."""
         if not self.is_outdated:
+            self._job.record_resume_point(self.step, "")
+
+    def save_restart(self, parts: Callable[[], Mapping[str, object]]) -> RestartCheckpoint | None:
+        """Write a restart checkpoint of the current step, and make it the resume point."""
+        if self.is_outdated or not (path := self._job.restart_path(self.step)):
+            return None
+        checkpoint = RestartCheckpoint(Path(path))
+        try:
+            checkpoint.write(parts())
+        except OSError as error:
+            shutil.rmtree(path, ignore_errors=True)
+            PROGRAM_HOST.warn(
+                f"{path} cannot be written, so the job's earlier states stay on disk: {error}"
+            )
+            return None
+        self._job.record_resume_point(self.step, path)
+        return checkpoint
+
+    def record_full_checkpoint(self, path: str) -> None:
+        """Make the framework's checkpoint the resume point, if a restart needs a full one."""
+        if not self.is_outdated and not self._job.restart_path(self.step):
             self._job.record_resume_point(self.step, path)
 
     def requested_checkpoint(self) -> str:

@@ -5,8 +5,10 @@ weights that this process does not have, the script ends with an error instead o
 """
 
 import copy
+import math
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from greedw_p2p.programs.errors import ProgramError
@@ -160,11 +162,19 @@ class LossGuard:
 
     def __init__(self, recipe: Recipe, step: int) -> None:
         self._recipe, self._step = recipe, min(step, recipe.settings.steps - 1)
-        self._recorded = recipe.probe(self._step)
+        self._recorded = self._probe_or_nan()
+
+    def _probe_or_nan(self) -> float:
+        # If the next step fails too, the job reports that after the script has saved this one.
+        with suppress(Exception):
+            return self._recipe.probe(self._step)
+        return math.nan
 
     def check(self, first: int, last: int) -> None:
         """Raise ProgramError if the loss has changed between two steps."""
-        if not is_same_loss(self._recipe.probe(self._step), self._recorded, _LOSS_TOLERANCE):
+        has_failed = math.isnan(self._recorded)
+        loss = self._probe_or_nan() if has_failed else self._recipe.probe(self._step)
+        if not is_same_loss(loss, self._recorded, _LOSS_TOLERANCE):
             raise ProgramError(
                 f"between the steps {first:,} and {last:,} the script has changed the weights, the "
                 "data or a variable of its loss, which the members do not repeat",

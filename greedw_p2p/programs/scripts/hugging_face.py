@@ -6,6 +6,7 @@ that the trainer's own ``training_step`` passes to ``accelerator.backward``.
 
 import math
 import os
+from contextlib import ExitStack
 from functools import wraps
 from typing import Any, Final
 
@@ -14,7 +15,9 @@ from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.programs.scripts.debugging import without_breakpoints
 from greedw_p2p.programs.scripts.following import Following
+from greedw_p2p.programs.scripts.hugging_face_restart import HuggingFaceTrainer, TrainerRestarts
 from greedw_p2p.programs.scripts.recipe import (
     BatchPosition,
     Loss,
@@ -30,7 +33,6 @@ from greedw_p2p.programs.scripts.side_effects import assigned, preserved, seeded
 from greedw_p2p.programs.settings import Precision, ScriptSettings
 from greedw_p2p.programs.type_guards import is_mapping
 
-HuggingFaceTrainer = Any
 Package = Any
 
 OLDEST_RELEASE: Final = (4, 57)
@@ -91,7 +93,8 @@ def install(session: ScriptSession, module: Package) -> None:
         adapter = _TrainerAdapter(session, trainer, module.TrainerCallback)
         trainer.add_callback(adapter.callback)
         try:
-            with assigned(trainer, training_step=adapter.training_step, log=adapter.log):
+            with adapter.replacements:
+                adapter.replace_methods()
                 return train(trainer, resume_from_checkpoint, *args, **kwargs)
         finally:
             trainer.remove_callback(adapter.callback)
@@ -129,8 +132,21 @@ class _TrainerAdapter:
         self.callback: Final = type("GreedwCallback", (base,), hooks)()
         self.following: Following | None = None
         self._recipe: Recipe | None = None
+        self.replacements: Final = ExitStack()
+        self._restarts: Final = TrainerRestarts(trainer, session.restart_checkpoint)
         self._has_begun = False
         self._divides_by_items = self._divides_by_batches = False
+
+    def replace_methods(self) -> None:
+        """Replace the trainer's methods until ``replacements`` is closed."""
+        methods = assigned(self._trainer, training_step=self.training_step, log=self.log)
+        self.replacements.enter_context(methods)
+        self._restarts.prepare(self.replacements)
+
+    def _follow(self, recipe: Recipe) -> None:
+        self.following = self._session.follow(recipe)
+        if self.following is not None:
+            self._restarts.follow(recipe, self.following, self.replacements)
 
     # -- hooks ------------------------------------------------------------------------------------
 
@@ -142,14 +158,19 @@ class _TrainerAdapter:
         if not self._has_begun:
             self._has_begun = True
             model.train()
-            self._measure_scaling(inputs)
-            self.following = self._session.begin(self._recipe)
+            with without_breakpoints():
+                self._measure_scaling(inputs)
+            if self.following is None:
+                self._follow(self._recipe)
+            else:
+                self.following.accept_set_up()
         if self.following is None:
             self._session.record_batch(inputs)
             return self._own_step(model, inputs, num_items_in_batch)
         model.train()
         batches = self._recipe.settings.batches_in(self.following.step)
-        return torch.tensor(self.following.loss() / batches, device=self._trainer.args.device)
+        loss = self.following.loss() / batches + self._restarts.pop_unlogged_loss()
+        return torch.tensor(loss, device=self._trainer.args.device)
 
     def log(self, logs: dict[str, float], *args: object, **kwargs: object) -> None:
         """Log without the gradient norm, which would be 0 in this process."""
@@ -180,17 +201,22 @@ class _TrainerAdapter:
             self._batch_factor,
             owners=[trainer],
             clips_model_only=True,
-            obstacle="each data set has its own loss"
-            if is_mapping(getattr(trainer, "loss", None))
-            else "",
+            find_obstacle=lambda: (
+                "each data set has its own loss"
+                if is_mapping(getattr(trainer, "loss", None))
+                else ""
+            ),
         )
         self._session.watch_optimizer(optimizer)
         is_trl = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)  # pyright: ignore[reportUnknownArgumentType]
         if is_trl and not self._session.is_member:
             PROGRAM_HOST.warn("TRL's training metrics are not logged, and it counts no tokens")
+        self._restarts.start(self._recipe)
+        if self._session.restart_checkpoint is not None:  # no step may be left
+            self._follow(self._recipe)
 
     def _on_epoch_begin(self, *_: object, **__: object) -> None:
-        recipe, following = self._recipe, self.following
+        recipe, following = self._recipe, self.following if self._has_begun else None
         if recipe and following and following.step % recipe.settings.steps_per_epoch:
             raise ProgramError(
                 f"the script has ended an epoch early, after step {following.step:,}, which the "
@@ -206,7 +232,7 @@ class _TrainerAdapter:
         arguments = self._trainer.args
         if self.following is not None and not arguments.save_only_model:
             path = os.path.join(arguments.output_dir, f"checkpoint-{self.following.step}")
-            self.following.record_resume_point(os.path.abspath(path))
+            self.following.record_full_checkpoint(os.path.abspath(path))
 
     def _settings(self, batches: int) -> ScriptSettings:
         arguments, state = self._trainer.args, self._trainer.state

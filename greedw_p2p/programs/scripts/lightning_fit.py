@@ -12,15 +12,23 @@ from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from importlib import import_module
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from typing import Any, Final
 
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import ProgramError, format_names
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.pytorch.fixed_draws import uncompiled
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
 from greedw_p2p.programs.scripts.following import Following
+from greedw_p2p.programs.scripts.lightning_restart import (
+    FitRestarts,
+    LightningTrainer,
+    Package,
+    reuse_log_versions,
+)
+from greedw_p2p.programs.scripts.none_returns import may_return_none
 from greedw_p2p.programs.scripts.recipe import (
     BatchPosition,
     PeriodicScheduler,
@@ -31,12 +39,9 @@ from greedw_p2p.programs.scripts.recipe import (
 )
 from greedw_p2p.programs.scripts.sample_orders import SamplerOrders, check_loader
 from greedw_p2p.programs.scripts.session import ScriptSession
-from greedw_p2p.programs.scripts.side_effects import assigned, preserved, seeded
+from greedw_p2p.programs.scripts.side_effects import assigned, followed_by
 from greedw_p2p.programs.settings import Precision, ScriptSettings
 from greedw_p2p.programs.type_guards import attributes_of, is_mapping
-
-LightningTrainer = Any
-Package = Any
 
 OLDEST_RELEASE: Final = (2, 4)
 
@@ -49,7 +54,9 @@ _UNSUPPORTED_CALLBACKS: Final = frozenset({
 
 def install(session: ScriptSession, package: Package) -> None:
     """Make ``Trainer.fit`` run as a job."""
-    fit = package.Trainer.fit
+    fit, checkpoint = package.Trainer.fit, session.restart_checkpoint
+    if checkpoint is not None:
+        reuse_log_versions(package, checkpoint)
 
     @wraps(fit)
     def fit_as_job(*args: object, **kwargs: object) -> None:
@@ -62,9 +69,11 @@ def install(session: ScriptSession, package: Package) -> None:
         if session.is_member:  # it gets the checkpoint's state with the job
             call.arguments["ckpt_path"] = None
             _silence(trainer, package)
-        elif session.resume_point is not None:
+        elif session.resume_point is not None and checkpoint is None:
             call.arguments["ckpt_path"] = session.resume_point.path
         adapter = _FitAdapter(session, trainer, module, package)
+        if adapter.restarts.step:
+            call.arguments["ckpt_path"], trainer.num_sanity_val_steps = None, 0
         trainer.callbacks.insert(0, adapter.callback)
         try:
             with adapter.replacements:
@@ -134,6 +143,7 @@ class _FitAdapter:
         }
         self.callback: Final = type("GreedwCallback", (package.Callback,), hooks)()
         self.replacements: Final = ExitStack()
+        self.restarts: Final = FitRestarts(trainer, package, session.restart_checkpoint)
         self.following: Following | None = None
         self._recipe: Recipe | None = None
         self._no_loggers, self._has_begun = _dummy_loggers(package), False
@@ -174,15 +184,30 @@ class _FitAdapter:
             self._loss,
             lambda _: 1 / settings.accumulate,
             self._prepare,
+            find_obstacle=self._find_obstacle,
         )
         self._session.watch_optimizer(optimizer)
         self.replacements.enter_context(assigned(self._module, training_step=self._training_step))
         self.replacements.enter_context(assigned(trainer, save_checkpoint=self._save_checkpoint))
+        if not self._session.is_member:  # the strategy's hook is the last one
+            start = partial(self._after_train_start, self._recipe)
+            self.replacements.enter_context(followed_by(trainer.strategy, "on_train_start", start))
+
+    def _after_train_start(self, recipe: Recipe) -> None:
+        self.restarts.start(recipe, self.replacements)
+        if self.restarts.step:  # the next hooks need the weights, and no step may be left
+            self._follow(recipe)
+
+    def _follow(self, recipe: Recipe) -> None:
+        self.following = self._session.follow(recipe)
+        if self.following is not None:
+            self.restarts.follow(recipe, self.following, self.replacements)
 
     def _on_batch_start(self, _trainer: object, _module: object, batch: Batch, _index: int) -> None:
         self._first_batch = None if self._has_begun else copy_batch(batch)
 
     def _on_batch_end(self, *_: object) -> None:
+        self.restarts.complete_epoch_means()
         if not self._trainer.is_last_batch:  # a restart would end the epoch a second time
             self._save_if_requested()
 
@@ -205,11 +230,15 @@ class _FitAdapter:
                     hint="move that code to on_after_batch_transfer or training_step",
                 )
             if not self._session.is_member:
-                self._find_repeats(batch)
-            self.following = self._session.begin(self._recipe)
+                self._find_repeats(self._recipe, batch)
+            if self.following is None:
+                self._follow(self._recipe)
+            else:
+                self.following.accept_set_up()
         if self.following is None:
             self._session.record_batch(batch)
-            return self._call_own_step(batch, batch_idx)
+            output = self._call_own_step(batch, batch_idx)
+            return self._recipe.substitute_loss() if output is None else output
         settings, step = self._recipe.settings, self.following.step
         if batch_idx // settings.accumulate != step % settings.steps_per_epoch:
             raise ProgramError(
@@ -218,6 +247,8 @@ class _FitAdapter:
                 hint="shorten the data set instead, or resume from the end of an epoch",
             )
         mean = self.following.loss() * settings.accumulate / settings.batches_in(step)
+        if self.following.is_skipped:
+            return None
         loss = torch.tensor(mean, device=self._module.device, requires_grad=True)
         for repeat in self._repeats:
             repeat(loss.detach())
@@ -232,9 +263,10 @@ class _FitAdapter:
                 f"{self.following.step:,}"
             )
             raise self._exception  # after a return, the callback would delete an older checkpoint
+        self.restarts.record_file(str(filepath))
         self._own_save(filepath, weights_only, **more)
         if self.following is not None and not weights_only:
-            self.following.record_resume_point(str(filepath))
+            self.following.record_full_checkpoint(str(filepath))
 
     def _settings(self) -> ScriptSettings:
         trainer = self._trainer
@@ -254,7 +286,7 @@ class _FitAdapter:
             steps=int(steps),
             batches=batches,
             accumulate=accumulate,
-            first_step=trainer.global_step,
+            first_step=self.restarts.step or trainer.global_step,
             keep_every=tuple(sorted(periods - {0})),
             keep_every_batches=in_epoch,
             clip_norm=float(max(trainer.gradient_clip_val or 0, 0)),
@@ -273,10 +305,20 @@ class _FitAdapter:
             batch = getattr(trainer.datamodule if is_in_data else self._module, hook)(batch, 0)
             return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
-    def _loss(self, batch: Batch, position: BatchPosition) -> Tensor:
+    def _loss(self, batch: Batch, position: BatchPosition) -> Tensor | None:
+        output = self._output(batch, position)
+        return None if output is None else _loss_in(output)
+
+    def _find_obstacle(self) -> str:
+        assert self._recipe is not None
+        with self._recipe.trial(), uncompiled():
+            may_skip = may_return_none(partial(self._output, *next(self._recipe.trial_batches())))
+        return "training_step may skip a batch by returning None" if may_skip else ""
+
+    def _output(self, batch: Batch, position: BatchPosition) -> object:
         precision = self._trainer.precision_plugin.train_step_context()
         with self._at(position), precision, self._without_metrics():
-            return _loss_in(self._call_own_step(batch, position.batch))
+            return self._call_own_step(batch, position.batch)
 
     def _call_own_step(self, batch: Batch, index: int) -> object:
         return self._own_step(batch, index) if self._takes_index else self._own_step(batch)
@@ -324,8 +366,8 @@ class _FitAdapter:
         metrics = ((name, one) for name, one in named if hasattr(type(one), "is_differentiable"))  # pyright: ignore[reportUnknownArgumentType]
         return {name: one for name, one in metrics if not one.is_differentiable}
 
-    def _find_repeats(self, batch: Batch) -> None:
-        """Call ``training_step`` once, and find the places where it records its loss."""
+    def _find_repeats(self, recipe: Recipe, batch: Batch) -> None:
+        """Call ``training_step`` until it has a loss, and find the places where it records that."""
         module, logged = self._module, list[tuple[str, object, tuple[Any, ...], dict[str, Any]]]()
         lengths = {name: len(items) for name, items in self._lists().items()}
         counts = {name: metric.update_count for name, metric in self._metrics().items()}
@@ -333,8 +375,14 @@ class _FitAdapter:
         def log(name: str, value: object, *args: object, **kwargs: object) -> None:
             logged.append((name, value, args, kwargs))
 
-        with seeded(0), preserved(module), assigned(module, log=log), self._at(BatchPosition(0, 0)):
-            output = self._call_own_step(copy_batch(batch), 0)
+        batches = chain([(copy_batch(batch), BatchPosition(0, 0))], recipe.trial_batches())
+        with recipe.trial(), assigned(module, log=log):
+            output = None
+            while output is None:
+                logged.clear()
+                tried, position = next(batches)
+                with self._at(position):
+                    output = self._call_own_step(tried, position.batch)
             added = [
                 (n, v) for n, items in self._lists().items() for v in items[lengths.get(n, 0) :]
             ]
@@ -373,8 +421,8 @@ def _loss_in(output: Any) -> Tensor:  # noqa: ANN401
     loss = output.get("loss") if is_mapping(output) else output
     if not isinstance(loss, torch.Tensor):
         raise ProgramError(
-            "training_step has returned no loss, and skipping a batch is not supported",
-            hint="remove such samples from the data set",
+            "training_step has returned no loss",
+            hint='return a tensor, a dict with the key "loss", or None to skip the batch',
         )
     return loss
 

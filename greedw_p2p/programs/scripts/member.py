@@ -25,6 +25,7 @@ from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.program import Batch, Program, SampleOrders
 from greedw_p2p.programs.pytorch.tensors import Module, torch
+from greedw_p2p.programs.scripts.debugging import disable_interaction
 from greedw_p2p.programs.scripts.first_step import check_first_step
 from greedw_p2p.programs.scripts.outline import (
     ScriptLaunch,
@@ -90,7 +91,10 @@ class ScriptProgram(Program):
         last_batches = settings.batches_in(settings.steps_per_epoch - 1)
         factor = recipe.batch_factor(last_batches) / recipe.batch_factor(settings.accumulate)
         self.script = msgspec.structs.replace(settings, batch_size=size, last_step_factor=factor)
-        self.obstacle, self._position, self._scale = recipe.obstacle, BatchPosition(0, 0), 1.0
+        self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
+        self._is_trial = True
+        """Whether the model is being examined, which needs a loss even for a skipped batch."""
+
         functions = ModuleType(script.stem)
         vars(functions).update(
             model=self._model,
@@ -116,17 +120,19 @@ class ScriptProgram(Program):
         """CRC-32 of a few samples and of the first epoch's order."""
         return zlib.crc32(self._recipe.orders.checksum.to_bytes(4), super().checksum)
 
-    def locate(self, step: int, positions: range, start: int, kind: LossKind) -> None:
+    def locate(self, step: int, positions: range, part: range, kind: LossKind) -> None:
         """Set the position of the next micro-batch, and its weight within its step.
 
         The framework gives each batch of a step the same factor, also a short one at the end of an
         epoch, whereas the job averages over the step's samples.
         """
         size = self._recipe.orders.batch_size
-        self._position = BatchPosition(step, start // size)
+        self._position = BatchPosition(step, part.start // size)
+        samples = min(size, positions.stop - part.start // size * size)
+        self._is_trial, self._is_whole_batch = False, len(part) == samples
         self._scale = self._recipe.batch_factor(-(-len(positions) // size))
         if kind is LossKind.MEAN:
-            self._scale *= len(positions) / min(size, positions.stop - start // size * size)
+            self._scale *= len(positions) / samples
 
     def verify(self) -> None:
         """Compare this process with the user's, and the recipe's gradient with the framework's."""
@@ -137,6 +143,7 @@ class ScriptProgram(Program):
                 min((settings.steps - 1) // settings.steps_per_epoch, _CHECKED_EPOCHS)
             )
             check_first_step(self._recipe, self._thread.compute_first_step)
+            self.obstacle = self._recipe.find_obstacle()
 
     def _is_own(self, name: str) -> bool:
         module = sys.modules.get(name)
@@ -145,6 +152,7 @@ class ScriptProgram(Program):
         return str(vars(module).get("__file__")).startswith(f"{self.directory}{os.sep}")
 
     def _model(self) -> Module:
+        self._is_trial = True
         trained = set(map(id, self._recipe.trained))
         for parameter in self._recipe.module.parameters():
             parameter.requires_grad = id(parameter) in trained
@@ -152,7 +160,18 @@ class ScriptProgram(Program):
 
     def _loss(self, _model: Module, batch: Batch) -> Loss:
         found: Any = self._recipe.loss(self._recipe.prepare(batch, self._position), self._position)
+        if found is None:
+            return self._recipe.substitute_loss() if self._is_trial else self._skipped_loss()
         return found if is_pair(found) or self._scale == 1 else found * self._scale
+
+    def _skipped_loss(self) -> Loss:
+        """Return a loss without a gradient. The optimizer and the schedulers still take a step."""
+        if not self._is_whole_batch:
+            raise ProgramError(
+                "training_step has returned None for a part of a batch. To keep batches whole, "
+                f"use --micro-batch {self._recipe.orders.batch_size}"
+            )
+        return torch.zeros((), device=self._recipe.trained[0].device)
 
     def _optimizer(self, _model: Module, steps: int) -> tuple["_Clipping", Optimizer, "_Schedule"]:
         del steps
@@ -215,6 +234,7 @@ class _ScriptThread:
     def start(self) -> Recipe:
         """Run the script until it is about to compute its first batch."""
         os.environ.update(_MEMBER_VARIABLES)
+        disable_interaction()
         _disable_loader_workers()
         threading.Thread(target=self._run, name="script", daemon=True).start()
         recipe = self._wait()

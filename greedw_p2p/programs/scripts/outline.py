@@ -63,7 +63,7 @@ class Outline(Record, frozen=True):
                 "random, numpy or torch",
             )
         with seeded(0), recipe.generators.restoring():
-            data_fingerprint = fingerprint.fingerprint_of(partial(_read, recipe), len(data))
+            data_fingerprint = fingerprint.fingerprint_of(partial(_read, recipe, []), len(data))
         return cls(
             recipe.settings,
             type(recipe.optimizer).__name__,
@@ -98,10 +98,12 @@ class Outline(Record, frozen=True):
 
     def check_samples(self, recipe: Recipe) -> None:
         """Raise ProgramError if a recipe has other samples."""
+        errors: list[Exception] = []
         with seeded(0), recipe.generators.restoring():
-            difference = fingerprint.difference(self.data, partial(_read, recipe), self.samples)
+            read = partial(_read, recipe, errors)
+            difference = fingerprint.difference(self.data, read, self.samples)
         if difference > fingerprint.DECODING_TOLERANCE:
-            raise _difference_error("its samples differ")
+            raise errors[0] if errors else _difference_error("its samples differ")
 
     def check_values(self, recipe: Recipe) -> None:
         """Raise ProgramError if a recipe has other samples, initial weights or losses."""
@@ -196,11 +198,16 @@ def with_kept_steps(settings: ScriptSettings, period: int) -> ScriptSettings:
     return msgspec.structs.replace(settings, keep_every=periods)
 
 
-def _read(recipe: Recipe, numbers: Sequence[int]) -> list[Any]:
+def _read(recipe: Recipe, errors: list[Exception], numbers: Sequence[int]) -> list[Any]:
+    """Read samples for a fingerprint. A damaged one fails only the step that reaches it."""
     samples: list[Any] = []
     for number in numbers:
         recipe.seed(number)
-        samples.append(recipe.loader.dataset[number])
+        try:
+            samples.append(recipe.loader.dataset[number])
+        except Exception as error:
+            errors[:] = errors or [error]
+            raise ProgramError(f"sample {number} cannot be read") from error
     return samples
 
 

@@ -1,5 +1,7 @@
 """The training loop of ``greedw.train``, alone and under ``greedw run``."""
 
+import dis
+import inspect
 import warnings
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -26,6 +28,7 @@ from greedw_p2p.programs.scripts.session import SESSIONS, ScriptSession
 from greedw_p2p.programs.settings import ScriptSettings
 from greedw_p2p.programs.type_guards import is_pair
 
+_LOOP_EXITS: Final = frozenset({"POP_TOP", "POP_ITER"})
 _LOADER_OPTIONS: Final = (
     "collate_fn", "multiprocessing_context", "num_workers", "pin_memory", "prefetch_factor",
     "timeout", "worker_init_fn",
@@ -70,10 +73,11 @@ def step_losses(
     if session is None:
         return _train_locally(recipe, None)
     session.watch_optimizer(optimizer)
-    following = session.begin(recipe)
+    following = session.follow(recipe)
     if following is None:  # the member suspends this step, so no more of the script runs
         return iter([next(_train_locally(recipe, session))])
-    return _follow(recipe, following)
+    has_left = session.restart_checkpoint is not None
+    return _follow(recipe, following, following.step if has_left else settings.steps)
 
 
 def _resumed(
@@ -104,16 +108,33 @@ def _checked(loss: Any) -> Loss:  # noqa: ANN401
     return (value, float(loss[1])) if is_pair(loss) else value
 
 
-def _follow(recipe: Recipe, following: Following) -> Iterator[tuple[int, float]]:
+def _follow(recipe: Recipe, following: Following, last_step: int) -> Iterator[tuple[int, float]]:
     try:
-        while following.step < recipe.settings.steps:
+        while following.step < last_step:
             loss = following.loss()
             recipe.optimizer.step()
             step_schedulers(recipe.schedulers, following.step)
             yield following.step, loss
             following.record_resume_point()
+    except GeneratorExit:
+        if _is_left_on_purpose():  # the empty checkpoint makes a restart skip the loop
+            following.save_restart(dict)
+        raise
     finally:
         following.finish()
+
+
+def _is_left_on_purpose() -> bool:
+    """Return whether ``break`` or ``return`` is closing the loop's generator.
+
+    An exception in the loop's body closes it in the same way, but at another instruction.
+    """
+    frame = inspect.currentframe()
+    while frame is not None and (
+        frame.f_globals is globals() or frame.f_code.co_flags & inspect.CO_GENERATOR
+    ):
+        frame = frame.f_back
+    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in _LOOP_EXITS
 
 
 def _train_locally(recipe: Recipe, session: ScriptSession | None) -> Iterator[tuple[int, float]]:

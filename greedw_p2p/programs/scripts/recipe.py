@@ -2,15 +2,18 @@
 
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import starmap
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.program_optimizer import averaging_obstacle
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.programs.scripts.debugging import without_breakpoints
 from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
 from greedw_p2p.programs.scripts.side_effects import preserved, seeded
 from greedw_p2p.programs.seeding import ProgramGenerators, seed_global_generators
@@ -21,6 +24,9 @@ Optimizer = Any
 Scheduler = Any
 Loss = Tensor | tuple[Tensor, float]
 """A batch's loss, or ``(sum, weight)`` if a step divides all its sums by all its weights."""
+
+_TRIAL_BATCHES_MAX: Final = 64
+"""Batches in which a check looks for a loss. The second half is placed in the next epoch."""
 
 _READING_TOLERANCE: Final = 1e-5
 _PLATEAU_SCHEDULERS: Final = frozenset({"ReduceLROnPlateau", "GreedyLR"})
@@ -52,7 +58,9 @@ class Recipe:
     optimizer: Optimizer
     schedulers: Sequence[PeriodicScheduler]
     settings: ScriptSettings
-    loss: Callable[[Batch, BatchPosition], Loss]
+    loss: Callable[[Batch, BatchPosition], Loss | None]
+    """Returns None if the script skips the batch, which then adds nothing to the gradient."""
+
     batch_factor: Callable[[int], float]
     """Returns the factor on each batch's loss in a step of that many batches."""
 
@@ -65,8 +73,8 @@ class Recipe:
     clips_model_only: bool = False
     """Whether clipping ignores the optimizer's parameters outside the model."""
 
-    obstacle: str = ""
-    """A reason why batches cannot be split that a test of the first samples may not show."""
+    find_obstacle: Callable[[], str] = lambda: ""
+    """Returns a reason against splitting batches that a test of the first samples may not show."""
 
     def __post_init__(self) -> None:
         for scheduler, _ in self.schedulers:
@@ -120,15 +128,10 @@ class Recipe:
         ``batched`` reads the samples with ``__getitems__``, as a loader does where it exists.
         ``observe`` is called before the side effects are undone.
         """
-        data, position = self.loader.dataset, BatchPosition(step, 0)
-        numbers = list(range(min(self.orders.batch_size, len(data))))
 
         def compute() -> float:
-            with seeded(0), self.generators.restoring(), preserved(self.module, self.owners):
-                self.seed(data_seed)
-                samples = data.__getitems__(numbers) if batched else [data[n] for n in numbers]
-                self.seed(0)
-                found = self.loss(self.prepare(self.loader.collate_fn(samples), position), position)
+            with self.trial():
+                found = self._first_loss(self.trial_batches(step, data_seed, batched=batched))
                 observe()
             loss: Tensor = found[0] if is_pair(found) else found
             return float(loss.detach())
@@ -139,6 +142,47 @@ class Recipe:
         except RuntimeError:  # the loss may differentiate the model itself
             with torch.enable_grad():
                 return compute()
+
+    @contextmanager
+    def trial(self) -> Generator[None]:
+        """Return a seeded context for greedw's own calls of the loss, and undo their effects."""
+        with (
+            without_breakpoints(),
+            seeded(0),
+            self.generators.restoring(),
+            preserved(self.module, self.owners),
+        ):
+            yield
+
+    def trial_batches(
+        self, step: int = 0, data_seed: int = 0, *, batched: bool = False
+    ) -> Iterator[tuple[Batch, BatchPosition]]:
+        """Yield the first samples, and then other batches for as long as the script skips them.
+
+        Raises:
+            ProgramError: the caller has found no batch with a loss.
+        """
+        data, settings = self.loader.dataset, self.settings
+        size = min(self.orders.batch_size, len(data))
+        for index in range(_TRIAL_BATCHES_MAX):
+            numbers = [(index * size + offset) % len(data) for offset in range(size)]
+            later = index if 2 * index < _TRIAL_BATCHES_MAX else settings.steps_per_epoch + index
+            position = BatchPosition((step + later) % settings.steps, index % settings.batches)
+            self.seed(data_seed)
+            samples = data.__getitems__(numbers) if batched else [data[n] for n in numbers]
+            self.seed(index)
+            yield self.prepare(self.loader.collate_fn(samples), position), position
+        raise ProgramError(
+            f"training_step has returned None for all {_TRIAL_BATCHES_MAX} batches that were tried",
+            hint="return the loss, and remove the samples that are always skipped",
+        )
+
+    def substitute_loss(self) -> Loss:
+        """Return the loss that a check uses in place of a batch that the script skips."""
+        return self._first_loss(self.trial_batches())
+
+    def _first_loss(self, batches: Iterator[tuple[Batch, BatchPosition]]) -> Loss:
+        return next(loss for loss in starmap(self.loss, batches) if loss is not None)
 
     def check_batched_reading(self) -> None:
         """Raise ProgramError if the loader gets other samples than a member, which reads singly.

@@ -6,12 +6,17 @@ from typing import Final, NamedTuple
 
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.scripts.debugging import without_breakpoints
 from greedw_p2p.programs.scripts.following import Following
 from greedw_p2p.programs.scripts.recipe import Optimizer, Recipe
+from greedw_p2p.programs.scripts.restart import RestartCheckpoint
 
 
 class ResumePoint(NamedTuple):
-    """The step after which a restarted script continues, and the framework's checkpoint of it."""
+    """The step after which a restarted script continues, and its checkpoint.
+
+    That is a ``RestartCheckpoint``. Under Slurm and in runs of version 0.3.0, it is a full one.
+    """
 
     step: int
     path: str
@@ -36,6 +41,16 @@ class ScriptSession:
     """Set if the script is run again for a job that has already started."""
 
     is_claimed: bool = False
+
+    @property
+    def restart_checkpoint(self) -> RestartCheckpoint | None:
+        """The checkpoint of the resume point, unless it is a full one."""
+        return None if self.resume_point is None else RestartCheckpoint.at(self.resume_point.path)
+
+    def follow(self, recipe: Recipe) -> Following | None:
+        """Call ``begin``, whose checks must not stop at the script's breakpoints."""
+        with without_breakpoints():
+            return self.begin(recipe)
 
     def claim(self, call: str) -> None:
         """Record that the script has made its training call.

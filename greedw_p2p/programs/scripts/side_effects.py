@@ -3,7 +3,7 @@
 import operator
 import random
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any, Final, cast
 
@@ -61,6 +61,20 @@ def assigned(owner: object, **values: object) -> Generator[None]:
         for name in values:
             attributes.pop(name, None)
         attributes.update(before)
+
+
+def followed_by(
+    owner: object, name: str, action: Callable[..., None]
+) -> AbstractContextManager[None]:
+    """Return a context in which ``action`` runs after a method, with the same arguments."""
+    method = getattr(owner, name)
+
+    def call(*args: object, **kwargs: object) -> object:
+        result = method(*args, **kwargs)
+        action(*args, **kwargs)
+        return result
+
+    return assigned(owner, **{name: call})
 
 
 def _undo_actions(value: Any, depth: int) -> Iterator[Callable[[], object]]:  # noqa: ANN401

@@ -40,6 +40,20 @@ class Classifier(lightning.LightningModule):
         return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)]
 
 
+class SkippingClassifier(Classifier):
+    """Skips the first batch, single batches of a step, four steps in a row, and the last step."""
+
+    def training_step(self, batch, batch_idx):
+        if has("--breakpoint"):
+            breakpoint()
+        if batch_idx == 0 or batch[1].sum() > 9 or self.global_step in {2, 3, 4, 5, 11}:
+            return None
+        return super().training_step(batch, batch_idx)
+
+    def on_train_epoch_end(self):
+        pass
+
+
 lightning.seed_everything(1)
 train, test = points()
 order = torch.Generator().manual_seed(2)
@@ -55,7 +69,7 @@ trainer = lightning.Trainer(
     enable_model_summary=False,
     accelerator="cpu",
 )
-model = Classifier()
+model = SkippingClassifier() if has("--skip") else Classifier()
 trainer.fit(
     model,
     DataLoader(train, 16, shuffle=not has("--resume"), generator=order),

@@ -1,0 +1,174 @@
+"""Restart checkpoints: the state of a script's own loop after a kept step.
+
+A restarted script repeats its set-up, and then jumps to this state. The weights and the optimizer's
+moments are not included, because the job keeps them. A checkpoint is a directory inside the run's
+private directory, so it may contain pickles.
+"""
+
+import io
+import operator
+import os
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping
+from enum import Enum
+from pathlib import Path, PurePath
+from typing import Any, Final, Self
+
+import numpy as np
+
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.programs.errors import format_names
+from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.pytorch.tensors import torch
+from greedw_p2p.programs.scripts.outline import optimizer_state_of, set_optimizer_state
+from greedw_p2p.programs.scripts.recipe import Recipe
+from greedw_p2p.programs.type_guards import attributes_of, is_mapping
+
+_MARKER: Final = "greedw-restart"
+"""An empty file that distinguishes a restart checkpoint from a framework's own."""
+
+_DEPTH_MAX: Final = 8
+_COUNTER_ELEMENTS_MAX: Final = 2**16
+"""An array up to this size is always stored, because the script may update it in place."""
+
+_ARRAYS: Final[Any] = (torch.Tensor, np.ndarray)
+_SCALARS: Final[Any] = (type(None), int, float, str, bytes, Enum, PurePath, np.generic)
+_CONTAINERS: Final[Any] = (dict, list, tuple, set, deque)
+
+
+class RestartCheckpoint:
+    """A directory with one file per part. A part may need classes that the script defines later."""
+
+    def __init__(self, path: Path) -> None:
+        self.path: Final = path
+
+    @classmethod
+    def at(cls, path: str) -> Self | None:
+        """Return the checkpoint of a resume point; None if it has a framework's own, or none."""
+        return cls(Path(path)) if path and os.path.exists(Path(path, _MARKER)) else None
+
+    def write(self, parts: Mapping[str, object]) -> None:
+        """Write the parts durably, and bytes as they are; raises OSError."""
+        self.path.mkdir(parents=True)
+        for name, value in {**parts, _MARKER: b""}.items():
+            with (self.path / name).open("wb") as file:
+                file.write(value if isinstance(value, bytes) else _pickled(value))
+                file.flush()
+                os.fsync(file.fileno())
+        descriptor = os.open(self.path, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+    def has(self, name: str) -> bool:
+        """Return whether the checkpoint has a part."""
+        return (self.path / name).exists()
+
+    def read(self, name: str) -> Any:  # noqa: ANN401
+        """Return a part; raises CheckpointError."""
+        try:
+            return _unpickled((self.path / name).read_bytes())
+        except Exception as error:
+            raise CheckpointError(
+                f"the script cannot be restarted, because {self.path / name} cannot be read: "
+                f"{error}. greedw export still writes the job's weights"
+            ) from error
+
+
+def optimizer_settings(recipe: Recipe) -> dict[str, Any]:
+    """Return the learning rates, the schedulers' states and the parameters' ``requires_grad``."""
+    state = optimizer_state_of(recipe)
+    state["optimizer"]["state"] = {}
+    return state | {"trainable": [parameter.requires_grad for parameter in recipe.optimized]}
+
+
+def restore_optimizer_settings(recipe: Recipe, state: dict[str, Any]) -> None:
+    """Load the result of ``optimizer_settings``."""
+    set_optimizer_state(recipe, state)
+    for parameter, is_trainable in zip(recipe.optimized, state["trainable"], strict=True):
+        parameter.requires_grad = is_trainable
+
+
+class ChangedAttributes:
+    """The attributes of callbacks and similar objects that have changed during the training.
+
+    Few callbacks declare their state, such as a best score, to their framework. Only numbers,
+    text, arrays and containers of them are restored; a restart names the other attributes.
+    """
+
+    def __init__(self, owners: Collection[object], ignored: Collection[str] = ()) -> None:
+        """Record the values at the start of the training."""
+        self._owners: dict[tuple[str, int], object] = {}
+        for owner in owners:
+            kind = type(owner).__name__
+            self._owners[kind, sum(kind == other for other, _ in self._owners)] = owner
+        self._ignored = ignored
+        self._initial = {(key, name): list(_contents(value)) for key, name, value in self._all()}
+        self._has_warned = False
+
+    def state(self) -> dict[tuple[tuple[str, int], str], bytes | None]:
+        """Return each changed attribute as a pickle, or None if it cannot be restored."""
+        state: dict[tuple[tuple[str, int], str], bytes | None] = {}
+        for key, name, value in self._all():
+            now, before = list(_contents(value)), self._initial.get((key, name), [])
+            is_changed = len(now) != len(before) or any(map(operator.is_not, now, before))
+            is_counter = (
+                isinstance(value, _ARRAYS) and np.prod(value.shape) <= _COUNTER_ELEMENTS_MAX
+            )
+            if is_changed or is_counter:
+                state[key, name] = try_pickle(value) if all(map(_is_data, now)) else None
+        return state
+
+    def restore(self, state: Mapping[tuple[tuple[str, int], str], bytes | None]) -> None:
+        """Load the result of ``state``."""
+        lost: list[str] = []
+        for (key, name), stored in state.items():
+            if stored is None or key not in self._owners:
+                lost.append(f"{key[0]}.{name}")
+                continue
+            attributes, value = attributes_of(self._owners[key]), _unpickled(stored)
+            current: Any = attributes.get(name)
+            if type(current) is type(value) and type(value) in {list, dict}:
+                current.clear()  # the script may have another reference to it
+                (current.extend if type(value) is list else current.update)(value)
+            else:
+                attributes[name] = value
+        if lost and not self._has_warned:
+            self._has_warned = True
+            PROGRAM_HOST.warn(f"the restart cannot restore {format_names(lost)}")
+
+    def _all(self) -> Iterator[tuple[tuple[str, int], str, Any]]:
+        for key, owner in self._owners.items():
+            named = attributes_of(owner).items()
+            yield from ((key, name, value) for name, value in named if name not in self._ignored)
+
+
+def try_pickle(value: object) -> bytes | None:
+    """Return a value as a pickle; None if it has none."""
+    try:
+        return _pickled(value)
+    except Exception:  # noqa: BLE001 - the value's own class decides what is raised
+        return None
+
+
+def _pickled(value: object) -> bytes:
+    torch.save(value, buffer := io.BytesIO())
+    return buffer.getvalue()
+
+
+def _unpickled(content: bytes) -> Any:  # noqa: ANN401
+    return torch.load(io.BytesIO(content), weights_only=False)
+
+
+def _contents(value: Any, depth: int = 0) -> Iterator[object]:  # noqa: ANN401
+    """Yield a value and, if it is a container, everything in it."""
+    yield value
+    if isinstance(value, _CONTAINERS) and depth < _DEPTH_MAX:
+        for item in (*value, *value.values()) if is_mapping(value) else value:
+            yield from _contents(item, depth + 1)
+
+
+def _is_data(value: object) -> bool:
+    is_parameter = isinstance(value, torch.nn.Parameter)
+    return isinstance(value, (*_SCALARS, *_ARRAYS, *_CONTAINERS)) and not is_parameter

@@ -1,0 +1,243 @@
+"""A script that is killed and restarted ends like one that is not, with a stub as its job."""
+
+import shutil
+import tempfile
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+import greedw
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+
+BEST_STEP = 6
+
+
+def scripts(name):
+    return import_module(f"greedw_p2p.programs.scripts.{name}")
+
+
+class Killed(BaseException):
+    pass
+
+
+class Job:
+    """A job whose loss and weights are the number of the step."""
+
+    allows_local_sgd = False
+
+    def __init__(self, directory, kills=(), *, is_full=False):
+        self.directory, self.kills, self.is_full = directory, list(kills), is_full
+        self.settings, self.points, self.loaded = None, [], set()
+
+    def loss_of(self, step):
+        self.reach(step)
+        return float(step)
+
+    def restart_path(self, step):
+        return "" if self.is_full else f"{tempfile.mkdtemp(dir=self.directory)}/{step}"
+
+    def record_resume_point(self, step, path):
+        self.reach(f"saved {step}")
+        self.points.append(scripts("session").ResumePoint(step, path))
+
+    def requested_checkpoint(self, _step):
+        return ""
+
+    def end(self):
+        pass
+
+    def reach(self, place):
+        if place in self.kills:
+            self.kills.remove(place)
+            self.is_full = False
+            raise Killed
+
+    def begin(self, recipe):
+        self.settings = self.settings or scripts("outline").with_kept_steps(recipe.settings, 5)
+        return scripts("following").Following(recipe, self)
+
+    def run(self, script):
+        """Run a script until it ends; return its result and its files."""
+
+        def load(following):
+            assert following.step >= max((point.step for point in self.points), default=0)
+            self.loaded.add(following.step)
+            following._loaded_step = following.step
+            for parameter in following._recipe.trained:
+                parameter.detach().fill_(following.step)
+
+        shutil.rmtree(out := self.directory / "out", ignore_errors=True)
+        while True:
+            point = self.points[-1] if self.points else None
+            session = scripts("session").ScriptSession(False, self.begin, resume_point=point)
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(scripts("following").Following, "_load", load)
+                try:
+                    result = script(session, patch, out)
+                    self.reach("end")
+                except Killed:
+                    continue
+            assert not self.kills
+            return result, sorted(out.rglob("*"))
+
+
+def assert_restarts_change_nothing(tmp_path, script):
+    whole = Job(tmp_path)
+    expected = whole.run(script)
+    kills = [1, 2, *(step + 1 for step in sorted(whole.loaded)[:-1]), f"saved {BEST_STEP}", "end"]
+
+    assert {point.step for point in whole.points} - {0} == whole.loaded
+    assert Job(tmp_path, kills).run(script) == expected
+
+
+def lightning_script(patience=9, **options):
+    lightning = pytest.importorskip("lightning.pytorch", reason="pip install lightning")
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net, self.history = torch.nn.Linear(1, 1), []
+
+        def training_step(self, batch):
+            self.log("loss", loss := self.net(batch).mean(), on_epoch=True)
+            return loss
+
+        def validation_step(self, _batch):
+            self.log("score", abs(self.net.bias.item() - BEST_STEP))
+
+        def on_train_epoch_end(self):
+            self.history.append((self.current_epoch, self.net.bias.item()))
+
+        def on_save_checkpoint(self, _checkpoint):
+            self.history.append(self.global_step)
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 0.1)
+            return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)]
+
+    def script(session, patch, out):
+        patch.setattr(lightning.Trainer, "fit", lightning.Trainer.fit)
+        for kind in (lightning.loggers.CSVLogger, lightning.loggers.TensorBoardLogger):
+            patch.setattr(kind, "_get_next_version", kind._get_next_version)
+        scripts("lightning_fit").install(session, lightning)
+        best = lightning.callbacks.ModelCheckpoint(monitor="score", save_last=True)
+        trainer = lightning.Trainer(
+            callbacks=[best, lightning.callbacks.EarlyStopping("score", patience=patience)],
+            logger=lightning.loggers.CSVLogger(out),
+            log_every_n_steps=1,
+            accelerator="cpu",
+            enable_model_summary=False,
+            **options,
+        )
+        module, log = Module(), Path(trainer.logger.log_dir, "metrics.csv")
+        loader = torch.utils.data.DataLoader(torch.ones(11, 1), 2)
+        trainer.fit(module, loader, [torch.ones(1)])
+        return {
+            "weights": module.net.bias.item(),
+            "rate": trainer.optimizers[0].param_groups[0]["lr"],
+            "position": (trainer.current_epoch, trainer.global_step),
+            "best": best.best_model_path,
+            "metrics": trainer.callback_metrics,
+            "history": module.history,
+            "log": log.read_text(),
+        }
+
+    return script
+
+
+def trainer_script(patience=9, **options):
+    pytest.importorskip("accelerate", reason="pip install transformers accelerate")
+    transformers = import_module("transformers")
+
+    class Model(torch.nn.Linear):
+        def forward(self, labels):
+            return {"loss": (self.bias - BEST_STEP).abs().sum(), "logits": labels}
+
+    def script(session, patch, out):
+        patch.setattr("gc.collect", lambda: 0)  # it would take most of the test's time
+        patch.setattr(transformers.Trainer, "train", transformers.Trainer.train)
+        scripts("hugging_face").install(session, import_module("transformers.trainer"))
+        arguments = transformers.TrainingArguments(
+            str(out),
+            per_device_train_batch_size=2,
+            logging_steps=4,
+            metric_for_best_model="loss",
+            report_to="none",
+            use_cpu=True,
+            **options,
+        )
+        data, stopping = [{"labels": 1.0}] * 11, transformers.EarlyStoppingCallback(patience)
+        trainer = transformers.Trainer(
+            Model(1, 1), arguments, None, data, data[:1], callbacks=[stopping]
+        )
+        trainer.train()
+        names = "step", "epoch", "loss", "eval_loss", "train_loss", "learning_rate"
+        return {
+            "weights": trainer.model.bias.item(),
+            "best": trainer.state.best_model_checkpoint,
+            "log": [list(map(entry.get, names)) for entry in trainer.state.log_history],
+        }
+
+    return script
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"max_epochs": 5, "patience": 2},
+        {"max_epochs": 3, "val_check_interval": 3, "accumulate_grad_batches": 2},
+        {"max_epochs": 3, "val_check_interval": 2, "patience": 2},
+        {"max_steps": 9},
+    ],
+)
+def test_restarted_fit_has_the_same_weights_best_checkpoint_and_log(tmp_path, options):
+    assert_restarts_change_nothing(tmp_path, lightning_script(**options))
+
+
+BEST_MODEL = {"load_best_model_at_end": True, "save_total_limit": 1}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"eval_strategy": "steps", "eval_steps": 3, "save_strategy": "no", "max_steps": 11},
+        {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 6, "patience": 2, **BEST_MODEL},
+        {"eval_strategy": "epoch", "save_strategy": "epoch", **BEST_MODEL},
+    ],
+)
+def test_restarted_trainer_has_the_same_weights_best_checkpoint_and_log(tmp_path, options):
+    assert_restarts_change_nothing(tmp_path, trainer_script(**options))
+
+
+@pytest.mark.parametrize(
+    ("script", "options"),
+    [
+        (lightning_script, {"max_epochs": 3}),
+        (trainer_script, {"eval_strategy": "epoch", "save_strategy": "epoch"}),
+    ],
+)
+def test_script_continues_from_its_frameworks_own_checkpoint(tmp_path, script, options):
+    job = Job(tmp_path, [8, 14], is_full=True)
+
+    assert job.run(script(**options))[0]["weights"] == 18
+    assert Path(job.points[0].path).is_relative_to(tmp_path / "out")
+
+
+def test_restarted_loop_stays_ended_after_a_break_but_not_after_an_exception(tmp_path):
+    job, numbers = Job(tmp_path, ["body 4", "end"]), []
+
+    def script(session, patch, _out):
+        patch.setattr(scripts("plain_loop"), "SESSIONS", [session])
+        model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        for step in greedw.train(model, loader, optimizer, lambda m, b: m(b).sum(), epochs=9):
+            numbers.append(step.number)
+            job.reach(f"body {step.number}")
+            if step.number == BEST_STEP:
+                break
+        return model.bias.item()
+
+    assert (job.run(script)[0], numbers) == (BEST_STEP, [1, 2, 3, 4, 3, 4, 5, 6])
