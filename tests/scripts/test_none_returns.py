@@ -1,4 +1,4 @@
-"""The analysis of whether a training step may skip its batch."""
+"""The analysis of whether a script may skip a batch or drop a sample."""
 
 import runpy
 
@@ -40,3 +40,21 @@ def test_step_may_skip_only_if_a_path_returns_none(tmp_path, body, may_skip):
     step = runpy.run_path(str(path))["step"]
 
     assert may_return_none(lambda: step(torch.ones(()))) == may_skip
+
+
+@pytest.mark.parametrize(
+    ("collate", "obstacle"),
+    [
+        (None, ""),
+        (list, ""),
+        (lambda samples: list(filter(None, samples)), "collate_fn drops samples that are None"),
+    ],
+)
+def test_batches_stay_whole_if_their_damaged_samples_are_dropped(collate, obstacle):
+    from greedw_p2p.programs.scripts.recipe import Recipe  # noqa: PLC0415
+
+    model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader([1.0], collate_fn=collate)
+    optimizer = torch.optim.SGD(model.parameters())
+    recipe = Recipe(model, loader, None, optimizer, [], None, None, None)
+
+    assert recipe.splitting_obstacle() == obstacle

@@ -100,6 +100,7 @@ def lightning_script(patience=9, **options):
         def __init__(self):
             super().__init__()
             self.net, self.history = torch.nn.Linear(1, 1), []
+            self.totals = {"bias": torch.zeros(1)}
 
         def training_step(self, batch):
             self.log("loss", loss := self.net(batch).mean(), on_epoch=True)
@@ -109,6 +110,7 @@ def lightning_script(patience=9, **options):
             self.log("score", abs(self.net.bias.item() - BEST_STEP))
 
         def on_train_epoch_end(self):
+            self.totals["bias"].add_(self.net.bias.item())
             self.history.append((self.current_epoch, self.net.bias.item()))
 
         def on_save_checkpoint(self, _checkpoint):
@@ -141,7 +143,7 @@ def lightning_script(patience=9, **options):
             "position": (trainer.current_epoch, trainer.global_step),
             "best": best.best_model_path,
             "metrics": trainer.callback_metrics,
-            "history": module.history,
+            "history": (module.history, module.totals),
             "log": log.read_text(),
         }
 

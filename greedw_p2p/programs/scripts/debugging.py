@@ -19,7 +19,7 @@ _DEBUGGER: Final[Any] = pdb.Pdb
 def disable_interaction() -> None:
     """Make breakpoints do nothing and prompts fail, for the rest of a member's process."""
     sys.breakpointhook = _DEBUGGER.set_trace = _ignore
-    vars(builtins)["input"] = vars(getpass)["getpass"] = _refuse_input
+    builtins.input = getpass.getpass = _refuse_input
 
 
 @contextmanager

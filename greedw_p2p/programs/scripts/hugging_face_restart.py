@@ -19,6 +19,7 @@ from greedw_p2p.programs.scripts.restart import (
     restore_optimizer_settings,
 )
 from greedw_p2p.programs.scripts.side_effects import assigned, followed_by
+from greedw_p2p.programs.type_guards import attributes_of
 
 HuggingFaceTrainer = Any
 
@@ -73,10 +74,10 @@ class TrainerRestarts:
         if state:
             restore_optimizer_settings(recipe, state["optimizer"])
             self._attributes.restore(state["attributes"])
-            vars(trainer.state).update(state["trainer_state"])
-            vars(trainer).update(state["counters"])
+            attributes_of(trainer.state).update(state["trainer_state"])
+            attributes_of(trainer).update(state["counters"])
             if state["is_finished"]:
-                vars(trainer)["_total_loss_scalar"] += self.pop_unlogged_loss()
+                attributes_of(trainer)["_total_loss_scalar"] += self.pop_unlogged_loss()
 
     def pop_unlogged_loss(self) -> float:
         """Return the total loss between the last log entry and the restart, and 0 afterward."""
@@ -108,7 +109,9 @@ class TrainerRestarts:
         state = {
             "is_finished": trainer.control.should_training_stop,
             "trainer_state": {one.name: getattr(own, one.name) for one in dataclasses.fields(own)},
-            "counters": {name: one for name, one in vars(trainer).items() if name in _COUNTERS},
+            "counters": {
+                name: one for name, one in attributes_of(trainer).items() if name in _COUNTERS
+            },
             "unlogged_loss": unlogged_loss,
             "optimizer": optimizer_settings(recipe),
             "attributes": self._attributes.state(),
@@ -119,7 +122,9 @@ class TrainerRestarts:
 
     def _log_owners(self) -> dict[str, Any]:
         owners = self._trainer.args, *self._trainer.callback_handler.callbacks
-        return {one.__class__.__name__: one for one in owners if "logging_dir" in vars(one)}
+        return {
+            one.__class__.__name__: one for one in owners if "logging_dir" in attributes_of(one)
+        }
 
 
 def _ignore(*_: object, **__: object) -> None:

@@ -59,7 +59,7 @@ class FitRestarts:
         self, trainer: LightningTrainer, package: Package, checkpoint: RestartCheckpoint | None
     ) -> None:
         self._trainer, self._checkpoint = trainer, checkpoint
-        self._framework_attributes = {*vars(package.LightningModule()), "training_step"}
+        self._framework_attributes = {*attributes_of(package.LightningModule()), "training_step"}
         self._state: dict[str, Any] = {}
         if checkpoint is not None and checkpoint.has(_LOOP):
             self._state = checkpoint.read(_LOOP)

@@ -143,7 +143,7 @@ class ScriptProgram(Program):
                 min((settings.steps - 1) // settings.steps_per_epoch, _CHECKED_EPOCHS)
             )
             check_first_step(self._recipe, self._thread.compute_first_step)
-            self.obstacle = self._recipe.find_obstacle()
+            self.obstacle = self._recipe.splitting_obstacle()
 
     def _is_own(self, name: str) -> bool:
         module = sys.modules.get(name)

@@ -3,7 +3,7 @@
 import re
 import sys
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import starmap
@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.program_optimizer import averaging_obstacle
-from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.programs.pytorch.tensors import Module, Tensor, flatten_arguments, torch
 from greedw_p2p.programs.scripts.debugging import without_breakpoints
 from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
 from greedw_p2p.programs.scripts.side_effects import preserved, seeded
@@ -199,6 +199,16 @@ class Recipe:
                 hint="move the code that depends on the whole batch into collate_fn",
             )
 
+    def splitting_obstacle(self) -> str:
+        """Return why batches must stay whole although the first samples allow parts, or else ""."""
+        data, collate = self.loader.dataset, self.loader.collate_fn
+        # The weight of a part would depend on the samples that the other parts have dropped.
+        with self.trial(), suppress(Exception):
+            plain, padded = (collate([data[0], *extra]) for extra in ([], [None]))
+            if _count_nones(padded) == _count_nones(plain):
+                return "collate_fn drops samples that are None"
+        return self.find_obstacle()
+
     def local_sgd_obstacle(self) -> str:
         """Return why the script cannot train with local SGD, or else ""."""
         if obstacle := averaging_obstacle([self.optimizer]):
@@ -232,6 +242,10 @@ class Recipe:
         if not others:
             return self.model
         return torch.nn.ModuleDict({"model": self.model, "loss": torch.nn.ParameterList(others)})
+
+
+def _count_nones(batch: Batch) -> int:
+    return sum(value is None for value in flatten_arguments(batch))
 
 
 def step_schedulers(schedulers: Sequence[PeriodicScheduler], steps_done: int) -> None:

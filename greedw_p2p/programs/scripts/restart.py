@@ -6,7 +6,6 @@ private directory, so it may contain pickles.
 """
 
 import io
-import operator
 import os
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping
@@ -28,8 +27,8 @@ _MARKER: Final = "greedw-restart"
 """An empty file that distinguishes a restart checkpoint from a framework's own."""
 
 _DEPTH_MAX: Final = 8
-_COUNTER_ELEMENTS_MAX: Final = 2**16
-"""An array up to this size is always stored, because the script may update it in place."""
+_COMPARED_BYTES_MAX: Final = 2**20
+"""A larger numpy array is assumed to be data, which the script does not change in place."""
 
 _ARRAYS: Final[Any] = (torch.Tensor, np.ndarray)
 _SCALARS: Final[Any] = (type(None), int, float, str, bytes, Enum, PurePath, np.generic)
@@ -104,19 +103,15 @@ class ChangedAttributes:
             kind = type(owner).__name__
             self._owners[kind, sum(kind == other for other, _ in self._owners)] = owner
         self._ignored = ignored
-        self._initial = {(key, name): list(_contents(value)) for key, name, value in self._all()}
+        self._initial = {(key, name): _marked(value) for key, name, value in self._all()}
         self._has_warned = False
 
     def state(self) -> dict[tuple[tuple[str, int], str], bytes | None]:
         """Return each changed attribute as a pickle, or None if it cannot be restored."""
         state: dict[tuple[tuple[str, int], str], bytes | None] = {}
         for key, name, value in self._all():
-            now, before = list(_contents(value)), self._initial.get((key, name), [])
-            is_changed = len(now) != len(before) or any(map(operator.is_not, now, before))
-            is_counter = (
-                isinstance(value, _ARRAYS) and np.prod(value.shape) <= _COUNTER_ELEMENTS_MAX
-            )
-            if is_changed or is_counter:
+            (now, marks), (_, initial) = _marked(value), self._initial.get((key, name), ([], []))
+            if marks != initial:
                 state[key, name] = try_pickle(value) if all(map(_is_data, now)) else None
         return state
 
@@ -159,6 +154,22 @@ def _pickled(value: object) -> bytes:
 
 def _unpickled(content: bytes) -> Any:  # noqa: ANN401
     return torch.load(io.BytesIO(content), weights_only=False)
+
+
+def _marked(value: object) -> tuple[list[object], list[object]]:
+    """Return a value's contents, and marks that change when one is replaced or modified.
+
+    The marks contain ids, so they are valid only while the contents are referenced.
+    """
+    contents = list(_contents(value))
+    return contents, [(id(item), _version_of(item)) for item in contents]
+
+
+def _version_of(item: Any) -> object:  # noqa: ANN401
+    if type(item) is torch.Tensor and not item.is_inference():
+        return item._version  # noqa: SLF001 - PyTorch's count of in-place operations
+    is_small = item.__class__ is np.ndarray and item.nbytes <= _COMPARED_BYTES_MAX
+    return hash(item.tobytes()) if is_small else None
 
 
 def _contents(value: Any, depth: int = 0) -> Iterator[object]:  # noqa: ANN401
