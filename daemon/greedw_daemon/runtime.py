@@ -28,7 +28,7 @@ from greedw_daemon.history.totals import RoundTotals
 from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.programs import ProgramDistributor
-from greedw_daemon.jobs.provisional_results import ProvisionalResults
+from greedw_daemon.jobs.provisional_results import BUSY_STATES, ProvisionalResults
 from greedw_daemon.jobs.snapshots import find_checkpoint
 from greedw_daemon.jobs.submissions import JobSubmitter
 from greedw_daemon.network.authenticator import TlsAuthenticator
@@ -316,6 +316,21 @@ class NodeRuntime:
             job["guess"] = msgspec.to_builtins(self._jobs.baseline_of(job["id"]))
         status["runs"] = self.runs.statuses(status["jobs"])
         return status
+
+    def active_jobs(self) -> dict[str, str] | None:
+        """Return the state of each job or run in progress; None until the node knows the log."""
+        if (ledger := self._node.ledger) is None:
+            return None
+        active: dict[str, str] = {}
+        for job in self.status()["jobs"]:
+            if job["saving"] or job["handing_over"]:
+                active[job["id"]] = "being saved"
+            elif job["state"] in {*BUSY_STATES, "queued"}:
+                active[job["id"]] = job["state"]
+        for logged in (ledger.running_job, *ledger.waiting_jobs):
+            if logged is not None and logged.spec.continued_run is not None:
+                active[logged.spec.continued_run] = f"continued by {logged.spec.id}"
+        return active
 
     def cluster_snapshot(self) -> ClusterSnapshot:
         """Return a snapshot of the network and the plan for analysis.

@@ -14,6 +14,7 @@ from greedw_daemon.jobs.programs import UploadPart
 from greedw_daemon.jobs.resumption import ResumeRequest
 from greedw_daemon.network.link_check import PeerLink
 from greedw_daemon.network.tracing import ROUNDS_MAX
+from greedw_daemon.rpc.clean import clean
 from greedw_daemon.rpc.run_calls import RunCalls
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_p2p.errors import DaemonError, Exit
@@ -51,6 +52,7 @@ class NodeCalls:
             "examine": self._examine,
             "trace": self._trace,
             "stop": self._stop,
+            "clean": self._clean,
             "evict": self._evict,
             "recover": self._recover,
             "upgrade": self._upgrade,
@@ -151,6 +153,10 @@ class NodeCalls:
         job = str(arguments.get("job") or "")
         await self._require_runtime().submissions.stop(job)
         return {"job": job}
+
+    async def _clean(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        items = await clean(self._require_runtime(), string_list_argument(arguments, "names"))
+        return {"items": msgspec.to_builtins(items)}
 
     async def _evict(self, arguments: dict[str, Any]) -> dict[str, Any]:
         node = str(arguments.get("node") or "")

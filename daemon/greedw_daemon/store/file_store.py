@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
 
+import msgspec
+
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.network.content import Send
 from greedw_daemon.store.download import DataDownload, Fetch
 from greedw_daemon.store.entries import Entry
 from greedw_daemon.store.local import LocalStore
-from greedw_daemon.store.server import FileServer, file_key
+from greedw_daemon.store.server import CHECKPOINTS_KEY, FileServer, file_key
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.errors import CheckpointError, PeerError
 from greedw_p2p.ids import NodeId
@@ -110,6 +112,15 @@ class FileStore(LocalStore):
             if time.monotonic() >= deadline_s:
                 raise NotFetchedError(reasons)
             await asyncio.sleep(_RETRY_S)
+
+    async def checkpoint_rounds_of(self, peer: NodeId) -> dict[str, int]:
+        """Return the round of each job's newest checkpoint on a peer; empty if it is unknown."""
+        download = DataDownload(self._fetch, peer, is_busy=lambda: False)
+        try:
+            _, content = await download.start(CHECKPOINTS_KEY)
+            return msgspec.json.decode(content, type=dict[str, int])
+        except (PeerError, msgspec.DecodeError):
+            return {}
 
     def tick(self, elapsed_us: int) -> None:
         """Advance the timer that periodically evicts expired entries."""

@@ -70,6 +70,7 @@ def incomplete_runs(state_dir: Path) -> set[str]:
     jobs: set[str] = set()
     for path in state_dir.glob("runs/*/record"):
         with suppress(OSError, msgspec.DecodeError, ValueError):
+            # Fields of ``RunRecord``, which is in a higher layer. Their positions never change.
             job, _, _, _, exit_code = msgspec.msgpack.decode(path.read_bytes(), type=list)[10:15]
             if job and exit_code is None:
                 jobs.add(job)

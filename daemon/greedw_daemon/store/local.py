@@ -64,7 +64,7 @@ class LocalStore:
         self.state_dir: Final = state_dir
         self.name: Final = name
         self._limits = limits or (lambda: DataLimits(0, 0, 0))
-        self._evicts_for_room, self._opened_s = limits is not None, time.time()
+        self._is_daemon, self._opened_s = limits is not None, time.time()
         self._pins: dict[str, frozenset[Entry]] = {}
         for path in (state_dir / _PINS).glob("[!.]*"):
             with suppress(OSError, ValueError):
@@ -106,6 +106,12 @@ class LocalStore:
             with suppress(OSError):
                 self._pin_path(owner).unlink()
 
+    def release_durable(self, entry: Entry) -> None:
+        """Release the owners that pin an entry durably."""
+        for owner, entries in self.pins().items():
+            if owner in self._durable_owners and entry in entries:
+                self.release(owner)
+
     @contextmanager
     def pinning(self, *entries: Entry) -> Generator[None]:
         """Pin entries for the duration of a block."""
@@ -121,8 +127,11 @@ class LocalStore:
         with self._pin_lock:
             return dict(self._pins)
 
+    def pinned(self) -> set[Entry]:
+        """Return all entries that must not be evicted."""
+        return self._with_implied(self.pins())
+
     def _with_implied(self, pins: dict[str, frozenset[Entry]]) -> set[Entry]:
-        """Return all entries that must not be evicted, given the explicit pins."""
         groups = *pins.values(), *implied_pins(self.state_dir).values()
         return with_packs(self.state_dir, set[Entry]().union(*groups))
 
@@ -218,7 +227,7 @@ class LocalStore:
         def is_short() -> bool:
             return self._free_bytes() < nbytes + reserve
 
-        if is_short() and self._evicts_for_room:
+        if is_short() and self._is_daemon:
             # An unpinned script entry is small, and records a release that a peer may have missed.
             kinds = [kind for kind in Kind if kind is not Kind.SCRIPT]
             self.evict(kinds, lambda entry: not self._is_in_grace(entry) and is_short())
@@ -254,7 +263,7 @@ class LocalStore:
 
     def expire(self) -> None:
         """Evict the entries that have not been used for ``keep-data`` days."""
-        self._record_uses(dict.fromkeys(self._with_implied(self.pins()), time.time()))
+        self._record_uses(dict.fromkeys(self.pinned(), time.time()))
         oldest_s = time.time() - self._limits().retention_s
         self.evict(Kind, lambda e: self._last_used_s(e) <= oldest_s and not self._is_in_grace(e))
 
@@ -300,7 +309,7 @@ class LocalStore:
         if link.is_symlink():
             remove_working_copy(link.resolve(), manifest_in(link.parent))
         remove_tree(path)
-        if kind_of(entry) not in _TRANSIENT_KINDS:
+        if self._is_daemon and kind_of(entry) not in _TRANSIENT_KINDS:
             event = "program removed" if kind_of(entry) is Kind.PROGRAM else "data removed"
             log.info(event, path=str(self.path(entry)))
         return True

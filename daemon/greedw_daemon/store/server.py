@@ -17,8 +17,10 @@ from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Final
 
+import msgspec
 import xxhash
 
+from greedw_daemon.checkpoints.store import STATE, CheckpointStore
 from greedw_daemon.network.content import Send
 from greedw_daemon.store.entries import PACKED, Entry, Kind, kind_of, list_entries
 from greedw_daemon.store.local import LocalStore
@@ -39,6 +41,9 @@ TRANSFERS_MAX: Final = 64
 """Number of recent transfers whose files are not looked up again for each piece."""
 
 _KEY_PREFIX: Final = b"store"
+CHECKPOINTS_KEY: Final = _KEY_PREFIX + b"checkpoints"
+"""The key of a JSON object with the round of each job's newest checkpoint."""
+
 _SERVED_NAMES: Final = {Kind.PROGRAM: (PACKED,), Kind.MODEL: ("",), Kind.DATA: (STREAM,)}
 
 
@@ -144,9 +149,11 @@ class FileServer:
             self._transfers.pop(transfer, None)
         return _read_pieces(source, requests)
 
-    def _look_up(self, key: bytes) -> DataStream:
+    def _look_up(self, key: bytes) -> DataStream | bytes:
         """Return the stored file with a key; raises OSError."""
         store = self._store
+        if key == CHECKPOINTS_KEY:
+            return msgspec.json.encode(_checkpoint_rounds(store.state_dir))
         entries = list_entries(store.state_dir, *_SERVED_NAMES, Kind.QUEUE, Kind.SCRIPT)
         for entry in (entry for entry in entries if key.startswith(_entry_key(entry))):
             for name in _SERVED_NAMES.get(kind_of(entry)) or os.listdir(store.path(entry)):
@@ -173,6 +180,18 @@ def _read_pieces(source: _Source, requests: Sequence[GetBytes]) -> list[tuple[in
     content = source.read(start, sum(request.size for request in requests))
     ranges = [(request.offset - start, request.size) for request in requests]
     return [(source.nbytes, content[offset : offset + length]) for offset, length in ranges]
+
+
+def _checkpoint_rounds(state_dir: Path) -> dict[str, int]:
+    rounds: dict[str, int] = {}
+    for stored in CheckpointStore(state_dir).list_checkpoints(
+        on_damaged=lambda _path, _error: None
+    ):
+        with suppress(OSError):
+            is_complete = (stored.path / STATE).stat().st_size == stored.manifest.state.bytes
+            if is_complete and stored.checkpoint.state and (job := stored.checkpoint.entry.job):
+                rounds.setdefault(job.spec.id, job.next_round)
+    return rounds
 
 
 def _signature(status: os.stat_result) -> tuple[int, int, int]:

@@ -17,7 +17,7 @@ import site
 import sys
 import sysconfig
 import venv
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -79,7 +79,7 @@ class EnvironmentCache:
     @contextmanager
     def creating(self, key: str) -> Generator[Path]:
         """Yield an empty environment, then make it an overlay on the base. Needs the lock."""
-        self._remove_environments(kept=ENVIRONMENTS_MAX - 1)
+        self._remove_environments(kept=self.complete()[: ENVIRONMENTS_MAX - 1])
         environment = self.directory / key
         try:
             venv.create(environment, symlinks=True)
@@ -100,15 +100,28 @@ class EnvironmentCache:
         finally:
             self._remove_downloads()
 
-    def _remove_environments(self, kept: int) -> None:
-        """Delete the incomplete environments, and the least recently used ones that are idle."""
-        complete = self.complete()
+    def in_use(self) -> set[Path]:
+        """Return the environments in which a process is running."""
         commands = (process.info["cmdline"] for process in psutil.process_iter(["cmdline"]))
         running = {command[0] for command in commands if command}
-        for environment in self.directory.glob("[!.]*"):
-            if environment not in complete[:kept] and str(python_of(environment)) not in running:
-                (environment / BASE_FILE).unlink(missing_ok=True)
-                shutil.rmtree(environment, ignore_errors=True)
+        return {path for path in self.directory.glob("[!.]*") if str(python_of(path)) in running}
+
+    def remove_unused(self, kept: Collection[Path]) -> None:
+        """Delete the downloads and the other idle environments, unless a build is running."""
+
+        def give_up() -> None:
+            raise BlockingIOError
+
+        if self.directory.is_dir():
+            with suppress(OSError), self.locked(give_up):
+                self._remove_environments(kept)
+                shutil.rmtree(self.downloads.rename(self.directory / "downloads"))
+
+    def _remove_environments(self, kept: Collection[Path]) -> None:
+        """Delete the idle environments, except those in ``kept``."""
+        for environment in set(self.directory.glob("[!.]*")) - {*kept, *self.in_use()}:
+            (environment / BASE_FILE).unlink(missing_ok=True)
+            shutil.rmtree(environment, ignore_errors=True)
 
     def _remove_downloads(self) -> None:
         files = (

@@ -1,0 +1,1 @@
+"""``greedw clean``: listing and removing the stored files, with or without a daemon."""

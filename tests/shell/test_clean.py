@@ -1,0 +1,40 @@
+"""Concurrent submissions and ``greedw clean``, with real daemons."""
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import msgspec
+
+from greedw_daemon.harness.cluster import LocalCluster
+from tests.jobs.test_programs import packed_of, parts_of
+from tests.programs.tiny import TINY
+from tests.shell.test_queue import WAIT_S, Run, command
+from tests.support.training import Training
+
+
+def test_jobs_submitted_at_once_finish_and_their_last_copy_is_not_removed_unasked(
+    form: Callable[..., LocalCluster], greedw: Run
+) -> None:
+    cluster = form("a", "b", b={"GREEDW_PROGRAMS": "members"})
+    a, b = cluster.daemons.values()
+    on_a, on_b = (partial(command, greedw, daemon, "clean") for daemon in (a, b))
+    parts = [parts_of(packed_of(f"{TINY}# {number}"), 10**6)[0] for number in range(2)]
+    for part in parts:
+        a.call("upload", **msgspec.structs.asdict(part))
+    train = partial(a.call, "train", timeout_s=WAIT_S, kind="program", epochs=1)
+    with ThreadPoolExecutor() as pool:
+        for reply in pool.map(lambda part: train(program=part.digest), parts):
+            ended = Training(cluster, reply["job"]).wait_for_end((a, b), WAIT_S)
+            assert {status["state"] for status in ended.values()} == {"finished"}
+    first, last = (job["id"] for job in a.call("jobs")["jobs"])
+
+    assert f"The last checkpoint of {first} is still on b." in on_a(first[:-1]).out
+    assert [item["name"] for item in a.call("clean", names=[])["items"]] == [last]
+    assert f"no connected member has the last checkpoint of {first}" in on_b(first, code=5).err
+    assert (b.state_dir / "checkpoints" / first).exists()
+
+    b.kill()
+    (kept,) = on_b(first, last, "caches", "--yes", "--json").json()["items"]
+    assert (kept["name"], set(kept["parts"])) == (last, {"checkpoints", "program"})
+    assert len(list((b.state_dir / "checkpoints" / last).iterdir())) == 1
