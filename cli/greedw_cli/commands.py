@@ -75,7 +75,7 @@ _COMMANDS: Final = {
     "bugreport": LazyCommand("diagnosis.bugreport:bugreport", _DIAGNOSIS),
     "demo": LazyCommand("experiments.demo:demo", _MACHINE),
     "config": LazyCommand("commands:config", _MACHINE),
-    "clean": LazyCommand("machine.clean:clean", _MACHINE),
+    "clean": LazyCommand("setup.clean:clean", _MACHINE),
     "paths": LazyCommand("machine.config:paths", _MACHINE),
     "service": LazyCommand("commands:service", _MACHINE),
     "shutdown": LazyCommand("machine.shutdown:shutdown", _MACHINE),

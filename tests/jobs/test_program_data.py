@@ -279,6 +279,7 @@ def test_concurrent_uploads_with_equal_or_overlapping_data_all_arrive(tmp_path: 
         a = Machine(tmp_path / "a")
         variants = [FILES, FILES, FILES | {"more": b"1"}, FILES | {"other": b"2"}]
         manifests = await asyncio.gather(*map(a.upload, variants))
+        assert len(list(a.state_dir.glob("programs/*/files/large.bin"))) <= 1
         assert [await a.provide(manifest) for manifest in manifests] == variants
 
     run(main())

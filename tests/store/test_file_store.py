@@ -148,12 +148,13 @@ def test_entry_that_is_pinned_during_an_eviction_stays(tmp_path: Path) -> None:
     assert stored(store) == {second}
 
 
+@pytest.mark.parametrize("ids", [{"job": "job-1"}, {"name": "job-1", "job": "job-2"}])
 def test_incomplete_run_and_unreleased_results_pin_their_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ids: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, everything = LocalStore(tmp_path), program_entries(PROGRAM, "job-1")
     add_job(store)
-    directory = RunDirectory.create(tmp_path, RunRecord(b"/", (b"train.py",), 0, job="job-1"))
+    directory = RunDirectory.create(tmp_path, RunRecord(b"/", (b"train.py",), 0, **ids))
     store.evict(Kind)
     assert stored(store) == everything
     directory.update(exit_code=0)

@@ -35,7 +35,7 @@ from greedw_daemon.store.entries import (
     script_entry,
     working_copy_entry,
 )
-from greedw_daemon.store.implied_pins import incomplete_runs, programs_by_job, unreleased_jobs
+from greedw_daemon.store.implied_pins import programs_by_job, unreleased_jobs
 from greedw_daemon.store.local import LocalStore, remove_tree
 from greedw_p2p.errors import DaemonError, Exit, MalformedMessageError, StateDirError
 from greedw_p2p.ids import NodeId
@@ -96,7 +96,11 @@ class Inventory:
         self._restart = _restart_checkpoint(records, self._checkpoints)
         self._environments = EnvironmentCache(state_dir / ENVIRONMENTS_DIRECTORY)
         self._programs, self._runs = programs_by_job(state_dir), _runs_by_job(state_dir)
-        self._incomplete = incomplete_runs(state_dir) | unreleased_jobs(state_dir)
+        self._incomplete = unreleased_jobs(state_dir) | {
+            record.id
+            for run, record in RunDirectory.all(state_dir)
+            if record.id and not run.is_closed()
+        }
         self._unfinished_entries = set[Entry]()
         if active is None:
             specs = _unfinished_specs(records, self._restart)
@@ -276,12 +280,12 @@ def _unfinished_specs(records: StateDir, restart: StoredCheckpoint | None) -> li
 
 
 def _runs_by_job(state_dir: Path) -> dict[str, list[RunDirectory]]:
-    """Return the runs. A run without a job is listed under the name of its directory."""
+    """Return the runs. A run without an id is listed under the name of its directory."""
     runs: dict[str, list[RunDirectory]] = {}
     for path in filter(Path.is_dir, (state_dir / RUNS_DIRECTORY).glob("*")):
         run, job = RunDirectory(path), ""
         with suppress(OSError, MalformedMessageError):
-            job = run.read().job
+            job = run.read().id
         runs.setdefault(job or path.name, []).append(run)
     return runs
 

@@ -25,7 +25,7 @@ from greedw_daemon.store.entries import (
 )
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.store.packs import INDEX, MANIFEST, PACK, PackIndex, locate, manifest_in
-from greedw_daemon.store.working_copy import WorkingCopy
+from greedw_daemon.store.working_copy import ContentVerifier, WorkingCopy
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import DataSetError, MalformedMessageError, PeerError
 from greedw_p2p.ids import ContentDigest
@@ -83,10 +83,11 @@ class _NewPack:
 class ProgramDataCopy:
     """One attempt to complete a program's data. After an error, start a new attempt."""
 
-    def __init__(self, store: LocalStore, data: ProgramData) -> None:
+    def __init__(self, store: LocalStore, data: ProgramData, *, only_packs: bool = False) -> None:
         """Find out which contents are stored, and which files of the working copy are intact.
 
-        The caller pins ``data.entries`` before, and ``packs`` afterward.
+        The caller pins ``data.entries`` before, and ``packs`` afterward. ``only_packs`` leaves the
+        working copy to a later attempt.
 
         Raises:
             DataSetError: the manifest is invalid, or the state directory cannot be written.
@@ -97,7 +98,8 @@ class ProgramDataCopy:
             raise DataSetError(str(error)) from error
         self.program: Final = data.program
         self._store, self._nbytes = store, manifest.nbytes
-        self._working_copy = WorkingCopy(data.directory)
+        self._only_packs = only_packs
+        self._working_copy = (ContentVerifier if only_packs else WorkingCopy)(data.directory)
         entry, copy_entry = data_entry(data.program), working_copy_entry(data.program)
         if manifest_in(store.path(entry)) != manifest or not manifest.files:
             store.put(entry, MANIFEST, data.manifest, reserve_max=0)
@@ -146,7 +148,7 @@ class ProgramDataCopy:
         )
         if copy_bytes:
             self._store.evict([Kind.WORKING_COPY])  # each version of a program has its own
-            self._store.make_room(self.remaining_bytes + copy_bytes)
+            self._store.make_room(self.remaining_bytes + (0 if self._only_packs else copy_bytes))
 
     def restore(self) -> Iterator[int]:
         """Copy the stored contents that the working copy lacks. Damaged packs are deleted.

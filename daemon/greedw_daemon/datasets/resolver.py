@@ -214,7 +214,11 @@ class DataSetResolver:
             upload.idle_us = 0
             self._store.pin(owner, data.entries)
             if upload.copy is None and data.manifest:
-                copy = await asyncio.to_thread(ProgramDataCopy, self._store, data)
+                # A sweep must not need the space for one working copy per run.
+                is_busy = any(other.copy is not None for other in self._uploads.values())
+                copy = await asyncio.to_thread(
+                    ProgramDataCopy, self._store, data, only_packs=is_busy
+                )
                 self._store.pin(owner, copy.packs)
                 await asyncio.to_thread(copy.reserve, is_download=False)
                 upload.copy = copy if copy.ranges else None

@@ -9,6 +9,7 @@ All functions block.
 
 from contextlib import suppress
 from pathlib import Path
+from typing import Any, Final
 
 import msgspec
 
@@ -25,10 +26,13 @@ from greedw_daemon.store.entries import (
     script_entry,
 )
 
+_RUN_FIELDS: Final = 10, 14, 18
+"""Positions of ``job``, ``exit_code`` and ``name`` in ``RunRecord``, which is in a higher layer."""
+
 
 def implied_pins(state_dir: Path) -> dict[str, set[Entry]]:
     """Return the pinned entries by job."""
-    runs, unreleased = incomplete_runs(state_dir), unreleased_jobs(state_dir)
+    runs, unreleased = _incomplete_runs(state_dir), unreleased_jobs(state_dir)
     pins = {job: {script_entry(job)} for job in runs | unreleased}
     checkpointed = set[str](CheckpointStore(state_dir).jobs())
     for job, program in programs_by_job(state_dir).items():
@@ -56,22 +60,24 @@ def programs_by_job(state_dir: Path) -> dict[str, bytes]:
 
 def unreleased_jobs(state_dir: Path) -> set[str]:
     """Return the jobs whose stored results a script may still read."""
-    jobs: set[str] = set()
-    for path in state_dir.glob(Kind.SCRIPT.value):
-        with suppress(OSError, ValueError):
-            if int((path / RELEASED).read_text()) >= ALL_STEPS:
-                continue
-        jobs.add(path.name)
-    return jobs
+    jobs = (path.name for path in state_dir.glob(Kind.SCRIPT.value))
+    return {job for job in jobs if not _is_released(state_dir, job)}
 
 
-def incomplete_runs(state_dir: Path) -> set[str]:
-    """Return the jobs of this machine's runs whose scripts have not ended."""
-    jobs: set[str] = set()
+def _incomplete_runs(state_dir: Path) -> set[str]:
+    """Return this machine's runs whose scripts have not ended, unless they were given up."""
+    runs: set[str] = set()
     for path in state_dir.glob("runs/*/record"):
-        with suppress(OSError, msgspec.DecodeError, ValueError):
-            # Fields of ``RunRecord``, which is in a higher layer. Their positions never change.
-            job, _, _, _, exit_code = msgspec.msgpack.decode(path.read_bytes(), type=list)[10:15]
-            if job and exit_code is None:
-                jobs.add(job)
-    return jobs
+        with suppress(OSError, msgspec.DecodeError):
+            fields = dict(enumerate(msgspec.msgpack.decode(path.read_bytes(), type=list[Any])))
+            job, exit_code, name = map(fields.get, _RUN_FIELDS)
+            if job and exit_code is None and not _is_released(state_dir, name or job):
+                runs.add(name or job)
+    return runs
+
+
+def _is_released(state_dir: Path, job: str) -> bool:
+    try:
+        return int((state_dir / script_entry(job) / RELEASED).read_text()) >= ALL_STEPS
+    except (OSError, ValueError):
+        return False

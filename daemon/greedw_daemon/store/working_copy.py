@@ -87,6 +87,20 @@ class WorkingCopy:
         _unlink_all((self._incoming,))
 
 
+class ContentVerifier(WorkingCopy):
+    """Verifies contents without writing them."""
+
+    def append(self, content: FileContent, paths: Sequence[bytes], part: memoryview) -> bool:
+        """Return False if the part completes a content that has another digest."""
+        del paths
+        self._hash.update(part)
+        self.position += len(part)
+        if self.position < content.nbytes:
+            return True
+        found, self._hash, self.position = self._hash.digest(), new_hash(), 0
+        return found[:DIGEST_BYTES] == content.digest
+
+
 def remove_unfinished_files(directory: Path) -> None:
     """Delete the files that interrupted writers of a working copy have left."""
     _unlink_all(map(os.fsencode, directory.parent.glob(f"{_INCOMING}*")))
