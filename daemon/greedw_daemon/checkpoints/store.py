@@ -201,6 +201,8 @@ class CheckpointStore:
 
     def remove_older(self, job: JobId) -> None:
         """Remove all but the newest checkpoint of a job; raises CheckpointError."""
+        if len(_children(self.root / job)) < 2:
+            return
         with self._write_lock, self._wrap_removal_errors():
             for stored in [s for s in _readable(self.root / job) if not s.is_provisional][1:]:
                 self._remove(stored.path)

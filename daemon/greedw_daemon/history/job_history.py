@@ -83,8 +83,8 @@ class JobHistoryStore:
         self._save()
 
     def states(self) -> list[JobState]:
-        """Return the last known state of each job, oldest first."""
-        return [record.state for record in self._records.values()]
+        """Return the last known state of each job, oldest first. Any thread may call this."""
+        return [record.state for record in tuple(self._records.values())]
 
     def request(self) -> GetHistory:
         """Return the request for the jobs and runs that a peer knows better."""

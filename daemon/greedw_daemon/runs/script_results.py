@@ -237,8 +237,10 @@ class ScriptResults:
             reservations.rounds -= {n for n in reservations.rounds if n < job.next_round}
         stored = len(self._files(run).steps())
         if not self._failed_writes and not reservations.extend(job.next_round, stored):
-            with contextlib.suppress(CheckpointError):
-                self._checkpoints.remove_older(spec.id)
+            for one in (spec, *(state.spec for state in self._history.states())):
+                with contextlib.suppress(CheckpointError):
+                    if one.run is not None:
+                        self._checkpoints.remove_older(one.id)
         limit = None if self.released_step(run) >= ALL_STEPS else reservations.rounds_max
         self._loop.call_soon_threadsafe(self._report, StorageReported(spec.id, limit))
 
