@@ -1,0 +1,63 @@
+"""The directories of runs, and the files that a restarted script sees."""
+
+import builtins
+import importlib
+import io
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from greedw_daemon.runs.directory import RUNS_KEPT, RunDirectory, RunRecord
+from greedw_p2p.errors import DaemonError
+
+
+def create(state_dir, name, **fields):
+    run = RunDirectory.create(state_dir, RunRecord(b"", (), 0, name=name, job=name, **fields))
+    run.set_stopped(is_stopped=name == "stopped")
+    os.utime(run.path, (0, len(os.listdir(run.path.parent))))
+    return run
+
+
+def test_old_runs_are_deleted_only_if_they_cannot_be_continued(tmp_path):
+    create(tmp_path, "interrupted")
+    create(tmp_path, "failed", exit_code=1, has_failed=True)
+    create(tmp_path, "stopped")
+    for number in range(RUNS_KEPT + 3):
+        create(tmp_path, f"run-{number}", exit_code=0)
+    states = [run.state() for run, _ in RunDirectory.all(tmp_path)]
+    assert states == ["finished"] * RUNS_KEPT + ["stopped", "failed", "interrupted"]
+
+
+def test_run_is_found_by_a_unique_prefix(tmp_path):
+    for name in ("train-ab", "train-ac"):
+        create(tmp_path, f"{name}1234")
+    assert RunDirectory.named(tmp_path, "train-ac").read().id == "train-ac1234"
+    for given, error in (("train-a", "more than one"), ("x", "no script"), ("", "no script")):
+        with pytest.raises(DaemonError, match=error):
+            RunDirectory.named(tmp_path, given)
+
+
+def test_restart_sees_submitted_modules_and_settings_and_leaves_the_edits(tmp_path, monkeypatch):
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+    from greedw_cli.scripts.submitted_files import SubmittedFiles  # noqa: PLC0415
+
+    names = "was_edited.py", "was_deleted/__init__.py", "was_deleted/part.py", "rate.cfg"
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    for name in (names[0], names[-1]):
+        Path(name).write_text("rate = 2")
+    files = SubmittedFiles({os.path.realpath(name): b"rate = 1" for name in names})
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "meta_path", list(sys.meta_path))
+        for module in (builtins, io):
+            patch.setattr(module, "open", module.open)
+        files.install()
+        assert Path("rate.cfg").read_text() == "rate = 1"
+        files.end_setup()
+        assert Path("rate.cfg").read_text() == "rate = 2"
+        assert importlib.import_module("was_deleted.part").rate == 1
+        edited = importlib.import_module("was_edited")
+        assert (edited.rate, edited.__file__) == (1, str(tmp_path / names[0]))
+    assert importlib.reload(edited).rate == 2

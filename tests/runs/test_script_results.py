@@ -1,0 +1,147 @@
+"""The losses and states that a node keeps for a script, and the disk space that they take."""
+
+import asyncio
+import struct
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from greedw_daemon.checkpoints.store import CheckpointStore
+from greedw_daemon.cluster.state_dir import StateDir
+from greedw_daemon.configuration.data_limits import DataLimits
+from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_daemon.runs.reservations import Reservations
+from greedw_daemon.runs.script_files import ScriptFiles
+from greedw_daemon.runs.script_results import ScriptResults
+from greedw_p2p.errors import CheckpointError, PeerError
+from greedw_p2p.jobs.spec import JobPhase
+from greedw_p2p.programs.settings import ScriptSettings
+from tests.daemon.checkpoint_victim import LAYOUT_HOOKS, checkpoint_at, snapshot_at
+from tests.scripts.test_script_rounds import spec_of
+from tests.store.test_file_store import Machine
+
+SPEC = replace(spec_of(ScriptSettings(200, 200, keep_every=(2,)), round_steps=1), local=None)
+SPEC = replace(SPEC, payload_bytes=1024)
+GB = 10**9
+
+
+def checkpoint_after(step, phase=JobPhase.RUNNING):
+    checkpoint = checkpoint_at(step)
+    job = replace(checkpoint.entry.job, spec=SPEC, phase=phase)
+    return replace(checkpoint, entry=replace(checkpoint.entry, job=job))
+
+
+class Member(Machine):
+    def __init__(self, path, *peers):
+        with StateDir.open(path) as directory:
+            history = JobHistoryStore(directory)
+        super().__init__(path, *peers)
+        self.files, self.reports = ScriptFiles(path, SPEC.id), []
+        self.checkpoints = CheckpointStore(path, **LAYOUT_HOOKS)
+        self.results = ScriptResults(self.store, self.checkpoints, history, self.reports.append)
+
+    def write(self, step, phase=JobPhase.RUNNING):
+        self.results.write_checkpoint(checkpoint_after(step, phase), snapshot_at(step), 1)
+
+    async def limit_after(self, step):
+        await self.results.flush()
+        self.results.update(checkpoint_after(step).entry.job, is_writing=False)
+        await self.results.flush()
+        return self.reports[-1].rounds_max
+
+
+def test_step_that_the_node_missed_has_no_loss(tmp_path):
+    files = ScriptFiles(tmp_path, "job")
+    assert files.loss_of(1) is None
+    files.write_losses([(1, struct.pack("<d", 2.5)), (3, struct.pack("<d", -0.0))])
+    assert [files.loss_of(step) for step in (1, 2, 3, 4)] == [2.5, None, 0.0, None]
+
+
+def test_state_outlives_its_checkpoint_until_it_is_released(tmp_path):
+    async def check():
+        member = Member(tmp_path / "a")
+        for step in (4, 8, 8, 9):
+            member.write(step)
+        assert member.files.steps() == [4, 8]
+        member.results.release(SPEC.id, 8)
+        member.write(6)  # a slow member writes it after the release
+        member.write(11, JobPhase.STOPPED)
+        assert member.files.steps() == [8, 11]
+
+    asyncio.run(check())
+
+
+def test_state_is_kept_after_a_crash_that_followed_its_checkpoint(tmp_path):
+    async def check():
+        crashed = Member(tmp_path / "a")
+        crashed.write(2)
+        crashed.checkpoints.write(checkpoint_after(4), snapshot_at(4))
+        await Member(tmp_path / "a").results.flush()
+        assert crashed.files.steps() == [2, 4]
+
+    asyncio.run(check())
+
+
+def test_failed_write_holds_the_job_back_and_is_repeated(tmp_path):
+    async def check():
+        member = Member(tmp_path / "a")
+        limit = await member.limit_after(0)
+        obstacles = [tmp_path / "a" / name for name in ("checkpoints", "scripts")]
+        for path in obstacles:
+            path.touch()
+        with pytest.raises(CheckpointError):
+            member.write(2)
+        assert await member.limit_after(10) == limit
+        obstacles[1].unlink()
+        assert await member.limit_after(10) > limit
+        assert member.files.steps() == [2]
+
+    asyncio.run(check())
+
+
+def test_disk_at_its_limit_takes_no_state_but_that_of_a_stop(tmp_path):
+    async def check():
+        member = Member(tmp_path / "a")
+        member.limits = DataLimits(0, 2**60, 100)
+        assert await member.limit_after(0) == 1
+        with pytest.raises(CheckpointError, match="free-disk"):
+            member.write(2)
+        member.write(3, JobPhase.STOPPED)
+        assert member.files.steps() == [3]
+
+    asyncio.run(check())
+
+
+def test_missed_results_come_from_the_member_that_has_them(tmp_path):
+    async def check():
+        early, late = Member(tmp_path / "a"), Member(tmp_path / "b")
+        user = Member(tmp_path / "c", early, late)
+        for member, step in ((early, 2), (late, 4)):
+            member.write(step)
+            member.files.write_losses([(step, struct.pack("<d", step / 8))])
+        for step in (4, 2):
+            await user.results.fetch_state(SPEC.id, step)
+            await user.results.fetch_loss(SPEC.id, step)
+        assert [(s, user.files.loss_of(s)) for s in user.files.steps()] == [(2, 0.25), (4, 0.5)]
+        with pytest.raises(PeerError):
+            await user.results.fetch_loss(SPEC.id, 3)
+
+    asyncio.run(check())
+
+
+@given(st.integers(2, 8), st.lists(st.booleans(), max_size=100))
+def test_job_never_overfills_a_disk_for_two_states_and_ends_if_its_script_reads(capacity, reads):
+    stored, done = 0, 0
+    reservations = Reservations(SPEC, GB, lambda nbytes: stored + nbytes // GB <= capacity)
+    for is_read in (*reads, *[True] * SPEC.rounds):
+        stored -= is_read and stored > 1  # the newest state that the script has read stays
+        reservations.extend(done, stored)
+        if done < reservations.rounds_max:
+            done += 1
+            if SPEC.keeps_state_after(done):
+                reservations.rounds.remove(done)
+                stored += 1
+        assert stored <= capacity
+    assert done == SPEC.rounds

@@ -1,0 +1,71 @@
+"""A node learns the jobs and runs that it has missed from a peer's history."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from greedw_cli.models.checkpoint_choice import outdated_warnings
+from greedw_daemon.cluster.state_dir import StateDir
+from greedw_daemon.history.job_history import JobHistoryStore, stored_status_entries
+from greedw_p2p.jobs.spec import JobPhase
+from greedw_p2p.log.history import JOB_HISTORY_MAX, RunState, RunSummary
+from greedw_p2p.record import pack, unpack
+from greedw_p2p.wire.messages import HistoryUpdate
+from tests.daemon.test_job_history import NODE, record
+
+RUN = RunSummary("a", NODE, "laptop", "train.py", 0, RunState.RUNNING, version=2)
+
+
+def learn(path, own, others, runs=()):
+    """Let a node with some records ask a peer, and return the history that it has stored."""
+
+    async def exchange(node, peer):
+        node.update(own)
+        peer.update(others)
+        for history, run in zip((node, peer), runs, strict=False):
+            history.merge(HistoryUpdate((run,)))
+        if (reply := peer.reply_to(node.request())) is not None:
+            node.merge(unpack(pack(reply), HistoryUpdate))
+        node.update(own[-2:])  # a suspended node's ledger still has the old records
+        assert peer.reply_to(node.request()) is None
+        await asyncio.gather(node.close(), peer.close())
+
+    with StateDir.open(path / "node") as one, StateDir.open(path / "peer") as other:
+        asyncio.run(exchange(JobHistoryStore(one), JobHistoryStore(other)))
+        return JobHistoryStore(one)
+
+
+def test_missed_jobs_take_their_places_and_replace_an_outdated_record(tmp_path):
+    learn(tmp_path, [record("a", phase=JobPhase.RUNNING), record("d")], map(record, "abcde"))
+    entries = stored_status_entries(tmp_path / "node")
+    assert [(job["id"], job["state"]) for job in entries] == [(job, "stopped") for job in "abcde"]
+
+
+def test_full_history_does_not_take_back_discarded_jobs(tmp_path):
+    records = [record(f"job-{n}", rounds=()) for n in range(JOB_HISTORY_MAX + 5)]
+    assert learn(tmp_path, records[5:], records[:-5]).states() == [r.state for r in records[5:]]
+
+
+@pytest.mark.parametrize(("version", "state"), [(1, "running"), (3, "finished")])
+def test_newest_version_of_a_run_wins(tmp_path, version, state):
+    other = replace(RUN, state=RunState.FINISHED, version=version)
+    assert learn(tmp_path, [], [], (RUN, other)).runs["a"].state == state
+
+
+@pytest.mark.parametrize(
+    ("jobs", "is_named", "expected"),
+    [
+        ([], True, "has not seen the end of a"),
+        ([("a", "interrupted", 4)], True, "has not seen the end of a"),
+        ([("a", "finished", 100)], True, "from round 4, but a is finished at round 100"),
+        ([("a", "stopped", 4), ("b", "finished", 9)], False, "using the older job a"),
+        ([("a", "stopped", 4), ("b", "finished", 9)], True, None),
+        ([("a", "stopped", 4), ("b", "queued", 0)], False, None),
+    ],
+)
+def test_export_warns_of_weights_that_may_be_old(jobs, is_named, expected):
+    entries = [{"id": j, "state": state, "round": n, "kind": "program"} for j, state, n in jobs]
+    saved = record("a", phase=JobPhase.RUNNING).state
+    found = outdated_warnings(saved, entries, is_named=is_named)
+    assert [expected in text for text in found] == [True] * bool(expected)
