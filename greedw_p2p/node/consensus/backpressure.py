@@ -5,8 +5,8 @@ the participants of the round, or the solo trainer and its followers. Rules:
 
 1. No attempt that can reach a kept step starts unless at least half of the writers report disk
    space for that state. A member that has not reported for the job has no space.
-2. Followers may skip a state that the next segment has replaced. A solo trainer without space for
-   its current kept state therefore also waits until a follower with space has that state.
+2. Followers may skip a state that the next segment has replaced, so a solo trainer must have space
+   itself.
 3. The wait has no time limit, and config entries continue during it.
 4. The leader announces the wait in its heartbeats, so that all members report the same reason, and
    none replaces a leader that seems stalled.
@@ -46,13 +46,8 @@ class Backpressure:
             return ()
         kept = _next_kept_round(spec, done, SEGMENT_ROUNDS_MAX if is_solo else 1)
         full = [m.node for m in writers if kept and not self._has_space(m, spec.id, kept)]
-        if 2 * len(full) > len(writers):
-            return tuple(full)
-        if is_solo and spec.keeps_state_after(done) and not self._has_space(me, spec.id, done):
-            followers = [m for m in writers if self._has_space(m, spec.id, done)]
-            if followers and not any(map(self._has_newest_state, followers)):
-                return (me.node,)
-        return ()
+        is_blocked = 2 * len(full) > len(writers) or (is_solo and me.node in full)
+        return tuple(full) if is_blocked else ()
 
     def update_status(self) -> None:
         """Update ``Context.job_waits_for``. Called on every tick and after every commit."""
@@ -77,12 +72,6 @@ class Backpressure:
         if report is None or report.job != job:
             return False
         return report.rounds_max is None or rounds_done <= report.rounds_max
-
-    def _has_newest_state(self, follower: MemberId) -> bool:
-        ledger, peer = self._context.ledger, self._context.peers.get(follower)
-        if ledger is None or peer is None or peer.heartbeat is None:
-            return False
-        return bool(peer.heartbeat.state) and peer.heartbeat.committed >= ledger.job_changed_at
 
 
 @lru_cache(4)  # called after every event during a wait

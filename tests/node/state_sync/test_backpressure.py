@@ -108,20 +108,27 @@ def test_job_waits_without_alarms_until_half_of_the_members_have_space(solo: boo
         assert not status.pause
     assert run.count("job waits") == 3
 
-    run.report(20, 40, 50)
+    run.report(40, 20, 50)
     run.wait_before(50, "host-0 and host-1")
     assert all(len(status.concerns) == 1 for status in cluster.statuses())
-    run.report(-1, None, 10**30)
+    run.report(None, -1, 10**30)
     run.wait_for_job("finished", STEPS)
     assert run.kinds == {EntryKind.SEGMENT if solo else EntryKind.ROUND}
     assert run.count("ballot started") == run.count("worker lost") == 0
     assert not any(status.concerns for status in cluster.statuses())
 
 
-@both_modes
-def test_slow_member_gets_every_kept_state_if_only_it_has_space(solo: bool) -> None:
-    run = ScriptRun(0, None, solo=solo)
-    slow_down(run.cluster, 1, 100 if solo else 2)
+def test_solo_trainer_needs_space_itself_and_writes_every_kept_state() -> None:
+    run = ScriptRun(10, None, solo=True)
+    run.wait_before(20, "host-0")
+    run.report(None, 0)
+    run.wait_for_job("finished", STEPS)
+    run.wait(lambda: run.written["host-0"] >= KEPT)
+
+
+def test_slow_participant_gets_every_kept_state_if_only_it_has_space() -> None:
+    run = ScriptRun(0, None, solo=False)
+    slow_down(run.cluster, 1, 2)
     run.wait_for_job("finished", STEPS)
     run.wait(lambda: run.written["host-1"] >= KEPT)
 
