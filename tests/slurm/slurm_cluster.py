@@ -36,6 +36,7 @@ SlurmdParameters=config_overrides
 SchedulerParameters=batch_sched_delay=0,sched_interval=1
 ReturnToService=2
 KillWait=60
+KillOnBadExit=1
 PartitionName=all Nodes=ALL Default=YES
 """
 

@@ -1,14 +1,17 @@
 """``greedw run`` in Slurm jobs: on Debian's Slurm with two nodes, and its rules for resuming."""
 
+import contextlib
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
 
 from greedw_cli.slurm.allocation import Task
@@ -86,6 +89,28 @@ def test_requeued_job_ends_like_an_uninterrupted_run_on_another_node(slurm):
     assert_same_output(out.read_text(), reference.output())
     assert_same_values("out", "alone")
     assert_clean(slurm)
+
+
+@pytest.mark.slow
+def test_script_finishes_after_another_node_has_failed(slurm):
+    Path("waits.py").write_text(
+        "import os, time\nopen('started', 'w')\n"
+        "while not os.path.exists('failed'): time.sleep(0.1)\nprint('finished')"
+    )
+    process = slurm.start("salloc", "--no-kill", "--nodes=2", *RUN, "waits.py")
+    wait_for(Path("started").exists, "the script", WAIT_S)
+    (task,) = [p for p in slurm.processes("waits.py") if p.environ().get("SLURM_PROCID") == "1"]
+    slurm.call("scontrol", "update", "NodeName=n2", "State=DOWN", "Reason=test")
+    with contextlib.suppress(psutil.NoSuchProcess):  # Slurm kills it too, at once or much later
+        task.kill()
+    wait_for(lambda: not task.is_running(), "the end of task 1", WAIT_S)
+    Path("failed").touch()
+    out, err = process.communicate(timeout=WAIT_S)
+    for path in slurm.root.glob("tmp-n2/greedw*"):  # a killed task cannot clean up
+        shutil.rmtree(path)
+
+    assert "Node failure on n2" in err
+    assert out == "finished\n", err
 
 
 @pytest.mark.parametrize(

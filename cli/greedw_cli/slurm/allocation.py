@@ -95,7 +95,9 @@ def run_with_srun() -> NoReturn:
         DaemonError: ``srun`` cannot be started.
     """
     # Without --overlap, the step would wait for the CPUs of an interactive shell.
-    command = ["srun", "--overlap", sys.executable, "-P", "-m", "greedw_cli", *sys.argv[1:]]
+    # The other options let the step continue after a node or a task has failed.
+    options = ["--overlap", "--no-kill", "--kill-on-bad-exit=0"]
+    command = ["srun", *options, sys.executable, "-P", "-m", "greedw_cli", *sys.argv[1:]]
     try:
         os.execvp(command[0], command)  # noqa: S606
     except OSError as error:
