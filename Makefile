@@ -3,7 +3,7 @@
 
 PYTHON ?= python3
 
-.PHONY: check docs format lint types imports test slow determinism simulation mutants fuzz oldest tutorial demo
+.PHONY: check docs format lint types imports test slow determinism simulation mutants fuzz oldest tutorial services demo
 
 check: lint types imports docs
 
@@ -57,6 +57,9 @@ oldest:
 
 tutorial:
 	$(PYTHON) -m pytest -s tests/shell/three_commands.py
+
+services:
+	$(PYTHON) -m pytest -s tests/shell/user_services.py
 
 demo:
 	$(PYTHON) -m greedw_cli demo

@@ -20,6 +20,7 @@ from greedw_p2p.config import Address
 from greedw_p2p.errors import Exit
 from greedw_p2p.ids import ClusterId
 from greedw_p2p.invitation import Invitation, format_token, parse_token
+from tests.slurm.slurm_cluster import wait_for
 
 WAIT_S = 120.0
 GREEDW = (sys.executable, "-P", "-m", "greedw_cli")
@@ -158,7 +159,9 @@ def test_up_is_repeatable_and_replaces_only_an_unused_cluster(
 ) -> None:
     directory = tmp_path / "second"
     up, down = (("--state-dir", directory, command) for command in ("up", "down"))
-    first = greedw(*up, *LOOPBACK, "--json").json()
+    answer = greedw(*up, *LOOPBACK, "--json")
+    first = answer.json()
+    assert (first["service"], "does not return after a reboot" in answer.err) == (None, True)
     again = greedw(*up, "--programs", "--json").json()
     assert (first["started"], first["founded"], first["programs"]) == (True, True, "own")
     assert (again["started"], again["founded"], again["programs"]) == (False, False, "members")
@@ -181,6 +184,29 @@ def test_up_is_repeatable_and_replaces_only_an_unused_cluster(
     assert greedw(*down).code == Exit.REFUSED, "the other member may need its vote"
     assert greedw(*down, "--yes", "--json").json()["left"] == joined["cluster"]
     assert greedw(*down, "--json").json() == {"schema": 1, "left": None, "stopped": False}
+
+
+@pytest.mark.slow
+def test_tie_breaker_keeps_training_while_the_founder_is_suspended(
+    greedw: Callable[..., Any], form: Callable[..., Any]
+) -> None:
+    laptop, desk = form("laptop", "desk").daemons.values()
+    on_laptop = "--state-dir", laptop.state_dir
+    assert "To change that: greedw up --tie-breaker desk" in greedw(*on_laptop, "up").err
+    unknown = greedw(*on_laptop, "up", "--tie-breaker", "no such")
+    assert (unknown.code != 0, "no such" in unknown.err) == (True, True)
+    moved = greedw(*on_laptop, "up", "--tie-breaker", "ada@desk", "--json").json()
+    assert (moved["tie_breaker"], moved["token"]) == ("desk", None)
+
+    def rounds() -> int:
+        return sum(job["round"] for job in desk.call("status")["jobs"])
+
+    job = "mnist-2nn", "--epochs=1000", "--together", "--detach"
+    assert greedw(*on_laptop, "train", *job, limit_s=WAIT_S).code == 0
+    wait_for(rounds, "the first round")
+    laptop.signal(signal.SIGSTOP)
+    before = rounds()
+    wait_for(lambda: rounds() > before + 20, "rounds without the laptop")
 
 
 @pytest.mark.slow

@@ -18,9 +18,11 @@ import stat
 import subprocess
 import sys
 import sysconfig
+import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -55,7 +57,13 @@ class Machine:
     prefix: Sequence[str] = ()
     """A command that runs all of the machine's processes, such as one that joins a cgroup."""
 
+    has_systemd: bool = False
+    """Whether a bare machine's first process is systemd, with logind."""
+
     files: Path = field(init=False)
+    reboot: Callable[[], None] = field(init=False)
+    """Kills all processes, as a power failure does, and starts the machine again."""
+
     _enter: list[str] = field(init=False)
 
     @property
@@ -148,10 +156,36 @@ def ssh_machines(
         # A second name of each machine is missing from known_hosts.
         hosts = "".join(f"{network.host(m.name)} {m.name} {m.name}.lan\n" for m in machines)
         (directory / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}")
+
+        def boot(machine: Machine, running: contextlib.ExitStack) -> None:
+            running.close()
+            prefix = running.enter_context(_own_cgroup()) if machine.has_systemd else []
+            running.enter_context(_booted(directory, machine, network, wheels, prefix))
+
         for machine in machines:
             _write_files(directory, machine, ",".join(one.name for one in machines))
-            stack.enter_context(_booted(directory, machine, network, wheels))
+            machine.reboot = partial(boot, machine, stack.enter_context(contextlib.ExitStack()))
+            machine.reboot()
         yield network
+
+
+@contextlib.contextmanager
+def _own_cgroup() -> Iterator[list[str]]:
+    """Yield a command prefix that makes a new cgroup the root of the command's hierarchy."""
+    root = next(m.mountpoint for m in psutil.disk_partitions(all=True) if m.fstype == "cgroup2")
+    group = Path(tempfile.mkdtemp(prefix="greedw-test-", dir=root))
+    group.chmod(0o755)
+    try:
+        script = 'echo $$ > "$0/cgroup.procs" && exec unshare --cgroup --ipc "$@"'
+        yield ["sh", "-c", script, str(group)]
+    finally:
+        (group / "cgroup.kill").write_text("1")
+        deadline_s = time.monotonic() + COMMAND_S
+        while "populated 1" in (group / "cgroup.events").read_text():
+            assert time.monotonic() < deadline_s, f"{group} still has processes"
+            time.sleep(0.05)
+        for path, _, _ in os.walk(group, topdown=False):
+            os.rmdir(path)
 
 
 def _write_files(directory: Path, machine: Machine, known_hosts: str) -> None:
@@ -175,6 +209,7 @@ def _write_files(directory: Path, machine: Machine, known_hosts: str) -> None:
     (own / "passwd").write_text(
         f"ada:*:{machine.user_id}:{machine.user_id}::{machine.home}:/bin/bash\n"
         "root:*:0:0::/root:/bin/sh\nsshd:*:100:65534::/run/sshd:/bin/false\n"
+        "messagebus:*:101:65534::/:/bin/false\npolkitd:*:102:65534::/:/bin/false\n"
     )
     variables = " ".join(f'"{name}={value}"' for name, value in machine.variables.items())
     (own / "sshd_config").write_text(
@@ -206,18 +241,20 @@ def _boot_script(directory: Path, machine: Machine, wheels: Path) -> str:
         hidden += [f"{sysconfig.get_path('stdlib')}/{name}" for name in machine.missing_modules]
         script += f"cd /; for path in {shlex.join(hidden)}; do\n"
         script += '  if [ -d "$path" ]; then mount -t tmpfs none "$path"; fi\ndone\n'
+    if machine.has_systemd:
+        return f"set -e\n{script}{Path(__file__).with_name('boot_systemd.sh').read_text()}"
     # The shell stays as process 1, which must collect the exit codes of orphans.
     return f"set -e\n{script}{SSHD} -f /run/sshd_config\necho ready\nsleep infinity & wait\n"
 
 
 @contextlib.contextmanager
 def _booted(
-    directory: Path, machine: Machine, network: FaultyNamespaces, wheels: Path
+    directory: Path, machine: Machine, network: FaultyNamespaces, wheels: Path, cgroup: list[str]
 ) -> Iterator[None]:
     unshare = ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
     script = _boot_script(directory, machine, wheels)
     prefix = [*machine.prefix, *network.prefix_of(machine.name), "setpriv", "--pdeathsig=KILL"]
-    command = [*prefix, *unshare, "bash", "-c", script]
+    command = [*cgroup, *prefix, *unshare, "bash", "-c", script]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None

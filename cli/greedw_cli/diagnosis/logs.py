@@ -11,7 +11,7 @@ import typer
 
 from greedw_cli.console import print_line, print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
-from greedw_cli.machine.service import UNIT, unit_path
+from greedw_cli.machine.service import UNIT, enable_command_for, unit_path
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster.state_dir import DAEMON_LOG, LOCK
 from greedw_daemon.system.proc_files import is_user_service, stderr_of
@@ -39,7 +39,7 @@ def logs(
     # Read the PID from the lock file, because a hung daemon would not answer a control call.
     if WaitingClient(directory, CALL_TIMEOUT_S).is_running():
         command = daemon_log_command(int((directory / LOCK).read_text(encoding="ascii")))
-    elif os.path.exists(directory / DAEMON_LOG) and not _has_service():
+    elif os.path.exists(directory / DAEMON_LOG) and not enable_command_for(directory):
         print_stderr(f"No daemon is running on {directory}. Showing the log from greedw up:")
         command = [_TAIL, str(directory.absolute() / DAEMON_LOG)]
     else:
@@ -95,10 +95,6 @@ def daemon_log_command(pid: int) -> list[str]:
         hint="greedw events shows what has happened. To keep the log, start the daemon with"
         " 2>>FILE, or as a service: greedw service install",
     )
-
-
-def _has_service() -> bool:
-    return any(unit_path(user=user).exists() for user in (True, False))
 
 
 def _service_log_command(directory: Path) -> list[str]:

@@ -1,6 +1,7 @@
 """``service install`` and ``service uninstall``: systemd units for greedwd and the dashboard."""
 
 import grp
+import hashlib
 import os
 import re
 import shlex
@@ -19,7 +20,7 @@ import typer
 import greedw_daemon
 from greedw_cli.console import print_line
 from greedw_cli.dashboard_address import resolve_listen
-from greedw_daemon.configuration.settings import all_settings
+from greedw_daemon.configuration.settings import all_settings, default_state_dir
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, SYSTEM_FILE, gather, user_file
 from greedw_p2p.errors import DaemonError, Exit
 
@@ -108,7 +109,7 @@ def install(
         return
     _require_privileges(user=user)
     for path, text in plan.files.items():
-        _write(path, text)
+        write_public(path, text)
         print_line(f"Wrote {path}")
     _run(reload)
     print_line("Next:")
@@ -151,7 +152,7 @@ def plan_for_system(program: Path, settings: Path = SYSTEM_FILE) -> ServiceFiles
 
     The sandbox allows access to GPUs if the service's settings file selects one.
     """
-    unit = _unit(UNIT, program)
+    unit = unit_text(UNIT, program)
     if _device_in(settings).startswith(("cuda", "xpu")):
         unit = _with_nvidia_module(_with_gpu_access(unit))
     contents = {SYSTEM_UNITS / UNIT: unit}
@@ -212,13 +213,16 @@ def _device_in(settings: Path) -> str:
 
 def plan_for_user(program: Path) -> ServiceFiles:
     """Return the files that install ``program`` as a service of the current user."""
+    earlier = up_unit_path(default_state_dir())
+    replace = f"systemctl --user disable --now {earlier.name}, the service of greedw up"
     steps = (
+        *([replace] if os.path.exists(earlier) else []),
         f"set listen in {user_file()}, so that other machines can reach this one",
         "systemctl --user enable --now greedwd",
         "loginctl enable-linger, so that the service keeps running when you log out",
         "greedw init, or greedw join TOKEN",
     )
-    unit = _with_nvidia_module(_unit("greedwd-user.service", program))
+    unit = _with_nvidia_module(unit_text("greedwd-user.service", program))
     return ServiceFiles({unit_path(user=True): unit}, steps)
 
 
@@ -226,7 +230,7 @@ def plan_with_dashboard(
     plan: ServiceFiles, program: Path, *, user: bool, listen: str | None
 ) -> ServiceFiles:
     """Add a unit that serves the dashboard to a plan; ``program`` is the greedw executable."""
-    unit = _unit("greedw-web-user.service" if user else WEB_UNIT, program, "web")
+    unit = unit_text("greedw-web-user.service" if user else WEB_UNIT, program, "web")
     if listen is not None:
         resolve_listen(listen)  # validate now, or the service would fail every 5 s
         escaped = listen.replace("%", "%%")
@@ -279,15 +283,44 @@ def _read_template(name: str) -> str:
     return files("greedw_cli").joinpath("systemd", name).read_text(encoding="utf-8")
 
 
-def _unit(name: str, program: Path, *arguments: str) -> str:
+def unit_text(name: str, program: Path, *arguments: str) -> str:
     """Return the text of a unit that starts ``program`` with these arguments."""
-    command = str(program).replace("%", "%%")  # systemd.unit(5): a single % starts a specifier
-    if re.search(r"[^\w%+,./:=@-]", command):
-        command = '"' + command.replace("\\", "\\\\").replace('"', '\\"') + '"'
-    start = " ".join((f"ExecStart={command}", *arguments))
+    words = (str(program), *(word.replace("$", "$$") for word in arguments))
+    start = f"ExecStart={' '.join(map(_quoted, words))}"
     text, count = re.subn(r"(?m)^ExecStart=.*$", lambda _: start, _read_template(name))
     assert count == 1
     return text
+
+
+def _quoted(word: str) -> str:
+    word = word.replace("%", "%%")  # systemd.unit(5): a single % starts a specifier
+    if re.search(r"[^\w%+,./:=@-]", word):
+        return '"' + word.replace("\\", "\\\\").replace('"', '\\"') + '"'
+    return word
+
+
+def host_id() -> str:
+    """Return the id by which systemd recognizes this machine, or else its host name."""
+    with suppress(OSError):
+        if found := re.match(rb"[0-9a-f]{32}", Path("/etc/machine-id").read_bytes()):
+            return found[0].decode()
+    return os.uname().nodename
+
+
+def up_unit_path(directory: Path) -> Path:
+    """Return where ``greedw up`` writes the unit for a state directory on this machine."""
+    digest = hashlib.sha256(os.fsencode(host_id() + os.path.realpath(directory))).hexdigest()
+    return _unit_directory(user=True) / f"greedwd-{digest[:12]}.service"
+
+
+def enable_command_for(directory: Path) -> str:
+    """Return the command that starts a directory's unit of ``service install``; empty if none."""
+    for user in (False, True):
+        if os.path.exists(unit_path(user=user)):
+            served = default_state_dir({}) if user else SYSTEM_STATE_DIR
+            if os.path.realpath(served) == os.path.realpath(directory):
+                return shlex.join(_systemctl("enable", "--now", UNIT, user=user))
+    return ""
 
 
 def unit_path(*, user: bool) -> Path:
@@ -324,7 +357,8 @@ def _require_privileges(*, user: bool) -> None:
         )
 
 
-def _write(path: Path, text: str) -> None:
+def write_public(path: Path, text: str) -> None:
+    """Write a file that all users may read; raises DaemonError."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")

@@ -1,6 +1,7 @@
 """``shutdown``: stop this machine's daemon and wait until it has exited."""
 
 import contextlib
+import os
 import time
 from pathlib import Path
 from typing import Any, Final
@@ -9,6 +10,7 @@ import typer
 
 from greedw_cli.console import print_line, print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
+from greedw_cli.machine.service import up_unit_path
 from greedw_cli.waiting import WaitingClient, reporting_wait, transfer_allowance_s
 from greedw_daemon.control.client import ControlClient, start_hint
 from greedw_daemon.control.starting import is_starting
@@ -36,7 +38,11 @@ def shutdown(context: typer.Context, *, state_dir: StateDir = None) -> None:
     print_line(f"The daemon of {directory} has stopped.")
     for line in consequences(prior_status):
         print_stderr(line)
-    print_stderr(f"To {start_hint(directory)}; or as a service: systemctl start greedwd")
+    if os.path.exists(up_unit_path(directory)):
+        print_stderr("It starts again at the next boot, unless you run greedw down.")
+        print_stderr(f"To {start_hint(directory)}")
+    else:
+        print_stderr(f"To {start_hint(directory)}; or as a service: systemctl start greedwd")
 
 
 def shut_down(directory: Path) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """The ``next`` line of ``greedw status``: advice on what to do."""
 
+import shlex
 from collections.abc import Sequence
 from typing import Final
 
@@ -51,6 +52,12 @@ def _unhealthy_advice(node: NodeDetails, health: str) -> str:
     if offline:
         verb = "is up and can reach" if len(offline) == 1 else "are up and can reach"
         lines.append(f"check that {_name_list(offline)} {verb} {node.address}")
+        hosts = shlex.join(member.name for member in offline)
+        lines.append(
+            f"greedw up {hosts} restarts stopped daemons through ssh, or run greedw up there"
+        )
+    if health == "frozen":
+        lines.append("without a quorum, python SCRIPT trains on this machine alone")
     if indirect:
         lines.append(f"repair the network between this machine and {_name_list(indirect)}")
     if offline and health != "frozen":

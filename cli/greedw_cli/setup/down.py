@@ -1,16 +1,19 @@
 """``greedw down``: leave the cluster and stop the daemon."""
 
+from collections import Counter
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from greedw_cli import formatting
 from greedw_cli.cluster.questions import AssumeYes, confirm
 from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, chosen_state_dir
 from greedw_cli.setup.local_daemon import is_running, leave_cluster, stop_daemon
 from greedw_cli.setup.local_start import unfinished_jobs
 from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, take_down_hosts
+from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster import state_dir as node_files
 from greedw_p2p.node.status import NodeState
@@ -31,9 +34,10 @@ def down(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Undo greedw up: leave the cluster and stop the daemon. Checkpoints and logs are kept.
+    """Undo greedw up: leave the cluster, stop the daemon and remove its user service.
 
-    To stop the daemon but stay in the cluster, use greedw shutdown.
+    Stored files stay, until greedw clean removes them. To stop the daemon but stay in the cluster,
+    use greedw shutdown.
     """
     if hosts:
         check_hosts(hosts)
@@ -45,19 +49,37 @@ def down(
     directory = chosen_state_dir(context, state_dir)
     record = node_files.read_cluster(directory)
     was_running = is_running(directory)
+    _warn_of_unread_states(directory)
     if record is not None and was_running:
         _leave(directory, assume_yes=assume_yes)
     stop_daemon(directory)
     if node_files.read_cluster(directory) is not None:
         _discard_membership(directory, assume_yes=assume_yes or was_running)
+    had_service = UserService(directory).remove()
     if as_json:
         print_json({"schema": 1, "left": record and record.name, "stopped": was_running})
         return
     if record is not None:
         print_line(f'This machine left the cluster "{record.name}".')
     print_line("The daemon has stopped." if was_running else "No daemon is running.")
+    if had_service:
+        print_line("Its user service was removed.")
     if record is not None:
-        print_stderr(f"Checkpoints and logs remain in {directory}.")
+        print_stderr(
+            f"Checkpoints, kept states, programs, data, job environments and logs remain in "
+            f"{directory}. greedw clean lists the stored files, and removes those that you choose."
+        )
+
+
+def _warn_of_unread_states(directory: Path) -> None:
+    """Warn of kept states. A member deletes each one once its script no longer needs it."""
+    counts = Counter(path.parent.name for path in directory.glob("scripts/*/*.safetensors"))
+    for job, count in sorted(counts.items()):
+        print_stderr(
+            f"warning: this machine has {formatting.plural(count, 'kept state')} that the script "
+            f"of {job} has not read. The files stay on disk, but if no other member has them, "
+            f"greedw run --attach {job} needs this machine in the cluster."
+        )
 
 
 def _leave(directory: Path, *, assume_yes: bool) -> None:

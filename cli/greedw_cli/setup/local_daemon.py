@@ -5,13 +5,14 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from greedw_cli.cluster.members import JOIN_S, LEAVE_S, wait_admitted
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.machine.shutdown import shut_down
+from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import START_TIMEOUT_S, WaitingClient
 from greedw_daemon.cluster.state_dir import DAEMON_LOG, StateDir
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, JOIN_VARIABLE, variable_of
@@ -56,11 +57,7 @@ def start_daemon(
         StateDirError: the directory is unusable.
     """
     directory = directory.absolute()
-    # The directory must be a node's before it gets a log. A concurrent start may hold the lock.
-    with contextlib.suppress(StateDirInUseError):
-        StateDir.open(directory, name=options.get("name")).close()
-    command = [sys.executable, "-P", "-m", "greedw_daemon", f"--state-dir={directory}"]
-    command += [f"--{name}={value}" for name, value in options.items()]
+    command = _prepare(directory, options)
     with _open_log(directory) if logs_to_file else contextlib.nullcontext() as log:
         log_start = None if log is None else log.tell()
         process = subprocess.Popen(  # noqa: S603 - greedwd
@@ -73,11 +70,39 @@ def start_daemon(
             start_new_session=True,
         )
     try:
-        _wait_until_ready(directory, process, log_start)
+        _wait_until_ready(directory, process.poll, log_start)
     except BaseException:
         process.terminate()
         raise
     return process
+
+
+def install_service(directory: Path, options: Mapping[str, str]) -> None:
+    """Install a user service for the daemon that ``start_daemon`` would start.
+
+    Raises:
+        DaemonError: no service is possible; the hint is the remedy.
+        StateDirError: the directory is unusable.
+    """
+    command = _prepare(directory.absolute(), options)
+    UserService(directory).install(command, _environment(ends_with_caller=False))
+
+
+def start_service(directory: Path) -> None:
+    """Start the installed user service, and wait until its daemon is ready.
+
+    Raises:
+        DaemonError: the daemon exits, or is not ready in time. The service is then removed.
+    """
+    service = UserService(directory)
+    try:
+        with _open_log(directory) as log:
+            log_start = log.tell()
+        service.start()
+        _wait_until_ready(directory, service.exit_code, log_start)
+    except BaseException:
+        service.remove()
+        raise
 
 
 def stop_daemon(directory: Path) -> bool:
@@ -85,11 +110,12 @@ def stop_daemon(directory: Path) -> bool:
     was_running = is_running(directory)
     if was_running:
         shut_down(directory)
+    UserService(directory).stop()
     return was_running
 
 
 def is_detached(directory: Path, pid: int) -> bool:
-    """Return whether ``start_daemon`` started a daemon, and not a service manager or a shell."""
+    """Return whether ``greedw up`` started a daemon in the background, as a service or not."""
     try:
         return stderr_of(pid).samefile(directory / DAEMON_LOG)
     except OSError:
@@ -126,6 +152,15 @@ def create_token(directory: Path, *, uses: int, ttl_s: int = TOKEN_TTL_S) -> str
     return str(client.call("invite", ttl_s=ttl_s, uses=uses)["token"])
 
 
+def _prepare(directory: Path, options: Mapping[str, str]) -> list[str]:
+    """Create the state directory if necessary, and return the daemon's command."""
+    # The directory must be a node's before it gets a log. A concurrent start may hold the lock.
+    with contextlib.suppress(StateDirInUseError):
+        StateDir.open(directory, name=options.get("name")).close()
+    command = [sys.executable, "-P", "-m", "greedw_daemon", f"--state-dir={directory}"]
+    return command + [f"--{name}={value}" for name, value in options.items()]
+
+
 def _open_log(directory: Path) -> BinaryIO:
     path = directory / DAEMON_LOG
     try:
@@ -149,12 +184,12 @@ def _environment(*, ends_with_caller: bool) -> dict[str, str]:
 
 
 def _wait_until_ready(
-    directory: Path, process: subprocess.Popen[bytes], log_start: int | None
+    directory: Path, poll: Callable[[], int | None], log_start: int | None
 ) -> None:
     """Wait for the daemon's first status; ``log_start`` is the offset of its first log line."""
     deadline_s = time.monotonic() + START_TIMEOUT_S
     while True:
-        has_exited = process.poll() is not None
+        exit_code = poll()
         try:
             WaitingClient(directory, CALL_TIMEOUT_S).call("status")
         except DaemonError as error:
@@ -162,9 +197,9 @@ def _wait_until_ready(
                 raise
         else:
             return
-        if has_exited:
+        if exit_code is not None:
             raise DaemonError(
-                f"greedwd exited during its start, with the code {process.returncode}",
+                f"greedwd exited during its start, with the code {exit_code}",
                 hint="" if log_start is None else _log_since(directory, log_start),
             )
         time.sleep(_POLL_S)

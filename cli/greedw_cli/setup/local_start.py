@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,20 +13,45 @@ from greedw_cli.cluster.questions import confirm
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.setup.local_address import choose_host, choose_listen, public_addresses
-from greedw_cli.setup.local_daemon import is_detached, is_running, start_daemon, stop_daemon
+from greedw_cli.setup.local_daemon import (
+    install_service,
+    is_detached,
+    is_running,
+    start_daemon,
+    start_service,
+    stop_daemon,
+)
+from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster.state_dir import read_cluster
 from greedw_daemon.configuration.last_start import ADDRESS
 from greedw_daemon.configuration.settings import Settings, collect_raw_settings, read_settings
 from greedw_daemon.configuration.sources import DEFAULT
 from greedw_daemon.network.addresses import address_for_peers, missing_address, parse_listen
+from greedw_daemon.system.proc_files import arguments_of, environment_of
+from greedw_daemon.upgrading.installation import installed_build
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.node.status import NodeState
 
 _UNFINISHED: Final = frozenset({"queued", "preparing", "running", "waiting", "paused"})
 
 _SIGNAL_EXIT: Final = 128
 """Base of the exit code for a process that a signal ended, as in a shell."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunningDaemon:
+    """The daemon of a state directory.
+
+    ``is_started`` means that this command started it. ``service`` is its systemd user unit, and
+    ``no_service`` the reason why it lacks one. ``process`` is set with ``--foreground``.
+    """
+
+    is_started: bool
+    service: str | None = None
+    no_service: DaemonError | None = None
+    process: subprocess.Popen[bytes] | None = None
 
 
 def ensure_daemon(
@@ -35,8 +61,8 @@ def ensure_daemon(
     *,
     foreground: bool,
     assume_yes: bool,
-) -> subprocess.Popen[bytes] | None:
-    """Make a daemon run with the given options; return its process, unless it ran already.
+) -> RunningDaemon:
+    """Make a daemon run with the given options, as a user service if that is possible.
 
     ``peers`` are the hosts that this machine must reach, and select the default address.
 
@@ -55,7 +81,7 @@ def ensure_daemon(
         # A daemon that the user started in another way keeps the address that it was given.
         changes = _changes(status, settings, [*options, *(host if is_ours else ())])
         if not changes and not foreground:
-            return None
+            return _keep(directory, status) if is_ours else RunningDaemon(is_started=False)
         if foreground or not is_ours or unfinished_jobs(status):
             raise _already_running(directory, changes)
     if missing := missing_address(settings.listen, settings.advertise):
@@ -69,9 +95,58 @@ def ensure_daemon(
         print_stderr("Restarting greedwd with the new settings.")
         stop_daemon(directory)
     listen = {"listen": choose_listen(peers)} if is_automatic else {}
-    return start_daemon(
-        directory, {**options, **listen}, ends_with_caller=foreground, logs_to_file=not foreground
-    )
+    return _start(directory, {**options, **listen}, foreground=foreground)
+
+
+def _start(directory: Path, options: Mapping[str, str], *, foreground: bool) -> RunningDaemon:
+    service = UserService(directory)
+    if foreground:
+        service.stop()
+        process = start_daemon(directory, options, ends_with_caller=True, logs_to_file=False)
+        return RunningDaemon(is_started=True, process=process)
+    try:
+        install_service(directory, options)
+    except DaemonError as error:
+        service.remove()  # an earlier service would start a second daemon, with outdated options
+        start_daemon(directory, options)
+        return RunningDaemon(is_started=True, no_service=error)
+    start_service(directory)
+    return RunningDaemon(is_started=True, service=service.unit.name)
+
+
+def _keep(directory: Path, status: Mapping[str, Any]) -> RunningDaemon:
+    """Keep the daemon of an earlier ``greedw up``, and make it a service if possible."""
+    service, pid = UserService(directory), status["pid"]
+    try:
+        if service.runs(pid):
+            service.check()
+            return RunningDaemon(is_started=False, service=service.unit.name)
+        service.install(*_launch_of(pid))
+    except DaemonError as error:
+        return RunningDaemon(is_started=False, no_service=error)
+    # A restart must neither interrupt a job nor upgrade one member alone.
+    is_busy = unfinished_jobs(status) or status["state"] != NodeState.MEMBER
+    if is_busy or status.get("build") != str(installed_build()):
+        print_stderr(
+            "warning: the daemon becomes a service at the next boot, and a logout may stop it "
+            "until then. To avoid that, repeat greedw up when the cluster is idle and upgraded."
+        )
+        return RunningDaemon(is_started=False)
+    print_stderr("Restarting greedwd as a service.")
+    stop_daemon(directory)
+    start_service(directory)
+    return RunningDaemon(is_started=True, service=service.unit.name)
+
+
+def _launch_of(pid: int) -> tuple[list[str], dict[str, str]]:
+    """Return a daemon's command and environment."""
+    try:
+        return arguments_of(pid, "surrogateescape"), environment_of(pid, "surrogateescape")
+    except OSError as error:
+        raise DaemonError(
+            f"process {pid} cannot be inspected: {error.strerror}",
+            hint="Run greedw shutdown, and repeat greedw up",
+        ) from error
 
 
 def exit_on_sigterm() -> None:

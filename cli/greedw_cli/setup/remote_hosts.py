@@ -42,13 +42,16 @@ class HostResult(msgspec.Struct, frozen=True):
     message: str
 
 
-class _JoinedNode(msgspec.Struct, frozen=True):
+class JoinedNode(msgspec.Struct, frozen=True):
     """The output of ``greedw up --json`` on a host."""
 
+    node: str
     name: str
     address: str
     state: NodeState
     started: bool
+    service: str | None
+    battery: bool
 
 
 def set_up_hosts(
@@ -58,10 +61,13 @@ def set_up_hosts(
     programs: bool | None,
     packages: bool | None,
     assume_yes: bool,
-) -> list[HostResult]:
+) -> tuple[list[HostResult], dict[str, JoinedNode]]:
     """Install this build on the hosts, and join them to the cluster of the local daemon.
 
     A login is the owner's permission, so ``programs`` and ``packages`` are on unless False.
+
+    Returns:
+        Each host's result, and the node of each host that has joined, in the order of ``hosts``.
 
     Raises:
         DaemonError: a host's name is invalid, or the user did not confirm.
@@ -69,6 +75,7 @@ def set_up_hosts(
     programs = programs is not False
     packages = programs if packages is None else packages
     options = [f"--{'' if programs else 'no-'}programs", f"--{'' if packages else 'no-'}packages"]
+    nodes: dict[str, JoinedNode] = {}
     with _Hosts(hosts) as group:
         installer = _Installer(group)
         installer.confirm(
@@ -77,15 +84,19 @@ def set_up_hosts(
 
         async def set_up(installation: RemoteInstallation) -> str:
             await installer.install(installation)
-            node = await _join(installation, directory, options)
+            node = nodes[installation.connection.host] = await _join(
+                installation, directory, options
+            )
             state = "a member" if node.state is NodeState.MEMBER else "waiting to be admitted"
             message = f"the node {node.name} at {node.address} is {state}"
+            if node.service:
+                message += ", and starts at boot"
             if installation.connection.host in installer.changes and not node.started:
                 return f"{message}. Its daemon ran before the installation: see greedw upgrade"
             return message
 
         group.on_each(set_up)
-        return group.results()
+        return group.results(), {host: nodes[host] for host in hosts if host in nodes}
 
 
 def upgrade_hosts(hosts: Sequence[str], *, assume_yes: bool) -> list[HostResult]:
@@ -131,7 +142,9 @@ def take_down_hosts(hosts: Sequence[str], *, assume_yes: bool = False) -> list[H
         async with turn:
             result = await connection.run(*command, "down", *options, timeout_s=DAEMON_S)
         lines = (result.check("take the daemon down") + result.err).splitlines()
-        return " ".join([*(line for line in lines if not line.startswith("Waiting: ")), *remains])
+        _relay_warnings(connection.host, result.err)
+        outcome = [line for line in lines if not line.startswith(("Waiting: ", "warning: "))]
+        return " ".join([*outcome, *remains])
 
     with _Hosts(hosts) as group:
         group.on_each(take_down)
@@ -150,7 +163,10 @@ def raise_failures(results: Sequence[HostResult]) -> None:
 
 def _consequences(*, programs: bool, packages: bool) -> list[str]:
     """Describe the daemon and the permissions that a setup leaves on each host."""
-    lines = ["Each host starts a daemon, which listens on its network address, even a public one."]
+    lines = [
+        "Each host starts a daemon, which listens on its network address, even a public one.",
+        "Where systemd allows it, the daemon is a user service with lingering, and starts at boot.",
+    ]
     if programs:
         actions = "run programs and install packages" if packages else "run programs"
         lines.append(
@@ -163,7 +179,7 @@ def _consequences(*, programs: bool, packages: bool) -> list[str]:
 
 async def _join(
     installation: RemoteInstallation, directory: Path, options: Sequence[str]
-) -> _JoinedNode:
+) -> JoinedNode:
     """Start a host's daemon with a token of its own, which is invalid afterward."""
     connection = installation.connection
     print_stderr(f"{connection.host}: starting the daemon; a first start compiles its kernels ...")
@@ -176,13 +192,17 @@ async def _join(
             client = ControlClient(directory, CALL_TIMEOUT_S)
             client.call("revoke", id=parse_token(token).token_id.hex())
     try:
-        node = msgspec.json.decode(result.check("join the cluster"), type=_JoinedNode)
+        node = msgspec.json.decode(result.check("join the cluster"), type=JoinedNode)
     except msgspec.DecodeError as error:
         raise DaemonError(f"cannot read the output of greedw up on the host: {error}") from error
-    for line in result.err.splitlines():
-        if line.startswith("warning: "):
-            print_stderr(f"{connection.host}: {line}")
+    _relay_warnings(connection.host, result.err)
     return node
+
+
+def _relay_warnings(host: str, output: str) -> None:
+    for line in output.splitlines():
+        if line.startswith("warning: "):
+            print_stderr(f"{host}: {line}")
 
 
 class _Hosts:

@@ -2,7 +2,6 @@
 
 import os
 import re
-import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -31,15 +30,24 @@ from greedw_cli.setup.local_daemon import (
     is_running,
     stop_daemon,
 )
-from greedw_cli.setup.local_start import ensure_daemon, exit_on_sigterm, supervise
-from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, set_up_hosts
+from greedw_cli.setup.local_start import RunningDaemon, ensure_daemon, exit_on_sigterm, supervise
+from greedw_cli.setup.remote_hosts import (
+    HostResult,
+    JoinedNode,
+    check_hosts,
+    raise_failures,
+    set_up_hosts,
+)
 from greedw_cli.setup.ssh_connection import host_addresses
+from greedw_cli.setup.tie_breaker import assign_vote, vote_text
+from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster import join as join_protocol
 from greedw_daemon.cluster.state_dir import read_cluster
 from greedw_daemon.configuration.program_permission import ProgramPolicy
 from greedw_daemon.configuration.sources import JOIN_VARIABLE
 from greedw_daemon.network.addresses import is_loopback, parse_listen
+from greedw_daemon.system.battery import has_battery
 from greedw_daemon.system.interfaces import vpn_addresses
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.invitation import Invitation, extract_token
@@ -92,6 +100,15 @@ def up(
             help="Whether this machine may install the packages that a job needs.",
         ),
     ] = None,
+    tie_breaker: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Member or ssh host that gets the tie-breaking vote: of two machines, the one "
+            "that stays on. Default: the oldest member, or a host without a battery if this "
+            "machine has one.",
+        ),
+    ] = None,
     foreground: Annotated[
         bool,
         typer.Option("--foreground", help="Log to standard error, and run until the daemon exits."),
@@ -103,13 +120,16 @@ def up(
     """Start the daemon in the background, and found or join a cluster.
 
     Without arguments, it prints the line to paste on the other machines. With hosts, it installs
-    greedw on them through ssh and lets them join. It is safe to repeat; greedw down undoes it.
+    greedw on them through ssh and lets them join. Where systemd allows it, each daemon is a user
+    service that starts at boot. The command is safe to repeat; greedw down undoes it.
     """
     directory = chosen_state_dir(context, state_dir)
     token, hosts = _split_targets(targets or [])
     invitation = None if token is None else join_protocol.read_token(token)
     if hosts:
         check_hosts(hosts)
+    if tie_breaker is not None and not tie_breaker.strip():
+        raise typer.BadParameter("name a member or a host", param_hint="--tie-breaker")
     if foreground:
         exit_on_sigterm()
     if token is not None and invitation is not None:
@@ -126,35 +146,55 @@ def up(
         assume_yes=assume_yes,
     )
     node = _enter_cluster(directory, token, daemon, programs, packages)
-    is_inviting = token is None and not hosts and node.state is NodeState.MEMBER
-    new_token = _founder_token(directory) if is_inviting else None
+    is_inviting = token is None and not hosts and tie_breaker is None
+    new_token = (
+        _founder_token(directory) if is_inviting and node.state is NodeState.MEMBER else None
+    )
     report = _apply_permissions(directory, programs, packages) | {
         "node": node.node,
         "name": node.name,
         "address": node.address,
         "cluster": node.cluster,
         "state": node.state,
-        "started": daemon is not None,
+        "started": daemon.is_started,
+        "service": daemon.service,
+        "battery": has_battery(),
         "founded": is_new and token is None,
         "joined": is_new and token is not None,
         "token": new_token,
     }
-    results = []
+    _print_service(node, daemon, as_json=as_json)
+    results: list[HostResult] = []
+    nodes: dict[str, JoinedNode] = {}
     if hosts:
-        results = set_up_hosts(
+        results, nodes = set_up_hosts(
             hosts, directory, programs=programs, packages=packages, assume_yes=assume_yes
         )
-        node = convert(WaitingClient(directory, CALL_TIMEOUT_S).call("status"), NodeStatus)
+    failure = None
+    if hosts or tie_breaker is not None:
+        try:
+            assign_vote(directory, _status(directory), nodes, tie_breaker)
+        except DaemonError as error:  # the report comes first, and a failed host may be the cause
+            failure = error
+        node = _status(directory)
     if as_json:
-        print_json(report | {"members": len(node.members), "hosts": results})
+        cluster = {"members": len(node.members), "tie_breaker": node.tie_breaker}
+        print_json(report | cluster | {"hosts": results})
     else:
         _print_membership(directory, node, report)
+        if line := vote_text(node, was_requested=tie_breaker is not None):
+            print_stderr(line)
     raise_failures(results)
+    if failure is not None:
+        raise failure
     if not as_json:
         _print_next_step(node, new_token)
-    if foreground:
-        assert daemon is not None
-        raise typer.Exit(supervise(daemon))
+    if daemon.process is not None:
+        raise typer.Exit(supervise(daemon.process))
+
+
+def _status(directory: Path) -> NodeStatus:
+    return convert(WaitingClient(directory, CALL_TIMEOUT_S).call("status"), NodeStatus)
 
 
 def _split_targets(targets: Sequence[str]) -> tuple[str | None, Sequence[str]]:
@@ -212,7 +252,7 @@ def _ask_permissions(
 def _enter_cluster(
     directory: Path,
     token: str | None,
-    started: subprocess.Popen[bytes] | None,
+    daemon: RunningDaemon,
     programs: bool | None,
     packages: bool | None,
 ) -> NodeStatus:
@@ -221,8 +261,9 @@ def _enter_cluster(
         if read_cluster(directory) is None:
             return found_or_join(directory, token, programs=programs, packages=packages)
     except BaseException as error:
-        if read_cluster(directory) is None and started is not None:
+        if read_cluster(directory) is None and daemon.is_started:
             stop_daemon(directory)
+            UserService(directory).remove()
         # A concurrent command may have done the same, in which case this one has nothing to do.
         if not isinstance(error, DaemonError) or not _is_in_cluster(directory, token):
             raise
@@ -259,6 +300,21 @@ def _founder_token(directory: Path) -> str | None:
     except DaemonError as error:  # too many invitations are open, but the machine is up
         print_stderr(f"warning: no new token: {error}")
         return None
+
+
+def _print_service(node: NodeStatus, daemon: RunningDaemon, *, as_json: bool) -> None:
+    if (error := daemon.no_service) is not None:
+        # One line, because the setup over SSH relays the lines that start with "warning:".
+        reason = " ".join(f"{str(error).rstrip('.')}. {error.hint}".splitlines()).rstrip(". ")
+        print_stderr(
+            f"warning: the daemon of {node.name} does not return after a reboot, and a logout may "
+            f"stop it, because {reason}."
+        )
+    elif daemon.service and not as_json:
+        print_stderr(
+            f"The daemon is the user service {daemon.service}: it survives a logout and starts at "
+            "boot."
+        )
 
 
 def _print_membership(directory: Path, node: NodeStatus, report: Mapping[str, Any]) -> None:

@@ -22,7 +22,7 @@ def outliving_logout(command: list[str]) -> list[str]:
     The process keeps its id, descriptors, directory and environment, and gains ``INVOCATION_ID``.
     Its environment must have this process's ``XDG_RUNTIME_DIR``.
     """
-    is_needed = proc_files.is_in_user_slice() and not _is_in_slurm_job()
+    is_needed = proc_files.is_in_unit(os.getpid(), "user.slice") and not _is_in_slurm_job()
     # The caller must still get an OSError for a missing program.
     is_possible = os.environ.get("XDG_RUNTIME_DIR") and shutil.which(command[0])
     if is_needed and is_possible and _has_instance() and _is_lingering():
@@ -42,7 +42,7 @@ def enable_lingering() -> None:
     """
     if _is_in_slurm_job():
         raise DaemonError("it belongs to a Slurm job", hint="Run greedw up in each job")
-    remedy = f"Run sudo loginctl enable-linger {_user_name()}, and repeat greedw up"
+    remedy = f"Run sudo loginctl enable-linger {shlex.quote(user_name())}, and repeat greedw up"
     manual = "Repeat greedw up after a reboot, or let a supervisor run greedw up --foreground"
     if not _has_instance():
         if not os.path.isdir("/run/systemd/system"):  # see sd_booted(3)
@@ -80,9 +80,10 @@ def _is_lingering() -> bool:
     return False
 
 
-def _user_name() -> str:
+def user_name() -> str:
+    """Return the account's name, or its id if it has none."""
     try:
-        return shlex.quote(pwd.getpwuid(os.getuid()).pw_name)
+        return pwd.getpwuid(os.getuid()).pw_name
     except KeyError:
         return str(os.getuid())
 

@@ -41,19 +41,19 @@ def children_of(pid: int) -> list[int]:
     return [int(word) for word in path.read_text(encoding="ascii").split()]
 
 
-def arguments_of(pid: int) -> list[str]:
+def arguments_of(pid: int, errors: str = "replace") -> list[str]:
     """Return a process's command line; raises OSError."""
-    return _read_list(pid, "cmdline")
+    return _read_list(pid, "cmdline", errors)
 
 
-def environment_of(pid: int) -> dict[str, str]:
+def environment_of(pid: int, errors: str = "replace") -> dict[str, str]:
     """Return the environment with which a process started; raises OSError."""
-    lines = (line.partition("=") for line in _read_list(pid, "environ"))
+    lines = (line.partition("=") for line in _read_list(pid, "environ", errors))
     return {name: value for name, _, value in lines}
 
 
-def _read_list(pid: int, name: str) -> list[str]:
-    text = (_PROC / str(pid) / name).read_bytes().decode(errors="replace")
+def _read_list(pid: int, name: str, errors: str) -> list[str]:
+    text = (_PROC / str(pid) / name).read_bytes().decode(errors=errors)
     return [item for item in text.split("\0") if item]
 
 
@@ -72,11 +72,18 @@ def is_user_service(pid: int) -> bool:
     return "/user@" in (_PROC / str(pid) / "cgroup").read_text(encoding="utf-8")
 
 
-def is_in_user_slice() -> bool:
-    """Return whether this process belongs to a login or to a systemd user instance."""
+def is_in_unit(pid: int, unit: str) -> bool:
+    """Return whether a process belongs to a systemd unit, such as a service or a slice."""
     with suppress(OSError):
-        return b"/user.slice/" in (_SELF / "cgroup").read_bytes()
+        groups = (_PROC / str(pid) / "cgroup").read_bytes().splitlines()
+        return any(unit.encode() in group.split(b"/") for group in groups)
     return False
+
+
+def restricted_processors() -> str:
+    """Return this process's CPU affinity, such as ``0-3,8``; empty if it may use all processors."""
+    is_free = len(os.sched_getaffinity(0)) == os.cpu_count()
+    return "" if is_free else _field_in(_SELF / "status", "Cpus_allowed_list")
 
 
 def same_container_test() -> list[str]:

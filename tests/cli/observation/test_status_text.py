@@ -163,6 +163,9 @@ def test_advice_for_a_missing_member_depends_on_whether_the_cluster_can_continue
     assert "check that pi-2 is up and can reach 192.0.2.14:7946" in degraded["next"]
     assert "The cluster continues without it" in degraded["next"]
     assert "greedw evict pi-2" in degraded["next"]
+    assert "greedw up pi-2 restarts" in degraded["next"]
+    assert "python SCRIPT" not in degraded["next"]
+    assert "python SCRIPT trains" in text_of(node(members=members, hears_quorum=False))["next"]
     waiting = text_of(node(jobs=(job(state="waiting", reason="pi-2 is gone"),), members=members))
     assert "If it cannot return: greedw evict pi-2" in waiting["next"]
     assert "continues without" not in waiting["next"]
