@@ -26,7 +26,25 @@ INTEGERS_ONLY = ("config.py", "ids.py", "view.py", "log", "plan")
 """Modules that must not use floats. Their results must be equal on every host, or nodes would build
 different trees."""
 
-EXECUTES_DATA = {"cloudpickle", "code", "dill", "joblib", "marshal", "pickle", "shelve", "yaml"}
+EXECUTES_DATA = re.compile(
+    r"(_?pickle|cloudpickle|code|dill|joblib|marshal|multiprocessing|shelve|yaml)(\..*)?"
+    r"|(.*\.)?(\w*[pP]ickler|read_pickle|ProcessPoolExecutor)"
+    r"|torch\.(multiprocessing.*|(\w+\.)?load)"
+)
+"""Modules and names that can run data as code. The queues of ``multiprocessing`` use pickle."""
+
+KNOWN_EXECUTION = {
+    ("batch_memory.py", "imports multiprocessing.reduction.ForkingPickler"),
+    ("outline.py", "uses torch.load with weights_only"),
+    ("restart.py", "uses torch.load"),
+    ("running.py", "calls compile"),
+    ("running.py", "calls exec"),
+    ("submitted_files.py", "calls compile"),
+    ("simulation_pool.py", "imports multiprocessing"),
+    ("simulation_pool.py", "uses concurrent.futures.ProcessPoolExecutor"),
+}
+"""The uses of pickle and ``exec`` that ``docs/security.md`` describes."""
+
 VAGUE_NAMES = {
     "base", "common", "helper", "helpers", "manager", "misc", "shared", "stuff", "tools", "util",
     "utils",
@@ -80,16 +98,31 @@ def check(files: Iterable[Path], rule: Callable[[ast.Module], Iterator[Finding]]
 
 def executes_data(tree: ast.Module) -> Iterator[Finding]:
     """Find constructs that can execute bytes from a peer or a file as code."""
+    restricted = {
+        node.func
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Call)
+        and any(k.arg == "weights_only" and ast.unparse(k.value) == "True" for k in node.keywords)
+    }
     for node in ast.walk(tree):
         match node:
             case ast.Import(names=names):
                 modules = [alias.name for alias in names]
-            case ast.ImportFrom(module=str(module)):
+            case ast.ImportFrom(module=str(module), names=names):
+                modules = [f"{module}.{alias.name}" for alias in names]
+            case ast.Call(
+                func=ast.Name(id="import_module") | ast.Attribute(attr="import_module"),
+                args=[ast.Constant(value=str(module))],
+            ):
                 modules = [module]
+            case ast.Attribute(attr=name) if re.search(r"^load$|[pP]ickle|^ProcessPool", name):
+                if EXECUTES_DATA.fullmatch(used := ast.unparse(node)) or "torch" in used:
+                    yield node.lineno, f"uses {used}{' with weights_only' * (node in restricted)}"
+                continue
             case ast.Call(func=ast.Name(id="eval" | "exec" | "compile" | "__import__" as name)):
                 yield node.lineno, f"calls {name}"
                 continue
-            case ast.keyword(arg="allow_pickle", value=ast.Constant(value=True)):
+            case ast.keyword(arg="allow_pickle", value=value) if ast.unparse(value) != "False":
                 yield node.lineno, "allows pickle"
                 continue
             case _:
@@ -97,7 +130,7 @@ def executes_data(tree: ast.Module) -> Iterator[Finding]:
         yield from (
             (node.lineno, f"imports {module}")
             for module in modules
-            if module.partition(".")[0] in EXECUTES_DATA
+            if EXECUTES_DATA.fullmatch(module)
         )
 
 
@@ -396,8 +429,10 @@ def test_modules_have_descriptive_names() -> None:
     assert [path for path, name in names.items() if name in VAGUE_NAMES] == []
 
 
-def test_no_code_executes_data() -> None:
-    assert check(python_files(*PACKAGES), executes_data) == []
+def test_no_code_executes_data_except_for_the_documented_uses() -> None:
+    files = python_files(*PACKAGES, "cli/greedw")
+    found = [(path.name, what) for path in files for _, what in executes_data(parsed(path))]
+    assert set(found) == KNOWN_EXECUTION
 
 
 def test_only_the_system_package_makes_linux_only_calls() -> None:
@@ -468,6 +503,12 @@ def test_short_file_with_one_user_is_a_fragment() -> None:
         (executes_data, "from yaml import load"),
         (executes_data, "import concurrent.futures, dill"),
         (executes_data, "eval(text)"),
+        (executes_data, "from multiprocessing.reduction import ForkingPickler"),
+        (executes_data, "importlib.import_module('pickle')"),
+        (executes_data, "torch.load(path, weights_only=True)"),
+        (executes_data, "from torch import load"),
+        (executes_data, "pandas.read_pickle(path)"),
+        (executes_data, "numpy.load(path, allow_pickle=is_trusted)"),
         (executes_data, "numpy.load(path, allow_pickle=True)"),
         (linux_only, "cpus = os.sched_getaffinity(0)"),
         (linux_only, "from socket import SO_PEERCRED"),

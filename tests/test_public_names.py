@@ -22,6 +22,9 @@ ROOT = Path(__file__).parent.parent
 ENTRY_POINTS = {"greedw": "greedw_cli.app:main", "greedwd": "greedw_daemon.__main__:main"}
 
 PUBLIC_NAMES = (
+    "greedw",
+    "greedw.Step",
+    "greedw.train",
     "greedw_cli",
     "greedw_daemon",
     "greedw_daemon.trial",

@@ -160,8 +160,10 @@ def train(
             show_default=False,
             rich_help_panel=PANEL,
             help=(
-                "Samples per forward and backward pass. Default: 16, or the whole batch if the "
-                "loss cannot be split."
+                "Samples per forward and backward pass. Default: a machine's whole share, as far "
+                "as its memory allows; 16 for numpy models, exact sums, and models with batch "
+                "normalization or other written buffers; the whole batch if the loss cannot be "
+                "split."
             ),
         ),
     ] = None,

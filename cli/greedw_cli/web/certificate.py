@@ -1,4 +1,4 @@
-"""The dashboard's self-signed certificate. Browsers reject the node's Ed25519 certificate."""
+"""The dashboard's self-signed certificate. Unlike the node's, it names the host, for browsers."""
 
 import ipaddress
 import socket
