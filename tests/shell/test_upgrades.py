@@ -222,6 +222,10 @@ def test_upgrade_from_0_3_0_keeps_a_running_script_and_its_job(
     prepare, greedw, pytestconfig, tmp_path
 ):
     release = unpack("0.3.0", pytestconfig)
+    # Cached kernels are named by their source, so the release reuses those that have not changed.
+    (release / "kernels").mkdir(exist_ok=True)
+    for kernel in KERNELS.glob("*.nbc"):
+        shutil.copy(kernel, release / "kernels")
     sample = archives.unpack(STORED / "runs" / "0.3.0.tar.xz", tmp_path / "sample")
     installed, pauses = tmp_path / "installed", tmp_path / "pauses"
     installed.symlink_to(release / "code")
@@ -231,9 +235,9 @@ def test_upgrade_from_0_3_0_keeps_a_running_script_and_its_job(
     cluster = prepare("a", "b")
     run_from(cluster, installed, release / "kernels")
     a, b = cluster.daemons.values()
-    for daemon in (a, b):  # the first compiles the kernels for both
+    for daemon in (a, b):
         daemon.environment.update(PAUSES=str(pauses), GREEDW_PROGRAMS="members")
-        cluster.start(daemon.name)
+    cluster.start()
     cluster.form()
     old_build, at_a = a.status()["build"], ("--state-dir", a.state_dir)
     script = ("--together", "train.py", "running", str(RUN_EPOCHS["running"]))
