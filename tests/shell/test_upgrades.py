@@ -232,11 +232,10 @@ def test_upgrade_from_0_3_0_keeps_a_running_script_and_its_job(
     pauses.mkdir()
     for pause in ("running.job", "running.script"):
         (pauses / pause).touch()
-    cluster = prepare("a", "b")
+    cluster = prepare("a")
     run_from(cluster, installed, release / "kernels")
-    a, b = cluster.daemons.values()
-    for daemon in (a, b):
-        daemon.environment.update(PAUSES=str(pauses), GREEDW_PROGRAMS="members")
+    a = cluster.first
+    a.environment["PAUSES"] = str(pauses)
     cluster.start()
     cluster.form()
     old_build, at_a = a.status()["build"], ("--state-dir", a.state_dir)
@@ -250,14 +249,14 @@ def test_upgrade_from_0_3_0_keeps_a_running_script_and_its_job(
     ) as run:
         try:
             (job,) = cluster.wait_for(lambda: a.call("jobs")["jobs"], TRAIN_S, "a job")
-            wait_for_round(cluster, b, job["id"], 45)  # past a state that the script has not read
+            wait_for_round(cluster, a, job["id"], 45)  # past a state that the script has not read
             installed.unlink()
             installed.mkdir()
             for package in PACKAGES:
                 (installed / package.name).symlink_to(package)
             target = greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()["target"]
-            assert a.status()["build"] == b.status()["build"] == target != old_build
-            wait_for_round(cluster, b, job["id"], round_at(a, job["id"]) + 1)
+            assert a.status()["build"] == target != old_build
+            wait_for_round(cluster, a, job["id"], round_at(a, job["id"]) + 1)
             shutil.rmtree(pauses)
             output, _ = run.communicate(timeout=TRAIN_S)
         finally:

@@ -72,7 +72,8 @@ class BulkConnector:
         if peer.request_deadlines_s.get(stripe, 0.0) <= loop.time():
             peer.request_deadlines_s[stripe] = loop.time() + DIRECTION_TIMEOUT_S
             peer.send(encode(self._hello_for(stripe)), b"")
-        arrival = self._requests[key] = loop.create_future()
+        arrival: asyncio.Future[asyncio.Transport] = loop.create_future()
+        self._requests[key] = arrival
         try:
             await asyncio.wait((arrival,), timeout=peer.request_deadlines_s[stripe] - loop.time())
         except asyncio.CancelledError:
