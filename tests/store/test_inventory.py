@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.cleaning.inventory import CACHES, SHARED, Inventory
+from greedw_daemon.cleaning.inventory import CACHES, SHARED, StorageInventory
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
 from greedw_daemon.store.entries import (
@@ -39,7 +39,7 @@ def store(tmp_path: Path) -> LocalStore:
 
 
 def parts(store: LocalStore) -> dict[str, dict[str, int]]:
-    return {item.name: item.parts for item in Inventory(store, None).items()}
+    return {item.name: item.parts for item in StorageInventory(store, None).items()}
 
 
 def test_hard_links_count_once_and_caches_exclude_needed_files(store: LocalStore) -> None:
@@ -47,7 +47,7 @@ def test_hard_links_count_once_and_caches_exclude_needed_files(store: LocalStore
     assert before["job-1"]["kept_states"] == 1000
     assert before[SHARED] == {"data": 10, "environments": 10}
     assert before.pop(CACHES) == {"data": 20, "environments": 20}
-    Inventory(store, None).remove([CACHES], pytest.fail)
+    StorageInventory(store, None).remove([CACHES], pytest.fail)
     assert parts(store) == before
 
 
@@ -60,9 +60,9 @@ def test_run_is_given_up_only_when_neither_its_job_nor_its_script_runs(store: Lo
         ("..", {}, "it is not stored"),
     ):
         with pytest.raises(DaemonError, match=message):
-            Inventory(store, active).remove([CACHES, name], released.append)
+            StorageInventory(store, active).remove([CACHES, name], released.append)
     assert parts(store) == before
     os.close(lock)
-    Inventory(store, None).remove([CACHES, "job-1"], released.append)
+    StorageInventory(store, None).remove([CACHES, "job-1"], released.append)
     assert (released, parts(store), stored(store)) == (["job-1"], {}, {RESULTS})
     assert int(store.path(RESULTS, RELEASED).read_text()) == ALL_STEPS

@@ -16,7 +16,13 @@ from greedw_cli.cluster.questions import AssumeYes, can_ask, confirm
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, convert
 from greedw_cli.waiting import reporting_wait
-from greedw_daemon.cleaning.inventory import CACHES, SHARED, Inventory, StoredItem, refusal_error
+from greedw_daemon.cleaning.inventory import (
+    CACHES,
+    SHARED,
+    StorageInventory,
+    StoredItem,
+    refusal_error,
+)
 from greedw_daemon.cluster.lock import LOCK, LockHolder
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.store.local import LocalStore
@@ -96,8 +102,8 @@ def _remove_and_list(directory: Path, names: Sequence[str]) -> list[StoredItem]:
             return []
         store = LocalStore(directory)
         if names:
-            Inventory(store, None).remove(names, release=lambda _job: None)
-        return Inventory(store, None).items()
+            StorageInventory(store, None).remove(names, release=lambda _job: None)
+        return StorageInventory(store, None).items()
 
 
 def _matching(name: str, items: Sequence[StoredItem]) -> list[StoredItem]:

@@ -71,7 +71,7 @@ class StoredItem(msgspec.Struct):
     """The connected members that have a checkpoint of ``checkpoint_round`` or a later one."""
 
 
-class Inventory:
+class StorageInventory:
     """The contents of a state directory at one time."""
 
     def __init__(

@@ -5,7 +5,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from greedw_daemon.cleaning.inventory import Inventory, StoredItem
+from greedw_daemon.cleaning.inventory import StorageInventory, StoredItem
 from greedw_daemon.store.entries import ALL_STEPS
 from greedw_p2p.config import Member
 from greedw_p2p.ids import JobId
@@ -19,7 +19,7 @@ PEER_TIMEOUT_S: Final = 8.0
 
 
 async def clean(runtime: "NodeRuntime", names: Collection[str]) -> list[StoredItem]:
-    """Remove the named items and return the remaining ones; raises as ``Inventory.remove``."""
+    """Remove the named items and return the others; raises as ``StorageInventory.remove``."""
     members, loop = runtime.mesh.members(), asyncio.get_running_loop()
     sources = runtime.store, runtime.active_jobs(), [member.node for member in members]
 
@@ -27,8 +27,8 @@ async def clean(runtime: "NodeRuntime", names: Collection[str]) -> list[StoredIt
         loop.call_soon_threadsafe(runtime.release_states, StatesReleased(JobId(job), ALL_STEPS))
 
     if names:
-        await asyncio.to_thread(lambda: Inventory(*sources).remove(names, release))
-    items = await asyncio.to_thread(lambda: Inventory(*sources).items())
+        await asyncio.to_thread(lambda: StorageInventory(*sources).remove(names, release))
+    items = await asyncio.to_thread(lambda: StorageInventory(*sources).items())
 
     async def find_copies(member: Member) -> None:
         rounds = await runtime.store.checkpoint_rounds_of(member.node)
