@@ -5,7 +5,8 @@ Timing rules:
 1. Even if the responding nodes suffice, the proposer waits a grace period for other nodes, which
    may have a newer state.
 2. If only running incarnations block the recovery, the proposer asks them to end.
-3. A ballot is aborted if it times out, or if a higher ballot appears.
+3. A ballot is aborted if it times out, or if a higher ballot appears. It waits until then for the
+   connected nodes that it needs, because a slow disk delays their promises.
 """
 
 from collections.abc import Callable
@@ -211,7 +212,7 @@ class RecoveryProposer:
             self._choose_forced(run)
         elif succession.is_ready:
             self._choose(run)
-        elif not succession.blocking_members():
+        elif not succession.blocking_members() and not self._unanswered(run):
             self.required_configs = succession.required
             self.abort("too few of the required members are reachable")
 
