@@ -19,6 +19,7 @@ The packages:
 - ``data_plane``: Bulk connections along tree edges, and the all-reduce over them.
 - ``jobs``: Job submission, and this node's part in each job's rounds.
 - ``datasets``, ``programs``: The data sets and the users' programs of jobs.
+- ``store``, ``cleaning``: The file store of all jobs, and ``greedw clean``.
 - ``runs``: The runs of scripts, which outlast their jobs.
 - ``history``: The job history and metrics logs.
 - ``worker``: The compute process and its shared memory.

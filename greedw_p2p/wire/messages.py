@@ -83,6 +83,8 @@ class Hello(Record, frozen=True):
     ``stripe`` is the stripe that a bulk connection serves, and 0 on other connections. ``process``
     is random and fixed for the lifetime of the process: two concurrent processes with one node id
     indicate a cloned node.
+
+    A bulk ``Hello`` on a control connection asks the peer to dial that bulk connection.
     """
 
     version: Annotated[int, msgspec.Meta(ge=0, lt=65536)]

@@ -216,3 +216,22 @@ def test_snapshot_that_the_worker_could_not_save_is_reported(tmp_path: Path) -> 
 
     asyncio.run(run())
     assert reports == [CheckpointEnded(checkpoint_at(1).index, "the worker exited")]
+
+
+def test_final_checkpoints_of_all_jobs_are_written_once_the_disk_has_room(tmp_path: Path) -> None:
+    store, jobs = CheckpointStore(tmp_path, **LAYOUT_HOOKS), (JobId("a"), JobId("b"))
+    replace = msgspec.structs.replace
+
+    async def run() -> None:
+        writer = CheckpointWriter(store.write, lambda _: None)
+        store.root.touch()
+        for index, job in enumerate(jobs, 1):
+            saved = checkpoint_at(index, job=job)
+            entry = replace(saved.entry, job=saved.entry.job.ended(JobPhase.FINISHED, ""))
+            writer.write(replace(saved, entry=entry), snapshot_at(index), 3)
+        await writer.finish()
+        store.root.unlink()
+        await writer.close()
+
+    asyncio.run(asyncio.wait_for(run(), LIMIT_S))
+    assert store.jobs() == jobs

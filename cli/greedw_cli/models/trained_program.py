@@ -14,14 +14,13 @@ import typer
 
 from greedw_cli.isolation import daemon_environment, run_isolated
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, running_jobs
-from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
 from greedw_daemon.configuration.settings import collect_raw_settings, parse_device
 from greedw_daemon.configuration.sources import RawSetting
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.datasets.program_data import ProgramData, restore_stored_files
-from greedw_daemon.datasets.store import DataStore
 from greedw_daemon.programs.files import DIRECTORY, ENVIRONMENT_LINK, ProgramFiles
+from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.data.paths import path_of
 from greedw_p2p.errors import CheckpointError, ConfigError, DaemonError, DataSetError, GreedwError
@@ -208,9 +207,7 @@ def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
         try:
             program = files.extract(digest := files.check(job.spec))
             if program.manifest and not request.program:
-                store = DataStore(
-                    Path(request.state_dir), "this machine", lambda: DataLimits(0, 0, 0)
-                )
+                store = LocalStore(Path(request.state_dir))
                 data = ProgramData(digest, program.manifest, program.directory)
                 if not restore_stored_files(store, data):
                     PROGRAM_HOST.warn(_DATA_IS_GONE)

@@ -5,8 +5,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from greedw_cli import formatting
+from greedw_cli.jobs.run_text import run_of_newest_job
 from greedw_cli.status_details import NodeDetails, newest_job, unavailable_members
+from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.limits import EVICT_AFTER_US
+from greedw_p2p.log.history import RunState
 from greedw_p2p.node.status import HealthWarning, MemberStatus
 
 NAMED_MAX: Final = 8
@@ -22,6 +25,19 @@ def advice(node: NodeDetails, health: str) -> str:
     """Return the advice for a node that is a member."""
     if health in {"frozen", "waiting", "degraded"}:
         return _unhealthy_advice(node, health)
+    run = run_of_newest_job(node)
+    return _job_advice(node) if run is None else _run_advice(run)
+
+
+def _run_advice(run: RunStatus) -> str:
+    if run.has_ended:
+        return "greedw run SCRIPT starts a new run"
+    action = "restarts the script" if run.state is RunState.INTERRUPTED else "shows the output"
+    where = "" if run.is_local else f" on {run.machine}"
+    return f"greedw run --attach {run.id}{where} {action}, greedw stop {run.id} ends the run"
+
+
+def _job_advice(node: NodeDetails) -> str:
     job = newest_job(node)
     if job is not None and job.state in {"running", "preparing"}:
         return f"greedw jobs {job.id} or greedw web shows progress, greedw stop stops the job"

@@ -17,7 +17,6 @@ from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList
 from greedw_cli.jobs.job_text import efficiency_text
 from greedw_cli.jobs.member_notices import MemberNotices
-from greedw_cli.scripts.step_outcome import checked_loss
 from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_members
 from greedw_cli.waiting import reporting_wait, transfer_allowance_s
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
@@ -101,7 +100,10 @@ class RemoteJob:
             DaemonError: the job has ended before the step, or has skipped it.
         """
         loss = self._wait_for("loss", step, lambda: self._read_loss(step))
-        loss = checked_loss(step, loss, self._status)
+        if not math.isfinite(loss):  # from version 0.3.0; later ones fail the job before the step
+            job = self._status()
+            causes = "" if job is None else "; ".join(skip.text for skip in job.skips)
+            raise DaemonError(f"step {step:,} has failed: {causes or 'its loss is not finite'}")
         self._last_step = step
         return loss
 

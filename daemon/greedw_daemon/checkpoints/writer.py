@@ -13,7 +13,7 @@ from typing import Final
 
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.ids import EntryIndex
+from greedw_p2p.ids import EntryIndex, JobId
 from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.node.events import CheckpointEnded
@@ -62,8 +62,8 @@ class CheckpointWriter:
             deque()
         )
         self._queue: deque[_WriteRequest] = deque()
-        self._failed_request: _WriteRequest | None = None
-        """The most recent final checkpoint whose write failed."""
+        self._failed: dict[JobId, _WriteRequest] = {}
+        """The final checkpoints whose writes have failed."""
 
         self._retry_timer: asyncio.TimerHandle | None = None
         self._writing: _WriteRequest | None = None
@@ -142,20 +142,19 @@ class CheckpointWriter:
             reason = f"internal error: {error!r}"
         for index in (*request.replaces, request.checkpoint.index):
             self._notify(CheckpointEnded(index, reason))
-        if isinstance(error, CheckpointError) and request.is_final:
-            self._failed_request = request
+        job = request.checkpoint.entry.job
+        if isinstance(error, CheckpointError) and job is not None and request.is_final:
+            self._failed[job.spec.id] = request
             if self._retry_timer is not None:
                 self._retry_timer.cancel()
             self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self._retry)
         self._write_next()
 
     def _retry(self) -> None:
-        """Retry the failed final checkpoint, or postpone the retry if a write is in progress."""
-        request, self._failed_request = self._failed_request, None
-        if request is None:
-            return
-        if self._writing is not None:
-            self._failed_request = request
+        """Retry the failed final checkpoints, or postpone that if a write is in progress."""
+        if self._failed and self._writing is not None:
             self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self._retry)
             return
-        self.write(request.checkpoint, request.snapshot, request.keep)
+        failed, self._failed = self._failed, {}
+        for request in failed.values():
+            self.write(request.checkpoint, request.snapshot, request.keep)

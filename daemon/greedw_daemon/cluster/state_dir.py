@@ -23,7 +23,9 @@ The directory has mode 0700 and its files have mode 0600::
     web.secret      the secret in the URL of ``greedw web``; web.pem is its certificate
     control.sock    the control socket of the running daemon
     checkpoints     job checkpoints (package ``checkpoints``)
-    data            job data fetched from other members (``datasets.store``)
+    data, queue,    entries of the file store (``store.entries``); pins has its durable pins
+    scripts
+    runs            the records and the output of this machine's runs (``runs.directory``)
     environments    the packages that were installed for jobs (``programs.environments``)
     programs        the users' programs of jobs, by digest (``programs.files``)
     queue           the initial states of queued jobs (``jobs.queue_store``)
