@@ -59,6 +59,31 @@ def test_training_step_that_returns_none_skips_its_batch_as_it_does_alone(greedw
     assert done.err.count("a breakpoint in the loss or the data set is ignored") == 1
 
 
+def test_local_sgd_delivers_the_state_of_a_round_whose_steps_are_all_skipped(greedw, pair):
+    Path("script.py").write_text(IDLE_EPOCH)
+    words = "--local-steps", "2", "script.py"
+    done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
+
+    assert done.code == 0, done
+    first, second, third = done.out.split()
+    assert first == second != third
+
+
+IDLE_EPOCH = """
+import lightning, torch
+class Module(lightning.LightningModule):
+    def training_step(self, batch):
+        return None if self.current_epoch == 1 else self.net(batch).mean()
+    def on_train_epoch_end(self):
+        print(self.net.bias.item())
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+module = Module()
+module.net = torch.nn.Linear(1, 1)
+trainer = lightning.Trainer(max_epochs=3, barebones=True, accelerator="cpu")
+trainer.fit(module, torch.utils.data.DataLoader(torch.ones(16, 1), 4))
+"""
+
 DAMAGED_SAMPLE = """
 import greedw, torch
 class Pictures(list):

@@ -2,9 +2,11 @@
 
 import shutil
 import tempfile
+from collections import defaultdict
 from importlib import import_module
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import greedw
@@ -84,13 +86,14 @@ class Job:
             return result, sorted(out.rglob("*"))
 
 
-def assert_restarts_change_nothing(tmp_path, script):
+def assert_restarts_change_nothing(tmp_path, capsys, script):
     whole = Job(tmp_path)
     expected = whole.run(script)
     kills = [1, 2, *(step + 1 for step in sorted(whole.loaded)[:-1]), f"saved {BEST_STEP}", "end"]
 
     assert {point.step for point in whole.points} - {0} == whole.loaded
     assert Job(tmp_path, kills).run(script) == expected
+    assert "cannot restore" not in capsys.readouterr().err
 
 
 def lightning_script(patience=9, **options):
@@ -100,7 +103,7 @@ def lightning_script(patience=9, **options):
         def __init__(self):
             super().__init__()
             self.net, self.history = torch.nn.Linear(1, 1), []
-            self.totals = {"bias": torch.zeros(1)}
+            self.totals = defaultdict(list, bias=torch.zeros(1))
 
         def training_step(self, batch):
             self.log("loss", loss := self.net(batch).mean(), on_epoch=True)
@@ -110,6 +113,7 @@ def lightning_script(patience=9, **options):
             self.log("score", abs(self.net.bias.item() - BEST_STEP))
 
         def on_train_epoch_end(self):
+            self.totals["means"].append(np.mean([self.current_epoch]))
             self.totals["bias"].add_(self.net.bias.item())
             self.history.append((self.current_epoch, self.net.bias.item()))
 
@@ -195,8 +199,8 @@ def trainer_script(patience=9, **options):
         {"max_steps": 9},
     ],
 )
-def test_restarted_fit_has_the_same_weights_best_checkpoint_and_log(tmp_path, options):
-    assert_restarts_change_nothing(tmp_path, lightning_script(**options))
+def test_restarted_fit_has_the_same_weights_best_checkpoint_and_log(tmp_path, capsys, options):
+    assert_restarts_change_nothing(tmp_path, capsys, lightning_script(**options))
 
 
 BEST_MODEL = {"load_best_model_at_end": True, "save_total_limit": 1}
@@ -210,8 +214,8 @@ BEST_MODEL = {"load_best_model_at_end": True, "save_total_limit": 1}
         {"eval_strategy": "epoch", "save_strategy": "epoch", **BEST_MODEL},
     ],
 )
-def test_restarted_trainer_has_the_same_weights_best_checkpoint_and_log(tmp_path, options):
-    assert_restarts_change_nothing(tmp_path, trainer_script(**options))
+def test_restarted_trainer_has_the_same_weights_best_checkpoint_and_log(tmp_path, capsys, options):
+    assert_restarts_change_nothing(tmp_path, capsys, trainer_script(**options))
 
 
 @pytest.mark.parametrize(

@@ -60,7 +60,7 @@ class PreemptibleJob(RemoteJob):
         """Return a kept state, and release the earlier ones: a restart submits a new job."""
         state = super().state_after(step)
         with contextlib.suppress(DaemonError):  # the next release includes this one
-            self._client.call("script_release", job=self._job, step=step)
+            self._client.call("script_release", job=self._run, step=step)
         return state
 
     def restart_path(self, step: int) -> str:

@@ -138,7 +138,7 @@ class Following:
         checkpoint = RestartCheckpoint(Path(path))
         try:
             checkpoint.write(parts())
-        except OSError as error:
+        except (OSError, CheckpointError) as error:
             shutil.rmtree(path, ignore_errors=True)
             PROGRAM_HOST.warn(
                 f"{path} cannot be written, so the job's earlier states stay on disk: {error}"
@@ -201,9 +201,12 @@ class Following:
 
         parts = decode_tree(snapshot.metadata[OPTIMIZER], read)  # those of member.py
         # A member's schedulers, unlike the agreed weights, may have advanced into the next round.
+        # Skipped rounds leave the weights as they are, so the job may reuse an earlier snapshot.
         if (found := parts[2]["steps_done"]) == self.step:
             self._schedule.check_job(self.step, parts[1]["param_groups"])
-        elif found < self.step or not self._job.allows_local_sgd:
+        elif not self._job.allows_local_sgd or any(
+            map(self._job.loss_of, range(found + 1, self.step + 1))
+        ):
             raise CheckpointError(f"the state of step {self.step:,} has {found:,} optimizer steps")
         load_optimizer(optimizer, parts[1], keeps_rates=True)
         self._loaded_step = self.step

@@ -21,7 +21,7 @@ from greedw_p2p.programs.scripts.restart import (
     RestartCheckpoint,
     optimizer_settings,
     restore_optimizer_settings,
-    try_pickle,
+    try_encode,
 )
 from greedw_p2p.programs.scripts.side_effects import assigned, followed_by
 from greedw_p2p.programs.type_guards import attributes_of
@@ -162,7 +162,7 @@ class FitRestarts:
             "log_step": trainer.fit_loop.epoch_loop._batches_that_stepped,
             "validation_log_steps": dict(_validation_log_steps(trainer)),
             "optimizer": optimizer_settings(recipe),
-            "declared": {key: one for key, one in declared.items() if one and try_pickle(one)},
+            "declared": {key: one for key, one in declared.items() if one and try_encode(one)},
             "attributes": self._attributes.state(),
             # The trainer's properties of these names would compute the epoch's means too early.
             "callback_metrics": dict(trainer._logger_connector._callback_metrics),

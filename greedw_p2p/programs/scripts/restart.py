@@ -1,16 +1,17 @@
 """Restart checkpoints: the state of a script's own loop after a kept step.
 
 A restarted script repeats its set-up, and then jumps to this state. The weights and the optimizer's
-moments are not included, because the job keeps them. A checkpoint is a directory inside the run's
-private directory, so it may contain pickles.
+moments are not included, because the job keeps them. The files are read with PyTorch's
+``weights_only``, which executes no code from them.
 """
 
 import io
 import os
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from enum import Enum
-from pathlib import Path, PurePath
+from pathlib import Path, PosixPath, PurePath
 from typing import Any, Final, Self
 
 import numpy as np
@@ -33,6 +34,7 @@ _COMPARED_BYTES_MAX: Final = 2**20
 _ARRAYS: Final[Any] = (torch.Tensor, np.ndarray)
 _SCALARS: Final[Any] = (type(None), int, float, str, bytes, Enum, PurePath, np.generic)
 _CONTAINERS: Final[Any] = (dict, list, tuple, set, deque)
+_PLAIN_TYPES: Final[dict[Any, Any]] = {defaultdict: dict, deque: list}
 
 
 class RestartCheckpoint:
@@ -47,11 +49,11 @@ class RestartCheckpoint:
         return cls(Path(path)) if path and os.path.exists(Path(path, _MARKER)) else None
 
     def write(self, parts: Mapping[str, object]) -> None:
-        """Write the parts durably, and bytes as they are; raises OSError."""
+        """Write the parts durably, and bytes as they are; raises OSError or CheckpointError."""
         self.path.mkdir(parents=True)
         for name, value in {**parts, _MARKER: b""}.items():
             with (self.path / name).open("wb") as file:
-                file.write(value if isinstance(value, bytes) else _pickled(value))
+                file.write(value if isinstance(value, bytes) else _encode(value))
                 file.flush()
                 os.fsync(file.fileno())
         descriptor = os.open(self.path, os.O_RDONLY)
@@ -67,7 +69,7 @@ class RestartCheckpoint:
     def read(self, name: str) -> Any:  # noqa: ANN401
         """Return a part; raises CheckpointError."""
         try:
-            return _unpickled((self.path / name).read_bytes())
+            return _decode((self.path / name).read_bytes())
         except Exception as error:
             raise CheckpointError(
                 f"the script cannot be restarted, because {self.path / name} cannot be read: "
@@ -107,12 +109,15 @@ class ChangedAttributes:
         self._has_warned = False
 
     def state(self) -> dict[tuple[tuple[str, int], str], bytes | None]:
-        """Return each changed attribute as a pickle, or None if it cannot be restored."""
+        """Return each changed attribute in its stored form, or None if it cannot be restored."""
         state: dict[tuple[tuple[str, int], str], bytes | None] = {}
         for key, name, value in self._all():
-            (now, marks), (_, initial) = _marked(value), self._initial.get((key, name), ([], []))
+            now, marks = _marked(value)
+            before, initial = self._initial.get((key, name), ([], []))
             if marks != initial:
-                state[key, name] = try_pickle(value) if all(map(_is_data, now)) else None
+                has_same_type = bool(before) and before[0].__class__ is value.__class__
+                stored = _plain(value) if has_same_type else value
+                state[key, name] = try_encode(stored) if all(map(_is_data, now)) else None
         return state
 
     def restore(self, state: Mapping[tuple[tuple[str, int], str], bytes | None]) -> None:
@@ -122,11 +127,14 @@ class ChangedAttributes:
             if stored is None or key not in self._owners:
                 lost.append(f"{key[0]}.{name}")
                 continue
-            attributes, value = attributes_of(self._owners[key]), _unpickled(stored)
+            attributes, value = attributes_of(self._owners[key]), _decode(stored)
             current: Any = attributes.get(name)
-            if type(current) is type(value) and type(value) in {list, dict}:
-                current.clear()  # the script may have another reference to it
-                (current.extend if type(value) is list else current.update)(value)
+            if value is not None and isinstance(current, Enum):
+                attributes[name] = type(current)(value)
+            elif type(_plain(current)) is type(value) and type(value) in {list, dict}:
+                container = attributes[name]
+                container.clear()  # the script may have another reference to it
+                (container.extend if type(value) is list else container.update)(value)
             else:
                 attributes[name] = value
         if lost and not self._has_warned:
@@ -139,21 +147,37 @@ class ChangedAttributes:
             yield from ((key, name, value) for name, value in named if name not in self._ignored)
 
 
-def try_pickle(value: object) -> bytes | None:
-    """Return a value as a pickle; None if it has none."""
+def try_encode(value: object) -> bytes | None:
+    """Return the stored form of a value; None if it has none."""
+    with suppress(CheckpointError):
+        return _encode(value)
+    return None
+
+
+def _encode(value: object) -> bytes:
+    """Return the stored form of a value; raises CheckpointError unless it can be read again."""
     try:
-        return _pickled(value)
-    except Exception:  # noqa: BLE001 - the value's own class decides what is raised
-        return None
+        torch.save(value, buffer := io.BytesIO())
+        _decode(content := buffer.getvalue())
+    except Exception as error:  # the value's own class decides what is raised
+        raise CheckpointError("the script's state has an object that is not plain data") from error
+    return content
 
 
-def _pickled(value: object) -> bytes:
-    torch.save(value, buffer := io.BytesIO())
-    return buffer.getvalue()
+def _decode(content: bytes) -> Any:  # noqa: ANN401
+    numpy_builders = (one.__reduce__()[0] for one in (np.zeros(1), np.float64()))
+    dtypes = (np.dtype(code).__class__ for code in "?bhilBHILefd")
+    needed = {bytes, PosixPath, np.ndarray, np.dtype, *numpy_builders, *dtypes}
+    # Leaving the context would also remove the classes that the script itself has allowed.
+    with torch.serialization.safe_globals([*needed - {*torch.serialization.get_safe_globals()}]):
+        return torch.load(io.BytesIO(content), weights_only=True)
 
 
-def _unpickled(content: bytes) -> Any:  # noqa: ANN401
-    return torch.load(io.BytesIO(content), weights_only=False)
+def _plain(value: Any) -> object:  # noqa: ANN401
+    """Convert a value that cannot be stored. ``restore`` takes its type from the original."""
+    if isinstance(value, Enum):
+        return value.value
+    return _PLAIN_TYPES[value.__class__](value) if value.__class__ in _PLAIN_TYPES else value
 
 
 def _marked(value: object) -> tuple[list[object], list[object]]:
