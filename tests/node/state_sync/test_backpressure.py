@@ -25,7 +25,7 @@ both_modes = pytest.mark.parametrize("solo", [False, True], ids=["rounds", "segm
 class ScriptRun(FaultHooks):
     """A script's job on a cluster with one spare host. ``limits`` are the members' reports."""
 
-    def __init__(self, *limits: int | None, solo: bool) -> None:
+    def __init__(self, *limits: int | None, solo: bool, standby: int | None = None) -> None:
         members = len(limits)
         cluster = self.cluster = SimCluster(members + 1, seed=5)
         self.solo = solo
@@ -37,8 +37,8 @@ class ScriptRun(FaultHooks):
             cluster.join(number)
         self.wait(lambda: cluster.are_members(*range(members)))
         for number, host in enumerate(cluster.hosts):
-            host.unit_us = 2_000 if number else 1_000
-            if solo and 0 < number < members:
+            host.unit_us = (2_000 if number else 1_000) * (1 if standby is None else 10)
+            if number == standby or (solo and standby is None and 0 < number < members):
                 report_slow_links(cluster, number)
         cluster.run_for(2 * SECOND_US)
         script = ScriptSettings(STEPS, batches=STEPS, keep_every=(10,))
@@ -140,6 +140,29 @@ def test_report_for_another_job_gives_no_space(solo: bool) -> None:
     run.wait_before(10, "host-0 and host-1")
 
 
+def test_standby_member_neither_counts_nor_copies_the_state_at_every_wait() -> None:
+    run = ScriptRun(20, 20, 20, None, None, solo=True, standby=4)
+    for kept in (30, 40, 50):
+        run.report(*[kept - 10] * 3)
+        run.wait_for_job("running", kept - 1, "disk space on host-0, host-1 and host-2")
+    assert run.cluster.jobs(0)[-1].ways.resting == ("host-4",)
+    assert run.count("state installed") <= 1
+    run.report(None)
+    run.wait_for_job("finished", STEPS)
+
+
+def test_segment_ends_before_its_kept_step_if_the_space_shrinks() -> None:
+    run = ScriptRun(10, 10, solo=True)
+    run.wait_before(20, "host-0 and host-1")
+    run.cluster.hosts[0].unit_us = 5_000
+    run.report(20)
+    run.report(10)
+    run.cluster.run_for(10 * SECOND_US)
+    job = run.cluster.jobs(1)[-1]
+    assert 10 < job.round < 20
+    assert job.waits_for
+
+
 @both_modes
 def test_member_without_a_worker_neither_counts_nor_takes_over(solo: bool) -> None:
     run = ScriptRun(10, 10, 10, solo=solo)
@@ -184,7 +207,6 @@ def test_coordinated_restart_completes_during_the_wait(solo: bool) -> None:
     for host in cluster.hosts:
         host.deliver(restart)
     run.wait(lambda: all(host.disk.incarnation == 2 for host in cluster.hosts[:2]))
-    run.report(10, 10)
-    run.wait_before(20, "host-0 and host-1")
+    run.wait_before(20, "host-0 and host-1")  # the new incarnations have not reported
     run.report(None, None)
     run.wait_for_job("finished", STEPS)
