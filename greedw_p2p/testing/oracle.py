@@ -108,6 +108,7 @@ class Oracle:
         }
         self._effect_checks: dict[type, Callable[[SimHost, LineageHistory, Any], None]] = {
             effects.Committed: self._check_commit,
+            effects.Note: self._check_note,
             effects.ApplyResult: self._record_signatures,
             effects.FlipState: self._check_state_flip,
             effects.Persist: self._check_persist,
@@ -436,6 +437,13 @@ class Oracle:
             f"{host.name} abandons {message.job} without cause",
         )
         host.failed_jobs.add(message.job)
+
+    def _check_note(self, host: SimHost, _history: LineageHistory, note: effects.Note) -> None:
+        """Check that a node counts no mismatch as a fault if its rounding can explain it."""
+        if note.event == "replica diverged":
+            self._require(
+                not host.program.rounding, f"{host.name} takes its rounding for a hardware fault"
+            )
 
     def _has_lost_state(self, job: JobId) -> bool:
         """Return whether the state of a job was lost with a worker on any running host."""
