@@ -101,5 +101,7 @@ def train(
     schedulers = [] if scheduler is None else [PeriodicScheduler(scheduler, period)]
     return (
         Step(number, -(-number // per_epoch), loss, number % per_epoch == 0 or number == total)
-        for number, loss in step_losses(model, loader, optimizer, loss_fn, schedulers, settings)
+        for number, loss in step_losses(
+            model, loader, optimizer, loss_fn, schedulers, settings, Step
+        )
     )

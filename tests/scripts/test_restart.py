@@ -1,5 +1,6 @@
 """A script that is killed and restarted ends like one that is not, with a stub as its job."""
 
+import io
 import shutil
 import tempfile
 from collections import defaultdict
@@ -233,17 +234,44 @@ def test_script_continues_from_its_frameworks_own_checkpoint(tmp_path, script, o
 
 
 def test_restarted_loop_stays_ended_after_a_break_but_not_after_an_exception(tmp_path):
-    job, numbers = Job(tmp_path, ["body 4", "end"]), []
+    job, printed = Job(tmp_path, ["body 4", "end"]), io.StringIO()
+    reach = job.reach  # a restart would restore the job, if it were a variable of the script
 
     def script(session, patch, _out):
         patch.setattr(scripts("plain_loop"), "SESSIONS", [session])
         model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         for step in greedw.train(model, loader, optimizer, lambda m, b: m(b).sum(), epochs=9):
-            numbers.append(step.number)
-            job.reach(f"body {step.number}")
+            printed.write(str(step.number))
+            reach(f"body {step.number}")
             if step.number == BEST_STEP:
                 break
         return model.bias.item()
 
-    assert (job.run(script)[0], numbers) == (BEST_STEP, [1, 2, 3, 4, 3, 4, 5, 6])
+    assert (job.run(script)[0], printed.getvalue()) == (BEST_STEP, "12343456")
+
+
+class Patience:
+    waited = 0
+
+
+@pytest.mark.parametrize("patience", [2, 9])
+def test_restarted_loop_keeps_its_variables_and_its_best_weights(tmp_path, capsys, patience):
+    def script(session, patch, _out):
+        patch.setattr(scripts("plain_loop"), "SESSIONS", [session])
+        model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        best, losses, stopper, live = 99.0, [], Patience(), model.state_dict()
+        for step in greedw.train(model, loader, optimizer, lambda m, b: m(b).sum(), epochs=7):
+            losses.append(step.loss)
+            if step.ends_epoch:
+                stopper.waited += 1
+                if (score := abs(model.bias.item() - BEST_STEP)) < best:
+                    best, stopper.waited = score, 0
+                    kept = {name: value.clone() for name, value in live.items()}
+                if stopper.waited == patience:
+                    break
+        assert (kept["bias"].item(), live["bias"].item()) == (BEST_STEP, step.number)
+        return step, losses
+
+    assert_restarts_change_nothing(tmp_path, capsys, script)

@@ -5,6 +5,7 @@ import inspect
 import warnings
 from collections.abc import Iterator, Sequence
 from itertools import islice
+from types import FrameType
 from typing import Any, Final
 
 import msgspec
@@ -15,6 +16,7 @@ from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.tensors import Module, torch
 from greedw_p2p.programs.scripts.following import Following
+from greedw_p2p.programs.scripts.loop_variables import LoopVariables
 from greedw_p2p.programs.scripts.recipe import (
     BatchPosition,
     Loss,
@@ -23,10 +25,15 @@ from greedw_p2p.programs.scripts.recipe import (
     Recipe,
     step_schedulers,
 )
+from greedw_p2p.programs.scripts.restart import RestartCheckpoint
 from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
 from greedw_p2p.programs.scripts.session import SESSIONS, ScriptSession
 from greedw_p2p.programs.settings import ScriptSettings
 from greedw_p2p.programs.type_guards import is_pair
+
+_VARIABLES: Final = "variables"
+_LEFT: Final = "left"
+"""The parts of a restart checkpoint. With the second, a restart skips the loop."""
 
 _LOOP_EXITS: Final = frozenset({"POP_TOP", "POP_ITER"})
 _LOADER_OPTIONS: Final = (
@@ -42,8 +49,12 @@ def step_losses(
     loss_function: Any,  # noqa: ANN401
     schedulers: Sequence[PeriodicScheduler],
     settings: ScriptSettings,
+    step_type: type[Any],
 ) -> Iterator[tuple[int, float]]:
-    """Train, and yield the number of steps taken and the loss after each optimizer step."""
+    """Train, and yield the number of steps taken and the loss after each optimizer step.
+
+    ``step_type`` is the class in which the script gets them.
+    """
     session = SESSIONS[0] if SESSIONS else None
     if session is not None:
         session.claim("greedw.train()")
@@ -76,8 +87,7 @@ def step_losses(
     following = session.follow(recipe)
     if following is None:  # the member suspends this step, so no more of the script runs
         return iter([next(_train_locally(recipe, session))])
-    has_left = session.restart_checkpoint is not None
-    return _follow(recipe, following, following.step if has_left else settings.steps)
+    return _follow(recipe, following, session.restart_checkpoint, step_type)
 
 
 def _resumed(
@@ -88,10 +98,11 @@ def _resumed(
         return msgspec.structs.replace(settings, first_step=0)
     if session.resume_point is None or session.resume_point.step <= settings.first_step:
         return settings
-    PROGRAM_HOST.warn(
-        "the script's own variables, such as its best loss so far, start again from their initial "
-        "values"
-    )
+    if session.restart_checkpoint is None:
+        PROGRAM_HOST.warn(
+            "the script's own variables, such as its best loss so far, start again from their "
+            "initial values"
+        )
     with warnings.catch_warnings(action="ignore"):  # the optimizer has taken no step
         for step in range(settings.first_step, session.resume_point.step):
             step_schedulers(schedulers, step + 1)
@@ -108,17 +119,27 @@ def _checked(loss: Any) -> Loss:  # noqa: ANN401
     return (value, float(loss[1])) if is_pair(loss) else value
 
 
-def _follow(recipe: Recipe, following: Following, last_step: int) -> Iterator[tuple[int, float]]:
+def _follow(
+    recipe: Recipe, following: Following, restart: RestartCheckpoint | None, step_type: type[Any]
+) -> Iterator[tuple[int, float]]:
+    frame = _loop_frame()
+    assert frame is not None, "the script advances the loop"
+    variables = LoopVariables(frame, recipe.module, step_type)
     try:
-        while following.step < last_step:
+        if restart is not None:
+            variables.restore(restart.read(_VARIABLES))
+            if restart.has(_LEFT):
+                return
+        while following.step < recipe.settings.steps:
             loss = following.loss()
             recipe.optimizer.step()
             step_schedulers(recipe.schedulers, following.step)
             yield following.step, loss
-            following.record_resume_point()
+            if following.save_restart(lambda: {_VARIABLES: variables.state()}) is None:
+                following.record_resume_point()
     except GeneratorExit:
-        if _is_left_on_purpose():  # the empty checkpoint makes a restart skip the loop
-            following.save_restart(dict)
+        if _is_left_on_purpose():
+            following.save_restart(lambda: {_VARIABLES: variables.state(), _LEFT: b""})
         raise
     finally:
         following.finish()
@@ -129,12 +150,18 @@ def _is_left_on_purpose() -> bool:
 
     An exception in the loop's body closes it in the same way, but at another instruction.
     """
+    frame = _loop_frame()
+    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in _LOOP_EXITS
+
+
+def _loop_frame() -> FrameType | None:
+    """Return the frame of the script that advances or closes the generator."""
     frame = inspect.currentframe()
     while frame is not None and (
         frame.f_globals is globals() or frame.f_code.co_flags & inspect.CO_GENERATOR
     ):
         frame = frame.f_back
-    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] in _LOOP_EXITS
+    return frame
 
 
 def _train_locally(recipe: Recipe, session: ScriptSession | None) -> Iterator[tuple[int, float]]:

@@ -185,7 +185,7 @@ def _marked(value: object) -> tuple[list[object], list[object]]:
 
     The marks contain ids, so they are valid only while the contents are referenced.
     """
-    contents = list(_contents(value))
+    contents = list(contents_of(value))
     return contents, [(id(item), _version_of(item)) for item in contents]
 
 
@@ -196,12 +196,12 @@ def _version_of(item: Any) -> object:  # noqa: ANN401
     return hash(item.tobytes()) if is_small else None
 
 
-def _contents(value: Any, depth: int = 0) -> Iterator[object]:  # noqa: ANN401
+def contents_of(value: Any, depth: int = 0) -> Iterator[object]:  # noqa: ANN401
     """Yield a value and, if it is a container, everything in it."""
     yield value
     if isinstance(value, _CONTAINERS) and depth < _DEPTH_MAX:
         for item in (*value, *value.values()) if is_mapping(value) else value:
-            yield from _contents(item, depth + 1)
+            yield from contents_of(item, depth + 1)
 
 
 def _is_data(value: object) -> bool:
