@@ -36,7 +36,7 @@ EXECUTES_DATA = re.compile(
 KNOWN_EXECUTION = {
     ("batch_memory.py", "imports multiprocessing.reduction.ForkingPickler"),
     ("outline.py", "uses torch.load with weights_only"),
-    ("restart.py", "uses torch.load"),
+    ("restart.py", "uses torch.load with weights_only"),
     ("running.py", "calls compile"),
     ("running.py", "calls exec"),
     ("submitted_files.py", "calls compile"),

@@ -106,7 +106,9 @@ class WaitingClient(ControlClient):
 
     _wait_reason = _STARTING
     _progress_s = -math.inf
-    """The time at which a submission was last seen to transfer data or to install packages."""
+    """The last time at which a submission transferred data, installed packages or moved up."""
+
+    _preparing: frozenset[str] = frozenset()
 
     def is_running(self) -> bool:
         """Return whether a daemon serves the directory; wait for one that is starting."""
@@ -142,6 +144,9 @@ class WaitingClient(ControlClient):
             return _PREPARING
         if any(job.get("handing_over") for job in jobs):
             return _TRANSFERRING
+        preparing = frozenset(job["id"] for job in jobs if job["state"] == "preparing")
+        if preparing != self._preparing:  # a daemon prepares its submissions one at a time
+            self._preparing, self._progress_s = preparing, time.monotonic()
         reasons = [str(job["reason"]) for job in jobs if job["state"] == "preparing"]
         for reason in reasons:
             if _DATA_TRANSFER_MARKER in reason or INSTALLING in reason:

@@ -346,4 +346,4 @@ class NodeStatus(msgspec.Struct, frozen=True):
     """Name of the member that breaks ties in a quorum; empty while the members are unknown."""
 
     is_tie_breaker_chosen: bool = False
-    """Whether that member has the vote because a user chose it."""
+    """Whether a user has chosen a node for that vote, even if the node is no member now."""

@@ -76,7 +76,8 @@ def test_export_takes_the_successor_of_a_checkpoint_that_is_replaced_while_it_is
     output = tmp_path / "model.npz"
     done = run_greedw("export", "--state-dir", tmp_path, "-o", output, "--json")
     writer.join(10)
-    assert (done.returncode, done.stderr) == (0, "")
+    (warning,) = done.stderr.splitlines()
+    assert (done.returncode, "these weights are from round 2 of" in warning) == (0, True)
     assert json.loads(done.stdout)["round"] == 2
     with np.load(output) as arrays:
         np.testing.assert_array_equal(arrays["weights"], rounds.arrays()["weights"])

@@ -35,11 +35,13 @@ model = torch.nn.Linear(256, 256)
 optimizer = torch.optim.SGD(model.parameters(), float(sys.argv[2]), momentum=0.9)
 loader = torch.utils.data.DataLoader(torch.randn(48, 256), 16)
 Path(NAME).mkdir(exist_ok=True)
+losses = []
 for step in greedw.train(model, loader, optimizer, loss, epochs=EPOCHS):
+    losses.append(step.loss)
     if step.number == 2 and "--debug" in sys.argv:
         breakpoint()
     if step.ends_epoch:
         pass_gate(step.epoch)
         torch.save(model.bias, f"{NAME}/{step.epoch}.pt")
 pass_gate(EPOCHS + 1)
-torch.save(model.weight, f"{NAME}/final.pt")
+torch.save([model.weight, losses, step.epoch], f"{NAME}/final.pt")

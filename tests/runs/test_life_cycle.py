@@ -44,6 +44,8 @@ def test_run_can_be_debugged_stopped_and_completed_in_every_phase(home):
     home.allow("first", "open")
     assert home.greedw("resume", run, "--json").json()["job"]["state"] == "finished"
     home.assert_complete()
+    assert home.greedw("export", run, "-o", "all.npz", "--json").json()["round"] == 3 * EPOCHS
+    assert len(home.greedw("clean", run, "--yes", "--json").json()["removed"]) == 2
 
     home.desk.kill()
     home.wait(lambda: not home.laptop.status()["hears_quorum"], "the loss of the quorum")

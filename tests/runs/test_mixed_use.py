@@ -30,7 +30,7 @@ def submit(home, rng, count=1):
 
 
 def edit():
-    edited = SCRIPT.read_text().replace("= 40", "= 41").replace("(model.weight", "(-model.weight")
+    edited = SCRIPT.read_text().replace("= 40", "= 41").replace("[model.weight", "[-model.weight")
     Path(SCRIPT.name).write_text(edited)
 
 

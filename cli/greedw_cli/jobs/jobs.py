@@ -13,7 +13,7 @@ import typer
 from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, connect, convert, fetch_status
-from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, known_jobs
+from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job
 from greedw_cli.jobs.job_table import job_lines
 from greedw_cli.jobs.job_text import (
     RANKING,
@@ -116,14 +116,15 @@ def jobs(
     if context.invoked_subcommand is not None:
         return
     client = connect(context, state_dir)
-    if follow_it:
-        reattach(client, choose_job(known_jobs(client), job), as_json=as_json)
-        return
     response = fetch_status(client)
     known = convert(response, JobList)
     listed, runs = known.jobs, known.runs
     if job is not None:
         runs = tuple(filter(None, [known.run_named(job)]))
+        job = next((run.job for run in runs if run.job and run.id.startswith(job)), job)
+    if follow_it:
+        reattach(client, choose_job(listed, job), as_json=as_json)
+        return
     if job is not None and runs and runs[0].job is None:
         listed = ()
     elif job is not None:

@@ -1,7 +1,7 @@
 """Select and load the checkpoint that ``export`` and ``predict`` use."""
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import dropwhile
 from pathlib import Path
@@ -47,9 +47,7 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
     """
     damaged: dict[str, str] = {}
     store, known = CheckpointStore(directory), _known_jobs(directory)
-    matches = [one["id"] for one in known if job and one["id"].startswith(job)]
-    if len(matches) > 1 and job not in matches and not set(matches) <= set(store.jobs()):
-        print_stderr(f"warning: {job!r} also matches jobs that have no checkpoint on this machine")
+    job = job and _resolve(job, known, store.jobs())
     loaded = _load_newest(store, ResumeRequest(job=job or ""), damaged)
     for reason in damaged.values():
         print_stderr(f"warning: skipped a damaged checkpoint: {reason}")
@@ -64,6 +62,20 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
     for warning in outdated_warnings(state, known, is_named=bool(job)):
         print_stderr(f"warning: {warning}")
     return loaded
+
+
+def _resolve(given: str, known: Sequence[Mapping[str, Any]], stored: Collection[str]) -> str:
+    """Replace the id of a run with that of its newest job among the ``stored`` ones."""
+    matches = {
+        job["id"]: job.get("run") or job["id"] for job in known if job["id"].startswith(given)
+    }
+    runs = set(matches.values())
+    if len(runs) == 1 and runs <= matches.keys():
+        jobs = [job["id"] for job in known if job.get("run") in runs and job["id"] in stored]
+        return str(jobs[-1]) if jobs else given
+    if len(matches) > 1 and given not in matches and not matches.keys() <= set(stored):
+        print_stderr(f"warning: {given!r} also matches jobs without a checkpoint on this machine")
+    return given
 
 
 def outdated_warnings(

@@ -80,6 +80,7 @@ class RemoteJob:
         self.keeps_job = False
         """Whether the job continues when the script leaves its training early, for a restart."""
 
+        self.has_failed = False
         self.is_abandoned = False
         """Whether the script has given up waiting, although it has not failed itself."""
 
@@ -255,6 +256,9 @@ class RemoteJob:
             if job.state == "stopped":
                 self._directory.set_stopped(is_stopped=True)
             reason = f": {job.reason}" if job.reason else ""
+            self.has_failed = job.state != "stopped"
+            if job.state == "failed":  # the reason names the step
+                raise DaemonError(f"the job {job.id} has failed{reason}")
             raise DaemonError(f"the job {job.id} is {job.state} before step {step:,}{reason}")
         if run is not None and run.waits_for:
             return _Wait(run.waits_for)

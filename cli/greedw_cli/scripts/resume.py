@@ -120,6 +120,8 @@ def resume(
     if run is None or run.is_closed or any((checkpoint, epochs, steps, lr, local_steps)):
         if run is not None and not run.is_closed:
             print_stderr("note: the script does not follow this job; greedw export has its weights")
+        if run is not None and job and run.id.startswith(job) and checkpoint is None:
+            request["job"] = run.job or job
         submission = Submission(client, "resume", request, may_queue=not no_queue)
         submission.run(detach=detach, as_json=as_json, embedded=False)
         return

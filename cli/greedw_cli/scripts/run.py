@@ -168,6 +168,15 @@ def _attach(client: ControlClient, state_dir: Path, given: str) -> int:
             exit_code=Exit.WRONG_USAGE,
         )
     directory = RunDirectory.named(state_dir, given if run is None else run.id)
+    if (
+        run is not None
+        and run.state is RunState.INTERRUPTED
+        and not (run.job or directory.read().job)
+    ):
+        raise DaemonError(
+            f"the run {run.id} was interrupted before its job had started",
+            hint=f"to start it: greedw resume {run.id}",
+        )
     state = directory.state() if run is None else run.state
     has_steps = state is RunState.STOPPED and run is not None and not run.needs_job
     if (state is RunState.INTERRUPTED or has_steps) and not directory.is_closed():

@@ -26,12 +26,13 @@ def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[byt
 
     ``job`` is the job that a restarted script follows.
     """
-    record = directory.read()
-    interpreter = _interpreter(directory, record)
     if (lock := directory.lock()) is None:
         return None
-    command = outliving_logout([interpreter, "-P", "-m", _MODULE, str(directory.path), str(lock)])
     try:
+        directory.record_process(os.getpid())  # installing the packages may take minutes
+        record = directory.read()
+        interpreter = _interpreter(directory, record)
+        command = [interpreter, "-P", "-m", _MODULE, str(directory.path), str(lock)]
         directory.update(
             name=record.id,
             job=job,
@@ -44,7 +45,7 @@ def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[byt
         directory.set_stopped(is_stopped=False)
         with directory.outputs[0].open("ab") as stdout, directory.outputs[1].open("ab") as stderr:
             process = subprocess.Popen(  # noqa: S603 - interpreter from the local settings
-                command,
+                outliving_logout(command),
                 cwd=record.directory,
                 env=_environment(record),
                 stdout=stdout,

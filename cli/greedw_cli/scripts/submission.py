@@ -5,11 +5,12 @@ import os
 import re
 import secrets
 import sys
+import time
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import typer
 
@@ -21,6 +22,7 @@ from greedw_cli.waiting import WaitingClient
 from greedw_daemon.jobs.mode_choice import ModeName
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.node.jobs.queue_requests import QUEUE_FULL
 from greedw_p2p.programs.bundle import collect
 from greedw_p2p.programs.declared_requirements import read_declaration
 from greedw_p2p.programs.file_access import FileAccesses, FileRecorder
@@ -34,6 +36,8 @@ _SAMPLES_READ: Final = 16
 """Number of evenly spaced samples that are read to find the files of a data set."""
 
 _LEVELS_UP_MAX: Final = 2
+_QUEUE_WAIT: Final = "a place in the queue, which is full"
+_QUEUE_POLL_S: Final = 2.0
 
 
 class ScriptSubmission:
@@ -87,15 +91,9 @@ class ScriptSubmission:
         self._directory.update(
             outline=pack(outline), request=json.dumps(request).encode(), program=request["program"]
         )
-        submission = Submission(client, "train", request)
-        try:
-            response = submission.send(can_use_fastest=lambda: not recipe.local_sgd_obstacle())
-        except DaemonError as error:
-            if error.exit_code not in {Exit.NOT_RUNNING, Exit.UNREACHABLE}:  # no job has started
-                self._directory.update(request=b"")
-            raise
+        response = self._send(Submission(client, "train", request), recipe)
         job, choice = str(response["job"]), response.get("local_steps")
-        self._directory.update(job=job)
+        self._directory.update(job=job, waits_for="")
         if choice and choice["best"] == ModeName.LOCAL_SGD:
             print_stderr(
                 "The script gets each round's mean loss, and its checkpoints have no optimizer "
@@ -103,6 +101,21 @@ class ScriptSubmission:
             )
         print_stderr(f"Job {job}: {settings.steps:,} steps of {request['batch']:,} samples.")
         return job
+
+    def _send(self, submission: Submission, recipe: Recipe) -> dict[str, Any]:
+        """Submit the job, as soon as the queue has a free place."""
+        while True:
+            try:
+                return submission.send(can_use_fastest=lambda: not recipe.local_sgd_obstacle())
+            except DaemonError as error:
+                if QUEUE_FULL not in str(error):
+                    if error.exit_code not in {Exit.NOT_RUNNING, Exit.UNREACHABLE}:
+                        self._directory.update(request=b"")  # no job has started
+                    raise
+            if not self._directory.read().waits_for:
+                print_stderr(f"Waiting for {_QUEUE_WAIT} ...")
+                self._directory.report_wait(_QUEUE_WAIT)
+            time.sleep(_QUEUE_POLL_S)
 
     def _read_samples(self, recipe: Recipe) -> None:
         data = recipe.loader.dataset

@@ -61,7 +61,7 @@ class _UserRun:
                 after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL)
             )
         point = ResumePoint(record.resume_step, os.fsdecode(record.resume_path))
-        session = ScriptSession(False, self._begin, resume_point=point if point.step else None)
+        session = ScriptSession(False, self._begin, resume_point=point if any(point) else None)
         sys.argv = list(map(os.fsdecode, record.command))
         self._submitted.install()
         source, process = self._submitted.content_of(self._script), os.getpid()
@@ -70,25 +70,34 @@ class _UserRun:
         )
         if os.getpid() == process and not self._is_interrupted(code):
             self._end_run(code)
-        return 1 if code is None else code
+        return code
 
-    def _is_interrupted(self, code: int | None) -> bool:
+    def _is_interrupted(self, code: int) -> bool:
         """Return whether the run and its job stay as they are, although the script has ended."""
         job = self._job
         if self._is_terminated or self._directory.is_stopped:
             return True
         if not isinstance(job, RemoteJob):
             return False
-        is_complete = self._has_begun and code is not None and (job.is_trained or not code)
-        return job.is_abandoned or (self._is_restart and not is_complete)
+        is_complete = self._has_begun and not self._is_failure(code)
+        return job.is_abandoned or (self._is_restart and not is_complete and not job.has_failed)
 
-    def _end_run(self, code: int | None) -> None:
+    def _is_failure(self, code: int) -> bool:
+        """Return whether an exit code leaves the run open for a retry.
+
+        Many scripts turn an exception into code 1. Another code after the training is a result.
+        """
+        is_trained = isinstance(self._job, RemoteJob) and self._job.is_trained
+        return code == 1 or (code != 0 and not is_trained)
+
+    def _end_run(self, code: int) -> None:
+        has_failed = self._is_failure(code)
         if isinstance(self._job, RemoteJob):
             self._job.close()
         elif code == 0 and not self._record.resume_step:
             print_stderr(f"warning: {self._script.name} has ended without starting a job")
-        self._directory.update(exit_code=1 if code is None else code, has_failed=code is None)
-        if code is not None:
+        self._directory.update(exit_code=code, has_failed=has_failed)
+        if not has_failed:
             self._directory.remove_restart_files()
 
     def _terminate(self, number: int, _frame: object) -> None:
@@ -164,15 +173,14 @@ class _UserRun:
         return self._job
 
 
-def _exit_code_of(run: Callable[[], None], script: Path) -> int | None:
-    """Run a script, and report its end as ``python`` would. Return None after an exception."""
+def _exit_code_of(run: Callable[[], None], script: Path) -> int:
+    """Run a script, and report its end as ``python`` would."""
     try:
         run()
     except SystemExit as error:
         if error.code is None or isinstance(error.code, int):
             return error.code or 0
         print_stderr(str(error.code))
-        return 1
     except GreedwError as error:
         report_error(str(error), getattr(error, "hint", ""))
     except BaseException as error:  # noqa: BLE001 - reported like an uncaught exception
@@ -182,7 +190,7 @@ def _exit_code_of(run: Callable[[], None], script: Path) -> int | None:
         sys.excepthook(type(error), error.with_traceback(frames), frames)
     else:
         return 0
-    return None
+    return 1
 
 
 def _keep_lock_private(lock: int) -> None:

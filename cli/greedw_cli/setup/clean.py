@@ -107,7 +107,7 @@ def _remove_and_list(directory: Path, names: Sequence[str]) -> list[StoredItem]:
 
 
 def _matching(name: str, items: Sequence[StoredItem]) -> list[StoredItem]:
-    """Return the item that a name selects; none if the caches are empty.
+    """Return the item that a name selects, with a run's later jobs; none for empty caches.
 
     Raises:
         DaemonError: the name is unknown or ambiguous, or the item is in use.
@@ -123,7 +123,7 @@ def _matching(name: str, items: Sequence[StoredItem]) -> list[StoredItem]:
         raise DaemonError(f"{name!r} matches {matches}", hint=hint, exit_code=Exit.WRONG_USAGE)
     if found[0].refusal:
         raise refusal_error(found[0].name, found[0].refusal)
-    return found
+    return [*(item for item in items if item.run == found[0].name), *found]
 
 
 def _losses(item: StoredItem) -> list[str]:

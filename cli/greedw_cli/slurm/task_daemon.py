@@ -112,6 +112,8 @@ def _options(task: Task, state_dir: Path) -> dict[str, str]:
     threads, is_bound = settings["threads"], processors() <= task.cpus
     if not is_bound and (threads is None or threads.origin == DEFAULT):
         options["threads"] = str(task.cpus)
+    if (reserve := settings["free-disk"]) is None or reserve.origin == DEFAULT:
+        options["free-disk"] = "100MB"  # nobody could free the space that a job would wait for
     return options
 
 

@@ -70,6 +70,9 @@ class StoredItem(msgspec.Struct):
     copies: list[str] = msgspec.field(default_factory=list[str])
     """The connected members that have a checkpoint of ``checkpoint_round`` or a later one."""
 
+    run: str | None = None
+    """The run that the job continues."""
+
 
 class StorageInventory:
     """The contents of a state directory at one time."""
@@ -119,6 +122,14 @@ class StorageInventory:
             if any(run.is_running() for run in runs)
         }
         self._refusals |= {job: f"it is {state}" for job, state in active.items()}
+        recorded = (record.state for record in (() if history is None else history.jobs))
+        states = filter(None, (*recorded, *(one.checkpoint.entry.job for one in self._checkpoints)))
+        self._continued: dict[str, str] = {
+            state.spec.id: run for state in states if (run := state.spec.continued_run)
+        }
+        for job, run_id in self._continued.items():
+            if run_id in self._refusals:
+                self._refusals.setdefault(job, f"its run {run_id} has not ended")
         self._metrics = defaultdict[str, list[Path]](list)
         for path in (state_dir / METRICS_DIRECTORY).glob("[!.]*"):
             self._metrics[path.name.partition(".")[0]].append(path)
@@ -188,6 +199,7 @@ class StorageInventory:
             job in self._incomplete,
             max(rounds, default=None),
             is_restart,
+            run=self._continued.get(job),
         )
 
     def _paths_of(self, job: str) -> dict[str, list[Path]]:
@@ -220,7 +232,8 @@ class StorageInventory:
                 self._record_release(job)
             except (OSError, StateDirError):
                 store.delete(script_entry(job))
-        store.release_durable(script_entry(job))
+        if job not in self._continued:  # the pin belongs to the whole run
+            store.release_durable(script_entry(job))
         if (program := self._programs.get(job)) is not None:
             own = model_entry(program, job), program_entry(program), working_copy_entry(program)
             store.evict(_CACHE_KINDS, lambda entry: entry in own)

@@ -19,6 +19,7 @@ The directory has mode 0700 and its files have mode 0600::
     evicted.json    nodes that were evicted from the cluster
     consent.json    permission to run other members' programs (``program_permission.py``)
     daemon.log      the log of a daemon that ``greedw up`` started; daemon.log.1 is its older part
+    service.sh      the environment and the command of that daemon's systemd user service
     events.jsonl    the event feed's history (``events.event_file``)
     web.secret      the secret in the URL of ``greedw web``; web.pem is its certificate
     control.sock    the control socket of the running daemon

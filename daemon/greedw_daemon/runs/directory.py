@@ -49,8 +49,8 @@ _LOCK_WAIT_S: Final = 0.5
 _TERMINATE_S: Final = 5.0
 """Time that a script gets to exit after each signal."""
 
-_START_S_MAX: Final = 3600.0
-"""Age below which a run is not deleted: its command may still install the script's packages."""
+_START_S_MAX: Final = 60.0
+"""Age below which a run is not deleted: its command may not have taken the lock yet."""
 
 _POLL_S: Final = 0.02
 
@@ -65,7 +65,7 @@ class RunRecord(Record, frozen=True):
 
     ``job`` is the job that the script last followed. ``request`` is its submission as JSON, and
     ``program`` the digest of the submitted files. A script that ``has_failed`` has ended with an
-    exception, and can be resumed. ``waits_for`` and ``lost_after`` are as in ``RunSummary``.
+    error, and can be resumed. ``waits_for`` and ``lost_after`` are as in ``RunSummary``.
     """
 
     directory: bytes
@@ -266,7 +266,8 @@ class RunDirectory:
         return descriptor is None
 
     def record_process(self, process: int) -> None:
-        """Record the process that has inherited the lock. It leads a process group."""
+        """Record the process that holds the lock, for ``stop``."""
+        self._process.unlink(missing_ok=True)
         self._process.symlink_to(str(process))  # a short link needs no free block
 
     @property
@@ -293,8 +294,8 @@ class RunDirectory:
         while self.is_running():
             elapsed_s = time.monotonic() - started_s
             with contextlib.suppress(OSError, ValueError):  # the process is starting or exiting
-                if not process:
-                    process = int(self._process.readlink().name)
+                if (holder := int(self._process.readlink().name)) != process:
+                    process = holder
                     os.kill(process, signal.SIGTERM)
                     os.killpg(process, signal.SIGCONT)
                 elif elapsed_s > _TERMINATE_S:

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from greedw_daemon.history.job_history import JobHistoryStore
-from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.directory import DIRECTORY, RunDirectory
 from greedw_daemon.runs.status import run_statuses
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
@@ -102,9 +102,9 @@ class RunRegistry:
     async def refresh(self) -> None:
         """Read the local runs, and send the changed ones to the peers."""
         async with self._scanning:
-            found = await asyncio.to_thread(self._read_runs)
+            found, is_complete = await asyncio.to_thread(self._read_runs)
         known, changed = self._history.runs, list[RunSummary]()
-        for run in known.values():
+        for run in known.values() if is_complete else ():
             if run.origin == self._me.node and run.id not in found:  # its directory is gone
                 state = RunState.STOPPED if run.state is RunState.RUNNING else run.state
                 found[run.id] = replace(run, state=state, is_closed=True)
@@ -162,8 +162,13 @@ class RunRegistry:
             return ()
         return {job.spec.id for job in (ledger.job, *ledger.entry.queue) if job is not None}
 
-    def _read_runs(self) -> dict[JobId, RunSummary]:
+    def _read_runs(self) -> tuple[dict[JobId, RunSummary], bool]:
+        """Return the local runs, and whether all were readable. A read error must close no run."""
         runs: dict[JobId, RunSummary] = {}
+        try:
+            unread = set(os.listdir(self._state_dir / DIRECTORY))
+        except OSError as error:
+            return runs, isinstance(error, FileNotFoundError)
         for directory, _ in RunDirectory.all(self._state_dir):
             with contextlib.suppress(OSError, MalformedMessageError):  # it is being deleted
                 state, record = directory.state(), directory.read()
@@ -182,7 +187,8 @@ class RunRegistry:
                         # The time keeps versions rising if a crash has lost the newest ones.
                         time.time_ns() // 1_000_000,
                     )
-        return runs
+                unread.discard(directory.path.name)
+        return runs, not unread
 
     async def _stop_for_peer(self, run: JobId) -> None:
         try:

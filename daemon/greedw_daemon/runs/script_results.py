@@ -235,7 +235,8 @@ class ScriptResults:
             )
         if not is_writing:  # this node has skipped the states of these rounds
             reservations.rounds -= {n for n in reservations.rounds if n < job.next_round}
-        stored = len(self._files(run).steps())
+        assert spec.script is not None, "a run's job has a script"
+        stored = sum(map(spec.script.keeps, self._files(run).steps()))
         if not self._failed_writes and not reservations.extend(job.next_round, stored):
             for one in (spec, *(state.spec for state in self._history.states())):
                 with contextlib.suppress(CheckpointError):

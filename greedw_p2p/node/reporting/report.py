@@ -82,7 +82,7 @@ def report_status(
         apart=tuple(sorted(context.name_of(node) for node in context.diverged_nodes)),
         why_apart="; ".join(sorted(set(context.diverged_nodes.values()))),
         tie_breaker="" if config is None else context.name_of(config.tie_breaker.node),
-        is_tie_breaker_chosen=config is not None and config.is_tie_breaker_chosen,
+        is_tie_breaker_chosen=config is not None and config.chosen_tie_breaker is not None,
     )
 
 

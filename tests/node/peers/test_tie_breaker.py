@@ -85,10 +85,10 @@ def test_oldest_member_has_the_vote_while_the_chosen_node_is_no_member() -> None
     cluster = SimCluster.formed(2, seed=3)
     assert not choose(cluster, 0, "host-1").error
     cluster.leave(1)
-    wait_for_vote(cluster, "host-0", is_chosen=False)
+    wait_for_vote(cluster, "host-0")
     cluster.crash(0)
     cluster.restart(0)
-    wait_for_vote(cluster, "host-0", is_chosen=False)
+    wait_for_vote(cluster, "host-0")
     cluster.restart(1)
     wait_for_vote(cluster, "host-1")
 
