@@ -251,7 +251,7 @@ def _headline(node: NodeDetails, health: str, remaining_s: float | None) -> str:
         text = "1 member, this machine"
     else:
         text = f"{alive} of {total} members, quorum {node.quorum}"
-    if 2 * node.quorum == total:  # exactly half is a quorum only with the oldest member
+    if 2 * node.quorum == total:  # exactly half is a quorum only with the tie-breaker
         text += f" including {node.members[0].name}"
     job = newest_job(node)
     if job is not None and job.state in {"running", "waiting"}:

@@ -44,6 +44,8 @@ def unprepared_status(identity: Identity, address: str, history: JobHistoryStore
         "newcomers": [],
         "jobs": history.status_entries(set()),
         "runs": [],
+        "tie_breaker": "",
+        "is_tie_breaker_chosen": False,
         "topology": {
             "entry": 0,
             "root": None,
