@@ -108,7 +108,7 @@ class WaitingClient(ControlClient):
     _progress_s = -math.inf
     """The last time at which a submission transferred data, installed packages or moved up."""
 
-    _preparing: frozenset[str] = frozenset()
+    _preparing: frozenset[object] | None = None
 
     def is_running(self) -> bool:
         """Return whether a daemon serves the directory; wait for one that is starting."""
@@ -144,9 +144,10 @@ class WaitingClient(ControlClient):
             return _PREPARING
         if any(job.get("handing_over") for job in jobs):
             return _TRANSFERRING
-        preparing = frozenset(job["id"] for job in jobs if job["state"] == "preparing")
-        if preparing != self._preparing:  # a daemon prepares its submissions one at a time
-            self._preparing, self._progress_s = preparing, time.monotonic()
+        preparing = frozenset(job.get("id") for job in jobs if job["state"] == "preparing")
+        if self._preparing not in {None, preparing}:  # a daemon prepares one job at a time
+            self._progress_s = time.monotonic()
+        self._preparing = preparing
         reasons = [str(job["reason"]) for job in jobs if job["state"] == "preparing"]
         for reason in reasons:
             if _DATA_TRANSFER_MARKER in reason or INSTALLING in reason:

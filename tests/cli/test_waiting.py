@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
@@ -97,8 +98,9 @@ def test_command_that_starts_a_job_reports_data_transfer_progress(
     jobs = [{"state": "finished", "reason": ""}, {"state": "preparing", "reason": lacking}]
 
     def answer(name: str, _arguments: dict[str, Any]) -> dict[str, Any]:
+        deadline_s = time.monotonic() + 2 * WAIT_S
         while name == "train" and f"Waiting: {lacking} ..." not in messages:
-            pass
+            assert time.monotonic() < deadline_s
         return {"text": "", "jobs": jobs}
 
     with serving(tmp_path, answer):

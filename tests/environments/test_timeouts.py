@@ -1,6 +1,7 @@
 """A submission outlasts its timeouts for as long as a member installs packages."""
 
 import asyncio
+import itertools
 
 import pytest
 
@@ -35,14 +36,18 @@ def test_daemons_timeout_restarts_with_each_sign_of_progress():
     assert progress == []
 
 
-@pytest.mark.parametrize("reason", ["installing packages on b: unpacking", "waiting for b"])
+@pytest.mark.parametrize(
+    "reason", ["installing packages on b: unpacking", "waiting for b", "other jobs"]
+)
 def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, reason):
     monkeypatch.setattr(waiting, "REPORT_AFTER_S", 0.01)
     monkeypatch.setattr(waiting, "REPORT_INTERVAL_S", 0.01)
+    ids = map(str, itertools.count(step=reason == "other jobs"))
 
     async def respond(name, _arguments):
         await asyncio.sleep(1.2 if name == "train" else 0)
-        return {"text": "", "jobs": [{"state": "preparing", "reason": reason}], "job": "j"}
+        job = {"id": next(ids), "state": "preparing", "reason": reason}
+        return {"text": "", "jobs": [job], "job": "j"}
 
     async def main():
         server = ControlServer(tmp_path, respond)
@@ -52,7 +57,7 @@ def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, r
         finally:
             await server.close()
 
-    if "installing" in reason:
+    if reason != "waiting for b":
         assert asyncio.run(main())["job"] == "j"
     else:
         with pytest.raises(DaemonError, match="did not answer"):

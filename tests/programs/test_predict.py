@@ -98,7 +98,9 @@ def test_predict_handles_held_out_samples_files_and_standard_input(
     expected = 1 / (1 + np.exp(-(rows @ model["weights"] + model["bias"])))
     done = predict()
     assert done.returncode == 0, done.stderr
-    assert done.stderr == "Predictions of train-1 after round 2:\n"
+    warning, heading = done.stderr.splitlines()
+    assert "has not seen the end of train-1" in warning
+    assert heading == "Predictions of train-1 after round 2:"
     np.testing.assert_allclose(list(map(float, done.stdout.split())), expected, rtol=1e-5)
 
     first, second = tmp_path / "first \udcff.txt", tmp_path / "second.txt"

@@ -10,8 +10,9 @@ from rich.console import Console
 
 from greedw_cli.observation.node_table import BY_KEY, COLUMNS, sort_members
 from greedw_cli.observation.top import TopScreen
+from greedw_cli.status_details import NodeDetails
 from greedw_daemon.control.client import ControlClient
-from greedw_p2p.node.status import MemberStatus, NodeState, NodeStatus, TopologyStatus
+from greedw_p2p.node.status import MemberStatus, NodeState, TopologyStatus
 
 
 def member(name: str, **changes: Any) -> MemberStatus:
@@ -45,7 +46,7 @@ def screen() -> TopScreen:
     nowhere = Path("/nowhere")
     made = TopScreen(ControlClient(nowhere, 1.0, starting_s=0), nowhere)
     topology = TopologyStatus(0, None, (), {}, None, None, 0, 0)
-    node = NodeStatus(
+    node = NodeDetails(
         node="n",  # type: ignore[arg-type]
         name="attic",
         incarnation=1,
