@@ -34,6 +34,15 @@ class JobList(msgspec.Struct, frozen=True):
         }
         return next((run for run in self.runs if named == {run.id}), None)
 
+    def continuation_of(self, given: str) -> JobDetails | None:
+        """Return the newest job of a job's run; None if the daemon does not know the given job.
+
+        A daemon that has just restarted may know only earlier jobs of the run.
+        """
+        job = next((job for job in self.jobs if job.id == given), None)
+        run = None if job is None else self.run_named(given)
+        return (None if run is None else self.job_of(run)) or job
+
     def job_of(self, run: RunStatus) -> JobDetails | None:
         """Return a run's newest job."""
         return next((job for job in self.jobs if job.id == run.job), None)

@@ -291,9 +291,8 @@ class RemoteJob:
 
     def _job_in(self, known: JobList) -> JobDetails | None:
         """Return the run's newest job. Another machine may have resumed the run."""
-        if (run := known.run_named(self._run)) is not None and run.job is not None:
-            self._job = run.job
-        job = next((job for job in known.jobs if job.id == self._job), None)
+        job = known.continuation_of(self._job)
+        self._job = self._job if job is None else job.id
         self._steps_done = self.settings.steps if job is None else job.steps_done
         return job
 

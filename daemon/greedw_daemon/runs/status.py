@@ -45,10 +45,14 @@ def run_statuses(
     ``jobs`` are status entries, in which ended jobs are in order. ``peers`` are connected.
     """
     newest = {job["run"] or job["id"]: job for job in sorted(jobs, key=_is_active)}
+    known = {None, *(job["id"] for job in jobs)}
     commands = {run.id: run.command for run in runs}
     statuses: list[RunStatus] = []
     for run in sorted(runs, key=lambda run: (run.started_s, run.id)):
         job = newest.get(run.id)
+        # A restarted node may know only a job that an earlier stop has ended.
+        if job is not None and run.job not in known and not (_is_active(job) or run.is_closed):
+            job = None
         if job is None and run.is_closed:
             continue
         state, is_local, waits_for = _state_of(run, job), run.origin == me, ""

@@ -1,0 +1,49 @@
+"""A run's state follows from its script and its newest job."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from greedw_cli.jobs.job_choice import JobList
+from greedw_cli.jobs.run_text import run_lines
+from greedw_daemon.runs.status import run_statuses
+from greedw_p2p.log.history import RunState
+from tests.runs.test_shared_history import NODE, RUN
+
+
+def status_of(script, followed, *states, me=NODE):
+    common = {"run": "a", "position": None, "reason": "", "waits_for": ""}
+    jobs = [common | {"id": job, "state": state} for job, state in zip("ab", states, strict=False)]
+    (found,) = run_statuses([replace(RUN, state=RunState(script), job=followed)], jobs, me, ())
+    return found
+
+
+@pytest.mark.parametrize(
+    ("script", "followed", "jobs", "expected"),
+    [
+        ("running", None, [], ("starting", None, True)),
+        ("running", "a", ["finished"], ("finishing", "a", False)),
+        ("running", "b", ["stopped", "running"], ("running", "b", False)),
+        ("running", "b", ["stopped"], ("starting", None, True)),  # the daemon has just restarted
+        ("stopped", "a", ["stopped"], ("stopped", "a", True)),
+        ("stopped", "a", ["finished"], ("stopped", "a", False)),
+        ("stopped", "a", ["stopped", "finished"], ("interrupted", "b", False)),  # resumed elsewhere
+        ("failed", "a", ["failed"], ("failed", "a", True)),
+    ],
+)
+def test_state_job_and_need_for_a_new_job(script, followed, jobs, expected):
+    found = status_of(script, followed, *jobs)
+    assert (found.state, found.job, found.needs_job) == expected
+
+
+def test_other_member_says_that_the_scripts_machine_is_away():
+    found = status_of("running", "a", "finished", me="desk")
+    assert run_lines(found)[1] == "waits for laptop, which is not connected"
+
+
+def test_script_moves_on_to_a_later_job_but_never_back_to_an_earlier_one():
+    first, second = (SimpleNamespace(id=job, run="a") for job in "ab")
+    resumed = JobList((first, second), (status_of("running", "a", "stopped", "running"),))
+    restarted = JobList((first,), (status_of("stopped", "a", "stopped"),))
+    assert (resumed.continuation_of("a"), restarted.continuation_of("b")) == (second, None)
