@@ -36,7 +36,7 @@ slow:
 determinism:
 	$(PYTHON) -m pytest -q tests/explain tests/links tests/log tests/membership tests/node tests/plan
 
-# Run before a release and after any protocol change. It needs about an hour of CPU time, which is
+# Run before a release and after any protocol change. It needs over two hours of CPU time, which is
 # too long for .ci/run. The mutants are planted bugs, and each must be found.
 simulation: mutants
 	$(PYTHON) -m greedw_cli simulate --seeds 0:10000
