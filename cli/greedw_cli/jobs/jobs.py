@@ -339,6 +339,11 @@ def result_sentence(job: JobDetails, seconds: float, *, embedded: bool) -> str:
         if job.round == job.rounds:
             rounds = f"reached the limit of {rounds}"
         return f"Done: {loss_text(job)}, {rounds}, {seconds:.1f} s."
+    if job.run is not None:
+        return (
+            f"Trained: {loss_text(job)}, {seconds:.1f} s. The script evaluates and saves on its "
+            f"machine: greedw run --attach {job.run}"
+        )
     samples = f"{job.held_out:,} held-out samples"
     if embedded:
         samples = f"{job.held_out:,} held-out digits (not the official test set)"
