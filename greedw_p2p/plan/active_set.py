@@ -32,6 +32,10 @@ GAP_PERCENT: Final = 25
 SEARCH_WORK_MAX: Final = 25_000
 """Upper bound on (candidate sets) * (members)^2, which allows 15 candidates for 40 members."""
 
+CONSENSUS_MESSAGES: Final = 3
+"""One-way trips between the end of an all-reduce and the next round: the proposal, the
+acknowledgments, and the commit with the next start."""
+
 _T = TypeVar("_T")
 
 
@@ -75,7 +79,9 @@ class ActiveSet:
 
     network: Network
     stripes: tuple[Stripe, ...]
-    all_reduce_ns: int
+    exchange_ns: int
+    """The time of the all-reduce, and of the consensus on its result."""
+
     broadcast_ns: int
     """The time of the parameter broadcast after each round; 0 if no rounding differs."""
 
@@ -84,10 +90,13 @@ class ActiveSet:
         cls, stripes: tuple[Stripe, ...], network: Network, workload: Workload
     ) -> "ActiveSet":
         """Return the active set of a network that reduces along the given stripes."""
-        all_reduce_ns = predict(stripes, network, workload) if len(network) > 1 else 0
+        exchange_ns = 0
+        if len(network) > 1:
+            consensus_ns = CONSENSUS_MESSAGES * 1_000 * int(network.hop_us.max()) // 2
+            exchange_ns = predict(stripes, network, workload) + consensus_ns
         leader = stripes[0].up.root_of(network.nodes)
         return cls(
-            network, stripes, all_reduce_ns, broadcast_ns(network, leader, workload.arithmetic)
+            network, stripes, exchange_ns, broadcast_ns(network, leader, workload.arithmetic)
         )
 
     @classmethod
@@ -109,7 +118,7 @@ class ActiveSet:
         micro_batches = count_micro_batches(workload.units, workload.micro_batch_size)
         return (
             makespan_ns(timings, split(timings, micro_batches, workload.max_share_percent))
-            + self.all_reduce_ns
+            + self.exchange_ns
             + self.broadcast_ns
         )
 
@@ -119,11 +128,9 @@ class ActiveSet:
         """Return the planned time plus the measured prediction error.
 
         A negative error means that computation and all-reduce overlap, so it is limited to the
-        all-reduce time.
+        exchange time.
         """
-        return self.planned_ns(speeds, workload) + max(
-            prediction_error_ns or 0, -self.all_reduce_ns
-        )
+        return self.planned_ns(speeds, workload) + max(prediction_error_ns or 0, -self.exchange_ns)
 
     def with_best_stripes(self, workload: Workload) -> "ActiveSet":
         """Return the same members with the result of a full search for stripes."""

@@ -153,7 +153,7 @@ def select(
             margin = SOLO_MARGIN_PERCENT
         elif mode.solo is not None and is_measured:
             margin = MEASURED_MARGIN_PERCENT
-        return _is_faster(costs[mode], costs[current], margin)
+        return is_faster(costs[mode], costs[current], margin)
 
     ranked = sorted(
         costs, key=lambda m: (costs[m], m.is_local_sgd, m.solo or "", len(m.standby), m.standby)
@@ -163,11 +163,12 @@ def select(
         return current
     if best.solo is None or not send_costs:
         return best
-    close = (m for m in ranked if m.solo is not None and not _is_faster(costs[best], costs[m]))
+    close = (m for m in ranked if m.solo is not None and not is_faster(costs[best], costs[m]))
     return min(filter(beats_current, close), key=lambda mode: send_costs[mode.solo])
 
 
-def _is_faster(new_ns: int, old_ns: int, margin_percent: int = MARGIN_PERCENT) -> bool:
+def is_faster(new_ns: int, old_ns: int, margin_percent: int = MARGIN_PERCENT) -> bool:
+    """Return whether a time beats another by the margin."""
     return new_ns * (100 + margin_percent) < old_ns * 100
 
 
@@ -297,7 +298,7 @@ def _next_active_set(
     candidates = [all_members]
     current_ns = active.round_ns(speeds, workload, prediction_error_ns)
     # Fewer members compute no faster, so a subset can save at most the transfer time.
-    if speeds and _is_faster(current_ns - active.all_reduce_ns - active.broadcast_ns, current_ns):
+    if speeds and is_faster(current_ns - active.exchange_ns - active.broadcast_ns, current_ns):
         # The older of two members is a quorum. As an active set it would tie with single-node mode
         # and prevent the switch to it, although it needs a log entry for every round.
         subsets = all_members.subsets(links, workload)
@@ -338,17 +339,16 @@ def _transfer_ns(
 # -- estimates ------------------------------------------------------------------------------------
 
 
-def estimate_modes(view: View, local_units: int = 0) -> ModeEstimates | None:
+def estimate_modes(view: View, units: int = 0) -> ModeEstimates | None:
     """Return the round time of each mode; None if the job has no choice or no speed is known.
 
-    Local SGD always uses all members. Pass its samples per round as ``local_units`` to compare it
-    with single-node mode for display.
+    To get estimates for a job that has no choice, pass its samples per round as ``units``.
     """
     workload, speeds = view.workload, view.speeds
     if view.solo_trainer is not None:
         speeds = _sustained_speeds(speeds, view.sustained_percent)
-    if local_units:
-        workload = msgspec.structs.replace(workload, solo_units=local_units)
+    if units:
+        workload = msgspec.structs.replace(workload, solo_units=units)
     if not workload.units or not speeds:
         return None
     all_members = active = ActiveSet.with_stripes(view.stripes, network_of(view), workload)
@@ -386,7 +386,7 @@ def substitutes(view: View, node: NodeId) -> list[NodeId]:
     ranked = sorted(times, key=lambda other: (times[other], other))
     if node not in times:
         return ranked
-    return [other for other in ranked if _is_faster(times[other], times[node], SOLO_MARGIN_PERCENT)]
+    return [other for other in ranked if is_faster(times[other], times[node], SOLO_MARGIN_PERCENT)]
 
 
 def solo_times(

@@ -7,7 +7,6 @@ data-parallel mode take exactly that step. Local SGD needs more samples for the 
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from enum import StrEnum
 from math import ceil
 from statistics import harmonic_mean
 from typing import Final
@@ -17,9 +16,11 @@ import msgspec
 from greedw_p2p.ids import NodeId
 from greedw_p2p.jobs.goodput import ASSUMED_NOISE_BATCHES, samples_factor
 from greedw_p2p.jobs.kinds import TEXT_CNN
-from greedw_p2p.jobs.registry import allows_overlap, allows_solo
+from greedw_p2p.jobs.registry import allows_overlap, allows_solo, layout_of
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.plan.mode import Mode, select
+from greedw_p2p.plan.mode_records import ChosenMode, ModeOptions
+from greedw_p2p.plan.mode_records import ModeName as ModeName
 from greedw_p2p.plan.shares.allocation import count_micro_batches, makespan_ns, split
 from greedw_p2p.reduction.parts import NOISE_UNIT
 
@@ -41,14 +42,6 @@ OVERLAP_SPEEDUP_MIN: Final = 1.05
 
 RECOMMENDED_SPEEDUP_MIN: Final = 1.2
 """``--fastest`` is recommended if it is predicted to be faster by this factor."""
-
-
-class ModeName(StrEnum):
-    """Name of an execution mode, as reported to the client."""
-
-    LOCAL_SGD = "local"
-    DATA_PARALLEL = "together"
-    SOLO = "alone"
 
 
 class ModeChoice(msgspec.Struct, frozen=True):
@@ -85,6 +78,94 @@ class ModeChoice(msgspec.Struct, frozen=True):
     speedup: float = 1.0
     obstacle: str = ""
     fallback_noise: int = 0
+
+
+def mode_options(
+    spec: JobSpec,
+    *,
+    may_quantize: bool,
+    may_use_whole_batches: bool = False,
+    rounds_min: int = ROUNDS_MIN,
+    noise_samples: float | None = None,
+) -> ModeOptions:
+    """Return the estimator's input for a job that takes one step per round.
+
+    Args:
+        spec: the job.
+        may_quantize: whether int8 may replace the job's number format.
+        may_use_whole_batches: whether one pass per step may replace fixed micro-batches.
+        rounds_min: the minimum number of rounds with local SGD.
+        noise_samples: the gradient noise scale that an earlier job measured.
+    """
+    int8_bytes, noise = 0, None
+    if may_quantize:
+        quantized = msgspec.structs.replace(spec, reduction=Reduction.INT8)
+        int8_bytes = layout_of(quantized).gradient.nbytes
+    if noise_samples is not None:
+        noise = round(NOISE_UNIT * noise_samples / (noise_samples + spec.batch))
+    round_steps_max = min(spec.steps_per_round_max, spec.samples // spec.batch)
+    return ModeOptions(
+        batch=min(spec.batch, spec.samples),
+        steps=spec.rounds - spec.first_round,
+        state_bytes=layout_of(spec).state_bytes,
+        int8_bytes=int8_bytes,
+        round_steps_max=0 if _model_obstacle(spec) else round_steps_max,
+        may_overlap=allows_overlap(spec),
+        may_use_whole_batches=may_use_whole_batches,
+        noise=noise,
+        rounds_min=rounds_min,
+    )
+
+
+def describe_choice(chosen: ChosenMode, spec: JobSpec, names: Mapping[NodeId, str]) -> ModeChoice:
+    """Return a choice as the client sees it. ``spec`` is the job before the choice."""
+    mode, modes = chosen.mode, {found.name: found for found in (*chosen.alternatives, chosen.mode)}
+    local = modes.get(ModeName.LOCAL_SGD)
+    return ModeChoice(
+        best=mode.name,
+        steps=1 if local is None else local.local_steps,
+        sending_ms=(local or modes.get(ModeName.DATA_PARALLEL, mode)).exchange_ns / 1e6,
+        step_ms=chosen.step_ns / 1e6,
+        takes_ms={name: found.progress_ns / 1e6 for name, found in modes.items()},
+        fastest=names.get(chosen.fastest, chosen.fastest),
+        round_ms=mode.round_ns / 1e6,
+        samples_factor=mode.samples_permille / 1_000,
+        is_noise_measured=chosen.is_noise_measured,
+        reduction=Reduction.INT8 if mode.is_int8 else spec.reduction,
+        overlap_steps=mode.overlap_steps,
+        speedup=_speedup(chosen),
+        obstacle=_model_obstacle(spec) or _cluster_obstacle(spec, chosen),
+        fallback_noise=mode.fallback_noise,
+    )
+
+
+def recommended_speedup(chosen: ChosenMode) -> float | None:
+    """Return the speedup of a choice that was not applied, if it is large enough to recommend."""
+    speedup = _speedup(chosen)
+    return speedup if chosen.step_ns and speedup >= RECOMMENDED_SPEEDUP_MIN else None
+
+
+def _speedup(chosen: ChosenMode) -> float:
+    return chosen.default_ns / max(chosen.mode.progress_ns, 1)
+
+
+def _model_obstacle(spec: JobSpec) -> str:
+    """Return why a job's model cannot use local SGD; empty if it can."""
+    if findings := spec.program and spec.program.findings:
+        return findings.averaging_obstacle
+    return f"{TEXT_CNN} does not support it" if spec.kind == TEXT_CNN else ""
+
+
+def _cluster_obstacle(spec: JobSpec, chosen: ChosenMode) -> str:
+    """Return why a job cannot use local SGD on these members; empty if it can."""
+    members = chosen.members
+    obstacles = {
+        "only one machine takes part": members < 2,
+        "the program failed on the samples that time it": not chosen.step_ns,
+        "the data has fewer batches than there are machines": spec.samples < members * spec.batch,
+        "the script evaluates or saves too often": spec.steps_per_round_max < members,
+    }
+    return next((text for text, applies in obstacles.items() if applies), "")
 
 
 @dataclass(frozen=True, slots=True)

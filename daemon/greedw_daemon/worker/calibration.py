@@ -29,6 +29,7 @@ from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, PROGRAM, is_benchmark
 from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.plan.mode_records import StepTime
 
 SAMPLES_MAX: Final = 128
 """Largest number of samples that is timed: a typical share rather than a whole large batch."""
@@ -184,6 +185,12 @@ def calibrate_job(
     # A program's scheduler may refuse more steps than the job has.
     passes = min(APPLY_PASSES, spec.rounds)
     return replace(cost, apply_ns=measure_apply_ns(lambda: timed(apply), passes))
+
+
+def step_time(cost: JobCost, samples: int, step_us: int) -> StepTime:
+    """Return the time of a step of ``samples`` samples, with the fixed fraction of ``cost``."""
+    total_ns = cost.duration_ns(samples) + cost.apply_ns
+    return StepTime(step_us, int(step_us * (cost.fixed_ns + cost.apply_ns) / max(total_ns, 1)))
 
 
 def fit_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int = 1) -> JobCost:

@@ -1,0 +1,172 @@
+"""Choose how a job starts, among the modes that may change its result, by time to the same loss.
+
+The unit of comparison is the progress that one machine makes in one optimizer step. Each candidate
+is estimated from the view that the job's first entry would produce. Standby members, the parameter
+broadcast and the solo trainer are therefore those that ``plan.mode`` selects once the job runs.
+
+To add a candidate, give it a permission in ``ModeOptions`` and a field in ``ModeCandidate``, and
+yield it in ``_Estimator.candidates``.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from greedw_p2p.config import Config
+from greedw_p2p.ids import NodeId
+from greedw_p2p.plan.active_set import ActiveSet
+from greedw_p2p.plan.costs.network import network_of
+from greedw_p2p.plan.fold import next_view
+from greedw_p2p.plan.goodput import best_local_sgd, break_even_noise, mean_step_ns
+from greedw_p2p.plan.mode import RemainingWork, estimate_modes, is_faster
+from greedw_p2p.plan.mode_records import ChosenMode, ModeCandidate, ModeName, ModeOptions, StepTime
+from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
+from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
+
+
+def choose_mode(
+    view: View,
+    config: Config,
+    workload: Workload,
+    options: ModeOptions,
+    times: Mapping[NodeId, StepTime],
+    origin: NodeId | None = None,
+) -> ChosenMode:
+    """Return the mode that reaches a loss soonest.
+
+    Candidates are compared in the order of how much they change the result, and each must beat the
+    best earlier one by ``plan.mode.MARGIN_PERCENT``.
+
+    Args:
+        view: a view with the current links.
+        config: the members.
+        workload: the rounds of the job without any change.
+        options: the permitted changes.
+        times: the step time of each participant, including at least one member. An unknown time
+            counts as the slowest one.
+        origin: the member that submitted the job.
+    """
+    config = replace(config, members=tuple(m for m in config.members if m.node in times))
+    timed = {node: times[node] for node in config.nodes if times[node].step_us}
+    slowest = max(timed.values(), key=lambda time: time.step_us, default=StepTime(1))
+    times = {node: timed.get(node, slowest) for node in sorted(config.nodes)}
+    if not timed:
+        options = replace(options, round_steps_max=0)
+    idle = replace(view, workload=Workload())
+    estimator = _Estimator(idle, config, options, times, origin)
+    started = estimator.first_view(workload)
+    candidates = list(estimator.candidates(started))
+    default = candidates[0]
+    if options.may_use_whole_batches and all(time.whole_us for time in times.values()):
+        # Fixed micro-batches change the result, and only data-parallel rounds need them.
+        split = [found for found in candidates if found.name is ModeName.DATA_PARALLEL]
+        estimator = _Estimator(idle, config, options, _of_whole_batches(times), origin)
+        started = estimator.first_view(replace(workload, micro_batch_size=options.batch))
+        whole = (replace(found, is_whole_batch=True) for found in estimator.candidates(started))
+        candidates = [*whole, *split]
+    best = candidates[0]
+    for candidate in candidates:
+        # ``plan.mode`` has already weighed single-node mode, with its state transfer.
+        if candidate.name is not ModeName.SOLO and is_faster(
+            candidate.progress_ns, best.progress_ns
+        ):
+            best = candidate
+    cheapest = {c.name: c for c in sorted(candidates, key=lambda c: -c.progress_ns)}
+    return ChosenMode(
+        best,
+        tuple(found for name, found in cheapest.items() if name is not best.name),
+        default.progress_ns,
+        len(times),
+        estimator.solo_trainer(started),
+        mean_step_ns(estimator.step_ns) if timed else 0,
+        options.noise is not None,
+    )
+
+
+def first_reports(
+    times: Mapping[NodeId, StepTime],
+    batch: int,
+    origin: NodeId | None,
+    chosen: ChosenMode | None = None,
+) -> tuple[RoundReport, ...]:
+    """Return the known times for ``batch`` samples as the reports of a job's first entry.
+
+    With these reports, the first round already has shares in proportion to speed, or a solo
+    trainer. ``chosen`` is the mode that was applied to the job after it was timed, if any.
+    """
+    if chosen is not None and chosen.mode.is_whole_batch:
+        times = _of_whole_batches(times)
+    if chosen is not None and (steps := chosen.mode.local_steps * chosen.members):
+        batch *= steps
+        times = {
+            node: StepTime(min(steps * time.step_us, TIME_NS_MAX // 1_000))
+            for node, time in times.items()
+        }
+    return tuple(
+        RoundReport(node, batch, time.step_us, time.fixed_us, 0, 0, 0, is_origin=node == origin)
+        for node, time in sorted(times.items())
+        if time.step_us
+    )
+
+
+def _of_whole_batches(times: Mapping[NodeId, StepTime]) -> dict[NodeId, StepTime]:
+    return {node: StepTime(time.whole_us) for node, time in times.items()}
+
+
+@dataclass(frozen=True, slots=True)
+class _Estimator:
+    """The candidates for one set of step times. ``config`` lists only the participants."""
+
+    idle: View
+    config: Config
+    options: ModeOptions
+    times: Mapping[NodeId, StepTime]
+    origin: NodeId | None
+
+    @property
+    def step_ns(self) -> list[int]:
+        return [min(1_000 * time.step_us, TIME_NS_MAX) for time in self.times.values()]
+
+    def first_view(self, workload: Workload) -> View:
+        """Return the view after the entry that would start a job with this workload."""
+        options = self.options
+        delta = ViewDelta(reports=first_reports(self.times, options.batch, self.origin))
+        remaining = RemainingWork(options.steps, options.state_bytes)
+        return next_view(self.idle, self.config, delta, workload, remaining)
+
+    def solo_trainer(self, view: View) -> NodeId:
+        return view.solo_trainer or min(self.times, key=lambda node: self.times[node].step_us)
+
+    def candidates(self, view: View) -> Iterator[ModeCandidate]:
+        """Yield the mode of a job's first view, then the others by their change to the result."""
+        options, workload = self.options, view.workload
+        solo, parallel = self._exact(view)
+        if view.solo_trainer is not None:
+            yield from (solo, parallel)
+        else:
+            yield from (parallel, solo) if workload.solo_units else (parallel,)
+        if len(view.members) == 1:
+            return
+        # Where the CPU limits the all-reduce, quantization costs more than it saves.
+        if is_int8 := options.int8_bytes > 0 and not network_of(view).is_cpu_bound:
+            view = self.first_view(replace(workload, nbytes=options.int8_bytes))
+            yield replace(self._exact(view)[1], is_int8=True)
+        if options.round_steps_max >= len(view.members):
+            local = best_local_sgd(options, self.step_ns, _exchange_ns(view))
+            noise = break_even_noise(local, self.step_ns) if workload.solo_units else 0
+            yield replace(local, is_int8=is_int8, fallback_noise=noise)
+
+    def _exact(self, view: View) -> tuple[ModeCandidate, ModeCandidate]:
+        """Return single-node mode, and data-parallel mode on the view's active set."""
+        estimates = estimate_modes(view, self.options.batch)
+        assert estimates is not None
+        solo_ns, parallel_ns = estimates.solo_ns[self.solo_trainer(view)], estimates.active_ns
+        return (
+            ModeCandidate(ModeName.SOLO, solo_ns, solo_ns),
+            ModeCandidate(ModeName.DATA_PARALLEL, parallel_ns, parallel_ns, _exchange_ns(view)),
+        )
+
+
+def _exchange_ns(view: View) -> int:
+    return ActiveSet.with_stripes(view.stripes, network_of(view), view.workload).exchange_ns

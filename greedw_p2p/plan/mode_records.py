@@ -1,0 +1,111 @@
+"""The inputs and the result of the choice of a job's execution mode (``plan.mode_choice``)."""
+
+from enum import StrEnum
+from typing import Annotated
+
+import msgspec
+
+from greedw_p2p.ids import Counter, NodeIdField
+from greedw_p2p.record import Record
+from greedw_p2p.reduction.parts import NOISE_UNIT
+
+NoiseFraction = Annotated[int, msgspec.Meta(ge=0, le=NOISE_UNIT)]
+
+
+class ModeName(StrEnum):
+    """Name of an execution mode, as reported to the client."""
+
+    LOCAL_SGD = "local"
+    DATA_PARALLEL = "together"
+    SOLO = "alone"
+
+
+class StepTime(Record, frozen=True):
+    """One member's time for an optimizer step on the whole batch, measured when it loads a job.
+
+    Attributes:
+        step_us: the time of the step; 0 if it is unknown.
+        fixed_us: the part of that time that does not shrink with a smaller share.
+        whole_us: the time with one pass instead of fixed micro-batches; 0 if it was not measured.
+    """
+
+    step_us: Counter = 0
+    fixed_us: Counter = 0
+    whole_us: Counter = 0
+
+
+class ModeOptions(Record, frozen=True):
+    """A job's size, and the changes to its result that the user permits.
+
+    Attributes:
+        batch: the samples per optimizer step.
+        steps: the remaining optimizer steps.
+        state_bytes: the size of the state.
+        int8_bytes: the size of the gradient in int8; 0 if the number format is fixed.
+        round_steps_max: the most steps, of all members together, that fit into a round of local
+            SGD; 0 if local SGD is not possible.
+        may_overlap: whether local steps may continue during the all-reduce.
+        may_use_whole_batches: whether one pass per step may replace fixed micro-batches.
+        noise: the noise fraction (``NoiseSums``) that an earlier job measured, if any.
+        rounds_min: the fewest rounds of local SGD, if the job has that many steps per member.
+    """
+
+    batch: Annotated[int, msgspec.Meta(ge=1, lt=2**62)]
+    steps: Counter
+    state_bytes: Counter
+    int8_bytes: Counter = 0
+    round_steps_max: Counter = 0
+    may_overlap: bool = False
+    may_use_whole_batches: bool = False
+    noise: NoiseFraction | None = None
+    rounds_min: Annotated[int, msgspec.Meta(ge=1, lt=2**32)] = 1
+
+
+class ModeCandidate(Record, frozen=True):
+    """One way to run a job, and its estimated cost.
+
+    Attributes:
+        progress_ns: the time for the progress that one machine makes in one step.
+        round_ns: the duration of a round.
+        exchange_ns: the duration of an all-reduce among all members, with its consensus.
+        is_int8: whether int8 replaces the job's number format.
+        is_whole_batch: whether one pass per step replaces the job's micro-batches.
+        local_steps: the mean steps per member and round; 0 without local SGD.
+        overlap_steps: the steps that a member takes during the all-reduce.
+        samples_permille: the samples needed for a loss, relative to one machine.
+        fallback_noise: the noise fraction below which local SGD is slower to a loss than rounds of
+            its fastest member; 0 if the job must keep all members.
+    """
+
+    name: ModeName
+    progress_ns: Counter
+    round_ns: Counter
+    exchange_ns: Counter = 0
+    is_int8: bool = False
+    is_whole_batch: bool = False
+    local_steps: Counter = 0
+    overlap_steps: Counter = 0
+    samples_permille: Counter = 1_000
+    fallback_noise: NoiseFraction = 0
+
+
+class ChosenMode(Record, frozen=True):
+    """The fastest way to run a job, and the estimates behind the choice.
+
+    Attributes:
+        mode: the chosen candidate.
+        alternatives: the cheapest candidate of each other ``ModeName``.
+        default_ns: the time per step of the job without any change.
+        members: the number of participants.
+        fastest: the member that would train in single-node mode.
+        step_ns: the time of a step at the members' mean throughput; 0 if no member was timed.
+        is_noise_measured: whether the estimate of local SGD rests on a measured noise scale.
+    """
+
+    mode: ModeCandidate
+    alternatives: Annotated[tuple[ModeCandidate, ...], msgspec.Meta(max_length=len(ModeName))]
+    default_ns: Counter
+    members: Counter
+    fastest: NodeIdField
+    step_ns: Counter
+    is_noise_measured: bool

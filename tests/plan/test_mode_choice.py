@@ -1,0 +1,155 @@
+"""The choice of a job's execution mode by time to the same loss."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.ids import Incarnation
+from greedw_p2p.plan.costs.broadcast import arithmetic_of
+from greedw_p2p.plan.fold import next_view
+from greedw_p2p.plan.mode_choice import choose_mode, first_reports
+from greedw_p2p.plan.mode_records import ModeName, ModeOptions, StepTime
+from greedw_p2p.plan.planner import make_plan
+from greedw_p2p.record import pack, unpack
+from greedw_p2p.testing.views import node_id, view_of
+from greedw_p2p.view import ViewDelta, Workload
+
+MS = 1_000_000
+HOME = (300, 300, 600, 600)
+"""Step times in milliseconds. Together, the machines have three times the best throughput."""
+
+WORKLOAD = Workload(2_000_000, solo_units=32, standby_units=32)
+EXACT = ModeOptions(batch=32, steps=10_000, state_bytes=6_000_000, rounds_min=10)
+FASTEST = replace(EXACT, int8_bytes=500_000, round_steps_max=2_000)
+LOCAL, PARALLEL, SOLO = ModeName.LOCAL_SGD, ModeName.DATA_PARALLEL, ModeName.SOLO
+
+
+def cluster_of(mbits):
+    view = view_of([(mbit, mbit) for mbit in mbits], traffic=Workload())
+    members = (Member(node, Incarnation(1), node[-1], Address("host", 1)) for node in view.members)
+    return view, Config(tuple(members))
+
+
+def times_of(step_ms):
+    """A tenth of each step is fixed, and one pass over the whole batch saves a fifth."""
+    return {node_id(n): StepTime(1_000 * ms, 100 * ms, 800 * ms) for n, ms in enumerate(step_ms)}
+
+
+def choice_of(mbit, step_ms=HOME, workload=WORKLOAD, options=FASTEST, **changes):
+    mbits = mbit if isinstance(mbit, tuple) else [mbit] * len(step_ms)
+    return choose_mode(*cluster_of(mbits), workload, replace(options, **changes), times_of(step_ms))
+
+
+def candidates_of(chosen):
+    return {found.name: found for found in (chosen.mode, *chosen.alternatives)}
+
+
+@pytest.mark.parametrize(
+    ("mbit", "name", "is_int8"),
+    [(5_000, PARALLEL, False), (300, PARALLEL, True), (30, LOCAL, True), (1, SOLO, False)],
+)
+def test_result_changes_only_where_that_is_faster(mbit, name, is_int8):
+    chosen = choice_of(mbit)
+    assert (chosen.mode.name, chosen.mode.is_int8) == (name, is_int8)
+    assert (chosen.default_ns > 1.1 * chosen.mode.progress_ns) == is_int8
+    assert (chosen.mode.samples_permille > 1_000) == (name is LOCAL)
+
+
+@pytest.mark.parametrize("mbit", [300, 30])
+def test_result_is_kept_without_permission(mbit):
+    chosen = choice_of(mbit, options=EXACT)
+    assert chosen.mode.progress_ns == chosen.default_ns
+    assert not chosen.mode.is_int8
+    assert LOCAL not in candidates_of(chosen)
+
+
+def test_one_slow_link_leads_to_standby_instead_of_a_changed_result():
+    mbits, step_ms = (5_000, 5_000, 5_000, 20), [300] * 4
+    mode = choice_of(mbits, step_ms).mode
+    assert (mode.name, mode.is_int8) == (PARALLEL, False)
+    assert mode.round_ns / MS == pytest.approx(30 + 270 * 11 / 32, rel=0.1)
+    assert choice_of(mbits, step_ms, replace(WORKLOAD, standby_units=0)).mode.name is LOCAL
+
+
+def test_parameter_broadcast_of_unlike_devices_counts_against_int8():
+    signatures = {node_id(number): number for number in range(4)}
+    unlike = replace(WORKLOAD, arithmetic=arithmetic_of(signatures, signatures, 2_000_000))
+    chosen = choice_of(300, workload=replace(unlike, standby_units=0))
+    assert chosen.mode.name is LOCAL
+    added_ns = candidates_of(chosen)[PARALLEL].round_ns - choice_of(300).mode.round_ns
+    assert added_ns / MS == pytest.approx(160, rel=0.1)  # three copies of 16 Mbit at 300 Mbit/s
+
+
+def test_higher_throughput_is_rejected_if_the_extra_samples_cost_more():
+    chosen = choice_of(2)
+    local = candidates_of(chosen)[LOCAL]
+    assert chosen.mode.name is SOLO
+    assert local.round_ns / (4 * local.local_steps) < chosen.default_ns / 2
+
+
+def test_measured_noise_scale_decides_in_both_directions():
+    assert choice_of(2, noise=910).mode.name is LOCAL
+    assert choice_of(30, noise=90).mode.name is not LOCAL
+
+
+def test_much_slower_machines_do_not_justify_local_sgd():
+    chosen = choice_of(30, (900, 30, 900, 900))
+    assert (chosen.mode.name, chosen.fastest, chosen.default_ns) == (SOLO, node_id(1), 30 * MS)
+
+
+def test_job_that_must_keep_all_members_has_no_single_node_mode_and_no_fallback():
+    chosen = choice_of(1, workload=Workload(WORKLOAD.nbytes))
+    assert (chosen.mode.name, chosen.mode.fallback_noise) == (LOCAL, 0)
+    assert SOLO not in candidates_of(chosen)
+    assert choice_of(30).mode.fallback_noise > 0
+
+
+def test_overlap_is_used_only_for_long_exchanges_of_a_model_that_allows_it():
+    long, short = (
+        candidates_of(choice_of(mbit, steps=1_000, noise=910, may_overlap=True))[LOCAL]
+        for mbit in (3, 1_000)
+    )
+    assert 0 < long.overlap_steps <= 0.75 * long.local_steps
+    assert long.round_ns < long.local_steps * 400 * MS + long.exchange_ns / 2
+    assert short.overlap_steps == 0
+    assert choice_of(3, steps=1_000, noise=910).mode.overlap_steps == 0
+
+
+@pytest.mark.parametrize(
+    ("batch", "mbit", "name"),
+    [(32, 5_000, LOCAL), (256, 5_000, PARALLEL), (32, 0.5, SOLO), (256, 0.5, SOLO)],
+)
+def test_fixed_micro_batches_are_kept_only_if_they_beat_whole_batches(batch, mbit, name):
+    workload = Workload(WORKLOAD.nbytes, micro_batch_size=16, solo_units=batch)
+    noise = 1_000 * 96 // (96 + batch)
+    chosen = choice_of(mbit, HOME, workload, batch=batch, noise=noise, may_use_whole_batches=True)
+    assert (chosen.mode.name, chosen.mode.is_whole_batch) == (name, name is not PARALLEL)
+    assert candidates_of(chosen)[SOLO].round_ns == 240 * MS
+
+
+def test_member_without_a_time_counts_as_the_slowest_and_an_excluded_one_not_at_all():
+    assert choice_of(30, (300, 300, 600, 0)) == choice_of(30)
+    assert choice_of((30, 30, 30, 30, 1)) == choice_of(30)
+
+
+def test_first_round_of_local_sgd_is_shared_by_speed():
+    chosen = choice_of(30)
+    delta = ViewDelta(reports=first_reports(times_of(HOME), 32, None, chosen))
+    view = next_view(*cluster_of([30] * 4), delta, Workload(500_000, micro_batch_size=32))
+    plan = make_plan(view, view.members, 12 * 32, 500_000)
+    assert [span.units // 32 for span in plan.spans] == [4, 4, 2, 2]
+
+
+_TIMES = st.sampled_from([0, 1, 1_000, 10**6, 2**62 - 1])
+
+
+@settings(max_examples=40)
+@given(st.lists(st.builds(StepTime, _TIMES, _TIMES, _TIMES), min_size=1, max_size=3))
+def test_any_reported_times_give_a_choice_that_peers_accept(reported):
+    times = {node_id(number): time for number, time in enumerate(reported)}
+    options = replace(FASTEST, may_overlap=True, may_use_whole_batches=True)
+    chosen = choose_mode(*cluster_of([30] * 3), WORKLOAD, options, times)
+    for record in (chosen, ViewDelta(reports=first_reports(times, 32, None, chosen))):
+        assert unpack(pack(record), type(record)) == record
