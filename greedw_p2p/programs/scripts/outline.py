@@ -1,6 +1,7 @@
 """The facts about a script's training that must be equal in all processes that run it."""
 
 import math
+import os
 import zlib
 from collections.abc import Sequence
 from functools import partial
@@ -13,6 +14,7 @@ from greedw_p2p.programs import fingerprint
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.pytorch.program_optimizer import load_optimizer
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, projection, torch
+from greedw_p2p.programs.scripts.invocation import EntryKind, Invocation
 from greedw_p2p.programs.scripts.recipe import Optimizer, Recipe
 from greedw_p2p.programs.scripts.side_effects import seeded
 from greedw_p2p.programs.settings import Fingerprint, ScriptSettings
@@ -121,6 +123,9 @@ class ScriptLaunch(Record, frozen=True):
     ``start_file`` is the file of ``save_start`` if the script has resumed from a checkpoint.
     ``seed`` initializes the global generators, so that a script that sets no seed still splits its
     data and initializes its model in the same way everywhere.
+
+    The other fields are those of ``Invocation``, with the paths of the submitting machine. A job of
+    version 0.3 has none of them.
     """
 
     path: bytes
@@ -128,6 +133,41 @@ class ScriptLaunch(Record, frozen=True):
     seed: int
     outline: Outline
     start_file: bytes = b""
+    kind: EntryKind = EntryKind.FILE
+    target: bytes = b""
+    entry_name: bytes = b""
+    search_path: tuple[bytes, ...] | None = None
+    python_path: bytes = b""
+
+    @classmethod
+    def of(
+        cls,
+        invocation: Invocation,
+        root: Path,
+        main: str,
+        seed: int,
+        outline: Outline,
+        start_file: bytes = b"",
+    ) -> Self:
+        """Describe this process. The job's directory is a copy of ``root``, and has ``main``."""
+        kind, target = invocation.portable_entry()
+        return cls(
+            os.fsencode(main),
+            os.fsencode(invocation.working_directory.relative_to(root)),
+            seed,
+            outline,
+            start_file,
+            kind,
+            os.fsencode(target),
+            os.fsencode(invocation.name),
+            tuple(map(os.fsencode, invocation.search_path)),
+            os.fsencode(invocation.python_path),
+        )
+
+    @property
+    def name(self) -> str:
+        """The name of the script or the module, for messages."""
+        return os.fsdecode(self.entry_name or os.path.basename(self.path))
 
 
 def hyperparameters_of(optimizer: Optimizer) -> tuple[float, ...]:

@@ -1,6 +1,7 @@
 """Runs a script as ``python`` would, with an adapter for each framework that it imports."""
 
 import gc
+import os
 import runpy
 import sys
 from functools import partial
@@ -13,6 +14,7 @@ from greedw_p2p.programs.errors import CONVERSION_HINT, ProgramError
 from greedw_p2p.programs.import_hooks import after_import
 from greedw_p2p.programs.pytorch.tensors import torch
 from greedw_p2p.programs.scripts import hugging_face, lightning_fit
+from greedw_p2p.programs.scripts.outline import ScriptLaunch
 from greedw_p2p.programs.scripts.recipe import adversarial_error, reinforcement_error
 from greedw_p2p.programs.scripts.session import SESSIONS, ScriptSession
 from greedw_p2p.programs.seeding import seed_future_generators, seed_global_generators
@@ -25,6 +27,11 @@ _ADAPTERS: Final = {
 }
 _ENVIRONMENT_PACKAGES: Final = ("gym", "gymnasium", "torchrl", "stable_baselines3", "pettingzoo")
 """Packages of reinforcement learning."""
+
+
+def run_on_member(session: ScriptSession, launch: ScriptLaunch, directory: Path) -> None:
+    """Repeat the user's process, with the job's files in ``directory``."""
+    run_script(session, directory / os.fsdecode(launch.path), launch.seed)
 
 
 def run_script(session: ScriptSession, path: Path, seed: int, source: bytes | None = None) -> None:
