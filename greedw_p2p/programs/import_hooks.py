@@ -9,26 +9,44 @@ from typing import Any
 
 
 def after_import(name: str, callback: Callable[[Any], object]) -> None:
-    """Call a function with a module once it has been imported, or at once if it already is."""
+    """Call a function with a module once it has been imported, or at once if it already is.
+
+    The callbacks of one module run in the order of their registration.
+    """
     if name in sys.modules:
         callback(sys.modules[name])
-    elif not any(isinstance(one, _Hook) and one.key == (name, callback) for one in sys.meta_path):
-        sys.meta_path.insert(0, _Hook(name, callback))
+    elif callback not in (hook := _hook_of(name)).after:
+        hook.after.append(callback)
+
+
+def before_import(name: str, callback: Callable[[], object]) -> None:
+    """Call a function before a module's code runs, unless it has been imported already."""
+    if name not in sys.modules:
+        _hook_of(name).before.append(callback)
+
+
+def _hook_of(name: str) -> "_Hook":
+    for finder in sys.meta_path:
+        if isinstance(finder, _Hook) and finder.name == name:
+            return finder
+    sys.meta_path.insert(0, hook := _Hook(name))
+    return hook
 
 
 class _Hook:
-    """A finder that returns a module's normal spec, with a loader that calls the callback."""
+    """A finder that returns a module's normal spec, with a loader that calls the callbacks."""
 
-    def __init__(self, name: str, callback: Callable[[Any], object]) -> None:
-        self.key = name, callback
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.before: list[Callable[[], object]] = []
+        self.after: list[Callable[[Any], object]] = []
         self._is_searching = False
 
     def find_spec(
         self, fullname: str, path: object = None, target: object = None
     ) -> importlib.machinery.ModuleSpec | None:
         del path, target
-        name, callback = self.key
-        if fullname != name or self._is_searching:
+        if fullname != self.name or self._is_searching:
             return None
         self._is_searching = True
         try:
@@ -41,8 +59,11 @@ class _Hook:
 
             def execute_and_call(module: ModuleType) -> None:
                 del loader.exec_module  # an archive's loader is shared with other modules
+                for prepare in self.before:
+                    prepare()
                 execute(module)
-                callback(module)
+                for callback in self.after:
+                    callback(module)
 
             loader.exec_module = execute_and_call
         return spec
