@@ -60,12 +60,13 @@ def test_cluster_recovers_from_corrupted_state_that_spreads_or_outlasts_its_job(
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("profile", "seed"),
-    [("unlike", 979), ("plots", 1031), ("unlike", 2279), ("programs", 2875)],
+    [("unlike", 979), ("plots", 1031), ("unlike", 2279), ("programs", 2875), ("bad-link", 6810)],
     ids=[
         "tie between replicas that round differently",
         "hold for a leaving node",
         "parameters of a restarted member",
         "snapshot of a hung worker",
+        "joining node behind a one-way link",
     ],
 )
 def test_job_does_not_stall(profile: str, seed: int) -> None:

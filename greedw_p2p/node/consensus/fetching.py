@@ -84,13 +84,20 @@ def _replace_silent_holder(context: Context, entry: OpenEntry, value: Entry) -> 
         < CHOSEN_TIMEOUT_TICKS * TICK_US
     ):
         return
-    others = (
-        h for h in _holders(context, entry, value) if h != current and h not in entry.failed_holders
-    )
-    other = next(others, None)
-    if other is not None:
+    others = [holder for holder in _holders(context, entry, value) if holder != current]
+    untried = [holder for holder in others if holder not in entry.failed_holders]
+    # A holder may have failed only because it was still receiving the result.
+    candidates = untried or [holder for holder in others if _has_applied(context, holder, entry)]
+    if candidates:
         entry.failed_holders.add(current)
-        _fetch(context, entry, value, other)
+        _fetch(context, entry, value, candidates[0])
+
+
+def _has_applied(context: Context, node: NodeId, entry: OpenEntry) -> bool:
+    """Return whether a reachable peer has reported that it has the state after the open entry."""
+    peer = context.peers.find(node)
+    heartbeat = peer.heartbeat if peer is not None and peer.reachable else None
+    return heartbeat is not None and heartbeat.capable and heartbeat.committed >= entry.index
 
 
 def _stall_timeout_us(entry: OpenEntry, now_us: int) -> int:

@@ -106,7 +106,7 @@ class PeerConnections:
         context.roster.record_alive(member)
         self._add_target(member)
         self._state.targets[member.node].failures = 0
-        context.out.send(member.id, self._with_echo(self._heartbeat(), member.id))
+        context.out.send(member.id, self._addressed_to(self._heartbeat(), member.id))
         own = context.links.written_by(context.me.node)
         context.out.send(member.id, Gossip(context.roster.all_updates(), own, requests_reply=False))
 
@@ -255,18 +255,18 @@ class PeerConnections:
         """Send a heartbeat to every connected peer immediately."""
         heartbeat = self._heartbeat()
         for peer in self._connected_peers():
-            self._context.out.send(peer.member.id, self._with_echo(heartbeat, peer.member.id))
+            self._context.out.send(peer.member.id, self._addressed_to(heartbeat, peer.member.id))
 
     def _send_scheduled_heartbeats(self) -> None:
         heartbeat = self._heartbeat()
         connected = tuple(peer.member.id for peer in self._connected_peers())
         leader = None if self._context.ledger is None else self._context.ledger.leader
         for peer in self._schedule.recipients(heartbeat, connected, leader):
-            self._context.out.send(peer, self._with_echo(heartbeat, peer))
+            self._context.out.send(peer, self._addressed_to(heartbeat, peer))
 
     def send_heartbeat(self, to: MemberId) -> None:
         """Send a heartbeat to one peer immediately."""
-        self._context.out.send(to, self._with_echo(self._heartbeat(), to))
+        self._context.out.send(to, self._addressed_to(self._heartbeat(), to))
 
     def report_storage(self, event: StorageReported) -> None:
         """Record this node's disk space, and send a change to the leader, which may be waiting."""
@@ -277,8 +277,16 @@ class PeerConnections:
         if context.storage != before and leader is not None and leader != context.id:
             self.send_heartbeat(leader)
 
-    def _with_echo(self, heartbeat: Heartbeat, peer: MemberId) -> Heartbeat:
-        """Return the heartbeat with an echo of the peer's newest timestamp."""
+    def _addressed_to(self, heartbeat: Heartbeat, peer: MemberId) -> Heartbeat:
+        """Return the heartbeat with an echo of the peer's newest timestamp.
+
+        A suspected non-member also learns that its messages do not arrive. It would otherwise wait
+        for the replies to its requests.
+        """
+        known, listed = self._context.peers.get(peer), heartbeat.unreachable
+        if known is not None and known.is_suspected and peer.node not in listed:
+            listed = tuple(sorted((peer.node, *listed[: MEMBERS_MAX - 1])))
+            heartbeat = msgspec.structs.replace(heartbeat, unreachable=listed)
         timestamp = self._state.timestamps.get(peer)
         if timestamp is None or not timestamp.stamp_us:
             return heartbeat
@@ -351,16 +359,16 @@ class PeerConnections:
         context.out.send(to, Gossip(context.roster.all_updates(), last, requests_reply))
 
     def _request_entries(self) -> None:
-        """Request missing log entries from the peer that is furthest ahead."""
+        """Request missing log entries from the reachable peer that is furthest ahead."""
         context = self._context
         mine = -1 if context.ledger is None else context.ledger.index
         ahead = [
-            (peer.committed, peer.member.node, peer)
+            (peer.reachable, peer.committed, peer.member.node, peer)
             for peer in self._connected_peers()
             if peer.heartbeat is not None and peer.heartbeat.entry_id and peer.committed > mine
         ]
         if ahead:
-            peer = max(ahead, key=lambda item: item[:2])[2]
+            peer = max(ahead, key=lambda item: item[:3])[3]
             context.out.send(
                 peer.member.id, CatchUp(EntryIndex(max(mine, 0)), newest_only=mine < 0)
             )
