@@ -1,5 +1,6 @@
 """Reports a script's imports of large libraries, so that workers import them at the same time."""
 
+import inspect
 import sys
 import traceback
 from collections.abc import Callable
@@ -52,7 +53,7 @@ class ImportWatcher:
 def _is_outermost_import() -> bool:
     """Return whether a module is being imported, and not only looked up, outside any library's."""
     is_import = False
-    for frame, _ in traceback.walk_stack(sys._getframe()):  # pyright: ignore[reportPrivateUsage]
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
         function, module = frame.f_code.co_name, str(frame.f_globals.get("__name__"))
         is_import |= function == "_find_and_load"
         if function == "<module>" and is_library_module(module):

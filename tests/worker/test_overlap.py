@@ -23,7 +23,7 @@ from greedw_daemon.worker.messages import (
 )
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.ids import EntryId, EntryIndex
-from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.loading import open_program
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.snapshot import Snapshot
 from tests.programs.conftest import unload_program
@@ -74,7 +74,7 @@ class PlainLoop:
     """SGD on flat parameter vectors, with the job's samples."""
 
     def __init__(self, job: InProcessJob) -> None:
-        self._job, self._program = job, Program(Path(job.spec.data_dir))
+        self._job, self._program = job, open_program(Path(job.spec.data_dir))
         self._program.read_data()
         self._model = self._program.model(job.spec.seed)
         self._order = EpochOrders.of_program(job.spec.seed, job.spec.samples)
