@@ -13,7 +13,6 @@ import msgspec
 from greedw_cli import formatting
 from greedw_daemon.history.totals import SmoothedLoss, TimeBreakdown
 from greedw_daemon.runs.status import RunStatus
-from greedw_p2p.jobs.model_labels import MajorityBaseline
 from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
 
 PARTICIPATING_STATES: Final = frozenset({"alive", "leaving"})
@@ -23,26 +22,15 @@ PARTICIPATING_STATES: Final = frozenset({"alive", "leaving"})
 class JobDetails(JobStatus, frozen=True, kw_only=True):
     """A job's status; ``loss`` is from the latest round, ``smoothed`` is for display.
 
-    ``smoothed`` is None for a job that ended before the daemon started. ``about`` holds lines that
-    describe the job's data, on the node where the job was submitted.
+    ``smoothed`` is None for a job that ended before the daemon started.
     """
 
     smoothed: SmoothedLoss | None = None
-    about: tuple[str, ...] = ()
-    guess: MajorityBaseline | None = None
-    """Accuracy and loss of the best constant prediction; None for programs, graphs and old jobs."""
-
     learnt: bool | None = None
     """Whether the ended job beats the baseline; None if that cannot be determined."""
 
     lesson: str = ""
     """Warning with tuning advice if the job does not beat the baseline; otherwise empty."""
-
-    saving: bool = False
-    """Whether the job has ended but is shown as running until its last checkpoint is written."""
-
-    save_error: str = ""
-    """The error that prevented writing the last checkpoint on this machine."""
 
 
 class Totals(msgspec.Struct, frozen=True):

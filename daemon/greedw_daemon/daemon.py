@@ -14,6 +14,7 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from greedw_daemon.cluster.setup import found_cluster, join_cluster
 from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, HISTORY, StateDir
@@ -444,17 +445,19 @@ class Daemon:
                 "collecting health warnings",
                 partial(_collect_warnings, get_warnings, local_warnings),
             )
-        return status | {
-            "concerns": [*status["concerns"], *msgspec.to_builtins(local_warnings)],
-            "pid": os.getpid(),
-            "version": self._version,
-            "build": self._installation.running,
-            "listening": str(self._bound_address),
-            "insecure": self._settings.insecure,
-            "cut_off": runtime is not None and is_loopback_only(status, runtime.boot.contacts),
-            "prepared": runtime is not None,
-            "last_event": last_event(self._feed),
-        }
+        status = replace(
+            status,
+            concerns=(*status.concerns, *local_warnings),
+            pid=os.getpid(),
+            version=self._version,
+            build=self._installation.running,
+            listening=str(self._bound_address),
+            insecure=self._settings.insecure,
+            is_loopback_only=runtime is not None
+            and is_loopback_only(status, runtime.boot.contacts),
+            last_event=last_event(self._feed),
+        )
+        return dict(msgspec.to_builtins(status))
 
     async def _jobs(self, arguments: dict[str, Any]) -> dict[str, Any]:
         return {"jobs": (await self._status(arguments))["jobs"]}
@@ -462,7 +465,9 @@ class Daemon:
     async def _audit(self, arguments: dict[str, Any]) -> dict[str, Any]:
         job, runtime = str(arguments.get("job") or ""), self._runtime
         return {
-            "audit": await runtime.audit(job) if runtime else self._history.audit(job, (), short)
+            "audit": msgspec.to_builtins(
+                await runtime.audit(job) if runtime else self._history.audit(job, (), short)
+            )
         }
 
     async def _bottleneck(self, _arguments: dict[str, Any]) -> dict[str, Any]:

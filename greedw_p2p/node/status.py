@@ -9,6 +9,7 @@ from enum import StrEnum
 import msgspec
 
 from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.jobs.model_labels import MajorityBaseline
 from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.plan.trees.shape import TreeShape
 
@@ -16,11 +17,46 @@ from greedw_p2p.plan.trees.shape import TreeShape
 class NodeState(StrEnum):
     """The node's membership state."""
 
+    NO_CLUSTER = "unprepared"
     JOINING = "joining"
     MEMBER = "member"
     FROZEN = "frozen"
     LEAVING = "leaving"
     LEFT = "left"
+
+
+class JobStage(StrEnum):
+    """A job's state as users see it. It extends ``JobPhase``, the state in the log."""
+
+    QUEUED = "queued"
+    PREPARING = "preparing"
+    RUNNING = "running"
+    WAITING = "waiting"
+    """The cluster cannot make progress. The job continues automatically once it can."""
+
+    PAUSED = "paused"
+    """The job has ended, and is meant to be resumed with other settings."""
+
+    FINISHED = "finished"
+    STOPPED = "stopped"
+    FAILED = "failed"
+    INTERRUPTED = "interrupted"
+    """The job was running when this node stopped, and this node has not seen its end."""
+
+    @property
+    def is_in_progress(self) -> bool:
+        """Whether the job has started and has not ended. At most one job is in progress."""
+        return self in {JobStage.RUNNING, JobStage.WAITING}
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the job occupies workers: it is being prepared or is in progress."""
+        return self is JobStage.PREPARING or self.is_in_progress
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the job is neither queued nor busy."""
+        return self is not JobStage.QUEUED and not self.is_busy
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
@@ -168,17 +204,15 @@ class EfficiencyStatus(msgspec.Struct, frozen=True):
 class JobStatus(msgspec.Struct, frozen=True):
     """One job. ``digests`` maps a node's name to its state digest after its latest round.
 
-    ``state`` is queued, preparing, running, waiting, paused, finished, stopped, failed or
-    interrupted (it was running when this node stopped). A waiting job resumes automatically; a
-    paused job resumes at a user's request. ``reason`` explains why the job is not running, naming
-    the peer, link and phase. Rounds before ``first_round`` belong to the job ``resumed_from``.
+    ``reason`` explains why the job is not running, naming the peer, link and phase. Rounds before
+    ``first_round`` belong to the job ``resumed_from``.
     ``warnings`` holds the members' warnings from job startup, known only on the submitting node,
     followed by the texts of ``skips``.
     """
 
     id: JobId
     kind: str
-    state: str
+    state: JobStage
     round: int
     rounds: int
     epochs: int
@@ -233,6 +267,19 @@ class JobStatus(msgspec.Struct, frozen=True):
 
     waits_for: str = ""
     """The resource that a running job is waiting for, such as "disk space on desk and shed"."""
+
+    # The daemon fills in the remaining fields.
+    saving: bool = False
+    """Whether the job has ended but is shown as running until its last checkpoint is written."""
+
+    save_error: str = ""
+    """The error that prevented writing the last checkpoint on this machine."""
+
+    data_description: tuple[str, ...] = msgspec.field(default=(), name="about")
+    """Lines that describe the job's data, on the node where the job was submitted."""
+
+    baseline: MajorityBaseline | None = msgspec.field(default=None, name="guess")
+    """Accuracy and loss of the best constant prediction; None for programs, graphs and old jobs."""
 
     @property
     def newest_round(self) -> int:

@@ -132,8 +132,8 @@ def test_age_of_the_last_event_is_independent_of_the_wall_clock() -> None:
     assert last_event(feed_of(0)) is None
     event = last_event(feed_of(2))
     assert event is not None
-    assert (event["sequence"], event["fields"]) == (2, {"peer": "lab-2"})
-    assert 0 <= event["age_ms"] < 60_000
+    assert (event.sequence, event.fields) == (2, {"peer": "lab-2"})
+    assert 0 <= event.age_ms < 60_000
 
 
 def test_last_event_skips_events_that_the_status_already_shows() -> None:
@@ -143,7 +143,7 @@ def test_last_event_skips_events_that_the_status_already_shows() -> None:
         feed.record(Severity.INFO, "tree changed", tree="a > b")
     event = last_event(feed)
     assert event is not None
-    assert event["sequence"] == 3
+    assert event.sequence == 3
 
 
 def test_events_of_earlier_processes_are_listed_and_do_not_count_as_new(tmp_path: Path) -> None:

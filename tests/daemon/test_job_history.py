@@ -13,6 +13,7 @@ from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import EntryIndex, Incarnation, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.log.audit import AuditTrail, count_rounds
+from greedw_p2p.log.audit_report import RoundSpan
 from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, Rounds
 from greedw_p2p.reduction.parts import Contribution
 
@@ -59,25 +60,25 @@ def directory(tmp_path: Path) -> Iterable[StateDir]:
 def test_jobs_and_audits_survive_a_restart(directory: StateDir) -> None:
     history_with(directory, record("job-1"), record("job-2", rounds=(0, 1, 3)))
     history = JobHistoryStore(directory)
-    assert [job["id"] for job in history.status_entries(set())] == ["job-1", "job-2"]
-    assert [job["id"] for job in history.status_entries({"job-1"})] == ["job-2"]
+    assert [job.id for job in history.status_entries(set())] == ["job-1", "job-2"]
+    assert [job.id for job in history.status_entries({"job-1"})] == ["job-2"]
     whole, gap = (history.audit(job, (), lambda _: "a") for job in ("job-1", "job-2"))
-    assert (whole["complete"], whole["missing"]) == (True, ())
-    assert (gap["complete"], gap["missing"]) == (False, ({"first": 3, "last": 3},))
-    assert whole["nodes"] == ({"node": NODE, "name": "a", "samples": 40},)
+    assert (whole.complete, whole.missing) == (True, ())
+    assert (gap.complete, gap.missing) == (False, (RoundSpan(3, 3),))
+    assert whole.nodes == ({"node": NODE, "name": "a", "samples": 40},)
 
 
 def test_job_running_when_its_node_stopped_is_listed_as_interrupted(directory: StateDir) -> None:
     history_with(directory, record(phase=JobPhase.RUNNING))
     (job,) = JobHistoryStore(directory).status_entries(set())
-    assert (job["state"], job["round"]) == ("interrupted", 4)
-    assert "greedw resume" in job["reason"]
+    assert (job.state, job.round) == ("interrupted", 4)
+    assert "greedw resume" in job.reason
 
 
 def test_live_record_takes_precedence_over_the_stored_history(directory: StateDir) -> None:
     history = history_with(directory, record(rounds=(0,), phase=JobPhase.RUNNING))
-    assert history.audit("job-1", [record()], str)["complete"]
-    assert not history.audit("job-1", [], str)["complete"]
+    assert history.audit("job-1", [record()], str).complete
+    assert not history.audit("job-1", [], str).complete
 
 
 def test_stored_trail_is_kept_when_a_later_record_has_no_trail(
@@ -85,19 +86,19 @@ def test_stored_trail_is_kept_when_a_later_record_has_no_trail(
 ) -> None:
     without_trail = record(has_trail=False)
     history = history_with(directory, record(), without_trail)
-    assert history.audit("job-1", [without_trail], str)["complete"]
+    assert history.audit("job-1", [without_trail], str).complete
     further = JobRecord(
         msgspec.structs.replace(without_trail.state, next_round=5), None, (Rounds(0, 5),)
     )
     unknown = history.audit("job-1", [further], str)
-    assert (unknown["known"], unknown["complete"]) == (False, False)
+    assert (unknown.known, unknown.complete) == (False, False)
 
 
 def test_only_the_newest_jobs_are_kept(directory: StateDir) -> None:
     history_with(
         directory, *(record(f"job-{number}", rounds=()) for number in range(JOB_HISTORY_MAX + 5))
     )
-    ids = [job["id"] for job in JobHistoryStore(directory).status_entries(set())]
+    ids = [job.id for job in JobHistoryStore(directory).status_entries(set())]
     assert ids == [f"job-{number}" for number in range(5, JOB_HISTORY_MAX + 5)]
 
 
@@ -132,7 +133,7 @@ def test_damaged_history_is_reported_and_reset(
     assert JobHistoryStore(directory).status_entries(set()) == []
     assert str(file) in "".join(capsys.readouterr())
     history_with(directory, record("job-2"))
-    assert [job["id"] for job in JobHistoryStore(directory).status_entries(set())] == ["job-2"]
+    assert [job.id for job in JobHistoryStore(directory).status_entries(set())] == ["job-2"]
 
 
 def test_failure_to_write_the_history_is_logged_once_and_keeps_it_in_memory(
@@ -153,7 +154,7 @@ def test_audit_before_the_first_round_is_complete(directory: StateDir) -> None:
     state = JobState.started(record().state.spec, StateDigest(b"s"))
     started = JobRecord(state, AuditTrail(state.spec.id))
     audit = JobHistoryStore(directory).audit("job-1", [started], str)
-    assert (audit["complete"], audit["samples"], audit["expected"]) == (True, 0, 0)
+    assert (audit.complete, audit.samples, audit.expected) == (True, 0, 0)
 
 
 def test_data_description_survives_a_restart(directory: StateDir) -> None:
@@ -167,5 +168,5 @@ def test_data_description_survives_a_restart(directory: StateDir) -> None:
             await history.close()
 
     asyncio.run(begin())
-    about = [job["about"] for job in JobHistoryStore(directory).status_entries(set())]
+    about = [list(job.data_description) for job in JobHistoryStore(directory).status_entries(set())]
     assert about == [["24 texts in 2 classes", "read as Windows-1252"], []]

@@ -8,20 +8,24 @@ import os
 import subprocess
 import sys
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.network.link_state import link_warnings
 from greedw_daemon.process.address_wait import connection_warnings
+from tests.support.statuses import member_with, status_with
 
 HOST = "198.18.0.1"
-ONLY_SELF = [{"is_self": True, "state": "alive"}]
-WITH_FAILED_PEER = [*ONLY_SELF, {"is_self": False, "state": "failed"}]
+ONLY_SELF = [member_with(is_self=True)]
+WITH_FAILED_PEER = [*ONLY_SELF, member_with(state="failed")]
 
 PRINT_WARNINGS = """
-import json, sys
+import json, sys, msgspec
+from greedw_p2p.node.status import MemberStatus
 from greedw_daemon.network.link_state import link_warnings
-host, members = json.loads(sys.argv[1])
+host, members = msgspec.json.decode(sys.argv[1], type=tuple[str, list[MemberStatus]])
 print(json.dumps([[c.text, c.advice] for c in link_warnings(host, members)]))
 """
 
@@ -39,7 +43,7 @@ def warnings_after(host, *commands):
             script,
             sys.executable,
             PRINT_WARNINGS,
-            json.dumps([host, WITH_FAILED_PEER]),
+            msgspec.json.encode([host, WITH_FAILED_PEER]),
         ],
         capture_output=True,
         text=True,
@@ -88,5 +92,5 @@ def test_no_warning_while_all_members_are_reachable_or_local():
 
 def test_port_forwarding_address_is_not_reported_as_lost(tmp_path):
     options = {"state-dir": str(tmp_path), "advertise": "203.0.113.9:7946"}
-    status = {"address": "203.0.113.9:7946", "members": WITH_FAILED_PEER}
+    status = replace(status_with(address="203.0.113.9:7946"), members=WITH_FAILED_PEER)
     assert connection_warnings(status, read_settings(collect_raw_settings(options))) == ()

@@ -24,6 +24,7 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.view import RoundReport
+from tests.support.statuses import status_with
 
 from .checkpoint_victim import checkpoint_at
 
@@ -70,7 +71,7 @@ def scrape(*statuses: Mapping[str, Any] | None, feed: EventFeed | None = None) -
         address = await endpoint.open("127.0.0.1", 0)
         try:
             for status in statuses:
-                endpoint.update(status, 12)
+                endpoint.update(None if status is None else status_with(**status), 12)
             clock.now_s += 4.0
             return await asyncio.to_thread(_read, f"http://{address}/metrics")
         finally:

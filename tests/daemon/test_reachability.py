@@ -11,6 +11,7 @@ from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import ClusterId, Incarnation, NodeId
 from greedw_p2p.invitation import Invitation, format_token
+from tests.support.statuses import status_with
 
 LOOPBACK, REMOTE = Address("127.0.0.1", 7946), Address("192.0.2.14", 7946)
 INVITATION = Invitation(ClusterId("c" * 32), b"i" * 8, b"s" * 16, (REMOTE,))
@@ -30,11 +31,11 @@ def test_node_on_loopback_is_unreachable_for_remote_members(
     own: Address, others: list[Address], *, expected: bool
 ) -> None:
     members = [{"address": str(other)} for other in others]
-    assert is_loopback_only({"address": str(own), "members": members}, ()) is expected
+    assert is_loopback_only(status_with(address=str(own), members=members), ()) is expected
 
 
 def test_node_not_yet_admitted_is_checked_against_its_contacts() -> None:
-    assert is_loopback_only({"address": str(LOOPBACK), "members": []}, (CONTACT,))
+    assert is_loopback_only(status_with(address=str(LOOPBACK), members=[]), (CONTACT,))
 
 
 def test_daemon_on_loopback_cannot_join_a_remote_cluster() -> None:

@@ -10,11 +10,13 @@ from greedw_cli.jobs.run_text import run_lines
 from greedw_daemon.runs.status import run_statuses
 from greedw_p2p.log.history import RunState
 from tests.runs.test_shared_history import NODE, RUN
+from tests.support.statuses import job_with
 
 
 def status_of(script, followed, *states, me=NODE):
-    common = {"run": "a", "position": None, "reason": "", "waits_for": ""}
-    jobs = [common | {"id": job, "state": state} for job, state in zip("ab", states, strict=False)]
+    jobs = [
+        job_with(id=job, state=state, run="a") for job, state in zip("ab", states, strict=False)
+    ]
     (found,) = run_statuses([replace(RUN, state=RunState(script), job=followed)], jobs, me, ())
     return found
 

@@ -13,6 +13,7 @@ from greedw_p2p.log.history import JOB_HISTORY_MAX, RunState, RunSummary
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.wire.messages import HistoryUpdate
 from tests.daemon.test_job_history import NODE, record
+from tests.support.statuses import job_with
 
 RUN = RunSummary("a", NODE, "laptop", "train.py", 0, RunState.RUNNING, version=2)
 
@@ -39,7 +40,7 @@ def learn(path, own, others, runs=()):
 def test_missed_jobs_take_their_places_and_replace_an_outdated_record(tmp_path):
     learn(tmp_path, [record("a", phase=JobPhase.RUNNING), record("d")], map(record, "abcde"))
     entries = stored_status_entries(tmp_path / "node")
-    assert [(job["id"], job["state"]) for job in entries] == [(job, "stopped") for job in "abcde"]
+    assert [(job.id, job.state) for job in entries] == [(job, "stopped") for job in "abcde"]
 
 
 def test_full_history_does_not_take_back_discarded_jobs(tmp_path):
@@ -67,5 +68,5 @@ def test_newest_version_of_a_run_wins(tmp_path, version, state):
 def test_export_warns_of_weights_that_may_be_old(jobs, is_named, expected):
     entries = [{"id": j, "state": state, "round": n, "kind": "program"} for j, state, n in jobs]
     saved = record("a", phase=JobPhase.RUNNING).state
-    found = outdated_warnings(saved, entries, is_named=is_named)
+    found = outdated_warnings(saved, [job_with(**entry) for entry in entries], is_named=is_named)
     assert [expected in text for text in found] == [True] * bool(expected)

@@ -46,7 +46,7 @@ def job_lines(jobs: Sequence[JobDetails], runs: Sequence[RunStatus] = ()) -> lis
             lines.append(f"  its run continues in {run.job}")
         if metrics := metric_texts(job):
             lines.append(f"  {', '.join(metrics)}")
-        lines += [f"  {line}" for line in (*job.about[:1], *job.reason.splitlines())]
+        lines += [f"  {line}" for line in (*job.data_description[:1], *job.reason.splitlines())]
         lines += [f"  warning: {text}".replace("\n", "\n  ") for text in warnings_of(job)]
         lines += [f"  {line}" for line in job.lesson.splitlines()]
     for run, cells in starting.items():

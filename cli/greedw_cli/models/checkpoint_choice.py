@@ -1,22 +1,24 @@
 """Select and load the checkpoint that ``export`` and ``predict`` use."""
 
 import os
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import dropwhile
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
+
+import msgspec
 
 from greedw_cli.console import print_stderr
 from greedw_daemon.checkpoints.store import READ_ATTEMPTS, STATE, CheckpointStore, StoredCheckpoint
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.history.job_history import INTERRUPTED, stored_status_entries
-from greedw_daemon.jobs.provisional_results import BUSY_STATES
+from greedw_daemon.history.job_history import stored_status_entries
 from greedw_daemon.jobs.resumption import ResumeRequest, choose_checkpoint
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.jobs.kinds import is_benchmark, training_kinds
 from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.jobs.spec import JobPhase, JobState
+from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.snapshot import Snapshot
 
 _CALL_TIMEOUT_S: Final = 2.0
@@ -64,14 +66,12 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
     return loaded
 
 
-def _resolve(given: str, known: Sequence[Mapping[str, Any]], stored: Collection[str]) -> str:
+def _resolve(given: str, known: Sequence[JobStatus], stored: Collection[str]) -> str:
     """Replace the id of a run with that of its newest job among the ``stored`` ones."""
-    matches = {
-        job["id"]: job.get("run") or job["id"] for job in known if job["id"].startswith(given)
-    }
+    matches = {job.id: job.run or job.id for job in known if job.id.startswith(given)}
     runs = set(matches.values())
     if len(runs) == 1 and runs <= matches.keys():
-        jobs = [job["id"] for job in known if job.get("run") in runs and job["id"] in stored]
+        jobs = [job.id for job in known if job.run in runs and job.id in stored]
         return str(jobs[-1]) if jobs else given
     if len(matches) > 1 and given not in matches and not matches.keys() <= set(stored):
         print_stderr(f"warning: {given!r} also matches jobs without a checkpoint on this machine")
@@ -79,40 +79,42 @@ def _resolve(given: str, known: Sequence[Mapping[str, Any]], stored: Collection[
 
 
 def outdated_warnings(
-    saved: JobState, jobs: Sequence[Mapping[str, Any]], *, is_named: bool
+    saved: JobState, jobs: Sequence[JobStatus], *, is_named: bool
 ) -> Iterator[str]:
     """Yield the reasons for which a checkpoint may not have the weights that the user expects.
 
     ``jobs`` are status entries, oldest first. ``is_named`` means that the user chose the job.
     """
     job, rounds = saved.spec.id, saved.next_round
-    known, *later = [*dropwhile(lambda one: one["id"] != job, jobs)] or [{"state": INTERRUPTED}]
+    later = dropwhile(lambda one: one.id != job, jobs)
+    known = next(later, None)
     elsewhere = "run this command on a member that took part until the end"
-    if known["state"] in {INTERRUPTED, "waiting"}:
+    if known is None or known.state in {JobStage.INTERRUPTED, JobStage.WAITING}:
         if saved.phase is JobPhase.RUNNING and rounds < saved.spec.rounds:
             yield (
                 f"these weights are from round {rounds:,} of {saved.spec.rounds:,}, and this "
                 f"machine has not seen the end of {job}; other members may have newer ones"
             )
-    elif known["round"] > rounds:
-        advice = (
-            f"to wait for it: greedw jobs {job}" if known["state"] in BUSY_STATES else elsewhere
-        )
+    elif known.round > rounds:
+        advice = f"to wait for it: greedw jobs {job}" if known.state.is_busy else elsewhere
         yield (
-            f"these weights are from round {rounds:,}, but {job} is {known['state']} at round "
-            f"{known['round']:,}; {advice}"
+            f"these weights are from round {rounds:,}, but {job} is {known.state} at round "
+            f"{known.round:,}; {advice}"
         )
-    trained = [one for one in later if one["round"] and not is_benchmark(one["kind"])]
-    if same_run := [one for one in trained if one.get("run") and one["run"] == saved.spec.run]:
-        yield f"the run of {job} has continued in the job {same_run[-1]['id']}, with newer weights"
-    elif not is_named and trained and trained[-1]["state"] not in BUSY_STATES:
-        yield f"using the older job {job}: {trained[-1]['id']} has no checkpoint here; {elsewhere}"
+    trained = [one for one in later if one.round and not is_benchmark(one.kind)]
+    if same_run := [one for one in trained if one.run and one.run == saved.spec.run]:
+        yield f"the run of {job} has continued in the job {same_run[-1].id}, with newer weights"
+    elif not is_named and trained and not trained[-1].state.is_busy:
+        yield f"using the older job {job}: {trained[-1].id} has no checkpoint here; {elsewhere}"
 
 
-def _known_jobs(directory: Path) -> list[dict[str, Any]]:
+def _known_jobs(directory: Path) -> list[JobStatus]:
     """Return the daemon's jobs, or without a daemon those of the stored history."""
     try:
-        return list(ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).call("jobs")["jobs"])
+        return msgspec.convert(
+            ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).call("jobs")["jobs"],
+            list[JobStatus],
+        )
     except DaemonError:
         return stored_status_entries(directory)
 
@@ -148,7 +150,10 @@ def _open_snapshot(path: Path) -> Snapshot:
 def running_jobs(directory: Path) -> dict[str, str]:
     """Return the active jobs' kinds by id, or an empty dict if no daemon responds."""
     try:
-        jobs = ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).call("jobs")["jobs"]
+        jobs = msgspec.convert(
+            ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).call("jobs")["jobs"],
+            list[JobStatus],
+        )
     except DaemonError:
         return {}
-    return {job["id"]: job["kind"] for job in jobs if job["state"] in BUSY_STATES}
+    return {job.id: job.kind for job in jobs if job.state.is_busy}

@@ -92,7 +92,7 @@ def headline_of(node: NodeDetails) -> Headline:
 
 def _ended_headline(node: NodeDetails, job: JobDetails, health: str) -> Headline:
     run = run_of_newest_job(node)
-    if run is not None and run.state != job.state and run.state in _SCRIPT_OUTCOMES:
+    if run is not None and run.state != job.state.value and run.state in _SCRIPT_OUTCOMES:
         text = f"The training has ended. The script on {run.machine} {_SCRIPT_OUTCOMES[run.state]}."
         return headline(run.state if health == HEALTHY else health, text)
     # The cluster is also healthy after a job was stopped, so prefer the job's state.

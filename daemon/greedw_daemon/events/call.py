@@ -6,6 +6,7 @@ from typing import Any, Final
 from greedw_daemon.events.feed import EventFeed, FeedEvent
 from greedw_daemon.system.clock import boot_time_s
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.node.status import EventStatus
 
 WAIT_S_MAX: Final = 30.0
 """Maximum wait of one call; it then returns no events, and the client calls again."""
@@ -45,12 +46,12 @@ async def handle_events_call(feed: EventFeed, arguments: dict[str, Any]) -> dict
     }
 
 
-def last_event(feed: EventFeed) -> dict[str, Any] | None:
-    """Return the newest non-routine event and its age as plain values, or None."""
+def last_event(feed: EventFeed) -> EventStatus | None:
+    """Return the newest non-routine event and its age, or None."""
     event = next((event for event in feed.newest_first() if event.event not in ROUTINE), None)
     if event is None:
         return None
-    return as_plain(event) | {"age_ms": int(1000 * (boot_time_s() - event.boot_s))}
+    return EventStatus(**as_plain(event), age_ms=int(1000 * (boot_time_s() - event.boot_s)))
 
 
 def as_plain(event: FeedEvent) -> dict[str, Any]:

@@ -8,9 +8,9 @@ import asyncio
 from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import dropwhile
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from greedw_daemon.cluster.state_dir import StateDir, read_history
 from greedw_daemon.system.log_setup import get_logger
@@ -19,7 +19,7 @@ from greedw_p2p.errors import DaemonError, StateDirError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.goodput import ASSUMED_NOISE_BATCHES
 from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
-from greedw_p2p.log.audit_report import audit
+from greedw_p2p.log.audit_report import AuditReport, audit
 from greedw_p2p.log.history import (
     JOB_HISTORY_MAX,
     DataSummary,
@@ -29,11 +29,9 @@ from greedw_p2p.log.history import (
     unwitnessed_after,
 )
 from greedw_p2p.node.reporting.report import job_status
+from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.programs.settings import DIGEST_LAYOUT
 from greedw_p2p.wire.messages import GetHistory, HistoryUpdate
-
-INTERRUPTED: Final = "interrupted"
-"""Displayed state of a job that was still running in this node's last record of it."""
 
 _LENGTH_RATIO_MAX: Final = 2
 """A job counts as much shorter than another if the other has over this multiple of its samples."""
@@ -138,27 +136,27 @@ class JobHistoryStore:
         while len(self._data_descriptions) > JOB_HISTORY_MAX:
             del self._data_descriptions[next(iter(self._data_descriptions))]
 
-    def data_description(self, job: JobId) -> list[str]:
+    def data_description(self, job: JobId) -> tuple[str, ...]:
         """Return the description of a job's data; empty if the job was submitted elsewhere."""
         found = self._data_descriptions.get(job)
-        return [] if found is None else list(found.lines)
+        return () if found is None else found.lines
 
     async def close(self) -> None:
         """Wait for the pending write."""
         if self._write_task is not None:
             await asyncio.wait((self._write_task,))
 
-    def status_entries(self, listed: set[str]) -> list[dict[str, Any]]:
+    def status_entries(self, listed: Container[str]) -> list[JobStatus]:
         """Return the status entries of all recorded jobs except those in ``listed``."""
         records = {job: record for job, record in self._records.items() if job not in listed}
         return [
-            _status_entry(record) | {"about": self.data_description(job)}
+            replace(_status_entry(record), data_description=self.data_description(job))
             for job, record in records.items()
         ]
 
     def audit(
         self, job: str, records: Iterable[JobRecord], name_of: Callable[[NodeId], str]
-    ) -> dict[str, Any]:
+    ) -> AuditReport:
         """Return a job's audit report, from the node's ``records`` or from the history.
 
         Raises:
@@ -174,12 +172,9 @@ class JobHistoryStore:
                 hint="greedw jobs lists the jobs known to this node; or try another member",
             )
         stored_record = self._records.get(JobId(job))
-        report: dict[str, Any] = msgspec.to_builtins(
-            audit(
-                found if stored_record is None else _prefer_complete(stored_record, found), name_of
-            )
+        return audit(
+            found if stored_record is None else _prefer_complete(stored_record, found), name_of
         )
-        return report
 
     def completed_rounds(self, job: JobId | None, records: Iterable[JobRecord]) -> int:
         """Return the number of rounds that a job is known to have completed, or 0."""
@@ -225,7 +220,7 @@ class JobHistoryStore:
             self._write_task = None
 
 
-def stored_status_entries(state_dir: Path) -> list[dict[str, Any]]:
+def stored_status_entries(state_dir: Path) -> list[JobStatus]:
     """Return the status entries of the jobs in a history file; none if it is unreadable."""
     try:
         history = read_history(state_dir)
@@ -268,7 +263,7 @@ def _prefer_complete(known: JobRecord, record: JobRecord) -> JobRecord:
     return known if loses_trail and record.state == known.state else record
 
 
-def _status_entry(record: JobRecord) -> dict[str, Any]:
+def _status_entry(record: JobRecord) -> JobStatus:
     state = record.state
     is_interrupted = state.phase is JobPhase.RUNNING
     reason = state.reason
@@ -277,6 +272,5 @@ def _status_entry(record: JobRecord) -> dict[str, Any]:
             "it was running when this node stopped; if no other node continues it: greedw resume "
             f"{state.spec.id}"
         )
-    name = INTERRUPTED if is_interrupted else state.phase.value
-    entry: dict[str, Any] = msgspec.to_builtins(job_status(state.spec, name, state, {}, reason))
-    return entry
+    stage = JobStage.INTERRUPTED if is_interrupted else JobStage(state.phase)
+    return job_status(state.spec, stage, state, {}, reason)

@@ -6,6 +6,7 @@ from math import isfinite, sqrt
 from typing import Final, Self
 
 import msgspec
+from msgspec.structs import replace
 
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.kinds import is_benchmark, is_pagerank
@@ -184,10 +185,10 @@ class RoundTotals(msgspec.Struct, dict=True):
                 self.sent_bytes += report.sent_bytes
 
     def snapshot(self) -> Self:
-        """Update ``work`` and ``losses`` to the latest round and return the totals."""
+        """Update ``work`` and ``losses`` to the latest round and return a copy of the totals."""
         self.work = self._times.breakdown()
         self._update_smoothed_loss()
-        return self
+        return replace(self, losses=dict(self.losses))
 
     def _add_to_windows(
         self, spec: JobSpec, reports: Sequence[RoundReport], losses: Sequence[tuple[float, float]]

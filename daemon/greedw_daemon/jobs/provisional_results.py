@@ -15,9 +15,8 @@ Rules:
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from greedw_daemon.checkpoints.store import NO_LINEAGE, CheckpointStore
@@ -37,10 +36,8 @@ from greedw_p2p.log.history import JobRecord
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.node.reporting.report import job_status
+from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.snapshot import Snapshot
-
-BUSY_STATES: Final = frozenset({"preparing", "running", "waiting"})
-FINISHED: Final = JobPhase.FINISHED.value
 
 POLL_INTERVAL_S: Final = 0.05
 
@@ -118,7 +115,7 @@ class ProvisionalResults:
             if published is not None and published[1] != checkpoint.state:
                 self._feed.record(Severity.WARNING, "result replaced", job=job.spec.id)
 
-    def overlay_status(self, jobs: list[dict[str, Any]], name: str) -> list[dict[str, Any]]:
+    def overlay_status(self, jobs: list[JobStatus], name: str) -> list[JobStatus]:
         """Overlay the provisional results on the job list of this node's status.
 
         ``name`` is the name of this node.
@@ -126,11 +123,9 @@ class ProvisionalResults:
         if (
             self._newest_job in self._published_results
         ):  # version 0.2 could finish a job outside the log
-            jobs = sorted(
-                jobs, key=lambda j: (j["state"] in BUSY_STATES, j["id"] == self._newest_job)
-            )
+            jobs = sorted(jobs, key=lambda j: (j.state.is_busy, j.id == self._newest_job))
         return [
-            self._provisional_status(j, name) if j["id"] in self._published_results else j
+            self._provisional_status(j, name) if j.id in self._published_results else j
             for j in jobs
         ]
 
@@ -142,7 +137,7 @@ class ProvisionalResults:
         """
 
         def is_settled() -> bool:
-            is_busy = any(self._state_of(job) in BUSY_STATES for job in self._published_results)
+            is_busy = any(self._state_of(job).is_busy for job in self._published_results)
             return not is_busy or bool(self._node.submission_blocker(monotonic_us()))
 
         timeout_s = STATE_TRANSFER_TIMEOUT_S + self._node.transfer_allowance_s
@@ -154,9 +149,9 @@ class ProvisionalResults:
         Raises:
             DaemonError: the log did not mark the job as finished.
         """
-        if job in self._published_results and self._state_of(job) in BUSY_STATES:
+        if job in self._published_results and self._state_of(job).is_busy:
             await self.wait_for_commit()
-        if job in self._published_results and self._state_of(job) != FINISHED:
+        if job in self._published_results and self._state_of(job) is not JobStage.FINISHED:
             raise DaemonError(
                 f"job {job} is finished only on this machine: the members have not committed its "
                 "last rounds",
@@ -167,31 +162,32 @@ class ProvisionalResults:
         """Cancel the tasks that are saving results."""
         await self._tasks.close()
 
-    def _provisional_status(self, job: dict[str, Any], name: str) -> dict[str, Any]:
-        finished, state = self._published_results[job["id"]]
-        if job["state"] == FINISHED:
-            differs = any(digest != state.hex() for digest in job["digests"].values())
-            return job | {"reason": _RESULT_DIFFERS_REASON} if differs else job
-        is_busy = job["state"] in BUSY_STATES
+    def _provisional_status(self, job: JobStatus, name: str) -> JobStatus:
+        finished, state = self._published_results[job.id]
+        if job.state is JobStage.FINISHED:
+            differs = any(digest != state.hex() for digest in job.digests.values())
+            return replace(job, reason=_RESULT_DIFFERS_REASON) if differs else job
+        is_busy = job.state.is_busy
         reason = (
-            f"{_LOCAL_ONLY_REASON}: on the other machines the job is {job['state']} after round "
-            f"{job['round']:,}"
+            f"{_LOCAL_ONLY_REASON}: on the other machines the job is {job.state} after round "
+            f"{job.round:,}"
         )
         if is_busy:
             reason = (
-                f"{_TRANSFER_PENDING_REASON}: {job['reason']}"
-                if job["reason"]
+                f"{_TRANSFER_PENDING_REASON}: {job.reason}"
+                if job.reason
                 else _TRANSFER_PENDING_REASON
             )
-        status = job_status(finished.spec, FINISHED, finished, {name: state.hex()}, reason)
-        entry: dict[str, Any] = msgspec.to_builtins(replace(status, handing_over=is_busy))
-        outdated = {skip["text"] for skip in job["skips"]}
-        warnings = [warning for warning in job["warnings"] if warning not in outdated]
-        return entry | {"warnings": [*warnings, *status.warnings], "ways": job["ways"]}
+        status = job_status(finished.spec, JobStage.FINISHED, finished, {name: state.hex()}, reason)
+        outdated = {skip.text for skip in job.skips}
+        warnings = [warning for warning in job.warnings if warning not in outdated]
+        return replace(
+            status, handing_over=is_busy, warnings=(*warnings, *status.warnings), ways=job.ways
+        )
 
     async def _save(self, report: SoloJobFinished, snapshot: Snapshot) -> None:
         spec, ledger = report.job.spec, self._node.ledger
-        if ledger is None or self._state_of(spec.id) not in BUSY_STATES:
+        if ledger is None or not self._state_of(spec.id).is_busy:
             return
         if (running := ledger.running_job) is not None and running.spec.id == spec.id:
             # The worker knows only its last segment; skipped rounds are recorded in the log.
@@ -202,10 +198,11 @@ class ProvisionalResults:
         try:
             checkpoint = Checkpoint(entry, view, digest, None)
             await asyncio.to_thread(self._store.write_provisional, checkpoint, snapshot)
-            if self._state_of(spec.id) in BUSY_STATES:
+            if self._state_of(spec.id).is_busy:
                 committed_rounds = self._history.completed_rounds(spec.id, self._node.records())
                 await self._metrics_log.write_provisional(report, committed_rounds)
-            if self._state_of(spec.id) not in {*BUSY_STATES, FINISHED}:
+            stage = self._state_of(spec.id)
+            if not stage.is_busy and stage is not JobStage.FINISHED:
                 await asyncio.to_thread(self._store.drop_provisional, spec.id)
                 return
         except CheckpointError as error:
@@ -213,7 +210,7 @@ class ProvisionalResults:
             # the user.
             log.info("cannot save provisional result", job=spec.id, reason=str(error))
             return
-        if self._state_of(spec.id) in BUSY_STATES:
+        if self._state_of(spec.id).is_busy:
             self._publish(report.job, digest)
 
     def _publish(self, job: JobState, state: StateDigest) -> None:
@@ -225,9 +222,10 @@ class ProvisionalResults:
         self._history.update([JobRecord(replace(job, reason=reason), None)])
         self._feed.record(Severity.INFO, "job trained", job=job.spec.id, round=job.next_round)
 
-    def _state_of(self, job: JobId) -> str:
-        """Return a job's state according to the log, or an empty string if it is unknown."""
-        return next((j.state for j in self._node.jobs(monotonic_us()) if j.id == job), "")
+    def _state_of(self, job: JobId) -> JobStage:
+        """Return a job's state according to the log; an unknown job counts as interrupted."""
+        jobs = self._node.jobs(monotonic_us())
+        return next((j.state for j in jobs if j.id == job), JobStage.INTERRUPTED)
 
 
 async def _wait_until(condition: Callable[[], bool], deadline_us: int) -> None:

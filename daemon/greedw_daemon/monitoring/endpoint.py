@@ -12,10 +12,10 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from importlib.metadata import version
 from socketserver import TCPServer, ThreadingMixIn
-from typing import Any, Final
+from typing import Final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 from wsgiref.types import StartResponse, WSGIEnvironment
 
@@ -25,6 +25,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 
+from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.events.feed import EVENTS_KEPT, EventFeed
 from greedw_daemon.monitoring.metrics import METRICS, WORKER_LOST, MetricKind, MetricsSnapshot
 from greedw_daemon.network.port_holder import port_in_use
@@ -80,7 +81,7 @@ class MetricsEndpoint(Collector):
         self._worker_losses = 0
         self._server: WSGIServer | None = None
 
-    def update(self, status: Mapping[str, Any] | None, tasks: int) -> None:
+    def update(self, status: DaemonStatus | None, tasks: int) -> None:
         """Publish the newest status, or None if there is none; it must not be mutated later.
 
         ``tasks`` is the number of tasks in the event loop.

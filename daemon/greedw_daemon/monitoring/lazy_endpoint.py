@@ -1,9 +1,9 @@
 """Optional metrics: the Prometheus client is imported only if enabled, to save time and memory."""
 
 import asyncio
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.events.feed import EventFeed
 from greedw_p2p.config import Address
 
@@ -31,7 +31,7 @@ class Metrics:
         self._endpoint = endpoint
         return address
 
-    def update(self, status: Mapping[str, Any] | None) -> None:
+    def update(self, status: DaemonStatus | None) -> None:
         """Publish the newest status, or None while the daemon is in no cluster."""
         if self._endpoint is not None:
             self._endpoint.update(status, len(asyncio.all_tasks()))

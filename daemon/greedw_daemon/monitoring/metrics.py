@@ -10,9 +10,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from math import nan
-from typing import Any, Final
+from typing import Final
 
-from greedw_p2p.node.status import NodeState
+from greedw_daemon.control.status import DaemonStatus
+from greedw_p2p.node.status import JobStage, JobStatus, NodeState
 
 MEMBER_STATES: Final = (
     "alive", "leaving", "suspected", "indirect", "unknown", "failed", "restarted", "apart", "left",
@@ -40,7 +41,7 @@ class MetricsSnapshot:
     the number of tasks in the event loop.
     """
 
-    status: Mapping[str, Any] | None = None
+    status: DaemonStatus | None = None
     events: Mapping[str, int] = field(default_factory=dict[str, int])
     worker_losses: int = 0
     tasks: int = 0
@@ -69,7 +70,7 @@ class Metric:
 
 
 def _of_status(
-    read: Callable[[Mapping[str, Any]], float], missing: float
+    read: Callable[[DaemonStatus], float], missing: float
 ) -> Callable[[MetricsSnapshot], Values]:
     def values(snapshot: MetricsSnapshot) -> Values:
         return {"": missing if snapshot.status is None else read(snapshot.status)}
@@ -78,12 +79,12 @@ def _of_status(
 
 
 def _of_job(
-    read: Callable[[Mapping[str, Any]], float | None],
+    read: Callable[[JobStatus], float | None],
 ) -> Callable[[MetricsSnapshot], Values]:
     """Return a reader for the newest job; it gives NaN if there is no job or no value."""
 
-    def value(status: Mapping[str, Any]) -> float:
-        found = read(status["jobs"][-1]) if status["jobs"] else None
+    def value(status: DaemonStatus) -> float:
+        found = read(status.jobs[-1]) if status.jobs else None
         return nan if found is None else found
 
     return _of_status(value, nan)
@@ -91,17 +92,13 @@ def _of_job(
 
 def _program_metrics(snapshot: MetricsSnapshot) -> Values:
     """Return the values of the newest job's ``metrics()``."""
-    jobs = () if snapshot.status is None else snapshot.status["jobs"]
-    metrics: Mapping[str, float | None] = jobs[-1]["metrics"] if jobs else {}
+    jobs = () if snapshot.status is None else snapshot.status.jobs
+    metrics: Mapping[str, float | None] = jobs[-1].metrics if jobs else {}
     return {name: nan if value is None else value for name, value in metrics.items()}
 
 
-def _total(name: str, scale: float = 1.0) -> Callable[[MetricsSnapshot], Values]:
-    return _of_status(lambda status: scale * status["totals"][name], 0.0)
-
-
 def _members(snapshot: MetricsSnapshot) -> Values:
-    states = [] if snapshot.status is None else [m["state"] for m in snapshot.status["members"]]
+    states = [] if snapshot.status is None else [m.state for m in snapshot.status.members]
     return {state: states.count(state) for state in MEMBER_STATES}
 
 
@@ -109,27 +106,27 @@ def _phases(snapshot: MetricsSnapshot) -> Values:
     """Return the total seconds in each of the three consecutive phases of a round."""
     if snapshot.status is None:
         return dict.fromkeys(("compute", "wait", "transfer"), 0.0)
-    totals = snapshot.status["totals"]
+    totals = snapshot.status.totals
     return {
-        "compute": _S_PER_US * totals["compute_us"],
-        "wait": _S_PER_US * totals["wait_us"],
-        "transfer": _S_PER_US * (totals["transfer_us"] - totals["wait_us"]),
+        "compute": _S_PER_US * totals.compute_us,
+        "wait": _S_PER_US * totals.wait_us,
+        "transfer": _S_PER_US * (totals.transfer_us - totals.wait_us),
     }
 
 
-def _is_leader(status: Mapping[str, Any]) -> bool:
-    return any(member["is_self"] and member["is_leader"] for member in status["members"])
+def _is_leader(status: DaemonStatus) -> bool:
+    return any(member.is_self and member.is_leader for member in status.members)
 
 
-def _checkpoint_age_s(status: Mapping[str, Any]) -> float:
-    checkpoint = status["checkpoint"]
-    if checkpoint is None or checkpoint["job"] is None:
+def _checkpoint_age_s(status: DaemonStatus) -> float:
+    checkpoint = status.checkpoint
+    if checkpoint is None or checkpoint.job is None:
         return nan
-    return _S_PER_MS * float(checkpoint["age_ms"])
+    return _S_PER_MS * float(checkpoint.age_ms)
 
 
-def _is_checkpoint_failing(status: Mapping[str, Any]) -> bool:
-    return status["checkpoint"] is not None and bool(status["checkpoint"]["error"])
+def _is_checkpoint_failing(status: DaemonStatus) -> bool:
+    return status.checkpoint is not None and bool(status.checkpoint.error)
 
 
 METRICS: Final = (
@@ -144,13 +141,13 @@ METRICS: Final = (
         "greedw_quorum_members",
         MetricKind.GAUGE,
         "Members that must be reachable for the cluster to make progress.",
-        _of_status(lambda status: status["quorum"], 0),
+        _of_status(lambda status: status.quorum, 0),
     ),
     Metric(
         "greedw_frozen",
         MetricKind.GAUGE,
         "1 while this node cannot reach a quorum and therefore cannot commit entries.",
-        _of_status(lambda status: status["state"] == NodeState.FROZEN, 0),
+        _of_status(lambda status: status.state is NodeState.FROZEN, 0),
     ),
     Metric(
         "greedw_leader",
@@ -162,31 +159,31 @@ METRICS: Final = (
         "greedw_job_running",
         MetricKind.GAUGE,
         "1 while a job runs; 0 otherwise, including while it waits.",
-        _of_status(lambda s: bool(s["jobs"]) and s["jobs"][-1]["state"] == "running", 0),
+        _of_status(lambda s: bool(s.jobs) and s.jobs[-1].state is JobStage.RUNNING, 0),
     ),
     Metric(
         "greedw_job_round",
         MetricKind.GAUGE,
         "Completed rounds of the newest job.",
-        _of_job(lambda job: job["round"]),
+        _of_job(lambda job: job.round),
     ),
     Metric(
         "greedw_job_rounds",
         MetricKind.GAUGE,
         "Total rounds of the newest job.",
-        _of_job(lambda job: job["rounds"]),
+        _of_job(lambda job: job.rounds),
     ),
     Metric(
         "greedw_job_loss",
         MetricKind.GAUGE,
         "Mean loss of the newest round; for PageRank, the change of the ranks.",
-        _of_job(lambda job: job["loss"]),
+        _of_job(lambda job: job.loss),
     ),
     Metric(
         "greedw_job_accuracy_ratio",
         MetricKind.GAUGE,
         "Accuracy on held-out samples in the newest evaluation, from 0 to 1.",
-        _of_job(lambda job: job["accuracy"]),
+        _of_job(lambda job: job.accuracy),
     ),
     Metric(
         "greedw_job_metric",
@@ -199,13 +196,13 @@ METRICS: Final = (
         "greedw_rounds",
         MetricKind.COUNTER,
         "Rounds that this node has committed.",
-        _total("rounds"),
+        _of_status(lambda status: status.totals.rounds, 0),
     ),
     Metric(
         "greedw_samples",
         MetricKind.COUNTER,
         "Samples in the committed rounds, summed over all nodes.",
-        _total("samples"),
+        _of_status(lambda status: status.totals.samples, 0),
     ),
     Metric(
         "greedw_phase_seconds",
@@ -218,7 +215,7 @@ METRICS: Final = (
         "greedw_sent_bytes",
         MetricKind.COUNTER,
         "Bytes of partial sums and results that this node sent.",
-        _total("sent_bytes"),
+        _of_status(lambda status: status.totals.sent_bytes, 0),
     ),
     Metric(
         "greedw_checkpoint_age_seconds",

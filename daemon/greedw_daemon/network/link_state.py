@@ -6,12 +6,12 @@ reports the link state under /sys/class/net.
 
 import errno
 import ipaddress
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from greedw_daemon.system.interfaces import INTERFACES, all_addresses
-from greedw_p2p.node.status import HealthWarning
+from greedw_p2p.node.status import HealthWarning, MemberStatus
 
 SUBJECT: Final = "network"
 
@@ -20,7 +20,7 @@ _RESUME_HINT: Final = "greedwd resumes automatically once the other members are 
 
 
 def link_warnings(
-    host: str, members: Iterable[Mapping[str, Any]], interfaces: Path = INTERFACES
+    host: str, members: Iterable[MemberStatus], interfaces: Path = INTERFACES
 ) -> Iterator[HealthWarning]:
     """Yield health warnings about the local link while any member is unreachable.
 
@@ -29,7 +29,7 @@ def link_warnings(
         members: the member list from the node's status.
         interfaces: the sysfs directory of network interfaces.
     """
-    has_unreachable = any(m["state"] not in _REACHABLE_STATES for m in members if not m["is_self"])
+    has_unreachable = any(m.state not in _REACHABLE_STATES for m in members if not m.is_self)
     if not has_unreachable or ipaddress.ip_address(host).is_loopback:
         return
     interface_name = _interface_of(host)

@@ -5,29 +5,29 @@ while the peers that it dialed are alive. When they fail, the remaining members 
 may lose the quorum.
 """
 
-from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from collections.abc import Iterable
+from typing import Final
 
 from greedw_daemon.network.addresses import is_loopback, parse_listen
 from greedw_p2p.config import Member
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.invitation import Invitation
+from greedw_p2p.node.status import NodeStatus
 
 _LISTEN: Final = "greedwd --listen 0.0.0.0, or listen = '0.0.0.0' in greedw.toml"
 LISTEN_HINT: Final = f"restart the daemon on an address that the other members can reach: {_LISTEN}"
 LOOPBACK_ONLY: Final = "its address is reachable only from this machine"
 
 
-def is_loopback_only(status: Mapping[str, Any], contacts: Iterable[Member]) -> bool:
+def is_loopback_only(status: NodeStatus, contacts: Iterable[Member]) -> bool:
     """Return whether this node advertises a loopback address to remote members.
 
     Args:
         status: this node's status.
         contacts: the members known at startup, which are the only ones known until admission.
     """
-    own, *members = (
-        parse_listen(each["address"], "address")[0] for each in (status, *status["members"])
-    )
+    own = parse_listen(status.address, "address")[0]
+    members = (parse_listen(member.address, "address")[0] for member in status.members)
     return _is_loopback_only(own, (*members, *(contact.address.host for contact in contacts)))
 
 

@@ -13,11 +13,13 @@ from ipaddress import ip_address
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.configuration.settings import Settings
 from greedw_daemon.configuration.sources import RawSetting, handle_settings
 from greedw_daemon.control.server import ControlServer
+from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.network.addresses import is_local_address, missing_address
 from greedw_daemon.network.link_state import link_warnings
@@ -30,7 +32,7 @@ from greedw_daemon.system.notify import Notifier
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import HealthWarning, NodeState
+from greedw_p2p.node.status import HealthWarning, NodeState, NodeStatus
 
 POLL_INTERVAL_S: Final = 0.5
 _REPLY_DELAY_S: Final = 0.1
@@ -62,15 +64,15 @@ def address_warning(settings: Settings) -> HealthWarning | None:
     return None
 
 
-def connection_warnings(status: Mapping[str, Any], settings: Settings) -> tuple[HealthWarning, ...]:
+def connection_warnings(status: NodeStatus, settings: Settings) -> tuple[HealthWarning, ...]:
     """Return health warnings about this machine's link state or a missing address.
 
     ``status`` is this node's status; its member list shows whether any member is unreachable.
     """
-    host = str(status["address"]).rpartition(":")[0].strip("[]")
+    host = status.address.rpartition(":")[0].strip("[]")
     # An advertised address may belong to a port-forwarding router and not to any local interface.
     may_be_lost = settings.advertise is None or is_local_address(host)
-    found = tuple(link_warnings(host, status["members"])) if may_be_lost else ()
+    found = tuple(link_warnings(host, status.members)) if may_be_lost else ()
     missing = None if found else address_warning(settings)
     return found if missing is None else (missing,)
 
@@ -143,9 +145,9 @@ class AddressWaiter:
     async def _call(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
         match name:
             case "status":
-                answer = self._status()
+                answer: dict[str, Any] = msgspec.to_builtins(self._status())
             case "jobs":
-                answer = {"jobs": self._status()["jobs"]}
+                answer = {"jobs": msgspec.to_builtins(self._status().jobs)}
             case "burden":
                 answer = {"burden": None}
             case "settings":
@@ -164,7 +166,7 @@ class AddressWaiter:
                 )
         return {"schema": _SCHEMA} | answer
 
-    def _status(self) -> dict[str, Any]:
+    def _status(self) -> DaemonStatus:
         """Return the status of a node that is currently not a member or is in no cluster."""
         record = self._directory.cluster()
         address = str(Address(*self.settings.listen))
@@ -173,15 +175,14 @@ class AddressWaiter:
         )
         if record is not None:
             pause = "this machine is waiting for its address"
-            status |= {"state": NodeState.JOINING.value, "cluster": record.name, "pause": pause}
-        return status | {
-            "concerns": msgspec.to_builtins(connection_warnings(status, self.settings)),
-            "pid": os.getpid(),
-            "version": version("greedw-p2p"),
-            "build": installation_of_process().running,
-            "listening": address,
-            "insecure": self.settings.insecure,
-            "cut_off": False,
-            "prepared": record is not None,
-            "last_event": None,
-        }
+            status = replace(status, state=NodeState.JOINING, cluster=record.name, pause=pause)
+        return replace(
+            status,
+            concerns=connection_warnings(status, self.settings),
+            pid=os.getpid(),
+            version=version("greedw-p2p"),
+            build=installation_of_process().running,
+            listening=address,
+            insecure=self.settings.insecure,
+            has_cluster=record is not None,
+        )

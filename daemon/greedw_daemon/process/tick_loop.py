@@ -6,7 +6,7 @@ Otherwise an exception would end the loop, leaving a daemon that looks healthy b
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from greedw_daemon.monitoring.lazy_endpoint import Metrics
 from greedw_daemon.system.clock import boot_time_s
@@ -91,7 +91,7 @@ class TickLoop:
     def _publish_status(self) -> None:
         """Publish the node's status to the service manager and the metrics."""
         runtime = self._runtime()
-        status: dict[str, Any] | None = None if runtime is None else runtime.status()
+        status = None if runtime is None else runtime.status()
         self._metrics.update(status)
         if status is None:
             self._notifier.status("not in a cluster yet: greedw init, or greedw join TOKEN")

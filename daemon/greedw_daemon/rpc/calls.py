@@ -89,11 +89,13 @@ class NodeCalls:
 
     async def _measurements(self, arguments: dict[str, Any]) -> dict[str, Any]:
         job, after = str(arguments.get("job") or ""), integer_argument(arguments, "after", -1)
-        return {"rounds": self._require_runtime().measurements(job, after)}
+        return {"rounds": msgspec.to_builtins(self._require_runtime().measurements(job, after))}
 
     async def _printed(self, arguments: dict[str, Any]) -> dict[str, Any]:
         job, after = str(arguments.get("job") or ""), integer_argument(arguments, "after", 0)
-        return self._require_runtime().submissions.output_after(job, after)
+        return dict(
+            msgspec.to_builtins(self._require_runtime().submissions.output_after(job, after))
+        )
 
     async def _explain(self, arguments: dict[str, Any]) -> dict[str, Any]:
         node = arguments.get("node")
@@ -117,7 +119,7 @@ class NodeCalls:
         """Test the links to all connected peers, or only to the named peer."""
         runtime, requested_node = self._require_runtime(), arguments.get("node")
         # Use the status's names, which add an id prefix when two machines have the same name.
-        status_names = {member["id"]: str(member["name"]) for member in runtime.status()["members"]}
+        status_names = {member.id: member.name for member in runtime.status().members}
         names = {
             peer.node: status_names.get(peer.node, peer.name) for peer in runtime.mesh.members()
         }

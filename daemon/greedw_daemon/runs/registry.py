@@ -7,14 +7,13 @@ import time
 from collections.abc import Callable, Container, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.runs.directory import DIRECTORY, RunDirectory
-from greedw_daemon.runs.status import run_statuses
+from greedw_daemon.runs.status import RunStatus, run_statuses
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.config import Member
@@ -24,6 +23,7 @@ from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.log.history import RunState, RunSummary
 from greedw_p2p.node.core import Node
+from greedw_p2p.node.status import JobStatus
 from greedw_p2p.wire.messages import GetHistory, HistoryUpdate, RunMessage, StopScript
 
 _SCAN_TICKS: Final = 4
@@ -85,13 +85,12 @@ class RunRegistry:
             case StopScript(run):
                 self._tasks.start(self._stop_for_peer(run), f"stop {run}")
 
-    def statuses(self, jobs: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    def statuses(self, jobs: Sequence[JobStatus]) -> tuple[RunStatus, ...]:
         """Return the status entries of the runs, given those of the jobs."""
         order = {state.spec.id: n for n, state in enumerate(self._history.states())}
-        jobs = sorted(jobs, key=lambda job: order.get(job["id"], len(order)))
+        jobs = sorted(jobs, key=lambda job: order.get(job.id, len(order)))
         peers = {peer.node for peer in self._peers()}
-        runs = run_statuses(self._history.runs.values(), jobs, self._me.node, peers)
-        return [msgspec.to_builtins(run) for run in runs]
+        return tuple(run_statuses(self._history.runs.values(), jobs, self._me.node, peers))
 
     def jobs_of(self, run: JobId) -> list[JobState]:
         """Return the jobs of a run that have left the queue, oldest first."""

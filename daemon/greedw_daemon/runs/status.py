@@ -1,16 +1,12 @@
 """The life cycle of a run, derived from the state of its script and that of its newest job."""
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Final
 
 import msgspec
 
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.log.history import RunState, RunSummary
-
-ACTIVE_JOB_STATES: Final = frozenset({"preparing", "queued", "running", "waiting"})
-
-_Job = Mapping[str, Any]
+from greedw_p2p.node.status import JobStage, JobStatus
 
 
 class RunStatus(msgspec.Struct, frozen=True):
@@ -38,14 +34,14 @@ class RunStatus(msgspec.Struct, frozen=True):
 
 
 def run_statuses(
-    runs: Collection[RunSummary], jobs: Sequence[_Job], me: NodeId, peers: Collection[NodeId]
+    runs: Collection[RunSummary], jobs: Sequence[JobStatus], me: NodeId, peers: Collection[NodeId]
 ) -> list[RunStatus]:
     """Describe the runs, oldest first, except those that are closed and have no job.
 
     ``jobs`` are status entries, in which ended jobs are in order. ``peers`` are connected.
     """
-    newest = {job["run"] or job["id"]: job for job in sorted(jobs, key=_is_active)}
-    known = {None, *(job["id"] for job in jobs)}
+    newest = {job.run or job.id: job for job in sorted(jobs, key=_is_active)}
+    known = {None, *(job.id for job in jobs)}
     commands = {run.id: run.command for run in runs}
     statuses: list[RunStatus] = []
     for run in sorted(runs, key=lambda run: (run.started_s, run.id)):
@@ -57,8 +53,8 @@ def run_statuses(
             continue
         state, is_local, waits_for = _state_of(run, job), run.origin == me, ""
         needs_job = job is None or (
-            not (_is_active(job) or job["state"] == "finished")
-            or (run.lost_after is not None and job["id"] == run.job)
+            not (_is_active(job) or job.state is JobStage.FINISHED)
+            or (run.lost_after is not None and job.id == run.job)
         )
         if state is RunState.INTERRUPTED:
             command = "greedw resume" if needs_job else "greedw run --attach"
@@ -71,45 +67,45 @@ def run_statuses(
             ]
             waits_for = "; and for ".join(filter(None, waits))
         identity = run.id, state, run.command, run.machine, is_local, run.started_s
-        job_id = None if job is None else job["id"]
+        job_id = None if job is None else job.id
         statuses.append(RunStatus(*identity, job_id, waits_for, run.is_closed, needs_job))
     return statuses
 
 
-def _is_active(job: _Job) -> bool:
-    return job["state"] in ACTIVE_JOB_STATES
+def _is_active(job: JobStatus) -> bool:
+    return not job.state.has_ended
 
 
-def _state_of(run: RunSummary, job: _Job | None) -> RunState:
+def _state_of(run: RunSummary, job: JobStatus | None) -> RunState:
     if run.state is RunState.RUNNING:
-        if job is None or job["state"] == "preparing":
+        if job is None or job.state is JobStage.PREPARING:
             return RunState.STARTING
-        if job["state"] == "queued":
+        if job.state is JobStage.QUEUED:
             return RunState.QUEUED
         return RunState.RUNNING if _is_active(job) else RunState.FINISHING
     if run.is_closed:
         return RunState.STOPPED if run.state is RunState.INTERRUPTED else run.state
     # Another machine may have resumed the training, or the job has outlived a stop.
     if job is not None and (
-        _is_active(job) or (job["id"] != run.job and job["state"] == "finished")
+        _is_active(job) or (job.id != run.job and job.state is JobStage.FINISHED)
     ):
         return RunState.INTERRUPTED
     return run.state
 
 
-def _wait_of(job: _Job, jobs: Sequence[_Job], commands: Mapping[JobId, str]) -> str:
-    if job["state"] == "queued":
-        started = (one for one in jobs if _is_active(one) and one["state"] != "preparing")
-        earlier = [one for one in started if (one["position"] or 0) < job["position"]]
+def _wait_of(job: JobStatus, jobs: Sequence[JobStatus], commands: Mapping[JobId, str]) -> str:
+    if job.state is JobStage.QUEUED:
+        started = (one for one in jobs if _is_active(one) and one.state is not JobStage.PREPARING)
+        earlier = [one for one in started if (one.position or 0) < (job.position or 0)]
         if not earlier:
             return "its turn in the queue"
-        ahead = max(earlier, key=lambda one: one["position"] or 0)
-        command = f" ({commands[ahead['run']]})" if ahead["run"] in commands else ""
-        return f"{ahead['run'] or ahead['id']}{command}, which is ahead of it in the queue"
-    if job["state"] == "preparing":
-        return "the members to load the script" + (f" ({job['reason']})" if job["reason"] else "")
-    if job["state"] == "waiting":
-        return f"the cluster: {job['reason']}"
-    if job["waits_for"]:
-        return f"{job['waits_for']} (see greedw clean, and the setting free-disk)"
+        ahead = max(earlier, key=lambda one: one.position or 0)
+        command = f" ({commands[ahead.run]})" if ahead.run and ahead.run in commands else ""
+        return f"{ahead.run or ahead.id}{command}, which is ahead of it in the queue"
+    if job.state is JobStage.PREPARING:
+        return "the members to load the script" + (f" ({job.reason})" if job.reason else "")
+    if job.state is JobStage.WAITING:
+        return f"the cluster: {job.reason}"
+    if job.waits_for:
+        return f"{job.waits_for} (see greedw clean, and the setting free-disk)"
     return ""

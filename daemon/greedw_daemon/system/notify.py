@@ -4,7 +4,10 @@ import contextlib
 import os
 import socket
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from greedw_p2p.node.status import NodeStatus
 
 _STATUS_CHARS_MAX: Final = 200
 
@@ -82,11 +85,11 @@ def _watchdog_s(environment: Mapping[str, str]) -> float | None:
     return int(interval_us) / 1e6
 
 
-def status_line(status: Mapping[str, Any]) -> str:
+def status_line(status: "NodeStatus") -> str:
     """Return a node's status as the line that the service manager shows."""
-    alive = sum(1 for member in status["members"] if member["state"] == "alive")
-    line = f"{status['state']}, {alive} of {len(status['members'])} members"
-    if status["jobs"]:
-        job = status["jobs"][-1]
-        line += f", {job['id']} {job['state']}, round {job['round']} of {job['rounds']}"
+    alive = sum(1 for member in status.members if member.state == "alive")
+    line = f"{status.state}, {alive} of {len(status.members)} members"
+    if status.jobs:
+        job = status.jobs[-1]
+        line += f", {job.id} {job.state}, round {job.round} of {job.rounds}"
     return line

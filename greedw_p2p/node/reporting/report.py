@@ -24,6 +24,7 @@ from greedw_p2p.node.reporting.topology import topology_status
 from greedw_p2p.node.stats.stall_reason import stall_advice
 from greedw_p2p.node.status import (
     EfficiencyStatus,
+    JobStage,
     JobStatus,
     LiveStatus,
     ModeStatus,
@@ -259,7 +260,7 @@ def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobS
         if refusers := submission.refusers(spec.id):
             reason = "; ".join(filter(None, (f"{', '.join(refusers)} cannot run it", reason)))
         queued = waiting.pop(spec.id, None)
-        status = job_status(spec, "preparing", None, {}, reason)
+        status = job_status(spec, JobStage.PREPARING, None, {}, reason)
         starting.append(msgspec.structs.replace(status, position=queued and queued.position))
     return (*jobs[:-1], *waiting.values(), *jobs[-1:], *starting)
 
@@ -269,14 +270,19 @@ def _waiting_jobs(context: Context, submission: JobSubmission) -> dict[JobId, Jo
     jobs: dict[JobId, JobStatus] = {}
     waiting = context.queue if context.ledger is None else context.ledger.waiting_jobs
     for position, job in enumerate(waiting, start=1):
-        state, reason = "queued", f"position {position} in the queue"
+        state, reason = JobStage.QUEUED, f"position {position} in the queue"
         if not job.is_replicated:
             progress = submission.describe_progress(job.spec.id)
-            state, reason = "preparing", progress or "the members are storing it for the queue"
+            state, reason = (
+                JobStage.PREPARING,
+                progress or "the members are storing it for the queue",
+            )
         status = job_status(job.spec, state, None, {}, reason)
         jobs[job.spec.id] = msgspec.structs.replace(status, position=position)
     for spec in submission.queue_requests.specs:
-        jobs.setdefault(spec.id, job_status(spec, "preparing", None, {}, "it is being queued"))
+        jobs.setdefault(
+            spec.id, job_status(spec, JobStage.PREPARING, None, {}, "it is being queued")
+        )
     return jobs
 
 
@@ -288,9 +294,9 @@ def _job(
     # A stalled non-member does not stall the job.
     is_waiting = running and bool(pause) and context.is_member
     digests = state_digests(context) if newest else context.final_digests.get(state.spec.id, {})
-    name = "waiting" if is_waiting else state.phase.value
+    stage = JobStage.WAITING if is_waiting else JobStage(state.phase)
     reason = pause if is_waiting else state.reason or (progress if running else "")
-    status = job_status(state.spec, name, state, digests, reason)
+    status = job_status(state.spec, stage, state, digests, reason)
     if not newest or not running:
         return status
     ways, live = _mode_status(context, state.spec), _live_status(context, state)
@@ -334,14 +340,14 @@ def _mode_status(context: Context, spec: JobSpec) -> ModeStatus | None:
 
 
 def job_status(
-    spec: JobSpec, name: str, state: JobState | None, digests: dict[str, str], reason: str
+    spec: JobSpec, stage: JobStage, state: JobState | None, digests: dict[str, str], reason: str
 ) -> JobStatus:
     """Describe a job; ``state`` is None until the job is in the log."""
     skips = () if state is None else tuple(_skips(state))
     return JobStatus(
         id=spec.id,
         kind=spec.kind,
-        state=name,
+        state=stage,
         round=0 if state is None else state.next_round,
         rounds=spec.rounds,
         epochs=spec.epochs,

@@ -91,5 +91,5 @@ def test_default_job_is_the_running_one_or_else_the_only_active_one(make_job: Ma
 
 
 def test_data_description_is_shown_below_the_job(make_job: Callable[..., JobStatus]) -> None:
-    job = make_job(about=("24 texts in 2 classes", "a note"), reason="stopped by a user")
+    job = make_job(data_description=("24 texts in 2 classes", "a note"), reason="stopped by a user")
     assert job_lines([job])[2:] == ["  24 texts in 2 classes", "  stopped by a user"]

@@ -1,0 +1,32 @@
+"""The daemon's status: that of its node, with the values that only the daemon knows."""
+
+import msgspec
+
+from greedw_daemon.history.totals import RoundTotals
+from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.node.status import NodeStatus
+
+
+class DaemonStatus(NodeStatus, frozen=True, kw_only=True):
+    """The reply to the ``status`` call.
+
+    Every new field needs a default, because commands also read the status of older daemons.
+    """
+
+    phase: str = "idle"
+    """The phase of the current all-reduce."""
+
+    totals: RoundTotals = msgspec.field(default_factory=RoundTotals)
+    state_bytes: int = 0
+    runs: tuple[RunStatus, ...] = ()
+    pid: int = 0
+    version: str = ""
+    build: str = ""
+    """The digest of the running code; empty if the daemon is too old to report it."""
+
+    listening: str = ""
+    insecure: bool = False
+    is_loopback_only: bool = msgspec.field(default=False, name="cut_off")
+    """Whether this node advertises a loopback address to members on other machines."""
+
+    has_cluster: bool = msgspec.field(default=True, name="prepared")
