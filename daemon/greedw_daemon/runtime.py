@@ -6,11 +6,11 @@ The components post events to the state machine and perform the effects that it 
 import asyncio
 import math
 import random
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import msgspec
+from msgspec.structs import asdict, replace
 
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.checkpoints.writer import CheckpointWriter
@@ -18,6 +18,7 @@ from greedw_daemon.cluster.boot import read_boot
 from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, ClusterRecord, StateDir
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.control.removals import Removals
+from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.data_plane.sampler import TrafficSampler
 from greedw_daemon.datasets.resolver import DataSetResolver
@@ -28,7 +29,7 @@ from greedw_daemon.history.totals import RoundTotals
 from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.programs import ProgramDistributor
-from greedw_daemon.jobs.provisional_results import BUSY_STATES, ProvisionalResults
+from greedw_daemon.jobs.provisional_results import ProvisionalResults
 from greedw_daemon.jobs.snapshots import find_checkpoint
 from greedw_daemon.jobs.submissions import JobSubmitter
 from greedw_daemon.network.authenticator import TlsAuthenticator
@@ -55,12 +56,14 @@ from greedw_p2p.config import Address, Member
 from greedw_p2p.explain.snapshot import ClusterSnapshot
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId, StateDigest, short
 from greedw_p2p.jobs.kinds import PROGRAM
+from greedw_p2p.log.audit_report import AuditReport
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.membership.heartbeat import LiveProgress
 from greedw_p2p.node import effects as fx
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
+from greedw_p2p.node.stats.measurements import RoundMeasurement
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import (
     ContentMessage,
@@ -295,38 +298,42 @@ class NodeRuntime:
         """Return the nodes that a joining node should dial: this one and its connected peers."""
         return (self.member, *self.mesh.members())
 
-    def status(self) -> dict[str, Any]:
-        """Return the node's status as plain values, extended with the daemon's own data."""
-        status: dict[str, Any] = msgspec.to_builtins(self._node.status(monotonic_us()))
-        status["phase"] = self.data_plane.phase()
-        status["totals"] = msgspec.to_builtins(self._totals.snapshot())
-        status["identity_conflict"] = self._alarm.text
-        status["state_bytes"] = self._node.state_bytes
-        listed = {job["id"] for job in status["jobs"]}
-        past_jobs, preparing = (
-            self._history.status_entries(listed),
-            self._jobs.preparing_entries(listed),
+    def status(self) -> DaemonStatus:
+        """Return the node's status, with this incarnation's jobs, runs and statistics."""
+        node = self._node.status(monotonic_us())
+        listed = {job.id for job in node.jobs}
+        jobs = [
+            *self._history.status_entries(listed),
+            *node.jobs,
+            *self._jobs.preparing_entries(listed),
+        ]
+        jobs.sort(key=lambda job: job.state.is_in_progress)
+        jobs = [
+            replace(
+                self._last_checkpoint.with_save_status(job),
+                data_description=self._history.data_description(job.id),
+                baseline=self._jobs.baseline_of(job.id),
+            )
+            for job in self.provisional_results.overlay_status(jobs, node.name)
+        ]
+        return DaemonStatus(
+            **asdict(replace(node, jobs=tuple(jobs), identity_conflict=self._alarm.text)),
+            phase=self.data_plane.phase(),
+            totals=self._totals.snapshot(),
+            state_bytes=self._node.state_bytes,
+            runs=self.runs.statuses(jobs),
         )
-        jobs = [*past_jobs, *status["jobs"], *preparing]
-        jobs.sort(key=lambda job: job["state"] in {"running", "waiting"})  # the running job is last
-        jobs = self.provisional_results.overlay_status(jobs, status["name"])
-        status["jobs"] = [self._last_checkpoint.with_save_status(job) for job in jobs]
-        for job in status["jobs"]:
-            job["about"] = self._history.data_description(job["id"])
-            job["guess"] = msgspec.to_builtins(self._jobs.baseline_of(job["id"]))
-        status["runs"] = self.runs.statuses(status["jobs"])
-        return status
 
     def active_jobs(self) -> dict[str, str] | None:
         """Return the state of each job or run in progress; None until the node knows the log."""
         if (ledger := self._node.ledger) is None:
             return None
         active: dict[str, str] = {}
-        for job in self.status()["jobs"]:
-            if job["saving"] or job["handing_over"]:
-                active[job["id"]] = "being saved"
-            elif job["state"] in {*BUSY_STATES, "queued"}:
-                active[job["id"]] = job["state"]
+        for job in self.status().jobs:
+            if job.saving or job.handing_over:
+                active[job.id] = "being saved"
+            elif not job.state.has_ended:
+                active[job.id] = job.state
         for logged in (ledger.running_job, *ledger.waiting_jobs):
             if logged is not None and logged.spec.continued_run is not None:
                 active[logged.spec.continued_run] = f"continued by {logged.spec.id}"
@@ -340,12 +347,11 @@ class NodeRuntime:
         """
         return self._node.survey(monotonic_us())
 
-    def measurements(self, job: str, after: int) -> list[dict[str, Any]]:
+    def measurements(self, job: str, after: int) -> Sequence[RoundMeasurement]:
         """Return the timings of a job's rounds with numbers above ``after``."""
-        rounds = self._node.measurements(JobId(job), after)
-        return [msgspec.to_builtins(measured) for measured in rounds]
+        return self._node.measurements(JobId(job), after)
 
-    async def audit(self, job: str) -> dict[str, Any]:
+    async def audit(self, job: str) -> AuditReport:
         """Return a job's audit report.
 
         Raises:

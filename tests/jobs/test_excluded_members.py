@@ -1,7 +1,6 @@
 """Excluding members from a job with ``--without``, and rejecting invalid exclusions."""
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 import typer
@@ -12,16 +11,18 @@ from greedw_daemon.jobs.submissions import resolve_excluded_nodes
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import Incarnation, NodeId
+from greedw_p2p.node.status import MemberStatus
+from tests.support.statuses import member_with
 
 NODES = [NodeId(letter * 32) for letter in "dbca"]
 NAMES = ["lab-1", "lab-2", "lab-3", "lab-4"]
 
 
-def members(count: int, here: int = 0) -> tuple[list[dict[str, Any]], Config]:
+def members(count: int, here: int = 0) -> tuple[list[MemberStatus], Config]:
     """Return the first ``count`` members as status entries and as a config."""
     ids_and_names = list(zip(NODES, NAMES, strict=True))[:count]
     statuses = [
-        {"id": id_, "name": name, "is_self": name == NAMES[here]} for id_, name in ids_and_names
+        member_with(id=id_, name=name, is_self=name == NAMES[here]) for id_, name in ids_and_names
     ]
     address = Address("192.0.2.1", 7946)
     return statuses, Config(

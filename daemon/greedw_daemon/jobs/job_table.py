@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, Collection, Container
 from functools import partial
 from typing import Any, Final
 
@@ -47,7 +47,7 @@ from greedw_p2p.node.events import (
     WorkerFailed,
 )
 from greedw_p2p.node.jobs.installations import INSTALLING
-from greedw_p2p.node.status import JobStatus
+from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected, StealingMessage
 
@@ -404,7 +404,7 @@ class JobTable:
         """Return a program's local output after line ``after``, and whether its job ended."""
         return self._output.lines_after(job, after) | {"ended": job not in self._jobs}
 
-    def preparing_entries(self, listed: set[str]) -> list[dict[str, Any]]:
+    def preparing_entries(self, listed: Container[str]) -> list[JobStatus]:
         """Return status entries for the jobs that are being prepared and not in ``listed``."""
         return [
             _preparing_status(active_job, self._kinds[active_job.id])
@@ -540,12 +540,12 @@ class JobTable:
         return active_job
 
 
-def _preparing_status(active_job: ActiveJob, kind: str) -> dict[str, Any]:
+def _preparing_status(active_job: ActiveJob, kind: str) -> JobStatus:
     spec, activity = active_job.spec, active_job.environment.activity
-    status = JobStatus(
+    return JobStatus(
         id=active_job.id,
         kind=kind,
-        state="preparing",
+        state=JobStage.PREPARING,
         round=0,
         rounds=0 if spec is None else spec.rounds,
         epochs=0 if spec is None else spec.epochs,
@@ -558,5 +558,3 @@ def _preparing_status(active_job: ActiveJob, kind: str) -> dict[str, Any]:
         digests={},
         reason=f"{INSTALLING} on this machine: {activity}" if activity else active_job.stage,
     )
-    entry: dict[str, Any] = msgspec.to_builtins(status)
-    return entry

@@ -5,20 +5,22 @@ trainer. An ``export`` or ``resume`` in that interval would read an older round.
 """
 
 import asyncio
-from typing import Any, Final
+from typing import Final
+
+from msgspec.structs import replace
 
 from greedw_daemon.jobs.provisional_results import POLL_INTERVAL_S, ProvisionalResults
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.state_sync.final_state import SaveStatus
+from greedw_p2p.node.status import JobStage, JobStatus
 
 SAVE_TIMEOUT_S: Final = 55.0
 """Timeout of a wait for the last checkpoint. The time to transfer a large state is added."""
 
-_DELAYED_STATES: Final = frozenset({JobPhase.FINISHED.value, JobPhase.STOPPED.value})
+_DELAYED_STATES: Final = frozenset({JobStage.FINISHED, JobStage.STOPPED})
 
 
 class LastCheckpoint:
@@ -28,13 +30,13 @@ class LastCheckpoint:
         self._node = node
         self._provisional = provisional
 
-    def with_save_status(self, job: dict[str, Any]) -> dict[str, Any]:
+    def with_save_status(self, job: JobStatus) -> JobStatus:
         """Add ``saving`` and ``save_error`` to a job's status; it shows as running until saved."""
-        status = self.status(job["id"])
-        job = job | {"saving": False, "save_error": status.error}
-        if status.pending and job["state"] in _DELAYED_STATES:
-            reason = f"it is {job['state']}; {status.pending}"
-            job |= {"state": JobPhase.RUNNING.value, "reason": reason, "saving": True}
+        status = self.status(job.id)
+        job = replace(job, save_error=status.error)
+        if status.pending and job.state in _DELAYED_STATES:
+            reason = f"it is {job.state}; {status.pending}"
+            job = replace(job, state=JobStage.RUNNING, reason=reason, saving=True)
         return job
 
     def status(self, job: JobId) -> SaveStatus:

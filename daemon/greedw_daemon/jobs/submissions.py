@@ -30,7 +30,7 @@ from greedw_daemon.jobs.mode_choice import (
     compare_splits,
 )
 from greedw_daemon.jobs.mode_timings import exchange_ns, step_times_ns
-from greedw_daemon.jobs.provisional_results import BUSY_STATES, ProvisionalResults
+from greedw_daemon.jobs.provisional_results import ProvisionalResults
 from greedw_daemon.jobs.resumption import (
     ResumeRequest,
     choose_checkpoint,
@@ -55,6 +55,7 @@ from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Reply, Severity
 from greedw_p2p.node.jobs.lost_workers import exclusion_error
 from greedw_p2p.node.jobs.queue_requests import QUEUE_FULL
+from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
 
 SUBMIT_TIMEOUT_S: Final = 240.0
 """Timeout for a new job to enter the log; every member may have to compile kernels first. The
@@ -93,7 +94,7 @@ class JobSubmitter:
         last_checkpoint: LastCheckpoint,
         runs: RunRegistry,
         results: ScriptResults,
-        status: Callable[[], dict[str, Any]],
+        status: Callable[[], NodeStatus],
     ) -> None:
         """Store the collaborators. ``status`` returns the node's status, including all jobs."""
         self._node = node
@@ -153,12 +154,12 @@ class JobSubmitter:
         """
         await self._require_room(may_queue=False)
         status = self._status()
-        members: dict[str, str] = {m["name"]: m["state"] for m in status["members"]}
+        members: dict[str, str] = {m.name: m.state for m in status.members}
         _check_members(members)
         try:
             spec, state = await self._jobs.prepare_all_reduce(request, len(members))
         except DaemonError as error:
-            message = f"{status['name']} cannot run it: {error}"
+            message = f"{status.name} cannot run it: {error}"
             raise DaemonError(message, hint=error.hint, exit_code=Exit.INCOMPATIBLE) from error
         await self._submit(spec, state, may_queue=False)
         return spec.id, sorted(members)
@@ -174,9 +175,9 @@ class JobSubmitter:
             return await self._resume(request, may_queue=may_queue)
 
     async def _resume(self, request: ResumeRequest, *, may_queue: bool) -> dict[str, Any]:
-        for job in self._status()["jobs"]:
-            if job["saving"] and job["id"].startswith(request.job) and not request.checkpoint:
-                await self._last_checkpoint.wait(job["id"], monotonic_us())
+        for job in self._status().jobs:
+            if job.saving and job.id.startswith(request.job) and not request.checkpoint:
+                await self._last_checkpoint.wait(job.id, monotonic_us())
         await self._writer.finish()  # this also retries a final checkpoint that failed
         if request.run is not None:
             return await self._continue_run(request.run, request, may_queue=may_queue)
@@ -188,8 +189,8 @@ class JobSubmitter:
                 event = "damaged checkpoint skipped"
                 self._feed.record(Severity.WARNING, event, path=path, reason=reason)
         saved = stored.checkpoint.entry.job
-        for job in self._status()["jobs"]:
-            if saved is not None and job["id"] == saved.spec.id:
+        for job in self._status().jobs:
+            if saved is not None and job.id == saved.spec.id:
                 _require_ended(job)  # its newest checkpoint is not its last one
         spec, digest = resumed_spec(stored, request), stored.checkpoint.state
         spec = self._with_exclusions(spec, request)
@@ -211,8 +212,8 @@ class JobSubmitter:
         self, run: JobId, request: ResumeRequest, *, may_queue: bool
     ) -> dict[str, Any]:
         """Start a job for the remaining steps of a run."""
-        for job in self._status()["jobs"]:
-            if job["run"] == run:
+        for job in self._status().jobs:
+            if job.run == run:
                 _require_ended(job)
         summary, jobs = self._history.runs.get(run), self._runs.jobs_of(run)
         if summary is None or summary.is_closed:
@@ -268,9 +269,9 @@ class JobSubmitter:
 
     def _participant_names(self, excluded: Collection[NodeId]) -> dict[NodeId, str]:
         """Return the names of the members that are alive and not excluded, by node id."""
-        members = self._status()["members"]
-        eligible = (m for m in members if m["state"] == "alive" and m["id"] not in excluded)
-        return {m["id"]: m["name"] for m in eligible}
+        members = self._status().members
+        eligible = (m for m in members if m.state == "alive" and m.id not in excluded)
+        return {m.id: m.name for m in eligible}
 
     async def _choose_mode(self, request: JobRequest) -> tuple[JobRequest, ModeChoice]:
         """Time the job on the members, and return the request for the fastest mode."""
@@ -296,7 +297,7 @@ class JobSubmitter:
 
     async def _time_on_members(self, spec: JobSpec) -> dict[NodeId, int]:
         """Return the members' round times from a trial; empty if they are busy with other jobs."""
-        is_busy = any(job["id"] != spec.id and _is_busy(job) for job in self._status()["jobs"])
+        is_busy = any(job.id != spec.id and _is_busy(job) for job in self._status().jobs)
         if is_busy or self._count_participants(spec.excluded_nodes) < 2:
             return {}
         try:
@@ -341,8 +342,8 @@ class JobSubmitter:
         the result of a trial, if there was one.
         """
         status, snapshot = self._status(), self._node.survey(monotonic_us())
-        me = status["node"]
-        names = self._participant_names(spec.excluded_nodes) or {me: status["name"]}
+        me = status.node
+        names = self._participant_names(spec.excluded_nodes) or {me: status.name}
         times_ns = step_times_ns(snapshot, names.keys(), me, spec.batch, own_us, round_us)
         noise_samples = self._history.noise_scale_of(spec)
         measured = JobTimings(
@@ -363,7 +364,7 @@ class JobSubmitter:
         ledger = self._node.ledger
         config = None if ledger is None else ledger.config
         return resolve_excluded_nodes(
-            names_or_ids, previously_excluded, self._status()["members"], config
+            names_or_ids, previously_excluded, self._status().members, config
         )
 
     async def _submit(
@@ -412,34 +413,34 @@ class JobSubmitter:
             raise DaemonError(stall_reason, hint=SEE_STATUS, exit_code=Exit.UNREACHABLE)
         ledger = self._node.ledger
         if not may_queue:
-            for job in reversed(self._status()["jobs"]):
+            for job in reversed(self._status().jobs):
                 _require_handed_over(job)
                 _require_ended(job)
         elif ledger is not None and len(ledger.entry.queue) >= QUEUE_LENGTH_MAX:
             raise DaemonError(QUEUE_FULL, hint="greedw jobs lists them", exit_code=Exit.REFUSED)
 
 
-def _require_handed_over(job: dict[str, Any]) -> None:
+def _require_handed_over(job: JobStatus) -> None:
     """Raise DaemonError (exit 5) if a job's result is still provisional."""
-    if job["handing_over"]:
+    if job.handing_over:
         raise DaemonError(
-            f"job {job['id']} is finished: {job['reason']}",
-            hint=f"wait for the other machines, or cancel the transfer: greedw stop {job['id']}",
+            f"job {job.id} is finished: {job.reason}",
+            hint=f"wait for the other machines, or cancel the transfer: greedw stop {job.id}",
             exit_code=Exit.REFUSED,
         )
 
 
-def _is_busy(job: dict[str, Any]) -> bool:
+def _is_busy(job: JobStatus) -> bool:
     """Return whether a job is queued, starting or running."""
-    return job["state"] in {*BUSY_STATES, "queued"} and not job["saving"]
+    return not job.state.has_ended and not job.saving
 
 
-def _require_ended(job: dict[str, Any]) -> None:
+def _require_ended(job: JobStatus) -> None:
     """Raise DaemonError (exit 5) if a job is queued, starting or running."""
     if _is_busy(job):
         raise DaemonError(
-            f"job {job['id']} is {job['state']} already; one job runs at a time",
-            hint=f"wait for it, or end it: greedw stop {job['id']}",
+            f"job {job.id} is {job.state} already; one job runs at a time",
+            hint=f"wait for it, or end it: greedw stop {job.id}",
             exit_code=Exit.REFUSED,
         )
 
@@ -467,7 +468,7 @@ def _check_members(members: dict[str, str]) -> None:
 def resolve_excluded_nodes(
     names_or_ids: Iterable[str],
     previously_excluded: Collection[NodeId],
-    members: Sequence[dict[str, Any]],
+    members: Sequence[MemberStatus],
     config: Config | None,
 ) -> tuple[NodeId, ...]:
     """Return the sorted ids of the nodes to exclude from a job.
@@ -482,7 +483,7 @@ def resolve_excluded_nodes(
         DaemonError: a name is unknown or refers to this machine, or too few members would remain
             (exit 2).
     """
-    names = {str(member["id"]): str(member["name"]) for member in members}
+    names = {member.id: member.name for member in members}
     excluded = set(previously_excluded)
     for name in names_or_ids:
         nodes = [node for node in names if name in (node, names[node])]
@@ -492,9 +493,9 @@ def resolve_excluded_nodes(
                 hint=f"the members are {', '.join(names.values())}",
                 exit_code=Exit.WRONG_USAGE,
             )
-        excluded.add(NodeId(nodes[0]))
-    own_name = next((member["name"] for member in members if member["is_self"]), None)
-    if any(member["is_self"] and member["id"] in excluded for member in members):
+        excluded.add(nodes[0])
+    own_name = next((member.name for member in members if member.is_self), None)
+    if any(member.is_self and member.id in excluded for member in members):
         raise DaemonError(
             f"the job is submitted on {own_name}, which cannot be left out",
             hint="run the command on a member that takes part",
