@@ -4,6 +4,7 @@ import os
 from functools import cache, lru_cache
 from pathlib import Path
 
+from greedw_p2p.programs.function_program import FunctionProgram
 from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.settings import SCRIPT_FILE
@@ -11,7 +12,7 @@ from greedw_p2p.programs.settings import SCRIPT_FILE
 
 def open_program(path: Path, launch: LaunchSettings | None = None, seed: int = 0) -> Program:
     """Import a program, or run a script up to its first step. See ``Program`` for the arguments."""
-    return _open_script(path) if path.name == SCRIPT_FILE else Program(path, launch, seed)
+    return _open_script(path) if path.name == SCRIPT_FILE else FunctionProgram(path, launch, seed)
 
 
 @cache

@@ -3,10 +3,13 @@
 import math
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from greedw_p2p.programs.reading import PlainReader, Read, Reader
+
+MeasureHeadroom = Callable[[Callable[[], object]], float]
+"""Runs a callable, and returns the free memory divided by the memory that it used."""
 
 
 def _unlimited(work: Callable[[], object]) -> float:
@@ -14,13 +17,14 @@ def _unlimited(work: Callable[[], object]) -> float:
     return math.inf
 
 
-def _print_warning(text: str) -> None:
+def print_warning(text: str) -> None:
+    """Write a warning to stderr."""
     sys.stderr.write(f"warning: {text}\n")
 
 
 @dataclass(slots=True)
 class ProgramHost:
-    """Settings and callbacks that a process configures before it opens a program."""
+    """The device, memory and data readers that a process provides to its program."""
 
     device: str = "auto"
     """A PyTorch device name. ``auto`` selects the first GPU that works, or else the CPU."""
@@ -34,14 +38,26 @@ class ProgramHost:
 
     make_reader: Callable[[Read], Reader] = PlainReader
 
-    measure_headroom: Callable[[Callable[[], object]], float] = _unlimited
-    """Runs a callable, and returns the free memory divided by the memory that it used."""
+    measure_headroom: MeasureHeadroom = _unlimited
 
     trim_heap: Callable[[], None] = lambda: None
     """Returns the allocator's free memory to the system."""
 
-    warn: Callable[[str], None] = _print_warning
+    warn: Callable[[str], None] = print_warning
     """Reports a non-fatal warning to the user."""
+
+    _reader: Reader | None = field(default=None, init=False)
+
+    def open_reader(self, read: Read) -> Reader:
+        """Return the reader for a job's micro-batches."""
+        self._reader = self.make_reader(read)
+        return self._reader
+
+    def close_job(self) -> None:
+        """Stop the job's reader, and discard its micro-batch limit."""
+        if self._reader is not None:
+            self._reader.close()
+        self._reader, self.micro_batch_max = None, sys.maxsize
 
 
 PROGRAM_HOST: Final = ProgramHost()

@@ -7,10 +7,11 @@ from typing import Final, Protocol
 
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.flat_layout import ArrayLocation, TrainedArray
+from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.programs.observations import LossCall, Observation
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.settings import LossKind
-from greedw_p2p.programs.splitting import LossCall, Observation
 
 FROZEN_TOLERANCE: Final = 1e-4
 """Tolerance for ``ModelBackend.frozen_projection``. Weights of another model revision differ by
@@ -43,6 +44,11 @@ class ModelBackend(Protocol):
 
     An error in the program is raised as a ProgramError and does not affect the next call.
     """
+
+    @property
+    def host(self) -> ProgramHost:
+        """The resources of the process."""
+        ...
 
     @property
     def buffers(self) -> Shapes:
@@ -91,6 +97,10 @@ class ModelBackend(Protocol):
 
     def set_loss_kind(self, kind: LossKind) -> None:
         """Set how the loss is scaled."""
+        ...
+
+    def reset(self) -> None:
+        """Return to the state after the trial run, for another job."""
         ...
 
     def collate(self, samples: list[object]) -> Batch:

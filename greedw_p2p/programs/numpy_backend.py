@@ -16,13 +16,14 @@ from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.batches import stack_samples
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.flat_layout import ArrayLocation, TrainedArray
+from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.model_backend import NOT_REPEATABLE_NOTE, BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile, StoredTensor
 from greedw_p2p.programs.named_metrics import named_metrics
+from greedw_p2p.programs.observations import LossCall, Observation, perturbed, subsample
 from greedw_p2p.programs.param_groups import check_listed, group_settings
 from greedw_p2p.programs.program import Batch, Program, correct_count
 from greedw_p2p.programs.settings import LossKind
-from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subsample
 from greedw_p2p.programs.type_guards import is_mapping
 
 _FINITE_DIFFERENCE_STEP: Final = 1e-4
@@ -39,13 +40,19 @@ class NumpyBackend:
     """
 
     def __init__(
-        self, program: Program, model: Mapping[Any, Any], samples: list[object], seed: int
+        self,
+        program: Program,
+        model: Mapping[Any, Any],
+        samples: list[object],
+        seed: int,
+        host: ProgramHost,
     ) -> None:
         """Validate the result of ``model()`` and run a trial on ``samples``.
 
         Raises:
             ProgramError: the model cannot be trained as it is.
         """
+        self.host: Final = host
         self.buffers: Final[Shapes] = ()
         self.frozen_projection: Final = 0.0
         self.declared_kind: Final = LossKind.MEAN
@@ -86,6 +93,10 @@ class NumpyBackend:
 
     def set_loss_kind(self, kind: LossKind) -> None:
         """Do nothing: the loss is a mean, and the gradient a sum."""
+
+    def reset(self) -> None:
+        """Return to the initial values."""
+        self.bind_state(self.initial)
 
     def bind_state(self, arrays: Sequence[Floats]) -> None:
         """Give the program read-only views of the arrays."""

@@ -1,35 +1,25 @@
-"""A user program: a Python file that defines a model, its data and its loss.
+"""The interface of a user's model, data and loss.
 
-It must define ``model()``, ``data()``, which returns the training and the held-out samples, and
-``loss(model, batch)``, the mean over the batch's samples. These functions are optional:
-
-- ``correct(model, batch)``: the number of correctly predicted samples;
-- ``metrics(model, batch)``: a dict of further values to report for held-out samples;
-- ``optimizer(model, steps)``: PyTorch optimizers and schedulers, in place of the job's options;
-- ``collate(samples)``: a batch from a list of samples;
-- ``param_groups(model)``: optimizer settings for groups of parameters;
-- ``gradient(model, batch)``: the gradient, for a model of numpy arrays.
-
-A program does not need to import greedw.
+``FunctionProgram`` takes them from the functions of a file, and ``ScriptProgram`` from the training
+call of a script. No other code distinguishes the two.
 """
 
-import importlib.util
-import inspect
 import os
 import random
 import sys
 import zlib
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import cached_property, lru_cache
+from functools import cached_property
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final, Protocol
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
-from greedw_p2p.data.permutation import EpochOrders
-from greedw_p2p.programs.errors import CONVERSION_HINT, ProgramError, wrap_user_errors
+from greedw_p2p.programs.errors import ProgramError, wrap_user_errors
 from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.missing_files import MissingFiles
+from greedw_p2p.programs.observations import Inspection
 from greedw_p2p.programs.seeding import (
     ProgramGenerators,
     seed_future_generators,
@@ -37,16 +27,11 @@ from greedw_p2p.programs.seeding import (
     seed_libraries,
     seed_of,
 )
-from greedw_p2p.programs.settings import LossKind, ScriptSettings
+from greedw_p2p.programs.settings import LossKind, ProgramFindings
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
 Batch = Any
 """The output of ``collate`` and the input of ``loss``."""
-
-REQUIRED_FUNCTIONS: Final = ("model", "data", "loss")
-SECOND_PARAMETERS: Final = {"optimizer": "steps", "metrics": "batch"}
-"""Functions that are called only if their second parameter has this name. Programs for earlier
-versions may have helpers with the same names."""
 
 _FIRST_DRAW_OF_SEED_0: Final = random.Random(0).random()  # noqa: S311
 _CHECKSUM_SAMPLES: Final = 8
@@ -59,9 +44,6 @@ _LISTED_SAMPLES_MAX: Final = 8
 SAMPLES_MAX: Final = 2**40 - 1
 """Maximum samples per split, the limit of a job's spec."""
 
-_last_imported: Final[list["Program"]] = []
-"""The last program that this process imported. Its modules are unloaded before the next import."""
-
 
 class SampleOrders(Protocol):
     """The order in which each epoch visits the training samples."""
@@ -71,11 +53,42 @@ class SampleOrders(Protocol):
         ...
 
 
-class Program:
-    """An imported program and its data. A process can run only one program at a time."""
+class Functions(NamedTuple):
+    """The functions through which greedw calls a program. ``function_program.py`` explains them."""
+
+    model: Callable[[], Any]
+    data: Callable[[], Any]
+    collate: Callable[..., Any] | None
+    loss: Callable[[Any, Batch], Any]
+    optimizer: Callable[..., Any] | None
+    correct: Callable[..., Any] | None = None
+    gradient: Callable[..., Any] | None = None
+    param_groups: Callable[..., Any] | None = None
+    metrics: Callable[..., Any] | None = None
+    read: Callable[..., Any] | None = None
+    predict: Callable[..., Any] | None = None
+
+
+class Program(ABC):
+    """A loaded program and its data. A process can run only one program at a time."""
+
+    creates_models: ClassVar[bool]
+    """Whether the program can provide a new, unused model."""
+
+    sets_module_modes: ClassVar[bool]
+    """Whether the model's submodules already have the modes in which they train."""
+
+    declares_weight: ClassVar[bool]
+    """Whether a pair that the loss returns is known to be ``(sum, weight)``."""
+
+    may_skip_steps: ClassVar[bool]
+    """Whether training continues after a step whose loss is not finite."""
+
+    zero_loss: ClassVar[float]
+    """The loss per sample that is reported for a computed loss of exactly 0."""
 
     def __init__(self, path: Path, launch: LaunchSettings | None = None, seed: int = 0) -> None:
-        """Import the file.
+        """Load the program.
 
         Args:
             path: the main file.
@@ -86,8 +99,14 @@ class Program:
             ProgramError: the import failed, or a required function is missing.
         """
         self.name = path.name
-        self.script: ScriptSettings | None = None
-        """Set if the functions come from a script of ``greedw run``."""
+        self.batch_size = 0
+        """The size of the program's own batches, which no micro-batch spans; 0 if it has none."""
+
+        self.first_step = 0
+        """The steps that the optimizer and the schedulers have taken before the job."""
+
+        self.late_step = 0
+        """A second step at which the loss is analyzed; 0 if the loss cannot depend on its step."""
 
         self.obstacle = ""
         """A known reason why batches cannot be split, or empty."""
@@ -102,36 +121,22 @@ class Program:
         seed_future_generators()
         seed_global_generators(seed)
         with self.watch_files():
-            module = self._module = self._import_main(path)
-        for name in REQUIRED_FUNCTIONS:
-            if not callable(getattr(module, name, None)):
-                hint = f"a program has the functions {', '.join(REQUIRED_FUNCTIONS)}"
-                if name == "model":
-                    hint += f". This may be a script for greedw run. {CONVERSION_HINT}"
-                raise ProgramError(f"{self.name} defines no function {name}()", hint=hint)
-        self.loss: Final[Callable[[Any, Batch], Any]] = module.loss
-        self.correct: Final = self.function("correct")
-        self.collate: Final = self.function("collate")
-        self.gradient: Final = self.function("gradient")
-        self.param_groups: Final = self.function("param_groups")
-        self.optimizer: Final = self._function_by_signature("optimizer")
-        self.metrics = self._function_by_signature("metrics")
+            functions = self._functions = self._load(path)
+        self.loss: Final = functions.loss
+        self.correct: Final = functions.correct
+        self.collate: Final = functions.collate
+        self.gradient: Final = functions.gradient
+        self.param_groups: Final = functions.param_groups
+        self.optimizer: Final = functions.optimizer
+        self.read: Final = functions.read
+        self.predict: Final = functions.predict
+        self.metrics = functions.metrics
         self.train: Sequence[Any] = ()
         self.held_out: Sequence[Any] = ()
 
-    def function(self, name: str) -> Callable[..., Any] | None:
-        """Return an optional function of the program, or None if it is not defined."""
-        return getattr(self._module, name, None)
-
-    def _function_by_signature(self, name: str) -> Callable[..., Any] | None:
-        """Return a function if its second parameter has the name in ``SECOND_PARAMETERS``."""
-        function = self.function(name)
-        with suppress(TypeError, ValueError):  # not a function, or one without a signature
-            if function and [*inspect.signature(function).parameters][1:2] == [
-                SECOND_PARAMETERS[name]
-            ]:
-                return function
-        return None
+    @abstractmethod
+    def _load(self, path: Path) -> Functions:
+        """Run the program's code until its functions exist; raises ProgramError."""
 
     def read_data(self) -> None:
         """Call ``data()``. Its seed is fixed, so ``--seed`` does not change what is held out.
@@ -142,7 +147,7 @@ class Program:
         seed_global_generators(0)
         with self.watch_files():
             with self.wrap_errors("data()"):
-                found = self._module.data()
+                found = self._functions.data()
             self.train, self.held_out = self._validate_splits(found)
         self.generators.search([self.train, self.held_out, *(v for _, _, v in self.variables())])
 
@@ -154,27 +159,39 @@ class Program:
         """
         seed_global_generators(seed)
         with self.watch_files(), self.wrap_errors("model()"):
-            model = self._module.model()
+            model = self._functions.model()
         self.generators.search([model])
         return model
 
     @property
+    @abstractmethod
     def epoch_samples(self) -> int:
         """The number of training samples per epoch."""
-        return len(self.train)
 
+    @abstractmethod
     def orders(self, seed: int) -> SampleOrders:
         """Return the sample orders of a job with this seed."""
-        return _shuffled(seed, len(self.train))
 
-    def locate(self, step: int, positions: range, part: range, kind: LossKind) -> None:
-        """Note that the next loss is of the samples in a ``part`` of a step's ``positions``.
+    @abstractmethod
+    def notes(self, inspection: Inspection) -> Iterator[str]:
+        """Yield notes on how the job differs from what the program's author may expect."""
 
-        Only a script's loss depends on that.
-        """
+    def locate(self, step: int, positions: range, part: range, kind: LossKind) -> None:  # noqa: B027
+        """Note that the next loss is of the samples in a ``part`` of a step's ``positions``."""
 
-    def verify(self) -> None:
+    def reset(self) -> None:
+        """Undo the settings of a job, such as those of ``locate``."""
+        self.metrics = self._functions.metrics
+
+    def verify(self) -> None:  # noqa: B027
         """Run the checks that only the submitting machine needs; raises ProgramError."""
+
+    def check_unreplicated(self, names: Sequence[str]) -> None:  # noqa: B027
+        """Raise ProgramError if each machine must not have its own copy of these variables."""
+
+    def complete_findings(self, findings: ProgramFindings) -> ProgramFindings:
+        """Return the findings of the analysis, with the settings that the program itself makes."""
+        return findings
 
     def seed(self, seed: int) -> None:
         """Seed all random number generators, before a call of the program's code."""
@@ -193,10 +210,16 @@ class Program:
                 error.hint = f"{missing}. {error.hint}".removesuffix(". ")
             raise
 
-    def variables(self) -> Iterator[tuple[ModuleType, str, Any]]:
-        """Yield the global variables of the program's own modules, the main one first."""
+    @abstractmethod
+    def variables(self) -> Iterator[tuple[object, str, Any]]:
+        """Yield the owner, name and value of each global variable.
+
+        The order determines the names of tensors and the seeds of generators in stored jobs.
+        """
+
+    def _module_variables(self, *first: ModuleType) -> Iterator[tuple[object, str, Any]]:
         others = [module for _, module in sorted(self._own_modules().items())]
-        for module in dict.fromkeys([self._module, *others]):
+        for module in dict.fromkeys([*first, *others]):
             for name, value in tuple(vars(module).items()):
                 if not name.startswith("__"):
                     yield module, name, value
@@ -213,8 +236,11 @@ class Program:
         module = sys.modules.get(name)
         if name in self._preloaded_modules or type(module) is not ModuleType:
             return False
-        start = f"{self.directory}{os.sep}{name.partition('.')[0]}"
-        return str(vars(module).get("__file__")).startswith(start)
+        return str(vars(module).get("__file__")).startswith(self._own_prefix(name))
+
+    @abstractmethod
+    def _own_prefix(self, name: str) -> str:
+        """Return the start of the path that the program's own module of this name would have."""
 
     def wrap_errors(self, operation: str, hint: str = "") -> AbstractContextManager[None]:
         """Return a context that converts the program's exceptions into a ProgramError."""
@@ -272,32 +298,6 @@ class Program:
                         parts.append("?")  # a round with this sample will be skipped
         return zlib.crc32("\n".join(parts).encode(errors="surrogatepass"))
 
-    def _import_main(self, path: Path) -> ModuleType:
-        # Use the file's own name, so that the program's other files and processes can import it
-        # too.
-        name = path.stem
-        for earlier in _last_imported:
-            for own in earlier._own_modules():  # noqa: SLF001
-                del sys.modules[own]
-        self._preloaded_modules = set(sys.modules)
-        _last_imported[:] = [self]
-        loaded = sys.modules.get(name)
-        if loaded is not None:
-            raise ProgramError(
-                f"{self.name} has the name of a module that is loaded already",
-                hint="give it another name",
-            )
-        spec = importlib.util.spec_from_file_location(name, path)
-        if spec is None or spec.loader is None:
-            raise ProgramError(
-                f"{self.name} is not a Python file", hint="its name must end with .py"
-            )
-        module = importlib.util.module_from_spec(spec)
-        sys.modules[name] = module
-        with wrap_user_errors(self.directory, self.name):
-            spec.loader.exec_module(module)
-        return module
-
     def _validate_splits(self, splits: Any) -> tuple[Sequence[Any], Sequence[Any]]:  # noqa: ANN401
         """Validate the result of ``data()`` and return its two splits."""
         if not is_list_or_tuple(splits) or len(splits) != 2:
@@ -333,11 +333,6 @@ class Program:
         if not len(splits[0]):
             raise ProgramError("the training data is empty")
         return splits[0], splits[1]
-
-
-@lru_cache(maxsize=1)
-def _shuffled(seed: int, samples: int) -> EpochOrders:
-    return EpochOrders.of_program(seed, samples)
 
 
 def format_samples(numbers: Sequence[int]) -> str:

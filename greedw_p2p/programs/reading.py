@@ -33,6 +33,10 @@ class Reader(Protocol):
         """
         ...
 
+    def close(self) -> None:
+        """Stop prefetching."""
+        ...
+
 
 class PlainReader:
     """Reads each micro-batch on demand, without prefetching."""
@@ -46,3 +50,6 @@ class PlainReader:
         """Yield the ``requested`` batches."""
         del upcoming
         return map(self._read, requested)
+
+    def close(self) -> None:
+        """Do nothing, because nothing is prefetched."""

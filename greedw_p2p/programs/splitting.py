@@ -11,9 +11,9 @@ Groups start small and double up to the batch size, as time and memory allow.
 
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
 
@@ -21,7 +21,9 @@ import numpy as np
 
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.errors import ProgramError, UnsupportedError
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import MeasureHeadroom
+from greedw_p2p.programs.observations import LossCall, Observation, SplitAnalysis
+from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.settings import LossKind
 
 _FIRST_GROUP_SIZE: Final = 4
@@ -37,9 +39,6 @@ deviation between two seeds."""
 
 _NOISY_LOSS_NOTE: Final = "loss() has state or random numbers that greedw cannot hold fixed"
 
-_OBSERVED_ELEMENTS: Final = 2**16
-_PERTURBATION: Final = 0.05
-
 _WEIGHT_TEST_PAIRS: Final = 8
 """Number of sample pairs used to test whether the loss's second value is a weight."""
 
@@ -51,74 +50,12 @@ _HEADROOM_MIN: Final = 3
 """The group size is doubled only if this multiple of the last group's memory use is free."""
 
 
-@dataclass(frozen=True, slots=True)
-class Observation:
-    """The effect of one call of ``loss()`` and its backward pass.
-
-    ``second_value`` is the second number that the loss returned, if any. ``gradient`` may be a
-    fixed subset of the elements. ``writes`` has the values before and after the call of each tensor
-    that the loss may write. ``tolerance`` is the relative rounding error of the arithmetic.
-    """
-
-    loss: float
-    gradient: Floats
-    second_value: float | None = None
-    writes: Mapping[str, tuple[Floats, Floats]] = field(
-        default_factory=dict[str, tuple[Floats, Floats]]
-    )
-    tolerance: float = 1e-3
-    has_batch_norm: bool = False
-    has_class_weights: bool = False
-    has_extra_values: bool = False
-    second_has_gradient: bool = False
-
-    @property
-    def is_finite(self) -> bool:
-        """Whether the loss and the gradient are finite."""
-        return math.isfinite(self.loss) and bool(np.isfinite(self.gradient).all())
-
-
-@dataclass(frozen=True, slots=True)
-class SplitAnalysis:
-    """The test's result.
-
-    ``obstacle`` is the reason why batches cannot be split, and ``uncertainty`` the reason why the
-    result is uncertain. Each is empty if there is none.
-    """
-
-    kind: LossKind = LossKind.MEAN
-    obstacle: str = ""
-    uncertainty: str = ""
-    has_ignored_values: bool = False
-    """Whether the loss returns further values that are not a weight."""
-
-    has_batch_norm: bool = False
-    is_weighted_by_model: bool = False
-
-
 class _SecondValueKind(Enum):
     """The meaning of an additive second value that a summed loss returns."""
 
     WEIGHT = auto()
     WEIGHT_BY_MODEL = auto()
     METRIC = auto()
-
-
-@dataclass(frozen=True, slots=True)
-class LossCall:
-    """The settings for one call of the loss.
-
-    If ``part`` is None, the call's random draws are recorded. Otherwise the call replays the
-    recorded draws, and ``part`` is the position of its samples among the recorded ones.
-    ``step_offset`` is added to the model's step counters. ``is_negated`` flips the signs of the
-    parameters, and ``is_initial`` omits their perturbation.
-    """
-
-    seed: int
-    part: range | None = None
-    step_offset: int = 0
-    is_negated: bool = False
-    is_initial: bool = False
 
 
 Observe = Callable[[range, LossCall], Observation]
@@ -148,40 +85,28 @@ class _GroupComparison:
     halves_loss: float
 
 
-def subsample(gradient: Floats) -> Floats:
-    """Return the elements of an array's gradient that an observation keeps."""
-    return gradient.ravel()[:: gradient.size // _OBSERVED_ELEMENTS | 1].copy()
-
-
-def perturbed(parameters: Iterable[Floats]) -> list[Floats]:
-    """Return the parameters with noise added. Zeros would hide terms of the gradient."""
-    rng, found = np.random.default_rng(0), list[Floats]()
-    for array in parameters:
-        size = _PERTURBATION * (float(np.abs(array).mean()) if array.any() else 1.0)
-        found.append(
-            np.asarray(array + size * rng.standard_normal(array.shape, np.float32), np.float32)
-        )
-    return found
-
-
 def analyze_splitting(
-    observe: Observe, samples: int, batch: int, name: str
+    program: Program, observe: Observe, batch: int, measure_headroom: MeasureHeadroom
 ) -> SplitAnalysis | None:
     """Compare groups of samples with their halves. Return None if the loss fails on all.
 
     Args:
-        observe: computes the loss.
-        samples: the size of the training set.
+        program: the program.
+        observe: computes its loss.
         batch: the number of samples in one step.
-        name: the program's file name, for error messages.
+        measure_headroom: limits the groups to the free memory.
 
     Raises:
         ProgramError: the loss returns two values whose meaning is ambiguous.
     """
+    samples, name = program.epoch_samples, program.name
     largest = min(max(batch, _FIRST_GROUP_SIZE), samples)
     # Perturbed parameters may be outside the domain of a root or a logarithm.
-    groups = _compare_groups(observe, samples, largest) or _compare_groups(
-        lambda positions, call: observe(positions, replace(call, is_initial=True)), samples, largest
+    groups = _compare_groups(observe, samples, largest, measure_headroom) or _compare_groups(
+        lambda positions, call: observe(positions, replace(call, is_initial=True)),
+        samples,
+        largest,
+        measure_headroom,
     )
     if not groups:
         return None
@@ -193,7 +118,7 @@ def analyze_splitting(
     # A weight is the sum of its halves, and a metric such as accuracy is their mean.
     is_count = bool(second_values) and halves != 0 and 0.75 < whole / halves < 1.25
     is_sum = kind is LossKind.SUM or (is_count and kind is None and _grows_like_sum(groups, name))
-    second = _classify_second_value(observe, groups, samples) if is_count and is_sum else None
+    second = _classify_second_value(program, observe, groups) if is_count and is_sum else None
     is_weighted = second in {_SecondValueKind.WEIGHT, _SecondValueKind.WEIGHT_BY_MODEL}
     obstacle = ""
     # Class weights are recognized directly, because the samples may lack a rare class.
@@ -236,7 +161,7 @@ def _grows_like_sum(groups: Sequence[_GroupComparison], name: str) -> bool:
 
 
 def _classify_second_value(
-    observe: Observe, groups: Sequence[_GroupComparison], samples: int
+    program: Program, observe: Observe, groups: Sequence[_GroupComparison]
 ) -> _SecondValueKind:
     """Distinguish a weight from a count of correct predictions or another loss term.
 
@@ -245,6 +170,9 @@ def _classify_second_value(
     """
     if any(group.whole.second_has_gradient for group in groups):
         return _SecondValueKind.METRIC
+    if program.declares_weight:
+        return _SecondValueKind.WEIGHT
+    samples, call = program.epoch_samples, LossCall(0, is_forward_only=True)
     test_ranges = [
         range(first, first + 2) for first in range(0, min(_WEIGHT_TEST_PAIRS * 2, samples - 1), 2)
     ]
@@ -252,8 +180,8 @@ def _classify_second_value(
     depends_on_model, has_loss_at_zero = False, False
     for positions in test_ranges:
         with suppress(ProgramError):
-            one = observe(positions, LossCall(0))
-            other = observe(positions, LossCall(0, range(len(positions)), is_negated=True))
+            one = observe(positions, call)
+            other = observe(positions, replace(call, part=range(len(positions)), is_negated=True))
             depends_on_model |= other.is_finite and not math.isclose(
                 one.second_value or 0, other.second_value or 0
             )
@@ -265,7 +193,9 @@ def _classify_second_value(
     return _SecondValueKind.METRIC if has_loss_at_zero else _SecondValueKind.WEIGHT_BY_MODEL
 
 
-def _compare_groups(observe: Observe, samples: int, largest: int) -> list[_GroupComparison]:
+def _compare_groups(
+    observe: Observe, samples: int, largest: int, measure_headroom: MeasureHeadroom
+) -> list[_GroupComparison]:
     groups: list[_GroupComparison] = []
     size, start, started = min(_FIRST_GROUP_SIZE, largest), 0, time.perf_counter()
     for group_number in range(_GROUPS_MAX):
@@ -285,7 +215,7 @@ def _compare_groups(observe: Observe, samples: int, largest: int) -> list[_Group
             if (group := _compare_group(observe, positions, call)) is not None:
                 groups.append(group)
 
-        headroom = PROGRAM_HOST.measure_headroom(compare)
+        headroom = measure_headroom(compare)
         start += size
         size = min(2 * size, largest) if headroom >= _HEADROOM_MIN else size
     return groups

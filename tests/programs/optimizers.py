@@ -5,7 +5,7 @@ from typing import Any
 
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.loading import open_program
 
 PROGRAM = """
 import torch
@@ -76,7 +76,7 @@ def plain_loop(path: Path, spec: JobSpec, device: str = "cpu") -> tuple[dict[str
     """Train as a user would, on the job's samples. Return the ``state_dict`` and the parts."""
     import torch  # noqa: PLC0415
 
-    program = Program(path)
+    program = open_program(path)
     program.read_data()
     model = program.model(spec.seed).to(device)
     parts = program.optimizer(model, spec.rounds)

@@ -14,7 +14,7 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.kinds import PROGRAM, PROGRAM_DEFAULTS
 from greedw_p2p.jobs.programs.runner import ProgramRunner
-from greedw_p2p.jobs.programs.trained import model_file_of
+from greedw_p2p.jobs.programs.stored_model import model_file_of
 from greedw_p2p.jobs.registry import open_data, open_replica, state_arrays
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels import quantization, summation

@@ -12,8 +12,8 @@ torch = pytest.importorskip("torch")
 
 from greedw_p2p.errors import DataSetError  # noqa: E402
 from greedw_p2p.programs.errors import ProgramError, is_out_of_memory  # noqa: E402
+from greedw_p2p.programs.loading import open_program  # noqa: E402
 from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: E402
-from greedw_p2p.programs.program import Program  # noqa: E402
 from greedw_p2p.programs.pytorch import devices  # noqa: E402
 from greedw_p2p.programs.seeding import seed_global_generators  # noqa: E402
 from tests.support.device_runs import ON_DEVICE, run_on_device  # noqa: E402
@@ -107,7 +107,7 @@ def test_configured_gpu_becomes_current_before_its_first_kernel(
 def test_model_with_a_device_map_stays_and_other_failures_to_move_are_program_errors(
     make_program: MakeProgram,
 ) -> None:
-    program, cpu = Program(make_program(CNN)), torch.device("cpu")
+    program, cpu = open_program(make_program(CNN)), torch.device("cpu")
     model = torch.nn.Sequential(torch.nn.Linear(2, 2, device="meta"))
     with pytest.raises(ProgramError, match=r"moving the model to cpu.* failed: .*meta") as error:
         devices.place_model(program, model, cpu)
@@ -151,7 +151,7 @@ def use_the_device(path: Path) -> None:
     assert not torch.backends.cuda.matmul.allow_tf32
     assert os.environ["CUBLAS_WORKSPACE_CONFIG"]
 
-    program = Program(path)
+    program = open_program(path)
     assert devices.place_model(program, torch.nn.Linear(2, 2), device).weight.device == device
     limit, STATE.limit_bytes = STATE.limit_bytes, 0
     with pytest.raises(ProgramError, match=r"model's 4 MB do not fit .* strict:0") as error:

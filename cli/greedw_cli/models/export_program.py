@@ -89,7 +89,7 @@ def main(encoded_request: bytes) -> _ExportResponse:
 def _write_model(request: _ExportRequest) -> tuple[str, ...]:
     # Imported lazily: they load numba, which the parent command does not need.
     from greedw_daemon.checkpoints.exported import DESCRIPTION_KEY, SCHEMA, ModelDescription  # noqa: PLC0415
-    from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: PLC0415
+    from greedw_p2p.programs.machine import print_warning  # noqa: PLC0415
 
     trained = trained_program_of(request)
     spec, arrays, external_parameters = (
@@ -107,7 +107,7 @@ def _write_model(request: _ExportRequest) -> tuple[str, ...]:
             trained.file.optimizer_state(trained.rows, spec.optimizer.slots)
         )
     elif external_parameters:
-        PROGRAM_HOST.warn(
+        print_warning(
             f"{format_names(list(external_parameters))}: trained, but not part of the model;"
             " --optimizer-state adds such parameters to the file"
         )
@@ -121,7 +121,7 @@ def _write_model(request: _ExportRequest) -> tuple[str, ...]:
         is_numpy = request.form is Format.NPZ
         supported = file_formats.arrays_of(arrays) if is_numpy else file_formats.tensors_of(arrays)
         if unsupported := [name for name in arrays if name not in supported]:
-            PROGRAM_HOST.warn(
+            print_warning(
                 f"a {request.form} file cannot hold {format_names(unsupported)}; a {Format.PT} "
                 "file can"
             )
@@ -151,17 +151,17 @@ def _write_model(request: _ExportRequest) -> tuple[str, ...]:
 
 def _optimizer_arrays(snapshot: Snapshot, form: Format) -> dict[str, Any]:
     """Return the tensors of a program's ``optimizer()``, and warn about missing state."""
-    from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: PLC0415
+    from greedw_p2p.programs.machine import print_warning  # noqa: PLC0415
     from greedw_p2p.programs.pytorch.tensor_io import read_tensor  # noqa: PLC0415
 
     names = [name for name in snapshot.arrays if name.startswith(f"{_OPTIMIZER}.")]
     if not names:
-        PROGRAM_HOST.warn(
+        print_warning(
             "this checkpoint has no arrays of optimizer(): the optimizer keeps none, or with local "
             "steps they are only on the machines that trained"
         )
     if form is not Format.SAFETENSORS:
-        PROGRAM_HOST.warn(
+        print_warning(
             f"a {form} file gets only the arrays of optimizer(); a {Format.SAFETENSORS} file also "
             f"has its learning rates and counters, as JSON in the header entry {_OPTIMIZER!r}"
         )

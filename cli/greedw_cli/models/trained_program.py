@@ -221,5 +221,9 @@ def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
         path = files.main_path(settings.digest)
     state = np.frombuffer(content, np.uint8, request.state_bytes)
     return TrainedProgram(
-        msgspec.structs.replace(job.spec, data_dir=path), state, job.next_round, prepare
+        msgspec.structs.replace(job.spec, data_dir=path),
+        state,
+        job.next_round,
+        prepare,
+        PROGRAM_HOST,
     )

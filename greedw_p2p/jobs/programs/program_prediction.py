@@ -90,7 +90,7 @@ def _samples(program: Program, files: Sequence[str]) -> Iterator[tuple[Sequence[
             )
         yield program.held_out, "held-out"
         return
-    read = program.function("read")
+    read = program.read
     if read is None:
         raise ProgramError(
             f"{program.name} defines no function read(), which is needed to read samples from a "
@@ -115,7 +115,7 @@ def _samples(program: Program, files: Sequence[str]) -> Iterator[tuple[Sequence[
 
 
 def _choose_predictor(program: Program, model: Any) -> _Predictor:  # noqa: ANN401
-    user_predict = program.function("predict")
+    user_predict = program.predict
     if user_predict is not None:
         return _Predictor(user_predict, "predict()")
     if is_mapping(model):
@@ -144,7 +144,7 @@ def _load_model(job: TrainedProgram, program: Program) -> _LoadedModel:
     from greedw_p2p.programs.pytorch.devices import select_device  # noqa: PLC0415
     from greedw_p2p.programs.pytorch.tensors import torch  # noqa: PLC0415
 
-    device = select_device()
+    device = select_device(job.host)
     collate = program.collate or torch.utils.data.default_collate
     model = job.model(program, device)
     return _LoadedModel(model, lambda samples: to_device(collate(samples), device), torch.no_grad)

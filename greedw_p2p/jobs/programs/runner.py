@@ -15,11 +15,10 @@ from typing import TypeVar
 
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.jobs.kinds import MICRO_BATCH
-from greedw_p2p.jobs.programs.inspection import TRIAL_SAMPLES, ModelRecipe
-from greedw_p2p.jobs.programs.share_tracker import ShareTracker, split
+from greedw_p2p.jobs.programs.model_recipe import TRIAL_SAMPLES, ModelRecipe
+from greedw_p2p.jobs.programs.share_tracker import ShareTracker
 from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobSpec
 from greedw_p2p.programs.errors import ProgramError, UnsupportedError, is_out_of_memory
-from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.model_backend import BatchScore, ModelBackend
 from greedw_p2p.programs.program import Batch, Program, format_samples
 from greedw_p2p.programs.reading import HELD_OUT, MicroBatch
@@ -46,11 +45,11 @@ class ProgramRunner:
     def __init__(self, spec: JobSpec, program: Program, backend: ModelBackend) -> None:
         """Use a model that has passed its trial run."""
         self._spec, self._program, self._backend = spec, program, backend
-        self._size_limit = spec.batch if spec.script is None else spec.script.batch_size
+        self._size_limit = program.batch_size or spec.batch
         is_old = ModelRecipe.from_spec(spec).is_from_0_2
         self._orders = EpochOrders(spec.seed, spec.samples) if is_old else program.orders(spec.seed)
-        self._share_tracker = ShareTracker(spec)
-        self._reader = PROGRAM_HOST.make_reader(self._read)
+        self._share_tracker = ShareTracker(spec, program.batch_size)
+        self._reader = backend.host.open_reader(self._read)
         self._largest_size = 0
         """The largest micro-batch of the newest call of ``run``."""
 
@@ -63,7 +62,7 @@ class ProgramRunner:
     def size_limit(self) -> int:
         """The largest micro-batch on this machine."""
         if self._spec.is_size_free:
-            return min(self._size_limit, PROGRAM_HOST.micro_batch_max)
+            return min(self._size_limit, self._backend.host.micro_batch_max)
         return self._spec.micro_batch_size
 
     def warm(self) -> None:
@@ -112,7 +111,7 @@ class ProgramRunner:
         """
         if not positions:
             return []
-        micro_batches = split(self._spec, round_number, positions, self.size_limit)
+        micro_batches = self._share_tracker.split(round_number, positions, self.size_limit)
         self._share_tracker.record(round_number, positions)
         self._largest_size = min(len(positions), self.size_limit)
         batches = self._reader.batches(micro_batches, self._upcoming())
@@ -137,7 +136,7 @@ class ProgramRunner:
     def read_aside(self, round_number: int, positions: range) -> Iterator[SampleBatch]:
         """Yield micro-batches as ``run`` does, but leave the prefetched ones in place."""
         whole_round = range(*self._spec.batch_range(round_number))
-        for part in split(self._spec, round_number, positions, self.size_limit):
+        for part in self._share_tracker.split(round_number, positions, self.size_limit):
             content, seed = self._read(part), self._seed(round_number, part.start)
             self._locate(round_number, whole_round, part)
             yield SampleBatch(content, part.stop - part.start, seed, len(whole_round), False)  # noqa: FBT003

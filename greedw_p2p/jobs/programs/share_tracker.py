@@ -16,33 +16,33 @@ _ROUNDS_AHEAD_MAX: Final = 64
 many rounds to keep all loader processes busy."""
 
 
-def split(spec: JobSpec, round_number: int, positions: range, size: int) -> list[MicroBatch]:
-    """Split a range of positions in a round into micro-batches of at most ``size`` samples.
-
-    A script's micro-batch has the samples of only one of its batches.
-    """
-    epoch, parts = spec.epoch_of(round_number), [positions]
-    if spec.script is not None:
-        length = spec.script.batch_size
-        starts = range(positions.start - positions.start % length, positions.stop, length)
-        parts = [range(max(at, positions.start), min(at + length, positions.stop)) for at in starts]
-    return [
-        MicroBatch(epoch, first, min(first + size, part.stop))
-        for part in parts
-        for first in part[::size]
-    ]
-
-
 class ShareTracker:
     """Tracks the part of each round that this machine has computed, to guide prefetching."""
 
-    def __init__(self, spec: JobSpec) -> None:
-        """Start with no round recorded."""
-        self._spec = spec
+    def __init__(self, spec: JobSpec, batch_size: int = 0) -> None:
+        """Start with no round recorded. ``batch_size`` is ``Program.batch_size``."""
+        self._spec, self._batch_size = spec, batch_size
         self._round = -1
         self._current = self._previous = range(0)
         """The share's positions in the latest and the previous round, relative to the round's
         start."""
+
+    def split(self, round_number: int, positions: range, size: int) -> list[MicroBatch]:
+        """Split a range of positions in a round into micro-batches of at most ``size`` samples.
+
+        A micro-batch has the samples of only one of the program's own batches.
+        """
+        epoch, parts = self._spec.epoch_of(round_number), [positions]
+        if length := self._batch_size:
+            starts = range(positions.start - positions.start % length, positions.stop, length)
+            parts = [
+                range(max(at, positions.start), min(at + length, positions.stop)) for at in starts
+            ]
+        return [
+            MicroBatch(epoch, first, min(first + size, part.stop))
+            for part in parts
+            for first in part[::size]
+        ]
 
     def record(self, round_number: int, positions: range) -> None:
         """Record that these positions of a round are being computed."""
@@ -71,4 +71,4 @@ class ShareTracker:
         if 0 <= round_number < self._spec.rounds:
             start, stop = self._spec.batch_range(round_number)
             positions = range(start + share.start, min(start + share.stop, stop))
-            yield from split(self._spec, round_number, positions, size)
+            yield from self.split(round_number, positions, size)

@@ -2,7 +2,6 @@
 
 import gc
 import os
-import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -11,69 +10,23 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
-from greedw_p2p.errors import CheckpointError, DataSetError, MalformedMessageError
+from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.jobs.job import StateBytes
-from greedw_p2p.jobs.programs.inspection import (
-    ModelRecipe,
-    build_model,
-    check_data,
-    trial_samples,
-)
+from greedw_p2p.jobs.programs.job_checks import check_data
+from greedw_p2p.jobs.programs.model_recipe import ModelRecipe, trial_samples
+from greedw_p2p.jobs.programs.program_loader import ProgramLoader
+from greedw_p2p.jobs.programs.stored_model import model_file_of, model_file_path, read_model_file
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.loading import load, open_program
-from greedw_p2p.programs.machine import PROGRAM_HOST
-from greedw_p2p.programs.model_backend import ModelBackend
+from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.numpy_backend import numpy_model_file, trained_arrays
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.settings import DIGEST_LAYOUT, MODELS_DIRECTORY
+from greedw_p2p.programs.settings import DIGEST_LAYOUT
 from greedw_p2p.programs.type_guards import is_mapping
-from greedw_p2p.record import pack, unpack
-
-_CHECKSUM_BYTES: Final = 4
-
-
-def model_file_of(program: Program, backend: ModelBackend) -> ModelFile:
-    """Return the model file for a model that has passed its trial run."""
-    locations = FlatLayout.from_arrays(backend.buffers, backend.trained).locations
-    variables = {
-        n: os.fsencode(os.environ[n]) for n in program.launch.inherited_variables(os.environ)
-    }
-    return msgspec.structs.replace(backend.model_file(locations), variables=variables)
-
-
-def save_model_file(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
-    """Write a job's model file if its program is stored in a state directory."""
-    path = _path_of(spec)
-    if path is None or read_model_file(path) is not None:
-        return
-    content = pack(model_file_of(program, backend))
-    try:
-        path.parent.mkdir(mode=0o700, exist_ok=True)
-        with path.open("wb") as file:
-            file.writelines((zlib.crc32(content).to_bytes(_CHECKSUM_BYTES), content))
-            file.flush()
-            os.fsync(file.fileno())
-    except OSError as error:
-        PROGRAM_HOST.warn(f"will need the training data for export: {path}: {error.strerror}")
-
-
-def _path_of(spec: JobSpec) -> Path | None:
-    directory = Path(spec.data_dir).parent.parent
-    is_stored = spec.program is not None and directory.name == spec.program.digest.hex()
-    return directory / MODELS_DIRECTORY / spec.id if is_stored else None
-
-
-def read_model_file(path: Path | None) -> ModelFile | None:
-    """Return a stored model file; None if it is missing or damaged."""
-    with suppress(OSError, MalformedMessageError):
-        content = memoryview(b"" if path is None else path.read_bytes())
-        if int.from_bytes(content[:_CHECKSUM_BYTES]) == zlib.crc32(content[_CHECKSUM_BYTES:]):
-            return unpack(content[_CHECKSUM_BYTES:], ModelFile)
-    return None
 
 
 def model_file_without_data(program: Program, model: Any, checksum: int) -> ModelFile | None:  # noqa: ANN401
@@ -95,6 +48,7 @@ class TrainedProgram:
         state: StateBytes,
         rounds: int,
         prepare: Callable[[], None] = lambda: None,
+        host: ProgramHost | None = None,
     ) -> None:
         """Read the job's model file. If there is none, run the program to rebuild it.
 
@@ -106,6 +60,7 @@ class TrainedProgram:
                 model.
         """
         self.spec: Final = spec
+        self.host: Final = host or ProgramHost()
         self.rows: Final = state.view(np.float32).reshape(1 + len(spec.optimizer.slots), -1)
         self.rounds: Final = rounds
         self.data_error: DataSetError | None = None
@@ -113,7 +68,7 @@ class TrainedProgram:
 
         self._prepare = prepare
         self._variables: dict[str, bytes] = {}
-        self.file: Final = read_model_file(_path_of(spec)) or self._rebuild_model_file()
+        self.file: Final = read_model_file(model_file_path(spec)) or self._rebuild_model_file()
         self._variables = self.file.variables
 
     def _rebuild_model_file(self) -> ModelFile:
@@ -124,7 +79,7 @@ class TrainedProgram:
             DIGEST_LAYOUT.unpack(self.spec.data_digest)[0],
         )
         try:
-            program, backend = build_model(recipe)
+            program, backend = ProgramLoader(self.host).build(recipe)
         except DataSetError:
             if not recipe.is_from_0_2:
                 raise
@@ -167,10 +122,10 @@ class TrainedProgram:
         try:
             if self.data_error is not None:
                 raise self.data_error
-            check_data(self.spec, program)
+            check_data(self.spec, program, self.host.warn)
         except DataSetError as error:
             cause = str(error).partition("\n")[0]
-            PROGRAM_HOST.warn(
+            self.host.warn(
                 f"a vocabulary or class list made from the data may not be the job's: {cause}"
             )
 
@@ -210,7 +165,7 @@ class TrainedProgram:
         try:
             return self._state_dict_by_program()
         except DataSetError as error:
-            PROGRAM_HOST.warn(
+            self.host.warn(
                 "the file has all trained values, but lacks extra state or large frozen parameters"
                 f" that only the program can make; load it with strict=False. {error}"
             )
@@ -276,11 +231,11 @@ class TrainedProgram:
             pretrained_keys = matching_keys(model, other_seed_signatures)
         if self.data_error is not None and not state_dict.keys() <= self.file.keys.keys():
             cause = str(self.data_error).partition("\n")[0]
-            PROGRAM_HOST.warn(
+            self.host.warn(
                 f"extra state that the program makes from its data may be wrong: {cause}"
             )
         if pretrained_keys:
-            PROGRAM_HOST.warn(
+            self.host.warn(
                 f"{len(pretrained_keys):,} frozen parameters that model() loads are left out; "
                 "load the file"
                 " with strict=False"

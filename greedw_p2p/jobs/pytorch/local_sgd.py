@@ -29,7 +29,6 @@ from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
 from greedw_p2p.programs.errors import explain_device_assertion
 from greedw_p2p.programs.flat_layout import PARAMETERS
-from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.pytorch.tensors import torch
 from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
@@ -104,15 +103,15 @@ class LocalSgdTorchReplica:
         return SnapshotContent([agreed, *optimizer.arrays], optimizer.metadata)
 
     def load(self, snapshot: Snapshot, on_piece: OnPiece, *, parameters_only: bool = False) -> None:
-        """Replace the agreed parameters. The optimizer's moments start from zero."""
-        del parameters_only
+        """Replace the agreed parameters, or also the schedulers, with moments of zero."""
         snapshot.require_array(PARAMETERS, "F32", self._agreed.shape)
         offset = 0
         for piece in pieces_of(self._bytes()):
             snapshot.read_array(PARAMETERS, piece, offset)
             offset += len(piece)
             on_piece()
-        self.trainer.optimizer.load(snapshot, on_piece)
+        if not parameters_only:
+            self.trainer.optimizer.load(snapshot, on_piece)
         self._is_at_agreed, self._trajectory, self._steps = False, None, 0
         self._overlap = None
 
@@ -166,7 +165,7 @@ class LocalSgdTorchReplica:
             total = MetricSums(count, math.nan, 0, fault=self._device_fault)
         if gradient is not None:
             if self._agreed.nbytes > SNAPSHOT_IN_MEMORY_BYTES_MAX:
-                PROGRAM_HOST.trim_heap()  # the vector then takes the place of the gradients
+                self.trainer.backend.host.trim_heap()  # the vector replaces the gradients
             vector, ready = self._sums.output(gradient, ready)
             self._write_sum(vector, trajectory)
             if self._earlier_sum is not None:
@@ -211,7 +210,7 @@ class LocalSgdTorchReplica:
     def _take_step(self, round_number: int, positions: range, trajectory: Trajectory) -> MetricSums:
         """Take one step, or skip it if its loss or its gradient is not finite.
 
-        A script's step is not skipped: its loss is NaN, which fails the job.
+        If the program allows no skipping, the loss is NaN, which fails the job.
         """
         rate = self._spec.learning_rate * trajectory.step_factor(round_number)
         job_step = trajectory.job_step(round_number)
@@ -227,7 +226,7 @@ class LocalSgdTorchReplica:
             return metrics
         if metrics.fault and self.is_device_lost():
             self._device_fault = metrics.fault
-        if self._spec.script is not None:
+        if not self.trainer.program.may_skip_steps:
             return metrics
         return MetricSums(len(positions), 0.0, 0, skipped=len(positions), fault=metrics.fault)
 

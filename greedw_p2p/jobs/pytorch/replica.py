@@ -15,7 +15,7 @@ import xxhash
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.job import Gradient, JobLayout
-from greedw_p2p.jobs.programs.program import layout_of
+from greedw_p2p.jobs.programs.numpy_job import layout_of
 from greedw_p2p.jobs.pytorch.optimizers import StepPosition
 from greedw_p2p.jobs.pytorch.reductions import FixedPointSink, VectorSink
 from greedw_p2p.jobs.pytorch.trainer import Trainer

@@ -18,7 +18,6 @@ from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.share_sums import BucketSink
 from greedw_p2p.programs.pytorch.tensors import Tensor, floats_of, torch
 from greedw_p2p.programs.pytorch.torch_backend import MicroBatchLoss, TorchBackend
-from greedw_p2p.programs.settings import ZERO_LOSS
 from greedw_p2p.reduction.parts import MetricSums
 
 
@@ -195,8 +194,10 @@ class Trainer:
             if sink is not None:
                 self.backend.sums.flush(sink)
         loss_sum = total.loss_sum
-        if not loss_sum and self._spec.script is not None:
-            loss_sum = ZERO_LOSS * sum(loss.samples for loss in losses if loss.has_gradient)
+        if not loss_sum:
+            loss_sum = self.program.zero_loss * sum(
+                loss.samples for loss in losses if loss.has_gradient
+            )
         return MetricSums(len(positions), loss_sum, 0, total.weight)
 
 

@@ -10,7 +10,7 @@ as float32.
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,7 +24,6 @@ from greedw_p2p.jobs.job import (
     StateBytes,
     TrajectoryJob,
 )
-from greedw_p2p.jobs.programs.program import NumpyProgramJob
 from greedw_p2p.jobs.wrappers.local_sgd import LocalSgdJob
 from greedw_p2p.kernels import quantization
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, aligned_floats
@@ -55,6 +54,14 @@ def quantized_layout(layout: JobLayout, unquantized: Sequence[ElementIndices] = 
     return replace(layout, gradient=BucketLayout(buckets, ElementKind.INT8_BLOCKS, gradient.order))
 
 
+@runtime_checkable
+class _JobWithCounts(Protocol):
+    """A job whose vector also has values other than gradients, which must not be quantized."""
+
+    @property
+    def non_gradient_indices(self) -> Sequence[ElementIndices]: ...
+
+
 def with_quantization(job: Job) -> "QuantizedJob":
     """Wrap a job with int8 quantization.
 
@@ -64,8 +71,8 @@ def with_quantization(job: Job) -> "QuantizedJob":
         JobError: the job does not sum floats.
     """
     unquantized: Sequence[ElementIndices] = ()
-    if isinstance(inner := job.inner if isinstance(job, LocalSgdJob) else job, NumpyProgramJob):
-        unquantized = inner.flat.non_gradient_indices
+    if isinstance(inner := job.inner if isinstance(job, LocalSgdJob) else job, _JobWithCounts):
+        unquantized = inner.non_gradient_indices
     if isinstance(job, SpeculativeJob):
         return SpeculativeQuantizedJob(job)
     if isinstance(job, TrajectoryJob):

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.programs.errors import ProgramError, is_out_of_memory
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import PROGRAM_HOST, ProgramHost
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.tensors import Tensor, torch
 from greedw_p2p.programs.seeding import add_device_generator
@@ -45,27 +45,27 @@ _DEVICE_MISTAKES: Final = (
 """Patterns of PyTorch's messages for code that works only on a CPU, each with its remedy."""
 
 
-def select_device() -> Device:
+def select_device(host: ProgramHost = PROGRAM_HOST) -> Device:
     """Return the configured device, and make it PyTorch's current device of its type.
 
     ``auto`` selects the first GPU that can run a kernel, or else the CPU. It warns if the machine
-    has a GPU that cannot be used. Sets ``PROGRAM_HOST.device_description``.
+    has a GPU that cannot be used. Sets ``host.device_description``.
 
     Raises:
         DataSetError: the configured device is not ``auto`` and does not work.
     """
-    if PROGRAM_HOST.device == "auto":
-        return _select_automatically()
+    if host.device == "auto":
+        return _select_automatically(host)
     try:
-        return _activate(PROGRAM_HOST.device)
+        return _activate(host.device, host)
     except Exception as error:  # the type depends on the device and on PyTorch's build
         raise DataSetError(
-            f"PyTorch cannot compute on {PROGRAM_HOST.device!r} here: {_first_line(error)}",
+            f"PyTorch cannot compute on {host.device!r} here: {_first_line(error)}",
             hint="set the device to auto, or to cpu",
         ) from error
 
 
-def _select_automatically() -> Device:
+def _select_automatically(host: ProgramHost) -> Device:
     # PyTorch reports a driver that is too old as a warning, and then finds no GPU.
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", UserWarning)
@@ -73,16 +73,16 @@ def _select_automatically() -> Device:
     failures = [_first_line(warning.message) for warning in caught]
     for name in available:
         try:
-            return _activate(name)
+            return _activate(name, host)
         except Exception as error:  # noqa: BLE001 - the type depends on the device
             failures.insert(0, f"{name} failed: {_first_line(error)}")
     reason = failures[0] if failures else _reason_for_no_gpu()
     if failures or (_NVIDIA_DRIVER.exists() and "CUDA_VISIBLE_DEVICES" not in os.environ):
-        PROGRAM_HOST.warn(
+        host.warn(
             f"computes on the CPU, although this machine has a GPU: {reason}. "
             f"To use the CPU without this warning, {_CPU_SETTING}"
         )
-    PROGRAM_HOST.device_description = f"cpu ({reason})"
+    host.device_description = f"cpu ({reason})"
     return torch.device("cpu")
 
 
@@ -104,13 +104,13 @@ def _reason_for_no_gpu() -> str:
     return "PyTorch finds no GPU"
 
 
-def _activate(name: str) -> Device:
+def _activate(name: str, host: ProgramHost) -> Device:
     """Make a device current, run a kernel on it, and return it with its index."""
     device = torch.device(name)
     if str(device) != name:  # PyTorch stores the index in 8 bits, so cuda:256 would be cuda:0
         raise ValueError("the device index is out of range")
     if device.type == "cpu":
-        PROGRAM_HOST.device_description = "cpu"
+        host.device_description = "cpu"
         return torch.device("cpu")
     module = torch.get_device_module(device)
     # Set the device before creating a tensor, or CUDA would also allocate a context on GPU 0.
@@ -119,7 +119,7 @@ def _activate(name: str) -> Device:
     device = _run_kernel(device)
     if device.type != "cuda":  # ``seeding.py`` always seeds CUDA
         add_device_generator(getattr(module, "manual_seed_all", None) or module.manual_seed)
-    PROGRAM_HOST.device_description = _describe(device, module)
+    host.device_description = _describe(device, module)
     return device
 
 
@@ -160,7 +160,7 @@ def place_model(program: Program, model: Any, device: Device) -> Any:  # noqa: A
         size = sum(tensor.nbytes for tensor in tensors if not torch.nn.parameter.is_lazy(tensor))
         raise ProgramError(
             f"the model's {format_size(size)} do not fit in the free memory of "
-            f"{PROGRAM_HOST.device_description or device}",
+            f"{_describe(device, torch.get_device_module(device))}",
             hint=f"free memory on the device, use a smaller model, or {_CPU_SETTING}",
         ) from error
     return model

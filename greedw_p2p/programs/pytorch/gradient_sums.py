@@ -31,6 +31,10 @@ class GradientSums:
         self._factors = [1.0] * len(parameters)
         """Each sum's pending scale factor, which is applied when the sum is copied out."""
 
+        self.reset_scale()
+
+    def reset_scale(self) -> None:
+        """Set the initial loss scale."""
         self._scale = _INITIAL_SCALE
         self._batches_since_rescale = 0
 

@@ -17,20 +17,20 @@ class ModuleModes:
     """Sets each submodule's mode for training, and restores it after an evaluation."""
 
     def __init__(
-        self, model: Module, *, keeps_evaluation: bool = True, is_script: bool = False
+        self, model: Module, *, keeps_evaluation: bool = True, keeps_all: bool = False
     ) -> None:
         """Read the modes that ``model()`` has set.
 
         Without ``keeps_evaluation``, every submodule trains in training mode, as in version 0.2.0.
-        A script has set all modes itself, so none is switched.
+        With ``keeps_all``, the modes are known to be intended, so none is switched or noted.
         """
-        self._model = model
+        self._model, self._keeps_all = model, keeps_all
         modules = list(model.modules())
         pretrained = [module for module in modules if _is_pretrained(module)]
         if not keeps_evaluation or not any(module.training for module in modules):
             pretrained = [model]
         switched = {
-            inner for module in ([] if is_script else pretrained) for inner in module.modules()
+            inner for module in ([] if keeps_all else pretrained) for inner in module.modules()
         }
         kept = [module for module in modules if not module.training and module not in switched]
         self._switched_names = _outermost(
@@ -55,7 +55,7 @@ class ModuleModes:
                 " does; it is trained in training mode. To keep a frozen part in evaluation mode,"
                 " call train() on the model and then eval() on the part"
             )
-        if self._kept_names:
+        if self._kept_names and not self._keeps_all:
             notes.append(
                 f"model() leaves {_format_modules(self._kept_names)} in evaluation mode, which is "
                 "kept "

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.programs.errors import format_names
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import print_warning
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, are_same, torch
@@ -74,15 +74,15 @@ def save_pretrained(
     )
     differing = _compare(model, file, pairs) or _differing_modules(saved, loaded)
     if differing:
-        PROGRAM_HOST.warn(
+        print_warning(
             f"results may differ from the job's: from_pretrained() does not reproduce "
             f"{format_names(differing)}, which model() initializes randomly, converts or replaces"
         )
     if path:
-        PROGRAM_HOST.warn(f"the directory holds only the model's submodule {path}")
+        print_warning(f"the directory holds only the model's submodule {path}")
     if program.is_own(_class_of(saved)):
         name = _class_of(saved).__name__
-        PROGRAM_HOST.warn(f"load the directory with the program's class: {name}.from_pretrained()")
+        print_warning(f"load the directory with the program's class: {name}.from_pretrained()")
 
 
 def _class_of(value: object) -> Any:  # noqa: ANN401
@@ -183,7 +183,7 @@ def _save_preprocessor(program: Program, model: Module, directory: Path) -> None
     whole = dict(entry for key, entry in found.items() if key not in parts)
     if len(whole) != 1:
         reason = f"several: {format_names(list(whole))}" if whole else "none"
-        PROGRAM_HOST.warn(
+        print_warning(
             f"the directory has no tokenizer or processor, because the global variables of "
             f"{program.name} hold {reason}; add it with its own save_pretrained()"
         )

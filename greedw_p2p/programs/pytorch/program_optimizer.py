@@ -115,8 +115,7 @@ class ProgramOptimizer:
         with program.wrap_errors("optimizer()"):
             found = program.optimizer(self._model, self._total_steps)
         self._parts = list(found) if is_list_or_tuple(found) else [found]
-        # The schedulers of a script that has resumed from its own checkpoint start at that step.
-        self.steps = 0 if program.script is None else program.script.first_step
+        self.steps = program.first_step
         self._last_evaluation, self._pending_evaluation = 0, None
         self._check_parts()
 

@@ -22,8 +22,10 @@ from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.buffers import CHANGE_SUFFIX
 from greedw_p2p.programs.errors import ProgramError, UnsupportedError, is_out_of_memory
 from greedw_p2p.programs.flat_layout import WEIGHT_UNIT, ArrayLocation, FlatLayout, TrainedArray
+from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.model_backend import BatchScore, Observer
 from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.programs.observations import LossCall, Observation, perturbed, subsample
 from greedw_p2p.programs.program import Batch, Program
 from greedw_p2p.programs.pytorch.devices import is_lost
 from greedw_p2p.programs.pytorch.fixed_draws import DrawRecording, FixedDraws, uncompiled
@@ -35,7 +37,6 @@ from greedw_p2p.programs.pytorch.share_sums import BucketSink, ShareSums
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, TensorSlot, floats_of, torch
 from greedw_p2p.programs.pytorch.trial import ModelTrial
 from greedw_p2p.programs.settings import LossKind, Precision
-from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subsample
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,7 @@ class TorchBackend:
         module: Module,
         samples: list[object],
         seed: int,
+        host: ProgramHost,
         *,
         precision: Precision,
         is_from_0_2: bool,
@@ -70,7 +72,10 @@ class TorchBackend:
             ProgramError: the model cannot be trained as it is.
             DataSetError: this machine does not have the configured device.
         """
-        trial = self._trial = ModelTrial(program, module, samples, seed, precision, is_from_0_2)
+        trial = self._trial = ModelTrial(
+            program, module, samples, seed, host, precision, is_from_0_2
+        )
+        self.host: Final = host
         self._loss: Final = trial.loss
         self.trained: Final[Sequence[TrainedArray]] = trial.arrays
         self.frozen_projection: Final = trial.frozen_projection
@@ -114,6 +119,14 @@ class TorchBackend:
     def set_loss_kind(self, kind: LossKind) -> None:
         """Set how the loss is scaled."""
         self._loss.kind = kind
+
+    def reset(self) -> None:
+        """Return to the state after the trial run, for another job."""
+        self._loss.kind, self.rounds_done = LossKind.MEAN, 0
+        self.sums.clear()
+        self.sums.gradients.reset_scale()
+        self.state.restore_initial()
+        self._reset()
 
     def is_device_lost(self) -> bool:
         """Return whether a fault has made the device unusable for this process."""
@@ -343,7 +356,8 @@ class TorchBackend:
         before = [floats_of(slot.current) for slot in replicated]
         with draws.active():
             loss, second = self._loss.for_training(to_device(batch, self._trial.device), call.seed)
-            self._backward(loss, 1.0, None)
+            if not call.is_forward_only:
+                self._backward(loss, 1.0, None)
         self.sums.gradients.add_all(1.0)
         self.state.guard.check()
         gradients: list[Floats] = []

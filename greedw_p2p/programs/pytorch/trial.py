@@ -7,6 +7,7 @@ from typing import Final
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.errors import LossError, ProgramError, format_names
 from greedw_p2p.programs.flat_layout import GroupSettings, TrainedArray
+from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.model_backend import NOT_REPEATABLE_NOTE
 from greedw_p2p.programs.param_groups import check_listed, group_settings
 from greedw_p2p.programs.program import Program
@@ -65,6 +66,7 @@ class ModelTrial:
         model: Module,
         samples: list[object],
         seed: int,
+        host: ProgramHost,
         precision: Precision,
         is_from_0_2: bool,  # noqa: FBT001
     ) -> None:
@@ -75,10 +77,10 @@ class ModelTrial:
             DataSetError: this machine does not have the configured device.
         """
         self._program, self._seed = program, seed
-        self.device: Final = select_device()
+        self.device: Final = select_device(host)
         self.model: Final = place_model(program, model, self.device)
         self.modes: Final = ModuleModes(
-            self.model, keeps_evaluation=not is_from_0_2, is_script=program.script is not None
+            self.model, keeps_evaluation=not is_from_0_2, keeps_all=program.sets_module_modes
         )
         self.loss: Final = LossFunction(program, self.model, self.device, precision)
         with program.wrap_errors("collate()"):
@@ -95,13 +97,8 @@ class ModelTrial:
             self.writes: Final = detect_writes(
                 program, self.model, self._collect_slots, self._run_loss, len(samples)
             )
-        if program.script is not None and self.writes.unreplicated:
-            raise ProgramError(
-                f"the loss changes {format_names(self.writes.unreplicated)}, but each machine "
-                "would have its own copy, and the script's process none",
-                hint="keep such state in a buffer of the model: register_buffer(). Compute "
-                "statistics of the training from the losses that the script gets",
-            )
+        if self.writes.unreplicated:
+            program.check_unreplicated(self.writes.unreplicated)
         self.writes.initialises |= is_own_lazy
         self.modes.record()
         self.slots: Final = self.writes.slots
@@ -213,7 +210,7 @@ class ModelTrial:
         return [slot for slot in constant if not slot.tensor.is_complex()]
 
     def _notes(self) -> list[str]:
-        notes, trained = [] if self._program.script else self.modes.notes, set(self.trained)
+        notes, trained = self.modes.notes, set(self.trained)
         constant = [s for s in self.guarded if s.role is Role.PARAMETER and s not in trained]
         if count := sum(slot.tensor.numel() for slot in constant if slot.is_in_model):
             notes.append(f"{count:,} frozen parameters are not sent: each machine loads them")

@@ -10,7 +10,15 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Any, Final, NoReturn
 
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import print_warning
+
+MEMBER_VARIABLES: Final = {
+    "GREEDW_MEMBER": "1",
+    "MPLBACKEND": "agg",
+    "TQDM_DISABLE": "1",
+    "WANDB_MODE": "disabled",
+}
+"""The environment of a script on a member, which libraries read when they are imported."""
 
 _DEBUGGER: Final[Any] = pdb.Pdb
 """The class is patched, because a script may have imported ``pdb.set_trace`` by name."""
@@ -48,7 +56,7 @@ def _ignore_with_warning(*_: object, **__: object) -> None:
 
 @cache
 def _warn_once() -> None:
-    PROGRAM_HOST.warn(
+    print_warning(
         "a breakpoint in the loss or the data set is ignored, because the members compute the "
         "training steps. To debug a step, run the script with python"
     )

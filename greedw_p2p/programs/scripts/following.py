@@ -17,7 +17,7 @@ from greedw_p2p.errors import CheckpointError
 from greedw_p2p.programs.buffers import decode_buffer
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.flat_layout import PARAMETERS
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import print_warning
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.pytorch.program_optimizer import OPTIMIZER, load_optimizer
 from greedw_p2p.programs.pytorch.state_tree import decode_tree
@@ -91,7 +91,7 @@ class Following:
         """Whether the script has skipped all batches of the step that ``loss`` last waited for."""
 
         if job.settings.precision is Precision.FLOAT16:
-            PROGRAM_HOST.warn(
+            print_warning(
                 "a step whose float16 gradient overflows is repeated with a smaller loss scale, "
                 "whereas python would skip it"
             )
@@ -140,7 +140,7 @@ class Following:
             checkpoint.write(parts())
         except (OSError, CheckpointError) as error:
             shutil.rmtree(path, ignore_errors=True)
-            PROGRAM_HOST.warn(
+            print_warning(
                 f"{path} cannot be written, so the job's earlier states stay on disk: {error}"
             )
             return None

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
 from greedw_p2p.programs.scripts.debugging import without_breakpoints
@@ -210,7 +210,7 @@ class _TrainerAdapter:
         self._session.watch_optimizer(optimizer)
         is_trl = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)  # pyright: ignore[reportUnknownArgumentType]
         if is_trl and not self._session.is_member:
-            PROGRAM_HOST.warn("TRL's training metrics are not logged, and it counts no tokens")
+            print_warning("TRL's training metrics are not logged, and it counts no tokens")
         self._restarts.start(self._recipe)
         if self._session.restart_checkpoint is not None:  # no step may be left
             self._follow(self._recipe)

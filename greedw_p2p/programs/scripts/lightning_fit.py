@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import ProgramError, format_names
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.fixed_draws import uncompiled
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
@@ -258,7 +258,7 @@ class _FitAdapter:
         self, filepath: object, weights_only: object = None, **more: object
     ) -> None:
         if self._exception is not None and self.following and self.following.is_outdated:
-            PROGRAM_HOST.warn(
+            print_warning(
                 f"{filepath} is not written, because the job has not kept the weights of step "
                 f"{self.following.step:,}"
             )
@@ -403,7 +403,7 @@ class _FitAdapter:
                 self._repeats.append(partial(_append_again, module, name, isinstance(value, float)))
         missing += (str(one[0]) for one in (*logged, *added) if not is_loss(one[1]))
         if missing:
-            PROGRAM_HOST.warn(
+            print_warning(
                 "training_step runs on the members, and only its loss is available here. "
                 f"{format_names(list(dict.fromkeys(missing)))} will not be recorded"
             )

@@ -12,20 +12,20 @@ import signal
 import sys
 import threading
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, wraps
 from pathlib import Path
-from types import ModuleType
 from typing import Any, Final
 
 import msgspec
 
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.programs.batches import copy_batch
-from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.program import Batch, Program, SampleOrders
+from greedw_p2p.programs.errors import ProgramError, format_names
+from greedw_p2p.programs.observations import Inspection
+from greedw_p2p.programs.program import Batch, Functions, Program, SampleOrders
 from greedw_p2p.programs.pytorch.tensors import Module, torch
-from greedw_p2p.programs.scripts.debugging import disable_interaction
+from greedw_p2p.programs.scripts.debugging import MEMBER_VARIABLES, disable_interaction
 from greedw_p2p.programs.scripts.first_step import check_first_step
 from greedw_p2p.programs.scripts.outline import (
     ScriptLaunch,
@@ -44,16 +44,9 @@ from greedw_p2p.programs.scripts.running import run_script
 from greedw_p2p.programs.scripts.session import ScriptSession
 from greedw_p2p.programs.scripts.side_effects import assigned
 from greedw_p2p.programs.seeding import seed_global_generators
-from greedw_p2p.programs.settings import LossKind, ScriptSettings
+from greedw_p2p.programs.settings import ZERO_LOSS, LossKind, ProgramFindings, ScriptSettings
 from greedw_p2p.programs.type_guards import attributes_of, is_pair
 from greedw_p2p.record import unpack
-
-_MEMBER_VARIABLES: Final = {
-    "GREEDW_MEMBER": "1",
-    "MPLBACKEND": "agg",
-    "TQDM_DISABLE": "1",
-    "WANDB_MODE": "disabled",
-}
 
 _CHECKED_EPOCHS: Final = 3
 """Epochs after the first whose batch sizes are checked before the job starts."""
@@ -62,7 +55,11 @@ _CHECKED_EPOCHS: Final = 3
 class ScriptProgram(Program):
     """The program whose functions come from a script's recipe."""
 
-    def _import_main(self, path: Path) -> ModuleType:
+    creates_models = may_skip_steps = False
+    sets_module_modes = declares_weight = True
+    zero_loss = ZERO_LOSS
+
+    def _load(self, path: Path) -> Functions:
         try:
             launch = unpack(path.read_bytes(), ScriptLaunch)
         except (OSError, MalformedMessageError) as error:
@@ -86,24 +83,22 @@ class ScriptProgram(Program):
             else:
                 self._initial_state = copy.deepcopy(optimizer_state_of(recipe))
             self._outline.check_hyperparameters(recipe)
-            size = recipe.orders.batch_size
+            self.batch_size = recipe.orders.batch_size
         settings = self._outline.settings
-        last_batches = settings.batches_in(settings.steps_per_epoch - 1)
-        factor = recipe.batch_factor(last_batches) / recipe.batch_factor(settings.accumulate)
-        self.script = msgspec.structs.replace(settings, batch_size=size, last_step_factor=factor)
+        self.first_step = settings.first_step
+        self.late_step = settings.steps - 1 if recipe.loss_uses_position else 0
+        self._is_verified = False
         self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
         self._is_trial = True
         """Whether the model is being examined, which needs a loss even for a skipped batch."""
 
-        functions = ModuleType(script.stem)
-        vars(functions).update(
+        return Functions(
             model=self._model,
             data=lambda: (recipe.loader.dataset, list[object]()),
             collate=recipe.loader.collate_fn,
             loss=self._loss,
             optimizer=self._optimizer,
         )
-        return functions
 
     @property
     def epoch_samples(self) -> int:
@@ -134,8 +129,16 @@ class ScriptProgram(Program):
         if kind is LossKind.MEAN:
             self._scale *= len(positions) / samples
 
+    def reset(self) -> None:
+        """Return to the position before the first step."""
+        super().reset()
+        self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
+        self._is_trial = True
+
     def verify(self) -> None:
         """Compare this process with the user's, and the recipe's gradient with the framework's."""
+        if self._is_verified:
+            return
         with self.wrap_errors("the first step"):
             self._outline.check_values(self._recipe)
             settings = self._outline.settings
@@ -144,15 +147,59 @@ class ScriptProgram(Program):
             )
             check_first_step(self._recipe, self._thread.compute_first_step)
             self.obstacle = self._recipe.splitting_obstacle()
+        self._is_verified = True
 
-    def _is_own(self, name: str) -> bool:
-        module = sys.modules.get(name)
-        if name in self._preloaded_modules or type(module) is not ModuleType:
-            return False
-        return str(vars(module).get("__file__")).startswith(f"{self.directory}{os.sep}")
+    def check_unreplicated(self, names: Sequence[str]) -> None:
+        """Raise ProgramError, because the script's own process would miss the changes."""
+        raise ProgramError(
+            f"the loss changes {format_names(names)}, but each machine "
+            "would have its own copy, and the script's process none",
+            hint="keep such state in a buffer of the model: register_buffer(). Compute "
+            "statistics of the training from the losses that the script gets",
+        )
+
+    def complete_findings(self, findings: ProgramFindings) -> ProgramFindings:
+        """Add the script's settings."""
+        settings, batch_factor = self._outline.settings, self._recipe.batch_factor
+        last_batches = settings.batches_in(settings.steps_per_epoch - 1)
+        factor = batch_factor(last_batches) / batch_factor(settings.accumulate)
+        script = msgspec.structs.replace(
+            settings, batch_size=self.batch_size, last_step_factor=factor
+        )
+        # The script's own process checks its optimizer, before ``_optimizer`` wraps it.
+        return msgspec.structs.replace(findings, script=script, averaging_obstacle="")
+
+    def notes(self, inspection: Inspection) -> Iterator[str]:
+        """Yield a note on a script whose result depends on the size of its forward passes."""
+        if inspection.is_size_free:
+            return
+        splitting, options = inspection.splitting, inspection.options
+        accumulate = self._outline.settings.accumulate
+        cause = splitting.obstacle or splitting.uncertainty
+        cause = cause or ("the model has batch normalization" if splitting.has_batch_norm else "")
+        if options.micro_batch is None:
+            yield (
+                f"{cause or 'the loss changes buffers or variables'}, so batches stay whole, and "
+                f"at most {accumulate} of the machines can compute a step. --micro-batch N "
+                "splits them anyway, which changes the result"
+            )
+        elif cause and options.micro_batch < self.batch_size:
+            yield (
+                f"{cause}, so parts of {options.micro_batch} samples train differently from the "
+                f"script's batches of {self.batch_size}"
+            )
+
+    def variables(self) -> Iterator[tuple[object, str, Any]]:
+        """Yield the functions, which reach the training call's objects, and then the globals."""
+        functions = self._functions._asdict().items()
+        yield from ((self._functions, name, one) for name, one in functions if one is not None)
+        yield from self._module_variables()
+
+    def _own_prefix(self, name: str) -> str:
+        del name
+        return f"{self.directory}{os.sep}"
 
     def _model(self) -> Module:
-        self._is_trial = True
         trained = set(map(id, self._recipe.trained))
         for parameter in self._recipe.module.parameters():
             parameter.requires_grad = id(parameter) in trained
@@ -233,7 +280,7 @@ class _ScriptThread:
 
     def start(self) -> Recipe:
         """Run the script until it is about to compute its first batch."""
-        os.environ.update(_MEMBER_VARIABLES)
+        os.environ.update(MEMBER_VARIABLES)
         disable_interaction()
         _disable_loader_workers()
         threading.Thread(target=self._run, name="script", daemon=True).start()
@@ -247,6 +294,7 @@ class _ScriptThread:
 
         Before each batch, the generators are seeded with the batch's index.
         """
+        assert not self._may_continue.is_set(), "the thread stays suspended after its first step"
         self._watch_optimizer(optimizer)
         self._may_continue.set()
         try:

@@ -12,7 +12,7 @@ import msgspec
 
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import print_warning
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.tensors import Module, torch
 from greedw_p2p.programs.scripts.following import Following
@@ -79,6 +79,7 @@ def step_losses(
         loss,
         lambda batches: 1 / batches,
         lambda batch, _: to_device(batch, next(model.parameters()).device),
+        loss_uses_position=False,
     )
     optimizer.zero_grad()
     if session is None:
@@ -99,7 +100,7 @@ def _resumed(
     if session.resume_point is None or session.resume_point.step <= settings.first_step:
         return settings
     if session.restart_checkpoint is None:
-        PROGRAM_HOST.warn(
+        print_warning(
             "the script's own variables, such as its best loss so far, start again from their "
             "initial values"
         )

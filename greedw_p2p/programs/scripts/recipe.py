@@ -76,6 +76,9 @@ class Recipe:
     find_obstacle: Callable[[], str] = lambda: ""
     """Returns a reason against splitting batches that a test of the first samples may not show."""
 
+    loss_uses_position: bool = True
+    """Whether the position can affect the results of ``prepare`` and ``loss``."""
+
     def __post_init__(self) -> None:
         for scheduler, _ in self.schedulers:
             name = type(scheduler).__name__

@@ -18,7 +18,7 @@ import numpy as np
 
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.programs.errors import format_names
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import print_warning
 from greedw_p2p.programs.pytorch.tensors import torch
 from greedw_p2p.programs.scripts.outline import optimizer_state_of, set_optimizer_state
 from greedw_p2p.programs.scripts.recipe import Recipe
@@ -139,7 +139,7 @@ class ChangedAttributes:
                 attributes[name] = value
         if lost and not self._has_warned:
             self._has_warned = True
-            PROGRAM_HOST.warn(f"the restart cannot restore {format_names(lost)}")
+            print_warning(f"the restart cannot restore {format_names(lost)}")
 
     def _all(self) -> Iterator[tuple[tuple[str, int], str, Any]]:
         for key, owner in self._owners.items():

@@ -1,0 +1,110 @@
+"""The calls with which the analysis observes a program's loss, and their results."""
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+import numpy as np
+
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.programs.flat_layout import FlatLayout
+from greedw_p2p.programs.settings import LossKind, ProgramOptions
+
+_OBSERVED_ELEMENTS: Final = 2**16
+_PERTURBATION: Final = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class LossCall:
+    """The settings for one call of the loss.
+
+    If ``part`` is None, the call's random draws are recorded. Otherwise the call replays the
+    recorded draws, and ``part`` is the position of its samples among the recorded ones.
+    ``step_offset`` is added to the model's step counters. ``is_negated`` flips the signs of the
+    parameters, and ``is_initial`` omits their perturbation. With ``is_forward_only``, the
+    observation needs no gradient.
+    """
+
+    seed: int
+    part: range | None = None
+    step_offset: int = 0
+    is_negated: bool = False
+    is_initial: bool = False
+    is_forward_only: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """The effect of one call of ``loss()`` and its backward pass.
+
+    ``second_value`` is the second number that the loss returned, if any. ``gradient`` may be a
+    fixed subset of the elements. ``writes`` has the values before and after the call of each tensor
+    that the loss may write. ``tolerance`` is the relative rounding error of the arithmetic.
+    """
+
+    loss: float
+    gradient: Floats
+    second_value: float | None = None
+    writes: Mapping[str, tuple[Floats, Floats]] = field(
+        default_factory=dict[str, tuple[Floats, Floats]]
+    )
+    tolerance: float = 1e-3
+    has_batch_norm: bool = False
+    has_class_weights: bool = False
+    has_extra_values: bool = False
+    second_has_gradient: bool = False
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether the loss and the gradient are finite."""
+        return math.isfinite(self.loss) and bool(np.isfinite(self.gradient).all())
+
+
+@dataclass(frozen=True, slots=True)
+class SplitAnalysis:
+    """Whether micro-batches give the same training step as the whole batch.
+
+    ``obstacle`` is the reason why batches cannot be split, and ``uncertainty`` the reason why the
+    result is uncertain. Each is empty if there is none.
+    """
+
+    kind: LossKind = LossKind.MEAN
+    obstacle: str = ""
+    uncertainty: str = ""
+    has_ignored_values: bool = False
+    """Whether the loss returns further values that are not a weight."""
+
+    has_batch_norm: bool = False
+    is_weighted_by_model: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Inspection:
+    """The analysis of a program for a job with ``options``, from which it derives its notes.
+
+    ``batch`` and ``micro_batch`` are the sizes in effect, unless each machine chooses its own.
+    """
+
+    options: ProgramOptions
+    batch: int
+    micro_batch: int
+    is_size_free: bool
+    splitting: SplitAnalysis
+    layout: FlatLayout
+
+
+def subsample(gradient: Floats) -> Floats:
+    """Return the elements of an array's gradient that an observation keeps."""
+    return gradient.ravel()[:: gradient.size // _OBSERVED_ELEMENTS | 1].copy()
+
+
+def perturbed(parameters: Iterable[Floats]) -> list[Floats]:
+    """Return the parameters with noise added. Zeros would hide terms of the gradient."""
+    rng, found = np.random.default_rng(0), list[Floats]()
+    for array in parameters:
+        size = _PERTURBATION * (float(np.abs(array).mean()) if array.any() else 1.0)
+        found.append(
+            np.asarray(array + size * rng.standard_normal(array.shape, np.float32), np.float32)
+        )
+    return found
