@@ -73,9 +73,10 @@ class FlatReplica:
         )
 
     def load(self, snapshot: Snapshot, on_piece: OnPiece, *, parameters_only: bool = False) -> None:
-        """Replace the whole state; raises CheckpointError."""
-        del parameters_only
+        """Replace the state, or only the parameters; raises CheckpointError."""
         for array in self._arrays:
+            if parameters_only and array.name.partition(".")[0] in self._spec.optimizer.slots:
+                continue
             snapshot.require_array(array.name, array.dtype, array.shape)
             offset = 0
             for piece in pieces_of(self._bytes_of(array)):

@@ -12,9 +12,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cached_property
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import Any, ClassVar, Final, NamedTuple, Protocol
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, Self
 
 from greedw_p2p.programs.errors import ProgramError, wrap_user_errors
 from greedw_p2p.programs.launch import LaunchSettings
@@ -86,6 +87,11 @@ class Program(ABC):
 
     zero_loss: ClassVar[float]
     """The loss per sample that is reported for a computed loss of exactly 0."""
+
+    def __new__(cls, *_: object) -> Self:
+        """Create a ``FunctionProgram`` for the callers that do not use ``open_program`` yet."""
+        default = import_module("greedw_p2p.programs.function_program").FunctionProgram
+        return super().__new__(default if cls is Program else cls)
 
     def __init__(self, path: Path, launch: LaunchSettings | None = None, seed: int = 0) -> None:
         """Load the program.
