@@ -6,6 +6,7 @@ writing. A write that fails is retried, and the job gets no further disk space u
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -18,7 +19,7 @@ from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.history.metrics_log import RoundMetrics
 from greedw_daemon.runs.reservations import Reservations
 from greedw_daemon.runs.script_files import LOSSES, ScriptFiles, open_state, read_losses
-from greedw_daemon.runs.step_losses import stored_losses
+from greedw_daemon.runs.step_losses import stored_losses, stored_means
 from greedw_daemon.store.entries import (
     ALL_STEPS,
     RELEASED,
@@ -35,6 +36,7 @@ from greedw_p2p.errors import CheckpointError, DataSetError, PeerError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.log.checkpoint import Checkpoint
+from greedw_p2p.log.entry import unpack_floats
 from greedw_p2p.log.history import RunState, RunSummary
 from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.events import StorageReported
@@ -83,6 +85,23 @@ class ScriptResults:
         if spec.script is not None and spec.run is not None:
             losses = stored_losses(spec, spec.script, rounds)
             self._submit(partial(self._files(spec.run).write_losses, losses))
+
+    def record_uncommitted(self, job: JobState, rounds_done: int, losses: bytes) -> None:
+        """Store a solo trainer's newest losses, which end with round ``rounds_done``.
+
+        A segment can take minutes, and the script should not wait for its commit. The script cannot
+        pass a kept step on these losses, so its weights always come from the log. If the trainer
+        fails, the losses of the repeated rounds replace them.
+        """
+        spec, means = job.spec, unpack_floats(losses)
+        if spec.script is not None and spec.run is not None:
+            rounds = (
+                (number, mean)
+                for number, mean in enumerate(means, rounds_done - len(means) + 1)
+                if job.next_round < number < spec.rounds and math.isfinite(mean)
+            )
+            stored = stored_means(spec, spec.script, rounds)
+            self._submit(partial(self._files(spec.run).write_losses, stored))
 
     def write_checkpoint(
         self, checkpoint: Checkpoint, snapshot: Snapshot | None, keep: int

@@ -1,9 +1,9 @@
-"""Converts the metrics of committed rounds to the losses of a script's steps."""
+"""Converts the metrics of rounds to the losses of a script's steps."""
 
 import math
 import operator
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from greedw_daemon.history.metrics_log import RoundMetrics
@@ -17,25 +17,35 @@ LOSS: Final = struct.Struct("<d")
 def stored_losses(
     spec: JobSpec, script: ScriptSettings, rounds: Sequence[RoundMetrics]
 ) -> list[tuple[int, bytes]]:
-    """Return each step of the rounds, counted from 1, with the stored form of its loss."""
+    """Return each step of the rounds, counted from 1, with the stored form of its loss.
+
+    The losses of a round are NaN if any of its steps was skipped.
+    """
+    losses = ((metrics.round, math.nan if metrics.skipped else metrics.loss) for metrics in rounds)
+    return stored_means(spec, script, losses)
+
+
+def stored_means(
+    spec: JobSpec, script: ScriptSettings, rounds: Iterable[tuple[int, float]]
+) -> list[tuple[int, bytes]]:
+    """Return ``stored_losses`` for pairs of a round, counted from 1, and its mean loss."""
     return [
-        (spec.steps_before(metrics.round - 1) + number, LOSS.pack(loss or -0.0))
-        for metrics in rounds
-        for number, loss in enumerate(_step_losses(spec, script, metrics), 1)
+        (spec.steps_before(number - 1) + step, LOSS.pack(loss or -0.0))
+        for number, mean in rounds
+        for step, loss in enumerate(_step_losses(spec, script, number, mean), 1)
     ]
 
 
-def _step_losses(spec: JobSpec, script: ScriptSettings, metrics: RoundMetrics) -> list[float]:
+def _step_losses(spec: JobSpec, script: ScriptSettings, number: int, loss: float) -> list[float]:
     """Return the losses of a round's steps, assuming that all its samples have the same loss.
 
-    An epoch's last step may have fewer batches, and another factor on each. The losses are NaN if
-    any step was skipped.
+    An epoch's last step may have fewer batches, and another factor on each.
     """
-    start, stop = spec.batch_range(metrics.round - 1)
-    size, loss = script.batch_size * script.accumulate, metrics.loss
+    start, stop = spec.batch_range(number - 1)
+    size = script.batch_size * script.accumulate
     sizes = [min(size, stop - first) for first in range(start, stop, size)]
-    if metrics.skipped or spec.loss_kind is LossKind.WEIGHTED:
-        return [math.nan if metrics.skipped else loss] * len(sizes)
+    if spec.loss_kind is LossKind.WEIGHTED:
+        return [loss] * len(sizes)
     is_sum = spec.loss_kind is LossKind.SUM  # the job reports such a loss per sample
     terms = [float(samples if is_sum else -(-samples // script.batch_size)) for samples in sizes]
     if sizes[-1] < size:
