@@ -13,6 +13,8 @@ import pytest
 import structlog
 from hypothesis import settings
 
+from greedw_daemon.process.kernels import planner_loops
+from greedw_p2p.plan.compiled_loops import LOOPS
 from tests.support.forked_process import ForkedPopen, fork_server
 
 # No deadline: a first call may compile a kernel, and test machines are often busy. Fifty examples
@@ -31,6 +33,8 @@ os.environ["GREEDW_CONFIG"] = os.devnull
 os.environ.pop("NOTIFY_SOCKET", None)
 # Without this directory, greedw finds no systemd user instance, and creates no service or scope.
 os.environ["XDG_RUNTIME_DIR"] = os.devnull
+
+LOOPS.provide = planner_loops
 
 SLOW_DESELECTED = pytest.StashKey[int]()
 WITHOUT_KERNELS = frozenset(

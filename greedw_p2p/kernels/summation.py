@@ -164,9 +164,20 @@ def sum_integer_parts(total: Vector, own: Vector, parts: Sequence[Vector]) -> No
         sum_integer_slots(total, total, part.reshape(1, 1, -1), 0, 0, total.size)
 
 
+def warm_floats() -> None:
+    """Compile or load the kernel of ``sum_slots``."""
+    total = np.zeros(2, np.float32)
+    sum_slots(total, total, np.zeros((1, 1, 2), np.float32), 0, 0, 2, np.float32(1))
+
+
+def warm_integers() -> None:
+    """Compile or load the kernel of ``sum_integer_slots``."""
+    total = np.zeros(2, np.float32)
+    sum_integer_slots(total, total, np.zeros((1, 1, 2), np.float32), 0, 0, 2)
+
+
 def warm() -> None:
-    """Compile or load the summation kernels, so that the first chunk does not wait for them."""
-    total, own, parts = np.zeros(2, np.float32), np.zeros(2, np.float32), np.zeros(2, np.float32)
-    sum_slots(total, own, parts.reshape(1, 1, 2), 0, 0, 2, np.float32(1))
-    sum_integer_slots(total, own, parts.reshape(1, 1, 2), 0, 0, 2)
+    """Compile or load the summation kernels of all number formats."""
+    warm_floats()
+    warm_integers()
     warm_sums()

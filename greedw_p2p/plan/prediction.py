@@ -12,12 +12,12 @@ below model the difference.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache
-from typing import Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 import numpy as np
 
 from greedw_p2p.limits import MIB
+from greedw_p2p.plan.compiled_loops import LOOPS, CompiledLoops
 from greedw_p2p.plan.costs.cuts import Matrix, Row
 from greedw_p2p.plan.costs.network import CPU_NS_PER_MIB, Network, Rows
 from greedw_p2p.plan.trees import growth
@@ -202,7 +202,7 @@ class _PathTimes:
 
     def _traverse(self, transfers: _Transfers, network: Network, chunk_bytes: int) -> list[int]:
         outputs = self._heads_up, self._tails_up, self._heads_down, self._tails_down
-        if len(network) < growth.COMPILED_NODES_MIN:
+        if (loops := LOOPS.for_nodes(len(network))) is None:
             return [
                 traverse_reference(
                     stripe.up.parents,
@@ -218,15 +218,14 @@ class _PathTimes:
                 )
                 for stripe in transfers.stripes
             ]
-        top_down, traverse = _compiled_traversals()
         upload, download = np.array(network.upload), np.array(network.download)
         arrays = [np.array(output) for output in outputs]
         paths = [
-            traverse(
+            loops.traverse(
                 up,
-                top_down(up),
+                np.array(loops.top_down(up)),
                 down,
-                top_down(down),
+                np.array(loops.top_down(down)),
                 network.hop_us,
                 network.slow_pair,
                 upload,
@@ -333,26 +332,12 @@ def top_down_reference(parents: Sequence[int]) -> list[int]:
     return order
 
 
-_TopDown: TypeAlias = Callable[[Row], Row]
-_Traverse: TypeAlias = Callable[
-    [Row, Row, Row, Row, Matrix, Matrix, Row, Row, int, Row, Row, Row, Row], int
-]
-
-
-@cache
-def _compiled_traversals() -> tuple[_TopDown, _Traverse]:
-    # Imported lazily because numba takes 0.5 s to load.
-    from greedw_p2p.kernels.compiled import compiled  # noqa: PLC0415
-
-    order = cast("Callable[[Row], list[int]]", compiled(top_down_reference))
-    return lambda parents: np.array(order(parents)), cast("_Traverse", compiled(traverse_reference))
-
-
-def warm() -> None:
-    """Compile the planner's loops, or load them from the cache, before a plan needs them."""
-    growth.warm()
-    top_down, traverse = _compiled_traversals()
+def compile_loops(compiler: Callable[[Any], Any]) -> CompiledLoops:
+    """Return the planner's loops, compiled with a just-in-time ``compiler`` and called once."""
+    sources = growth.attach_all_reference, top_down_reference, traverse_reference
+    loops = CompiledLoops(*map(compiler, sources))
     pair, matrix = np.zeros(2, dtype=np.int64), np.ones((2, 2), dtype=np.int64)
-    outputs = [pair.copy() for _ in range(4)]
-    order = top_down(pair)
-    traverse(pair, order, pair, order, matrix, matrix, pair, pair, 1, *outputs)
+    loops.attach_all(matrix, matrix, pair + 1, pair, 1, 0)
+    order, outputs = np.array(loops.top_down(pair)), [pair.copy() for _ in range(4)]
+    loops.traverse(pair, order, pair, order, matrix, matrix, pair, pair, 1, *outputs)
+    return loops

@@ -56,7 +56,7 @@ def test_first_start_reports_compilation_progress_and_the_next_uses_the_cache(
     responses, log = load(tmp_path)
     assert [answer["compiling"] for answer in responses] == [0, *range(1, KERNEL_COUNT + 1), 0]
     what = "greedwd is compiling its kernels, the first time only"
-    assert responses[1]["text"] == f"{what}: 1 of {KERNEL_COUNT}"
+    assert responses[1]["text"] == what
     assert (responses[0]["text"], responses[-1]["text"]) == ("greedwd is starting", "")
     first, last = log.splitlines()
     assert 'event="compiling kernels"' in first

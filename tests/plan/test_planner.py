@@ -6,17 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from greedw_daemon.process.kernels import planner_loops
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import EntryIndex, Incarnation, NodeId
 from greedw_p2p.limits import CHUNK_BYTES_MAX, KIB, MIB
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.scale import code_of_cost
-from greedw_p2p.plan import prediction
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.stripe_selection import select_stripes
-from greedw_p2p.plan.trees import growth
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.testing.views import view_of
 from greedw_p2p.view import View, ViewDelta, Workload
@@ -200,8 +199,7 @@ def test_plan_with_one_slow_node_is_within_ten_percent_of_the_bound() -> None:
 
 
 def test_planning_a_thousand_nodes_runs_no_loop_over_their_million_pairs() -> None:
-    growth.warm()
-    prediction.warm()
+    planner_loops()
     rng = random.Random(3)  # noqa: S311 - seeded, not secret
     nodes = tuple(NodeId(f"{number:032x}") for number in range(1_000))
     codes = [rng.randrange(60) for _ in nodes]

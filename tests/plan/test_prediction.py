@@ -7,12 +7,11 @@ import pytest
 
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
-from greedw_p2p.plan import prediction
+from greedw_p2p.plan import compiled_loops, prediction
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.prediction import loads_of
 from greedw_p2p.plan.stripe_selection import predict, scored_candidates
-from greedw_p2p.plan.trees import growth
 from greedw_p2p.plan.trees.candidates import striped_candidates
 from greedw_p2p.view import Stripe, Workload
 
@@ -134,10 +133,11 @@ def test_compiled_loops_match_the_python_reference(
     network = Network.of(ids(count), cells_of(rates, sites=sites, cut_mbit=20))
     found: list[list[tuple[str, tuple[Stripe, ...], int]]] = []
     for least in (1 << 30, 0):
-        monkeypatch.setattr(growth, "COMPILED_NODES_MIN", least)
+        monkeypatch.setattr(compiled_loops, "COMPILED_NODES_MIN", least)
         made = scored_candidates(network, Workload(SMALL, PlanStyle.STRIPED))
         made += scored_candidates(network, Workload(SMALL, PlanStyle.GREEDY))
         found.append([(o.name, o.stripes, o.predicted_ns) for o in made])
+    assert compiled_loops.LOOPS.for_nodes(count) is not None
     assert found[0] == found[1]
 
 

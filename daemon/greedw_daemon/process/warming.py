@@ -4,13 +4,13 @@ from collections.abc import Iterable
 from typing import Final
 
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
+from greedw_daemon.process.kernels import planner_loops
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import ALLREDUCE, PAGERANK, WEIGHTED_PAGERANK, training_kinds
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels import finite, fixed_point, pagerank, quantization, summation
 from greedw_p2p.optim import optimizer
-from greedw_p2p.plan import prediction
 
 _NAME: Final = JobId("warm-1")
 
@@ -23,7 +23,7 @@ def all_kinds() -> tuple[str, ...]:
 def warm(kinds: Iterable[str]) -> None:
     """Compile the uncached kernels of the daemon and of the given job kinds."""
     summation.warm()
-    prediction.warm()
+    planner_loops()
     finite.warm()
     # The embedded graph has no weights, so a weighted job is prepared as an unweighted one.
     for kind in (PAGERANK if one == WEIGHTED_PAGERANK else one for one in kinds):

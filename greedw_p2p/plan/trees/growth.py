@@ -4,13 +4,13 @@
 pair in ns per MiB. A slot is a node's unused capacity for one more child.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from functools import cache
+from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias, cast
 
 import numpy as np
 
-from greedw_p2p.plan.costs.cuts import Matrix, Row
+from greedw_p2p.plan.compiled_loops import LOOPS
+from greedw_p2p.plan.costs.cuts import Matrix
 from greedw_p2p.plan.costs.network import Network, Rows
 from greedw_p2p.plan.costs.rooted_trees import Parents, count_slow_edges, eccentricities
 
@@ -21,10 +21,6 @@ few milliseconds. With 10 nodes it tries every root; with more than 50, only one
 ATTACHED_NODES_MAX_ANY: Final = 64
 """The same limit for ``grow_any``. It is lower because the budget search calls that function
 several times."""
-
-COMPILED_NODES_MIN: Final = 33
-"""Minimum number of nodes for using the compiled loops. Below it, plain Python takes at most 1 ms,
-and small clusters avoid loading the compiler."""
 
 EAGER_PARENTS_MAX: Final = 16
 """Maximum number of nodes with free slots for which a new parent is searched eagerly rather than
@@ -91,13 +87,13 @@ def grow_from(
     """
     site_of = network.cuts.site_of
     steps = network.hop_us + _penalties(network, budget, joined_sites)
-    if len(network) < COMPILED_NODES_MIN:
+    if (loops := LOOPS.for_nodes(len(network))) is None:
         rows = cast("list[list[int]]", steps.tolist())
         found = attach_all_reference(
             network.hop_rows, rows, caps, site_of, network.cuts.count, root
         )
     else:
-        found = _compiled_attach_all()(
+        found = loops.attach_all(
             network.hop_us, steps, np.array(caps), np.array(site_of), network.cuts.count, root
         )
     return tuple(found) or None
@@ -107,12 +103,6 @@ def highest_cap_root(network: Network, caps: Sequence[int]) -> int:
     """Return the node with the highest degree cap; ties go to the most central node."""
     total_hop_us = network.total_hop_us
     return min(range(len(network)), key=lambda node: (-caps[node], total_hop_us[node], node))
-
-
-def warm() -> None:
-    """Compile the growth loop, or load it from the cache, before a plan needs it."""
-    matrix, pair = np.ones((2, 2), dtype=np.int64), np.zeros(2, dtype=np.int64)
-    _compiled_attach_all()(matrix, matrix, pair + 1, pair, 1, 0)
 
 
 def _penalties(network: Network, budget: int, joined_sites: JoinedSites | None) -> Matrix:
@@ -249,14 +239,3 @@ def attach_all_reference(  # noqa: PLR0915 - one loop, which must be compiled as
             open_parents.remove(parent)
         if free_slots[node] > 0:
             open_parents.append(node)
-
-
-_AttachAll: TypeAlias = Callable[[Matrix, Matrix, Row, Row, int, int], list[int]]
-
-
-@cache
-def _compiled_attach_all() -> _AttachAll:
-    # Imported lazily because numba takes 0.5 s to load.
-    from greedw_p2p.kernels.compiled import compiled  # noqa: PLC0415
-
-    return cast("_AttachAll", compiled(attach_all_reference))

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from greedw_daemon.process.kernels import planner_loops
 from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.costs.cuts import one_site
 from greedw_p2p.plan.costs.network import Network
@@ -20,7 +21,6 @@ from greedw_p2p.plan.costs.rooted_trees import (
     degrees,
     eccentricities,
 )
-from greedw_p2p.plan.trees import growth
 from greedw_p2p.plan.trees import tree as tree_module
 from greedw_p2p.plan.trees.growth import grow
 from greedw_p2p.plan.trees.repair import repair_tree
@@ -297,7 +297,7 @@ def _random_network(rng: random.Random, count: int) -> Network:
 @pytest.mark.parametrize("count", [6, 7, 8, 16, 24, 32, 48, 64])
 def test_building_trees_of_up_to_64_nodes_does_not_block_the_event_loop(count: int) -> None:
     # Measured: up to 110,000 lines (2 to 3 ms).
-    growth.warm()
+    planner_loops()
     rng = random.Random(count)  # noqa: S311 - seeded, not secret
     for _ in range(7):
         network = _random_network(rng, count)
