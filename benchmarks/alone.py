@@ -34,8 +34,8 @@ import msgspec
 
 from greedw_cli.measuring.bench_train import machine_info
 from greedw_daemon.harness.process import DaemonProcess
+from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN, training_kinds
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN, training_kinds
 from network.bed import Bed, prepare_process
 from network.cluster import PORT, BedCluster, CommandError
 from network.commands import BedError, check_requirements

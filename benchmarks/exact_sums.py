@@ -16,10 +16,10 @@ from typing import Any, Final
 from greedw_cli.measuring.bench_kernels import interleaved_medians
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.description.kinds import training_kinds
+from greedw_p2p.description.mode import PlanStyle, Reduction
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import training_kinds
 from greedw_p2p.jobs.registry import open_data, open_job
-from greedw_p2p.jobs.spec import PlanStyle, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
 from report import spread, table
 from support import Training

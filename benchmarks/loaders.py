@@ -20,10 +20,12 @@ from threadpoolctl import threadpool_limits
 
 from greedw_daemon.worker.programs.loader_pool import LoaderPool
 from greedw_daemon.worker.run_queue import RunQueueWait
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.mode import ExecutionMode
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.tasks import TrainingTask, UpdateRule
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data, open_replica
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.reading import Read
@@ -105,11 +107,9 @@ def _spec(path: Path, batch: int) -> JobSpec:
         held_out=0,
         epochs=1,
         batch=batch,
-        learning_rate=0.01,
-        momentum=0.9,
-        seed=1,
+        task=TrainingTask(1, UpdateRule(0.01, 0.9)),
         payload_bytes=facts.payload_bytes,
-        micro_batch_size=16,
+        mode=ExecutionMode(micro_batch_size=16),
     )
 
 

@@ -30,11 +30,12 @@ from threadpoolctl import threadpool_limits
 
 from greedw_cli.measuring.bench_train import machine_info
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data, open_replica
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.quantization import sum_quantized_slots
 from greedw_p2p.kernels.summation import sum_slots
@@ -217,14 +218,14 @@ def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
         replica.initialize()
     total = aligned_floats(replicas[0].layout.gradient.elements)
     parts = aligned_floats(len(replicas), 1, len(total))
-    add = sum_quantized_slots if spec.reduction is Reduction.INT8 else sum_slots
+    add = sum_quantized_slots if spec.mode.reduction is Reduction.INT8 else sum_slots
     nothing: Callable[..., None] = lambda *_: None  # noqa: E731 - a no-op callback
     for number in range(spec.rounds):
         start, stop = spec.batch_range(number)
-        micro_batches, done = -(-(stop - start) // spec.micro_batch_size), 0
+        micro_batches, done = -(-(stop - start) // spec.unit_samples), 0
         for replica, speed, (own,) in zip(replicas, speeds, parts, strict=True):
             first, last = (
-                min(start + micro_batches * part // sum(speeds) * spec.micro_batch_size, stop)
+                min(start + micro_batches * part // sum(speeds) * spec.unit_samples, stop)
                 for part in (done, done + speed)
             )
             done += speed

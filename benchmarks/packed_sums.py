@@ -29,10 +29,10 @@ from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.description.kinds import training_kinds
+from greedw_p2p.description.mode import Reduction
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import training_kinds
 from greedw_p2p.jobs.registry import open_data, open_job
-from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from report import spread, table

@@ -22,8 +22,8 @@ from greedw_cli.observation.trace import summary
 from greedw_daemon.events.spans import SpanKind
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_daemon.network.tracing import NodeTrace
+from greedw_p2p.description.kinds import MNIST_CNN
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.jobs.kinds import MNIST_CNN
 from network.bed import Bed, prepare_process
 from network.cluster import BedCluster, CommandError
 from network.commands import BedError, check_requirements

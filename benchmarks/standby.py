@@ -15,8 +15,8 @@ from statistics import median
 from typing import Final
 
 from alone import LINKS_S, START_S, JobTimes, train
+from greedw_p2p.description.kinds import MNIST_CNN
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.jobs.kinds import MNIST_CNN
 from network.bed import Bed, prepare_process
 from network.cluster import PORT, BedCluster, CommandError
 from network.commands import BedError, check_requirements

@@ -12,8 +12,8 @@ from typing import Annotated
 
 import msgspec
 
+from greedw_p2p.description.mode import MicroBatchSize, PlanStyle, Shares
 from greedw_p2p.ids import Counter, EntryIndex, EntryIndexField, NodeId, NodeIdField
-from greedw_p2p.jobs.spec import MicroBatchSize, PlanStyle, Shares
 from greedw_p2p.limits import ENTRY_LINKS_MAX, MEMBERS_MAX, MESSAGE_ITEMS_MAX
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.record import Record, digest

@@ -53,9 +53,9 @@ from greedw_daemon.upgrading.upgrader import Upgrader
 from greedw_daemon.worker.messages import DeviceLost
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.config import Address, Member
+from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.explain.snapshot import ClusterSnapshot
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId, StateDigest, short
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.log.audit_report import AuditReport
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import EntryKind

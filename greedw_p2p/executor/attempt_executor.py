@@ -22,6 +22,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Final
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.committed_state import CommittedState
 from greedw_p2p.executor.reports import Computed, SegmentTrained
@@ -38,9 +39,7 @@ from greedw_p2p.executor.results import ResultRing
 from greedw_p2p.executor.shares import Runs, Share, ShareKey, missing_runs
 from greedw_p2p.executor.solo_training import SoloSegment, SoloTraining
 from greedw_p2p.ids import ContentDigest, EntryId, NodeId, StateDigest
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, FetchResult
 from greedw_p2p.node.events import AttemptFinished, ResultFetched, ResultNotFetched, StateApplied
 from greedw_p2p.plan.costs.snapshots import is_large
@@ -149,7 +148,7 @@ class AttemptExecutor:
             # Start the worker first, because setting up a large attempt is slow.
             units = sum(run.units for run in request.ranges)
             if attempt.spec.overlap_steps:  # the worker may have to finish a step first
-                units += attempt.spec.micro_batch_size
+                units += attempt.spec.unit_samples
             self._queue.submit(request, share, units)
         running.next_run = self._next_run(event, request)
         may_speculate = running.next_run is not None
@@ -219,7 +218,7 @@ class AttemptExecutor:
     def _offer_for_stealing(self, event: ev.AttemptStarted, share: Share) -> ShareBlocks | None:
         """Offer a new share for work stealing and return its blocks; None if it is not split."""
         attempt = event.attempt
-        cost_args = attempt.speeds, attempt.spec.micro_batch_size, event.fixed_units
+        cost_args = attempt.speeds, attempt.spec.unit_samples, event.fixed_units
         blocks = split_into_blocks(
             attempt.plan, self._me, *cost_args, overlaps_sending=attempt.spec.streams_buckets
         )
@@ -396,7 +395,7 @@ class AttemptExecutor:
 
     def _release_results(self, spec: JobSpec) -> None:
         """Free the round results of a large job, unless the worker is still applying one."""
-        if self._state.is_pending or not is_large(state_bytes_of(spec)):
+        if self._state.is_pending or not is_large(spec.state_bytes):
             return
         if regions := self.results.evict_all():
             self._queue.out.append(ev.ReleaseResults(regions))

@@ -8,11 +8,11 @@ worker and events for the node.
 
 import msgspec
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor.reports import Report, SegmentTrained
 from greedw_p2p.executor.requests import Request
 from greedw_p2p.executor.shares import Runs, ShareMetrics
 from greedw_p2p.ids import NO_STATE, EntryId, NodeId, StateDigest
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import (
     ApplyResult,
     BeginAttempt,

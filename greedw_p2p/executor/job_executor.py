@@ -18,6 +18,7 @@ Rules:
 
 from typing import Final
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.attempt_executor import AttemptExecutor
 from greedw_p2p.executor.committed_state import CommittedState
@@ -37,8 +38,6 @@ from greedw_p2p.executor.request_queue import WorkerState as WorkerState
 from greedw_p2p.executor.requests import FinishSegment
 from greedw_p2p.executor.results import ResultRing
 from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
-from greedw_p2p.jobs.registry import allows_solo
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import (
     ApplyResult,
     EndSegment,
@@ -229,10 +228,8 @@ class JobExecutor:
             self._spec = event.spec
             self._attempts.results = ResultRing(event.results)
             self._attempts.can_speculate = event.can_speculate
-            if allows_solo(event.spec):
-                self._queue.watchdog.calibrate(
-                    min(event.spec.batch, event.spec.samples), event.round_us
-                )
+            if event.spec.allows_solo:
+                self._queue.watchdog.calibrate(event.spec.round_samples, event.round_us)
         self._queue.state = WorkerState.READY
         self._arithmetic = event.arithmetic
         self._state.on_worker_ready()

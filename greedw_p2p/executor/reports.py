@@ -2,6 +2,7 @@
 
 from enum import StrEnum
 
+from greedw_p2p.description.spec import Text
 from greedw_p2p.ids import (
     Ballot,
     ContentDigestField,
@@ -10,7 +11,6 @@ from greedw_p2p.ids import (
     EntryIndexField,
     StateDigestField,
 )
-from greedw_p2p.jobs.spec import Text
 from greedw_p2p.log.entry import Evaluations, Losses
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import MetricSums

@@ -2,8 +2,8 @@
 
 import msgspec
 
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.explain.link_load import BoundBy, NetworkPart
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.plan.trees.shape import TreeShape
 
 

@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.ids import EntryIndex, Incarnation, NodeId
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
 from greedw_p2p.links.scale import code_of_cost, cost_ns_per_mib
 from greedw_p2p.plan.costs.cuts import SLOW_PAIR_TENTHS

@@ -17,6 +17,7 @@ from typing import Final
 
 import numpy as np
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import (
     DataOptions,
@@ -27,7 +28,6 @@ from greedw_p2p.jobs.job import (
     StateArray,
     StateBytes,
 )
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats, padded
 from greedw_p2p.kernels.pattern import PERIOD, fill, first_mismatch, mark
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout

@@ -12,10 +12,10 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.data.paths import path_of
+from greedw_p2p.description.kinds import ALLREDUCE, PROGRAM, TEXT_CNN, is_pagerank
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, MalformedMessageError
 from greedw_p2p.ids import Counter
-from greedw_p2p.jobs.kinds import ALLREDUCE, PROGRAM, TEXT_CNN, is_pagerank
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import Record, pack, unpack
 

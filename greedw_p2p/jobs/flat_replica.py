@@ -8,9 +8,9 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.job import Gradient, Job, SpeculativeJob, StateArray, StateBytes, TrajectoryJob
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels import finite, quantization, summation
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
@@ -75,7 +75,7 @@ class FlatReplica:
     def load(self, snapshot: Snapshot, on_piece: OnPiece, *, parameters_only: bool = False) -> None:
         """Replace the state, or only the parameters; raises CheckpointError."""
         for array in self._arrays:
-            if parameters_only and array.name.partition(".")[0] in self._spec.optimizer.slots:
+            if parameters_only and array.name.partition(".")[0] in self._spec.state_slots:
                 continue
             snapshot.require_array(array.name, array.dtype, array.shape)
             offset = 0

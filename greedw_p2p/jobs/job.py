@@ -8,11 +8,11 @@ from typing import Protocol, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
+from greedw_p2p.description.program_settings import ProgramFindings, ProgramOptions
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import TextSettings, TextUse
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest, short
-from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.models.text_settings import TextSettings, TextUse
-from greedw_p2p.programs.settings import ProgramFindings, ProgramOptions
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import MetricSums

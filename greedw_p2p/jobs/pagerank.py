@@ -16,6 +16,8 @@ from typing import Final
 import numpy as np
 
 from greedw_p2p.data.graphs.graph import Graph, load_graph
+from greedw_p2p.description.kinds import WEIGHTED_PAGERANK
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import (
     DataOptions,
@@ -28,8 +30,6 @@ from greedw_p2p.jobs.job import (
     StateBytes,
     check_data,
 )
-from greedw_p2p.jobs.kinds import WEIGHTED_PAGERANK
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels import pagerank as kernels
 from greedw_p2p.kernels.pagerank import FIXED_ONE, Int64s, Sources
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements, split_range
@@ -95,7 +95,7 @@ def open_job(spec: JobSpec) -> Job:
     Raises:
         DataSetError: the graph cannot be read, or is not the one that the spec names.
     """
-    graph = _graph_of(spec.kind, spec.data_dir, undirected=spec.undirected)
+    graph = _graph_of(spec.kind, spec.data_dir, undirected=spec.graph.undirected)
     check_data(spec, graph_info(graph))
     return PageRankJob(spec, graph)
 
@@ -141,7 +141,7 @@ class PageRankJob:
         self._nodes = len(graph.ids)
         self._layout = pagerank_layout(self._nodes)
         # Scaling by a power of two is exact; int() drops only a fraction of one unit.
-        self._damping = int(spec.damping * FIXED_ONE)
+        self._damping = int(spec.graph.damping * FIXED_ONE)
         self._contributions: Int64s = np.empty(self._nodes, np.int64)
         self._thread_pool = PROCESS_DEFAULTS.thread_pool
 

@@ -16,13 +16,13 @@ from greedw_p2p.data.language.texts import Corpus, TextSet, read_new_texts
 from greedw_p2p.data.language.tokens import FIRST_WORD, UNKNOWN, words_of
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import Notes
+from greedw_p2p.description.kinds import TEXT_CNN
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.built_in.trained import TrainedModel, model_from_state
-from greedw_p2p.jobs.kinds import TEXT_CNN
 from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.jobs.registry import open_model
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.texts import pack
 from greedw_p2p.kernels.time_pooling import Spans

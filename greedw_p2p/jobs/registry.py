@@ -3,60 +3,50 @@
 This module is cheap to import. Models, kernels and numba are imported when a job needs them.
 """
 
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from greedw_p2p.errors import JobError
-from greedw_p2p.jobs.job import DataOptions, DataSetInfo, Job, JobFamily, JobLayout, StateArray
-from greedw_p2p.jobs.kinds import (
+from greedw_p2p.description.kinds import (
     ALLREDUCE,
     PROGRAM,
     TEXT_CNN,
-    is_benchmark,
     is_pagerank,
     job_kinds,
 )
+from greedw_p2p.description.mode import ExecutionMode, LocalSgd, Reduction
+from greedw_p2p.description.spec import JobSizes, JobSpec
+from greedw_p2p.description.tasks import TrainingTask
+from greedw_p2p.description.text_settings import TextSettings
+from greedw_p2p.errors import JobError
+from greedw_p2p.jobs.job import DataOptions, DataSetInfo, Job, JobFamily, JobLayout, StateArray
 from greedw_p2p.jobs.replica import Replica
-from greedw_p2p.jobs.spec import JobSpec, PlanStyle, Reduction, Shares
-from greedw_p2p.models.text_settings import TextSettings
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 
 if TYPE_CHECKING:
     from greedw_p2p.models.model import Model
 
 
-def allows_standby(spec: JobSpec) -> bool:
-    """Return whether members may be put on standby if the job is faster without them.
+def with_sizes(spec: JobSpec) -> JobSpec:
+    """Return the spec with the sizes that its model and optimizer determine.
 
-    Local SGD rules this out: its result depends on the participants, so all members take part.
+    Raises:
+        JobError: this version of greedw does not support the job kind or the spec.
     """
-    return _is_mode_automatic(spec) and not spec.excluded_nodes and spec.local is None
+    plain = msgspec.structs.replace(spec, first_round=0, mode=ExecutionMode())
+    layout, model_bytes = layout_of(plain), layout_of(_without_optimizer_state(plain)).state_bytes
+    int8_bytes = 0
+    if isinstance(spec.task, TrainingTask):
+        int8_bytes = layout_of(plain.with_mode(reduction=Reduction.INT8)).gradient.nbytes
+    optimizer_bytes = layout.state_bytes - model_bytes
+    sizes = JobSizes(layout.gradient.nbytes, int8_bytes, model_bytes, optimizer_bytes)
+    return msgspec.structs.replace(spec, sizes=sizes)
 
 
-def allows_solo(spec: JobSpec) -> bool:
-    """Return whether the job may run in single-node mode when that is faster."""
-    return _is_mode_automatic(spec) and spec.local is None
+def _without_optimizer_state(spec: JobSpec) -> JobSpec:
+    """Return the spec in a mode that replicates only the model."""
+    return spec.with_mode(local=LocalSgd(round_steps=1))
 
 
-def allows_overlap(spec: JobSpec) -> bool:
-    """Return whether local steps should continue during an exchange (``overlap_steps``).
-
-    That needs a PyTorch program whose forward passes keep no state, as ``is_size_free`` implies.
-    With batch normalization, the overlap gained only 4 %.
-    """
-    return spec.is_size_free
-
-
-def _is_mode_automatic(spec: JobSpec) -> bool:
-    """Return whether the user's options leave the execution mode to greedw."""
-    is_automatic = spec.plan is PlanStyle.AUTO and spec.shares is Shares.ADAPTIVE
-    is_bounded = spec.max_share_percent < 100
-    return spec.solo_enabled and is_automatic and not is_bounded and not is_benchmark(spec.kind)
-
-
-@lru_cache(16)  # called several times per round, and by every simulated node
 def layout_of(spec: JobSpec) -> JobLayout:
     """Return a job's memory layout without reading its data.
 
@@ -64,9 +54,9 @@ def layout_of(spec: JobSpec) -> JobLayout:
         JobError: this version of greedw does not support the job kind or the spec.
     """
     layout = _family_of(spec.kind).layout_of(_unquantized_spec(spec))
-    if spec.reduction == Reduction.FLOAT32:
+    if spec.mode.reduction == Reduction.FLOAT32:
         return layout
-    if spec.reduction == Reduction.INT8:
+    if spec.mode.reduction == Reduction.INT8:
         from greedw_p2p.jobs.wrappers.quantized_sums import quantized_layout  # noqa: PLC0415
 
         return quantized_layout(layout)
@@ -86,8 +76,7 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
 
 def parameter_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     """Return the model's arrays in a training job's state. They precede the optimizer's."""
-    stateless = OptimizerSettings(OptimizerKind.SGD)
-    return state_arrays(msgspec.structs.replace(spec, optimizer=stateless))
+    return state_arrays(_without_optimizer_state(spec))
 
 
 def open_data(kind: str, data_dir: str, options: DataOptions | None = None) -> DataSetInfo:
@@ -139,9 +128,9 @@ def open_job(spec: JobSpec) -> Job:
 
 def _inner_spec(spec: JobSpec) -> JobSpec:
     """Return the spec of the job that computes float32 gradients, one step per round."""
-    if spec.local is None:
+    if spec.mode.local is None:
         return _unquantized_spec(spec)
-    if spec.kind == TEXT_CNN or spec.reduction is Reduction.EXACT:
+    if spec.kind == TEXT_CNN or spec.mode.reduction is Reduction.EXACT:
         feature = spec.kind if spec.kind == TEXT_CNN else "exact sums"
         raise JobError(f"local steps are not supported with {feature}")
     from greedw_p2p.jobs.wrappers.local_sgd import inner_spec  # noqa: PLC0415
@@ -150,13 +139,13 @@ def _inner_spec(spec: JobSpec) -> JobSpec:
 
 
 def _wrapped(spec: JobSpec, job: Job) -> Job:
-    if spec.local is not None:
+    if spec.mode.local is not None:
         from greedw_p2p.jobs.wrappers.local_sgd import LocalSgdJob  # noqa: PLC0415
 
         job = LocalSgdJob(spec, job)
-    if spec.reduction == Reduction.FLOAT32:
+    if spec.mode.reduction == Reduction.FLOAT32:
         return job
-    if spec.reduction == Reduction.INT8:
+    if spec.mode.reduction == Reduction.INT8:
         from greedw_p2p.jobs.wrappers.quantized_sums import with_quantization  # noqa: PLC0415
 
         return with_quantization(job)
@@ -183,8 +172,8 @@ def open_model(kind: str, text: TextSettings | None = None) -> "Model[Any]":
 
 def _unquantized_spec(spec: JobSpec) -> JobSpec:
     """Return the spec of the inner job. With int8 reduction, that job computes float32."""
-    is_quantized = spec.reduction == Reduction.INT8
-    return msgspec.structs.replace(spec, reduction=Reduction.FLOAT32) if is_quantized else spec
+    is_quantized = spec.mode.reduction == Reduction.INT8
+    return spec.with_mode(reduction=Reduction.FLOAT32) if is_quantized else spec
 
 
 def _family_of(kind: str) -> JobFamily:

@@ -12,8 +12,9 @@ from typing import Annotated, Final
 
 import msgspec
 
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import Counter, EntryIndex, EntryIndexField, JobIdField, NodeId, NodeIdField
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.record import Record

@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.log.audit import OTHER_NODES, AuditFault, AuditTrail, FaultKind
 from greedw_p2p.log.history import JobRecord, Rounds
 

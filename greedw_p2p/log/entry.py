@@ -9,6 +9,7 @@ from typing import Annotated
 import msgspec
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import (
     ContentDigestField,
     EntryId,
@@ -18,7 +19,6 @@ from greedw_p2p.ids import (
     NodeIdField,
     StateDigestField,
 )
-from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.job_queue import JobQueue
 from greedw_p2p.record import Record, digest

@@ -5,8 +5,9 @@ from typing import Annotated, Final
 
 import msgspec
 
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import Text
 from greedw_p2p.ids import Counter, JobIdField, NodeIdField
-from greedw_p2p.jobs.spec import JobState, Text
 from greedw_p2p.log.audit import AuditTrail
 from greedw_p2p.record import Record
 

@@ -8,8 +8,9 @@ from typing import Annotated
 
 import msgspec
 
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NodeIdField, StateDigestField
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.limits import QUEUE_LENGTH_MAX
 from greedw_p2p.record import Record
 

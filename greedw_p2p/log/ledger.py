@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Iterator
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import (
     NO_CONTENT,
     NO_ENTRY,
@@ -14,7 +15,6 @@ from greedw_p2p.ids import (
     LineageId,
     StateDigest,
 )
-from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.limits import ENTRIES_KEPT
 from greedw_p2p.log.audit import AuditTrail, trail_after
 from greedw_p2p.log.entry import Entry, EntryKind

@@ -33,6 +33,7 @@ from dataclasses import dataclass
 import msgspec
 
 from greedw_p2p.config import Config, Member
+from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.ids import (
     NO_CONTENT,
     NO_ENTRY,
@@ -44,7 +45,6 @@ from greedw_p2p.ids import (
     MemberId,
     NodeId,
 )
-from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import AcceptedSuccession, DurableState, Succession

@@ -23,6 +23,7 @@ from typing import Final
 import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
+from greedw_p2p.description.text_settings import TextSettings
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.contraction import contract
 from greedw_p2p.kernels.convolution import SparseLists
@@ -40,7 +41,6 @@ from greedw_p2p.kernels.time_pooling import (
 from greedw_p2p.kernels.transposition import transpose
 from greedw_p2p.models.classifier import Classifier
 from greedw_p2p.models.layout import Layout, Shapes
-from greedw_p2p.models.text_settings import TextSettings
 
 WIDTHS: Final = (5, 4, 3)
 """Filter widths in words, in backward order."""

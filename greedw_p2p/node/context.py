@@ -21,7 +21,6 @@ from greedw_p2p.log.durable import AcceptedConfig, DurableState
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.log.job_queue import JobQueue
 from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.membership.heartbeat import DEVICE_CHARS_MAX, LiveProgress, StorageReport
 from greedw_p2p.membership.peers import Peers
 from greedw_p2p.membership.roster import Roster
@@ -202,7 +201,7 @@ class Context:
     def state_bytes(self) -> int:
         """The size of the newest job's state, even if that job has ended; 0 without a job."""
         job = None if self.ledger is None else self.ledger.job
-        return 0 if job is None else state_bytes_of(job.spec)
+        return 0 if job is None else job.spec.state_bytes
 
     @property
     def is_log_only(self) -> bool:

@@ -9,6 +9,8 @@ from enum import IntEnum
 import msgspec
 
 from greedw_p2p.config import Address
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import (
     Ballot,
     ContentDigest,
@@ -20,7 +22,6 @@ from greedw_p2p.ids import (
     NodeId,
     StateDigest,
 )
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import DurableState

@@ -6,6 +6,7 @@ The runtime (the daemon or the simulator) derives them from sockets, timers and 
 import msgspec
 
 from greedw_p2p.config import Member
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import (
     Ballot,
     ContentDigest,
@@ -17,7 +18,6 @@ from greedw_p2p.ids import (
     NodeId,
     StateDigest,
 )
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.flows import Window
 from greedw_p2p.membership.heartbeat import LiveProgress

@@ -8,9 +8,9 @@ from enum import StrEnum
 
 import msgspec
 
+from greedw_p2p.description.mode import Reduction
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.model_labels import MajorityBaseline
-from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.plan.trees.shape import TreeShape
 
 

@@ -15,13 +15,13 @@ from typing import Final
 
 import numpy as np
 
+from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.kernels.adam import AdamFactors, adam
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, aligned_floats
 from greedw_p2p.kernels.norm import norm
 from greedw_p2p.kernels.sgd_update import sgd, sgd_momentum
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
 from greedw_p2p.optim.arithmetic import power
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 
 _FLOAT_BYTES: Final = 4
 

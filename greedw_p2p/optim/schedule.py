@@ -3,8 +3,19 @@
 Source of the cosine schedule: I. Loshchilov, F. Hutter, ICLR 2017, without restarts.
 """
 
+from greedw_p2p.description.optimizer_settings import ScheduleKind, ScheduleSettings
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.optim.arithmetic import half_cosine, power
-from greedw_p2p.optim.settings import ScheduleKind, ScheduleSettings
+
+
+def peak_rate(spec: JobSpec) -> float:
+    """Return the learning rate, or the neutral factor on the rates of a program's own optimizer."""
+    return spec.rule.learning_rate if spec.has_rule else 1.0
+
+
+def learning_rate_of(spec: JobSpec, round_number: int) -> float:
+    """Return the learning rate that a round's gradient is applied with."""
+    return peak_rate(spec) * rate_factor(spec.schedule, round_number, spec.rounds)
 
 
 def rate_factor(schedule: ScheduleSettings, round_number: int, rounds: int) -> float:

@@ -6,8 +6,8 @@ from typing import Final
 import msgspec
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.mode import Shares
 from greedw_p2p.ids import EntryIndex, NodeId
-from greedw_p2p.jobs.spec import Shares
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.plan.active_set import ActiveSet, Links

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.ids import NodeId
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib

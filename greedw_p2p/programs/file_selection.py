@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.programs.bundle import DEPTH_MAX, NAME_BYTES_MAX, Bundle, is_valid_name
 from greedw_p2p.programs.credentials import is_credential
 from greedw_p2p.programs.errors import ProgramError, format_names
@@ -32,7 +33,6 @@ from greedw_p2p.programs.file_access import FileAccesses
 from greedw_p2p.programs.launch import LAUNCH_FILE
 from greedw_p2p.programs.manifest import DATA_FILES_MAX, MANIFEST_FILE
 from greedw_p2p.programs.packages import PACKAGE_LIST_FILE
-from greedw_p2p.programs.settings import SCRIPT_FILE
 
 _SAMPLE_FILES_MIN: Final = 3
 """Number of sampled files that indicates a file per sample or shard, and not one per split."""

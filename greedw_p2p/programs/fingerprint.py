@@ -17,8 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from greedw_p2p.data.permutation import hashed
+from greedw_p2p.description.program_settings import SKETCH_BYTES_MAX, Fingerprint
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.settings import SKETCH_BYTES_MAX, Fingerprint
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
 ROUNDING_TOLERANCE: Final = 1e-4

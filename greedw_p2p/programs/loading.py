@@ -4,10 +4,10 @@ import os
 from functools import cache, lru_cache
 from pathlib import Path
 
+from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.programs.function_program import FunctionProgram
 from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.settings import SCRIPT_FILE
 
 
 def open_program(path: Path, launch: LaunchSettings | None = None, seed: int = 0) -> Program:

@@ -5,13 +5,14 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from greedw_p2p.description.program_settings import LossKind
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.flat_layout import ArrayLocation, TrainedArray
 from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.observations import LossCall, Observation
 from greedw_p2p.programs.program import Batch
-from greedw_p2p.programs.settings import LossKind
+from greedw_p2p.programs.splitting import LossCall, Observation
 
 FROZEN_TOLERANCE: Final = 1e-4
 """Tolerance for ``ModelBackend.frozen_projection``. Weights of another model revision differ by

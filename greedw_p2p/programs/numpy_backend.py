@@ -11,6 +11,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from greedw_p2p.description.program_settings import LossKind
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.batches import stack_samples
@@ -23,7 +24,7 @@ from greedw_p2p.programs.named_metrics import named_metrics
 from greedw_p2p.programs.observations import LossCall, Observation, perturbed, subsample
 from greedw_p2p.programs.param_groups import check_listed, group_settings
 from greedw_p2p.programs.program import Batch, Program, correct_count
-from greedw_p2p.programs.settings import LossKind
+from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subsample
 from greedw_p2p.programs.type_guards import is_mapping
 
 _FINITE_DIFFERENCE_STEP: Final = 1e-4

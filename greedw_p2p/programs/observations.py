@@ -7,9 +7,9 @@ from typing import Final
 
 import numpy as np
 
+from greedw_p2p.description.program_settings import LossKind, ProgramOptions
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.flat_layout import FlatLayout
-from greedw_p2p.programs.settings import LossKind, ProgramOptions
 
 _OBSERVED_ELEMENTS: Final = 2**16
 _PERTURBATION: Final = 0.05

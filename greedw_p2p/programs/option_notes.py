@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 from typing import Final
 
-from greedw_p2p.programs.observations import Inspection
-from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.settings import (
+from greedw_p2p.description.program_settings import (
     LossKind,
 )
+from greedw_p2p.programs.observations import Inspection
+from greedw_p2p.programs.program import Program
 
 _HELD_OUT_NOTE_THRESHOLD: Final = 10_000_000
 """Held-out sample count that is probably unintended, such as all windows of a token file."""

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, Self
 
+from greedw_p2p.description.program_settings import LossKind, ProgramFindings
 from greedw_p2p.programs.errors import ProgramError, wrap_user_errors
 from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.missing_files import MissingFiles
@@ -28,7 +29,6 @@ from greedw_p2p.programs.seeding import (
     seed_libraries,
     seed_of,
 )
-from greedw_p2p.programs.settings import LossKind, ProgramFindings
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
 Batch = Any

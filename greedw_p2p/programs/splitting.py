@@ -19,12 +19,12 @@ from typing import Final
 
 import numpy as np
 
+from greedw_p2p.description.program_settings import LossKind
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.errors import ProgramError, UnsupportedError
 from greedw_p2p.programs.machine import MeasureHeadroom
 from greedw_p2p.programs.observations import LossCall, Observation, SplitAnalysis
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.settings import LossKind
 
 _FIRST_GROUP_SIZE: Final = 4
 _GROUPS_MIN: Final = 2

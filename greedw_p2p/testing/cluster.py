@@ -8,7 +8,12 @@ import random
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from greedw_p2p.config import Address, Config
+from greedw_p2p.description.mode import ExecutionMode, LocalSgd, PlanStyle
+from greedw_p2p.description.spec import JobSizes, JobSpec
+from greedw_p2p.description.tasks import TrainingTask, UpdateRule
 from greedw_p2p.executor.events import FetchParameters, SegmentEnded
 from greedw_p2p.ids import (
     ClusterId,
@@ -20,7 +25,6 @@ from greedw_p2p.ids import (
     NodeId,
     StateDigest,
 )
-from greedw_p2p.jobs.spec import JobSpec, LocalSgdSettings, PlanStyle
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.durable import DurableState
 from greedw_p2p.node import effects, events
@@ -42,6 +46,9 @@ CLUSTER: Final = ClusterId("c" * 32)
 INITIAL_STATE: Final = StateDigest(b"initial state 00")
 RESULT_BYTES: Final = 300_000
 STATE_BYTES: Final = 600_000
+JOB_SIZES: Final = JobSizes(796_992, 212_736, 796_992, 796_992)
+"""The sizes of Mnist-2NN with momentum, which the planner assumes."""
+
 VALUE_BYTES: Final = RESULT_BYTES // SIM_VALUES
 INSTALL_US: Final = 2_000
 """Time to install a state that is already in the host's memory or on its disk."""
@@ -187,10 +194,16 @@ class SimCluster:
         data_dir: str = "",
         may_queue: bool = False,
         is_trial: bool = False,
-        local: LocalSgdSettings | None = None,
+        local: LocalSgd | None = None,
     ) -> JobId:
-        """Submit a job on a host, and return its id."""
+        """Submit a job on a host, and return its id.
+
+        ``batch`` is the size of a round. With ``local``, each micro-batch of it is a step.
+        """
         self._last_request_id += 1
+        if local is not None:
+            local = msgspec.structs.replace(local, round_steps=-(-batch // micro_batch_size))
+            batch = micro_batch_size
         spec = JobSpec(
             id=JobId(f"sim-{self._last_request_id}"),
             kind="mnist-2nn",
@@ -200,14 +213,15 @@ class SimCluster:
             held_out=8,
             epochs=epochs,
             batch=batch,
-            learning_rate=0.1,
-            momentum=0.9,
-            seed=self.seed % 2**32,
-            plan=style,
-            micro_batch_size=micro_batch_size,
-            stealing=stealing,
-            solo_enabled=alone,
-            local=local,
+            task=TrainingTask(self.seed % 2**32, UpdateRule(0.1, 0.9)),
+            mode=ExecutionMode(
+                local=local,
+                micro_batch_size=micro_batch_size,
+                plan=style,
+                solo_enabled=alone,
+                stealing=stealing,
+            ),
+            sizes=JOB_SIZES,
         )
         host = self.hosts[number]
         host.load_for_submission(spec, INITIAL_STATE)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from greedw_p2p.config import Address, Member
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor import events as work
 from greedw_p2p.ids import (
     EntryId,
@@ -15,7 +16,6 @@ from greedw_p2p.ids import (
     NodeId,
     StateDigest,
 )
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.node import effects, events
 from greedw_p2p.node.context import Boot

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX, JobPhase, JobState
 from greedw_p2p.ids import (
     NO_STATE,
     Ballot,
@@ -24,7 +25,6 @@ from greedw_p2p.ids import (
     StateDigest,
     short,
 )
-from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobPhase, JobState
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.testing.arithmetic import digest_of, gradient, next_state, with_rounding
 from greedw_p2p.wire.messages import Start
@@ -235,7 +235,7 @@ def state_after(require: Require, before: Entry, state: StateDigest, entry: Entr
     misaligned = [
         part.start
         for part in entry.contributions
-        if part.units and part.start % job.spec.micro_batch_size
+        if part.units and part.start % job.spec.unit_samples
     ]
     require(not misaligned, f"{label} splits micro-batches at samples {misaligned}")
     values = gradient(state, job.spec.epoch_of(number), start, stop - start)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor.reports import (
     Applied,
     BucketReady,
@@ -37,7 +38,6 @@ from greedw_p2p.executor.requests import (
     TrainSegment,
 )
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, JobId, NodeId, StateDigest
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EVALUATIONS_MAX
 from greedw_p2p.reduction.parts import Evaluation, MetricSums, UnitRun
 from greedw_p2p.testing.arithmetic import (

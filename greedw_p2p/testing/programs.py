@@ -10,7 +10,7 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import Final
 
-from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX
+from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 UNLIMITED_RESTARTS: Final = 1 << 30

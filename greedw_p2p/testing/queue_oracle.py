@@ -6,8 +6,8 @@ stops it or it fails with cause. A run checks at its end that the queue drains.
 
 from collections.abc import Sequence
 
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import EntryId, JobId, short
-from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.node.effects import Reply
 from greedw_p2p.testing.host import SimHost

@@ -3,7 +3,7 @@
 import random
 from dataclasses import dataclass, replace
 
-from greedw_p2p.jobs.spec import PlanStyle
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.limits import RECOVER_AFTER_US
 from greedw_p2p.testing.faults import (
     CONGESTION,

@@ -9,13 +9,13 @@ from typing import Final, Protocol
 
 import msgspec
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor import events as work
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
 from greedw_p2p.executor.reports import Applied, Report, SegmentTrained, SnapshotSaved
 from greedw_p2p.executor.requests import Adopt, Apply, BeginSpeculation, Request
 from greedw_p2p.executor.results import RESULTS_MIN
 from greedw_p2p.ids import NO_STATE, EntryId, JobId, StateDigest
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node import effects, events
 from greedw_p2p.testing.arithmetic import Sums, digest_of, is_corrupted, next_state, value_of
 from greedw_p2p.testing.data_plane import SimDataPlane
@@ -406,4 +406,4 @@ def measured_round_us(spec: JobSpec, unit_us: int) -> int:
     Otherwise return 0, so that the job starts without a measured throughput, like a real job that
     is too small to time.
     """
-    return FIXED_US + spec.batch * unit_us if spec.solo_enabled else 0
+    return FIXED_US + spec.round_size * unit_us if spec.mode.solo_enabled else 0

@@ -15,6 +15,8 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.config import Config, Member
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec, Text
 from greedw_p2p.ids import (
     Ballot,
     ClusterIdField,
@@ -29,7 +31,6 @@ from greedw_p2p.ids import (
     NodeIdField,
     StateDigestField,
 )
-from greedw_p2p.jobs.spec import JobSpec, JobState, Text
 from greedw_p2p.limits import (
     EVICTED_MAX,
     MEMBERS_MAX,

@@ -10,8 +10,8 @@ import pytest
 import typer.main
 
 from greedw_cli.commands import app
-from greedw_p2p.jobs.kinds import ADAM_LEARNING_RATE, DEFAULTS
-from greedw_p2p.optim.settings import ADAPTIVE, WITH_MOMENTUM
+from greedw_p2p.description.kinds import ADAM_LEARNING_RATE, DEFAULTS
+from greedw_p2p.description.optimizer_settings import ADAPTIVE, WITH_MOMENTUM
 
 ROOT: Final = Path(__file__).parents[2]
 PAGES: Final = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]

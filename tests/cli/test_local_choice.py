@@ -4,7 +4,7 @@ import msgspec
 
 from greedw_cli.jobs.mode_text import mode_lines
 from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
-from greedw_p2p.jobs.spec import Reduction
+from greedw_p2p.description.mode import Reduction
 
 LOCAL, PLAIN, SOLO = "local SGD: 9.0 ms", "all-reduce every step: 510.0 ms", "pi alone"
 STEP_MS = {ModeName.LOCAL_SGD: 9.0, ModeName.DATA_PARALLEL: 510.0, ModeName.SOLO: 13.0}

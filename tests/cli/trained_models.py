@@ -5,15 +5,17 @@ from pathlib import Path
 import msgspec
 
 from greedw_daemon.checkpoints.store import CheckpointStore
+from greedw_p2p.description.kinds import DEFAULTS, TEXT_CNN
+from greedw_p2p.description.optimizer_settings import OptimizerSettings
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import DEFAULTS, TEXT_CNN
 from greedw_p2p.jobs.model_labels import ModelLabels, encode_labels
 from greedw_p2p.jobs.registry import open_data, open_replica
-from greedw_p2p.jobs.spec import JobSpec, JobState
-from greedw_p2p.models.text_settings import TextUse
-from greedw_p2p.optim.settings import OptimizerSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.programs.rounds import snapshot_of
+from tests.support.specs import make_spec
 
 
 def write_trained_model(
@@ -26,7 +28,7 @@ def write_trained_model(
     defaults = DEFAULTS[kind]
     use = TextUse(1, defaults.batch, defaults.seed) if kind == TEXT_CNN else None
     facts = open_data(kind, data, use)
-    spec = JobSpec(
+    spec = make_spec(
         id=JobId(f"{kind}-1"),
         kind=kind,
         data_dir=data,

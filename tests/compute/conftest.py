@@ -8,13 +8,14 @@ import pytest
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
+from greedw_p2p.description.kinds import DEFAULTS, MNIST_2NN
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import Gradient, Job, StateBytes
-from greedw_p2p.jobs.kinds import DEFAULTS, MNIST_2NN
 from greedw_p2p.jobs.registry import open_data
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.parts import MetricSums
+from tests.support import specs
 
 
 def idx_bytes(values: NDArray[np.uint8]) -> bytes:
@@ -105,7 +106,7 @@ def make_spec() -> Callable[..., JobSpec]:
         data_dir: str = "", epochs: int = 2, batch: int = 256, momentum: float = 0.9
     ) -> JobSpec:
         facts = open_data(MNIST_2NN, data_dir)
-        return JobSpec(
+        return specs.make_spec(
             id=JobId("job-1"),
             kind=MNIST_2NN,
             data_dir=data_dir,

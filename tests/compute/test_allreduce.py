@@ -1,25 +1,25 @@
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from greedw_p2p.description.kinds import ALLREDUCE, is_benchmark
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import JobError
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.allreduce import UNITS_MAX, AllReduceJob, allreduce_layout
 from greedw_p2p.jobs.job import Gradient, StateBytes
-from greedw_p2p.jobs.kinds import ALLREDUCE, is_benchmark
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job, state_arrays
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.summation import sum_parts
+from tests.support.specs import changed_spec, make_spec
 
 
 def spec_of(payload_bytes: int, units: int = 4, **changes: Any) -> JobSpec:
-    spec = JobSpec(
+    spec = make_spec(
         id=JobId("allreduce-1"),
         kind=ALLREDUCE,
         data_dir="",
@@ -33,7 +33,7 @@ def spec_of(payload_bytes: int, units: int = 4, **changes: Any) -> JobSpec:
         seed=0,
         payload_bytes=payload_bytes,
     )
-    return msgspec.structs.replace(spec, **changes)
+    return changed_spec(spec, **changes)
 
 
 class Replica:

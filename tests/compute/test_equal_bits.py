@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from greedw_p2p.jobs.kinds import training_kinds
+from greedw_p2p.description.kinds import training_kinds
 from greedw_p2p.kernels.simd import LANES
 
 from .gradient_digests import digests

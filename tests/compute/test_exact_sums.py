@@ -9,21 +9,23 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from greedw_p2p.description.kinds import MICRO_BATCH, MNIST_2NN, training_kinds
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import JobError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.job import Job
-from greedw_p2p.jobs.kinds import MICRO_BATCH, MNIST_2NN, training_kinds
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.jobs.wrappers.exact_sums import LOSS_UNIT, RANGE, fraction_bits
 from greedw_p2p.kernels import fixed_point
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.kernels.summation import OVERFLOWED, sum_integer_parts
-from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.plan.plan import NodeUnits
 from greedw_p2p.plan.shares.allocation import spans_for_attempt
 from greedw_p2p.view import Speed
+from tests.support.specs import make_spec
 
 from .conftest import initial_state, new_state, share
 
@@ -36,7 +38,7 @@ def spec_of(kind: str = MNIST_2NN, reduction: Reduction = Reduction.EXACT) -> Jo
     facts = open_data(kind, "", TextUse(epochs, BATCH, seed))
     micro_batch_size = MICRO_BATCH if reduction is Reduction.EXACT else 1
     sizes = facts.samples, facts.held_out
-    return JobSpec(
+    return make_spec(
         JobId("job-1"),
         kind,
         "",

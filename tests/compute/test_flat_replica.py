@@ -7,12 +7,13 @@ import numpy as np
 import pytest
 
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.replica import SpeculativeReplica
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.parts import MetricSums

@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
+from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.kernels.adam import adam
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.in_place_updates import adam_in_place, sgd_in_place, sgd_momentum_in_place
 from greedw_p2p.kernels.sgd_update import sgd, sgd_momentum
 from greedw_p2p.optim.optimizer import Step, adam_factors
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 
 RATE, MOMENTUM = np.float32(0.03), np.float32(0.9)
 

@@ -3,21 +3,22 @@
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
 
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.description.kinds import MNIST_2NN
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.optimizer_settings import ScheduleKind, ScheduleSettings
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import JobError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import Gradient, StateBytes
-from greedw_p2p.jobs.kinds import MNIST_2NN
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.jobs.wrappers.local_sgd import LocalSgdJob, inner_spec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
-from greedw_p2p.optim.settings import ScheduleKind, ScheduleSettings
+from tests.support.specs import changed_spec
 
 from .conftest import ignore_bucket, initial_state, new_state, share
 
@@ -164,7 +165,7 @@ def test_parameter_deltas_are_weighted_by_samples_and_mean_is_applied() -> None:
 def test_learning_rate_warms_up_within_round_with_share_progress() -> None:
     """Four steps in a one-round warm-up use 1/4, 2/4, 3/4 and 4/4 of the learning rate."""
     usual = spec_of(optimizer="sgd", learning_rate=1e-4)  # tiny, so steps are independent
-    warming = msgspec.structs.replace(usual, schedule=ScheduleSettings(warmup_rounds=1))
+    warming = changed_spec(usual, schedule=ScheduleSettings(warmup_rounds=1))
     state = initial_state(open_local_sgd(usual))
     runs = [(step * STEP, STEP) for step in range(4)]
     steps = [run_trajectory(open_local_sgd(usual), state, 0, run) / STEP for run in runs]
@@ -174,7 +175,7 @@ def test_learning_rate_warms_up_within_round_with_share_progress() -> None:
 
 
 def test_cosine_learning_rate_decreases_every_step_until_job_ends() -> None:
-    spec = msgspec.structs.replace(
+    spec = changed_spec(
         spec_of(optimizer="sgd", learning_rate=0.1), schedule=ScheduleSettings(ScheduleKind.COSINE)
     )
     job = open_local_sgd(spec)
@@ -246,7 +247,7 @@ def test_layout_matches_spec_and_state_holds_only_parameters() -> None:
 
 def test_open_job_rejects_local_steps_with_exact_sums() -> None:
     with pytest.raises(JobError, match="local steps are not supported with exact sums"):
-        open_job(msgspec.structs.replace(spec_of(), reduction=Reduction.EXACT))
+        open_job(changed_spec(spec_of(), reduction=Reduction.EXACT))
 
 
 # -- convergence -----------------------------------------------------------------------------------
@@ -260,13 +261,13 @@ def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
     own, total = (aligned_floats(job.layout.gradient.elements) for _ in range(2))
     for number in range(spec.rounds):
         start, stop = spec.batch_range(number)
-        steps = -(-(stop - start) // spec.micro_batch_size)
+        steps = -(-(stop - start) // spec.unit_samples)
         total[...] = 0
         done = 0
         for node, speed in zip(jobs, speeds, strict=True):
             first, done = done, done + speed
             begin, end = (
-                min(start + steps * part // sum(speeds) * spec.micro_batch_size, stop)
+                min(start + steps * part // sum(speeds) * spec.unit_samples, stop)
                 for part in (first, done)
             )
             if isinstance(node, LocalSgdJob):

@@ -12,17 +12,18 @@ from numpy.typing import NDArray
 
 from greedw_daemon.jobs.job_request import PageRankRequest
 from greedw_p2p.data.graphs.graph import load_graph
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, JobError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs import pagerank as job_module
 from greedw_p2p.jobs.job import Gradient, StateBytes
 from greedw_p2p.jobs.pagerank import pagerank_layout
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job, state_arrays
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels import pagerank as kernels
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.pagerank import FIXED_ONE
 from greedw_p2p.kernels.thread_pool import ThreadPool
+from tests.support.specs import changed_spec
 
 Edges = list[tuple[int, int, float]]
 
@@ -203,7 +204,7 @@ def test_spec_that_omits_edges_or_has_invalid_payload_size_is_rejected() -> None
     with pytest.raises(JobError, match="takes all 10 blocks of edges, not 3"):
         open_job(msgspec.structs.replace(spec, batch=3))
     with pytest.raises(JobError, match="12 bytes is not a valid size for the ranks"):
-        layout_of(msgspec.structs.replace(spec, payload_bytes=12))
+        layout_of(changed_spec(spec, payload_bytes=12))
 
 
 def test_different_graph_is_rejected_with_node_and_block_counts(tmp_path: Path) -> None:
@@ -228,7 +229,7 @@ def test_every_member_counts_undirected_edges_in_both_directions(tmp_path: Path)
     assert hub == pytest.approx(0.4797, abs=1e-3)
     assert others == pytest.approx(3 * [(1 - hub) / 3])
     with pytest.raises(DataSetError, match="is not the job's"):
-        open_job(msgspec.structs.replace(spec, undirected=False))
+        open_job(changed_spec(spec, undirected=False))
 
 
 def test_converged_ranks_are_a_fixed_point() -> None:

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.jobs.prediction import predict
 from greedw_p2p.jobs.registry import open_job
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 
 

@@ -4,20 +4,21 @@ import math
 from collections.abc import Callable
 from itertools import pairwise
 
-import msgspec
 import numpy as np
 import pytest
 
+from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, PAGERANK, TEXT_CNN
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import Gradient, Job, SpeculativeJob
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, PAGERANK, TEXT_CNN
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
-from greedw_p2p.models.text_settings import TextUse
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
+from tests.support.specs import changed_spec, make_spec
 
 from .conftest import initial_state, new_state, share
 
@@ -30,7 +31,7 @@ RATES = {MNIST_2NN: 0.01, MNIST_CNN: 0.03, TEXT_CNN: 0.003}
 def spec_of(kind: str, reduction: Reduction = Reduction.INT8) -> JobSpec:
     facts = open_data(kind, "", TextUse(1, BATCH, 1))
     is_text = kind == TEXT_CNN
-    return JobSpec(
+    return make_spec(
         "job-1",
         kind,
         "",
@@ -115,9 +116,7 @@ def test_speculative_round_is_bit_identical_to_normal_round(
 
 
 def test_job_that_needs_whole_result_is_not_speculative() -> None:
-    clipped = msgspec.structs.replace(
-        spec_of(MNIST_2NN), optimizer=OptimizerSettings(clip_norm=1.0)
-    )
+    clipped = changed_spec(spec_of(MNIST_2NN), optimizer=OptimizerSettings(clip_norm=1.0))
     assert not isinstance(open_job(clipped), SpeculativeJob)
 
 
@@ -165,7 +164,7 @@ def test_nothing_compiles_after_warm_up() -> None:
 
 def test_quantization_is_rejected_for_integer_sums() -> None:
     facts = open_data(PAGERANK, "")
-    ranking = msgspec.structs.replace(
+    ranking = changed_spec(
         spec_of(MNIST_2NN),
         kind=PAGERANK,
         data_digest=facts.digest,

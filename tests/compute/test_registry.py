@@ -6,9 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from greedw_p2p.errors import DataSetError, JobError
-from greedw_p2p.ids import ContentDigest, short
-from greedw_p2p.jobs.kinds import (
+from greedw_p2p.description.kinds import (
     ALLREDUCE,
     DEFAULTS,
     MNIST_2NN,
@@ -19,8 +17,11 @@ from greedw_p2p.jobs.kinds import (
     job_kinds,
     training_kinds,
 )
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.errors import DataSetError, JobError
+from greedw_p2p.ids import ContentDigest, short
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job, state_arrays
-from greedw_p2p.jobs.spec import JobSpec
+from tests.support.specs import changed_spec
 
 from .conftest import MnistDirectory
 
@@ -40,7 +41,7 @@ def test_every_training_kind_has_defaults() -> None:
 
 
 def test_unknown_kind_is_rejected_with_list_of_known_kinds(make_spec: MakeSpec) -> None:
-    spec = msgspec.structs.replace(make_spec(), kind="mnist-3nn")
+    spec = changed_spec(make_spec(), kind="mnist-3nn")
     calls: list[Callable[[], Any]] = [
         lambda: layout_of(spec),
         lambda: open_job(spec),
@@ -54,7 +55,7 @@ def test_unknown_kind_is_rejected_with_list_of_known_kinds(make_spec: MakeSpec) 
 
 @pytest.mark.parametrize(("kind", "parameters"), [(MNIST_2NN, 199_210), (MNIST_CNN, 1_663_370)])
 def test_layout_of_spec_matches_opened_job(make_spec: MakeSpec, kind: str, parameters: int) -> None:
-    spec = msgspec.structs.replace(make_spec(), kind=kind)
+    spec = changed_spec(make_spec(), kind=kind)
     layout = layout_of(spec)
     assert layout == open_job(spec).layout
     assert layout.state_bytes == 2 * layout.gradient.nbytes
@@ -82,7 +83,7 @@ def test_facts_of_data_directory_suffice_to_open_job(
 def test_mismatched_data_is_rejected_with_both_digests(
     make_spec: MakeSpec, change: dict[str, Any]
 ) -> None:
-    spec = msgspec.structs.replace(make_spec(), **change)
+    spec = changed_spec(make_spec(), **change)
     with pytest.raises(DataSetError) as error:
         open_job(spec)
     assert short(make_spec().data_digest) in str(error.value)

@@ -1,26 +1,26 @@
 import math
 from collections.abc import Callable
 
-import msgspec
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from greedw_p2p.jobs.registry import open_job
-from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.kernels.arrays import Floats, aligned_floats
-from greedw_p2p.kernels.norm import norm, square_sum, square_sum_reference
-from greedw_p2p.optim.arithmetic import half_cosine
-from greedw_p2p.optim.optimizer import Optimizer, Step, clip_factor
-from greedw_p2p.optim.schedule import rate_factor
-from greedw_p2p.optim.settings import (
+from greedw_p2p.description.optimizer_settings import (
     OptimizerKind,
     OptimizerSettings,
     ScheduleKind,
     ScheduleSettings,
 )
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.jobs.registry import open_job
+from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.kernels.norm import norm, square_sum, square_sum_reference
+from greedw_p2p.optim.arithmetic import half_cosine
+from greedw_p2p.optim.optimizer import Optimizer, Step, clip_factor
+from greedw_p2p.optim.schedule import rate_factor
+from tests.support.specs import changed_spec
 
 ROUNDS = 100
 
@@ -73,14 +73,14 @@ def test_cosine_schedule_decreases_every_round_and_stays_positive(warmup: int) -
 def test_job_applies_scheduled_learning_rate(make_spec: Callable[..., JobSpec]) -> None:
     schedule = ScheduleSettings(ScheduleKind.STEP, step_rounds=10, step_factor=0.5)
     usual = OptimizerSettings(OptimizerKind.SGD)
-    spec = msgspec.structs.replace(make_spec(), optimizer=usual, schedule=schedule)
+    spec = changed_spec(make_spec(), optimizer=usual, schedule=schedule)
     job = open_job(spec)
     elements = job.layout.gradient.elements
     state, after = (aligned_floats(elements).view(np.uint8) for _ in "ab")
     job.initial_state(state)
     gradient = normal(1, elements)
     job.apply(state, 25, gradient, after)
-    expected = state.view(np.float32) - np.float32(spec.learning_rate / 4) * gradient
+    expected = state.view(np.float32) - np.float32(spec.rule.learning_rate / 4) * gradient
     assert after.tobytes() == expected.tobytes()
 
 

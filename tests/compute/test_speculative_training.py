@@ -2,19 +2,20 @@
 
 from collections.abc import Callable
 
-import msgspec
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import Gradient, SpeculativeJob, StateBytes
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
 from greedw_p2p.jobs.registry import open_data, open_job
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
+from tests.support.specs import changed_spec, make_spec
 
 START, COUNT = 64, 9
 
@@ -27,7 +28,7 @@ class Canceled(Exception):  # noqa: N818 - a cancellation, not an error
 
 def spec_of(kind: str, optimizer: OptimizerSettings) -> JobSpec:
     facts = open_data(kind, "")
-    return JobSpec(
+    return make_spec(
         id=JobId("job-1"),
         kind=kind,
         data_dir="",
@@ -148,7 +149,7 @@ def test_computation_canceled_at_any_bucket_does_not_affect_later_ones(round_: R
 def test_jobs_that_need_whole_result_are_not_speculative() -> None:
     plain = spec_of(MNIST_2NN, OptimizerSettings())
     clipped = spec_of(MNIST_2NN, OptimizerSettings(clip_norm=1.0))
-    exact = msgspec.structs.replace(plain, reduction=Reduction.EXACT, micro_batch_size=16)
+    exact = changed_spec(plain, reduction=Reduction.EXACT, micro_batch_size=16)
     texts = spec_of(TEXT_CNN, OptimizerSettings())
     assert isinstance(open_job(plain), SpeculativeJob)
     for spec in (clipped, exact, texts):

@@ -11,19 +11,21 @@ import pytest
 
 from greedw_p2p.data.language.texts import load_texts
 from greedw_p2p.data.permutation import epoch_permutation
+from greedw_p2p.description.kinds import TEXT_CNN
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import DataSetError, JobError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.built_in.texts import max_touched_rows
 from greedw_p2p.jobs.job import Job, StateBytes
-from greedw_p2p.jobs.kinds import TEXT_CNN
 from greedw_p2p.jobs.prediction import predict
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job, parameter_arrays
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.limits import KIB
-from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.optim.optimizer import Optimizer, Step
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
+from tests.support.specs import changed_spec
 
 from .conftest import ignore_bucket, initial_state, new_state, share
 
@@ -49,7 +51,7 @@ def make_spec(data: str) -> Callable[..., JobSpec]:
     def make(optimizer: OptimizerKind = OptimizerKind.ADAM, **use: Any) -> JobSpec:
         text_use = TextUse(EPOCHS, BATCH, SEED, **use)
         facts = open_data(TEXT_CNN, data, text_use)
-        return JobSpec(
+        return make_spec(
             JobId("job-1"), TEXT_CNN, data, facts.digest, facts.samples, facts.held_out,
             EPOCHS, BATCH, 0.01, 0.9, SEED,
             optimizer=OptimizerSettings(optimizer), text=facts.text,
@@ -98,10 +100,10 @@ def test_step_applies_optimizer_to_touched_rows_only(
     touched = np.unique(np.concatenate(words))
     own_bucket = gradient[-job.layout.gradient.buckets[-1] :]
     rows = own_bucket[: len(touched) * 100]
-    dense_optimizer = Optimizer(spec.optimizer, spec.momentum)
+    dense_optimizer = Optimizer(spec.rule.optimizer, spec.rule.momentum)
     dense, expected = np.zeros((2, dense_optimizer.rows, len(rows)), np.float32)
     dense[0] = before[touched].ravel()
-    dense_optimizer.apply(dense, rows, expected, Step(1, spec.learning_rate))
+    dense_optimizer.apply(dense, rows, expected, Step(1, spec.rule.learning_rate))
     found = embedding_of(spec, after)
     assert (found[touched].ravel() == expected[0]).all()
     assert (found[touched] != before[touched]).any()
@@ -126,7 +128,7 @@ def trained(job: Job, spec: JobSpec) -> StateBytes:
 def test_in_place_update_is_bit_identical(
     make_spec: Callable[..., JobSpec], optimizer: OptimizerKind, reduction: Reduction
 ) -> None:
-    spec = msgspec.structs.replace(make_spec(optimizer), reduction=reduction)
+    spec = changed_spec(make_spec(optimizer), reduction=reduction)
     job = open_job(spec)
     assert job.layout.applies_in_place
     state, copy = initial_state(job), new_state(job)
@@ -188,7 +190,7 @@ def test_gradient_has_as_many_rows_as_any_round_touches_at_most(
     assert max_touched_rows(texts.train, SEED, BATCH, 10**7) >= spec.text.touched
     assert layout_of(spec).gradient.buckets[-1] >= spec.text.touched * 100
     less = msgspec.structs.replace(spec.text, touched=BATCH)
-    job = open_job(msgspec.structs.replace(spec, text=less))
+    job = open_job(changed_spec(spec, text=less))
     with pytest.raises(JobError, match="different words, the job's spec allows 16"):
         share(job, initial_state(job), 0, 0, 1)
 

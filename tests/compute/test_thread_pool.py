@@ -9,11 +9,12 @@ import numpy as np
 import pytest
 
 from greedw_daemon.jobs.job_request import JobRequest, PageRankRequest
+from greedw_p2p.description.kinds import training_kinds
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs import pagerank
-from greedw_p2p.jobs.kinds import training_kinds
 from greedw_p2p.jobs.registry import open_data, open_job
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels import thread_pool as pool_module
 from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool, split_guided, split_range

@@ -2,23 +2,23 @@ import itertools
 import math
 from collections.abc import Callable
 
-import msgspec
 import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from greedw_p2p.description.kinds import DEFAULTS, MNIST_2NN, MNIST_CNN, training_kinds
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.built_in.training import BLOCK_SAMPLES
 from greedw_p2p.jobs.job import Gradient, Job, StateBytes
-from greedw_p2p.jobs.kinds import DEFAULTS, MNIST_2NN, MNIST_CNN, training_kinds
 from greedw_p2p.jobs.registry import open_data, open_job
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.models.mnist_2nn import ELEMENTS
-from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.reduction.parts import MetricSums
+from tests.support.specs import changed_spec, make_spec
 
 from .conftest import initial_state, new_state, share
 
@@ -50,7 +50,7 @@ def job() -> Job:
 
 def spec_of_module() -> JobSpec:
     facts = open_data(MNIST_2NN, "")
-    return JobSpec(JobId("job-1"), MNIST_2NN, "", facts.digest, 8000, 2000, 2, 300, 0.15, 0.9, 1)
+    return make_spec(JobId("job-1"), MNIST_2NN, "", facts.digest, 8000, 2000, 2, 300, 0.15, 0.9, 1)
 
 
 def test_defaults_reach_a_good_accuracy_on_the_held_out_digits(make_spec: MakeSpec) -> None:
@@ -161,8 +161,8 @@ def test_apply_updates_parameters_and_velocity_with_momentum(job: Job) -> None:
     untouched, after = before.tobytes(), new_state(job)
     job.apply(before, 3, result, after)
     parameters, velocity = before.view(np.float32).reshape(2, -1)
-    expected_velocity = np.float32(spec.momentum) * velocity + result
-    expected = parameters - np.float32(spec.learning_rate) * expected_velocity
+    expected_velocity = np.float32(spec.rule.momentum) * velocity + result
+    expected = parameters - np.float32(spec.rule.learning_rate) * expected_velocity
     assert after.tobytes() == expected.tobytes() + expected_velocity.tobytes()
     assert before.tobytes() == untouched
 
@@ -197,7 +197,7 @@ def test_nothing_compiles_after_warm_up(make_spec: MakeSpec, kind: str) -> None:
     spec = make_spec(batch=BLOCK_SAMPLES + 8)
     facts = open_data(kind, "", TextUse(spec.epochs, spec.batch, spec.seed))
     job = open_job(
-        msgspec.structs.replace(
+        changed_spec(
             spec,
             kind=kind,
             data_digest=facts.digest,
@@ -219,7 +219,7 @@ def test_nothing_compiles_after_warm_up(make_spec: MakeSpec, kind: str) -> None:
 @pytest.mark.slow
 def test_mnist_cnn_learns_within_an_epoch(make_spec: MakeSpec) -> None:
     defaults = DEFAULTS[MNIST_CNN]
-    spec = msgspec.structs.replace(
+    spec = changed_spec(
         make_spec(epochs=1, batch=defaults.batch, momentum=defaults.momentum),
         kind=MNIST_CNN,
         learning_rate=defaults.learning_rate,

@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from greedw_p2p.description.text_settings import TextSettings
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.dropout import drop_half_reference, sample_keys
 from greedw_p2p.kernels.embedding import NO_INDEX
@@ -12,7 +13,6 @@ from greedw_p2p.kernels.softmax import Labels
 from greedw_p2p.kernels.time_pooling import Spans
 from greedw_p2p.models.layout import Layout
 from greedw_p2p.models.text_cnn import BORDER, HIDDEN, MAPS, WIDTHS, Texts, shapes_of
-from greedw_p2p.models.text_settings import TextSettings
 
 Doubles = NDArray[np.float64]
 

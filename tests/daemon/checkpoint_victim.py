@@ -19,6 +19,7 @@ from greedw_daemon.checkpoints.files import DiskStep
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.worker.snapshot_files import store_snapshot
 from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import (
     ContentDigest,
     EntryIndex,
@@ -29,12 +30,12 @@ from greedw_p2p.ids import (
     StateDigest,
 )
 from greedw_p2p.jobs.job import StateArray
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.log.audit import AuditTrail
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.ledger import genesis
 from greedw_p2p.plan.fold import genesis_view
 from greedw_p2p.snapshot import Snapshot, SnapshotArray, SnapshotContent, pieces_of
+from tests.support.specs import make_spec
 
 JOB = JobId("job-1")
 LINEAGE = LineageId("a" * 32)
@@ -83,7 +84,7 @@ def checkpoint_at(
 def _job(job: JobId | None, index: int) -> JobState | None:
     if job is None:
         return None
-    spec = JobSpec(
+    spec = make_spec(
         id=job,
         kind="mnist-2nn",
         data_dir="",

@@ -27,16 +27,19 @@ from greedw_daemon.checkpoints.arrays import (
 from greedw_daemon.checkpoints.files import DiskStep, no_hook
 from greedw_daemon.checkpoints.store import MANIFEST, NO_JOB, NO_LINEAGE, STATE, CheckpointStore
 from greedw_daemon.worker import snapshot_files
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
+from greedw_p2p.description.progress import JobPhase
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import JobId, LineageId, StateDigest
 from greedw_p2p.jobs.job import StateArray
 from greedw_p2p.jobs.registry import layout_of, state_arrays
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, Reduction
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.snapshot import Snapshot, SnapshotArray, SnapshotContent
 from tests.daemon.snapshots import file_bytes, snapshot_of
+from tests.support.specs import changed_spec
 
 from . import checkpoint_victim as victim
 from .checkpoint_victim import (
@@ -112,7 +115,7 @@ def test_manifest_describes_the_checkpoint_in_readable_form(tmp_path: Path) -> N
 def with_spec(checkpoint: Checkpoint, **changes: object) -> Checkpoint:
     job = checkpoint.entry.job
     assert job is not None
-    job = msgspec.structs.replace(job, spec=msgspec.structs.replace(job.spec, **changes))
+    job = msgspec.structs.replace(job, spec=changed_spec(job.spec, **changes))
     entry = msgspec.structs.replace(checkpoint.entry, job=job)
     return msgspec.structs.replace(checkpoint, entry=entry)
 

@@ -14,13 +14,14 @@ import xxhash
 from greedw_daemon.checkpoints.export import export
 from greedw_daemon.checkpoints.exported import read_export
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
+from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.jobs.registry import layout_of, state_arrays
 from greedw_p2p.kernels.pagerank import FIXED_ONE
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 from tests.daemon.snapshots import write_state
+from tests.support.specs import changed_spec
 
 from .checkpoint_victim import checkpoint_at
 
@@ -34,7 +35,7 @@ def stored(tmp_path: Path) -> tuple[StoredCheckpoint, bytearray]:
     job = checkpoint.entry.job
     assert job is not None
     adam = OptimizerSettings(OptimizerKind.ADAM)
-    job = msgspec.structs.replace(job, spec=msgspec.structs.replace(job.spec, optimizer=adam))
+    job = msgspec.structs.replace(job, spec=changed_spec(job.spec, optimizer=adam))
     state = np.zeros(layout_of(job.spec).state_bytes, np.uint8)
     for number, array in enumerate(state_arrays(job.spec), start=1):
         state[array.offset : array.offset + array.nbytes].view(np.float32)[...] = number
@@ -141,7 +142,7 @@ def test_table_export_lists_ranks_in_descending_order_and_rejects_models(
     checkpoint = checkpoint_at(7)
     job = checkpoint.entry.job
     assert job is not None
-    spec = msgspec.structs.replace(job.spec, kind="pagerank", payload_bytes=8 * 4, held_out=0)
+    spec = changed_spec(job.spec, kind="pagerank", payload_bytes=8 * 4, held_out=0)
     state = np.zeros(layout_of(spec).state_bytes // 8, np.int64)
     state[:4] = [FIXED_ONE // 4, FIXED_ONE // 8, FIXED_ONE // 2, FIXED_ONE // 8]
     state[8:12] = [0, 1, 3, 4]

@@ -9,9 +9,9 @@ import pytest
 
 from greedw_daemon.cluster.state_dir import HISTORY, StateDir
 from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import EntryIndex, Incarnation, JobId, MemberId, NodeId, StateDigest
-from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.log.audit import AuditTrail, count_rounds
 from greedw_p2p.log.audit_report import RoundSpan
 from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, Rounds

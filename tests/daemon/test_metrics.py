@@ -15,11 +15,12 @@ from greedw_daemon.history import metrics_log
 from greedw_daemon.history.curves import JobCurves
 from greedw_daemon.history.metrics_log import DIRECTORY, JOBS_KEPT, MetricsLog
 from greedw_daemon.history.totals import RoundTotals, SmoothedLoss
+from greedw_p2p.description.optimizer_settings import ScheduleKind, ScheduleSettings
 from greedw_p2p.ids import Incarnation, JobId, MemberId, NodeId
 from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.optim.settings import ScheduleKind, ScheduleSettings
 from greedw_p2p.plan.followers import SEGMENT_US_MAX
 from greedw_p2p.reduction.parts import Contribution, MetricSums
+from tests.support.specs import changed_spec
 
 from .checkpoint_victim import checkpoint_at
 
@@ -30,7 +31,7 @@ def entry(done: int, kind: EntryKind = EntryKind.ROUND, job: str = "job-1") -> E
     """Return the entry after ``done`` rounds of ten samples, computed by two nodes."""
     found = checkpoint_at(done, job=JobId(job)).entry
     assert found.job is not None
-    spec = msgspec.structs.replace(found.job.spec, schedule=SCHEDULE)
+    spec = changed_spec(found.job.spec, schedule=SCHEDULE)
     members = [MemberId(NodeId(digit * 32), Incarnation(1)) for digit in "123"]
     units = zip(members, (6, 4, 0), strict=True)
     return msgspec.structs.replace(
@@ -122,7 +123,7 @@ def test_rounds_of_a_solo_segment_are_spread_over_the_time_since_the_previous_en
 
 def test_rounds_of_a_large_state_are_spread_over_a_segment_of_40_minutes(tmp_path: Path) -> None:
     segment = entry(14, EntryKind.SEGMENT)
-    spec = msgspec.structs.replace(segment.job.spec, kind="program", payload_bytes=6 * 10**9)
+    spec = changed_spec(segment.job.spec, kind="program", payload_bytes=6 * 10**9)
     job = msgspec.structs.replace(segment.job, spec=spec)
     segment = msgspec.structs.replace(segment, job=job, losses=struct.pack("<2f", 2, 1))
     clock = iter((100.0, 2500.0))
@@ -134,7 +135,7 @@ def test_rounds_of_a_large_state_are_spread_over_a_segment_of_40_minutes(tmp_pat
 def test_pagerank_line_records_the_change_in_ranks(tmp_path: Path) -> None:
     ranks = entry(12)
     assert ranks.job is not None
-    spec = msgspec.structs.replace(ranks.job.spec, kind="pagerank")
+    spec = changed_spec(ranks.job.spec, kind="pagerank")
     job = msgspec.structs.replace(ranks.job, spec=spec)
     write(tmp_path, msgspec.structs.replace(ranks, job=job))
     (line,) = lines(tmp_path / DIRECTORY / "job-1.jsonl")

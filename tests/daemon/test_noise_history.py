@@ -9,19 +9,20 @@ from msgspec.structs import replace
 
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.history.job_history import JobHistoryStore
-from greedw_p2p.ids import ContentDigest, JobId
-from greedw_p2p.jobs.local_progress import LocalSgdProgress
-from greedw_p2p.jobs.spec import JobSpec, LocalSgdSettings
-from greedw_p2p.log.history import JobRecord
-from greedw_p2p.optim.settings import OptimizerSettings
-from greedw_p2p.programs.settings import (
+from greedw_p2p.description.local_progress import LocalSgdProgress
+from greedw_p2p.description.mode import LocalSgd
+from greedw_p2p.description.program_settings import (
     DIGEST_LAYOUT,
     Fingerprint,
     ProgramFindings,
     ProgramSettings,
     ScriptSettings,
 )
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.ids import ContentDigest, JobId
+from greedw_p2p.log.history import JobRecord
 from greedw_p2p.reduction.parts import NOISE_UNIT, NoiseSums
+from tests.support.specs import changed_spec
 
 from .test_job_history import history_with, record
 
@@ -38,7 +39,7 @@ def directory(tmp_path: Path) -> Iterable[StateDir]:
 def program(
     arrays: int = 1, order: int = 2, frozen: float = 3.0, data: Fingerprint = DATA, **changes: Any
 ) -> JobSpec:
-    return replace(
+    return changed_spec(
         BUILT_IN,
         kind="program",
         data_digest=ContentDigest(DIGEST_LAYOUT.pack(arrays, order, frozen)),
@@ -49,8 +50,8 @@ def program(
 
 def measured(spec: JobSpec, noise_scale: int, epochs: int = 10) -> JobRecord:
     """Return a finished job of local SGD with steps of 10 samples."""
-    local, name = LocalSgdSettings(OptimizerSettings()), JobId(f"job-{noise_scale}")
-    spec = replace(spec, id=name, epochs=epochs, batch=100, micro_batch_size=10, local=local)
+    local, name = LocalSgd(10), JobId(f"job-{noise_scale}")
+    spec = changed_spec(spec, id=name, epochs=epochs, batch=10, local=local)
     noise = NoiseSums(noise_scale + 10, noise_scale * NOISE_UNIT)
     state = replace(record().state, spec=spec, next_round=spec.rounds)
     return JobRecord(replace(state, local_progress=LocalSgdProgress(noise)), None)
@@ -60,7 +61,7 @@ def test_noise_scale_survives_a_restart_and_other_options(directory: StateDir) -
     history_with(directory, measured(BUILT_IN, 40), measured(program(), 50), record("exact"))
     history = JobHistoryStore(directory)
     options = {"batch": 64, "learning_rate": 0.5, "epochs": 12, "seed": 99}
-    assert history.noise_scale_of(replace(BUILT_IN, **options)) == 40
+    assert history.noise_scale_of(changed_spec(BUILT_IN, **options)) == 40
     assert history.noise_scale_of(program(order=9, **options)) == 50
     assert history.noise_scale_of(program(data=Fingerprint(64, 8))) == 50
 
@@ -72,7 +73,7 @@ def test_noise_scale_survives_a_restart_and_other_options(directory: StateDir) -
         program(frozen=9.0),
         program(data=Fingerprint(1_000, 9)),
         program(order=9, data=Fingerprint()),
-        replace(BUILT_IN, kind="another"),
+        changed_spec(BUILT_IN, kind="another"),
         replace(BUILT_IN, data_digest=ContentDigest(b"other")),
     ],
 )
@@ -89,7 +90,9 @@ def test_script_is_recognized_with_another_order_and_a_shorter_fingerprint(
     def script(count: int, **changes: Any) -> JobSpec:
         settings = ScriptSettings(steps=1_000, batches=100, batch_size=10)
         findings = ProgramFindings(train=Fingerprint(count, count), script=settings)
-        return replace(program(order=count, **changes), program=ProgramSettings(findings=findings))
+        return changed_spec(
+            program(order=count, **changes), program=ProgramSettings(findings=findings)
+        )
 
     history = history_with(directory, measured(script(1_000), 50))
     assert history.noise_scale_of(script(64, samples=992, batch=16)) == 50

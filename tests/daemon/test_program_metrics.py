@@ -10,10 +10,11 @@ import pytest
 
 from greedw_daemon.checkpoints import manifest
 from greedw_daemon.history.curves import DIRECTORY, JobCurves
+from greedw_p2p.description.program_settings import ProgramFindings, ProgramSettings
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.node.reporting.report import job_status
-from greedw_p2p.programs.settings import ProgramFindings, ProgramSettings
 from greedw_p2p.reduction.parts import Evaluation, MetricSums
+from tests.support.specs import changed_spec
 
 from .checkpoint_victim import checkpoint_at
 from .test_metrics import entry, lines, write
@@ -27,7 +28,7 @@ def program_entry(done: int, kind: EntryKind, **changes: Any) -> Entry:
     found = entry(done, kind)
     assert found.job is not None
     findings = ProgramFindings(has_optimizer=True, metric_names=tuple(VALUES))
-    spec = msgspec.structs.replace(found.job.spec, program=ProgramSettings(findings=findings))
+    spec = changed_spec(found.job.spec, program=ProgramSettings(findings=findings))
     job = msgspec.structs.replace(found.job, spec=spec)
     return msgspec.structs.replace(found, job=job, **changes)
 

@@ -9,7 +9,7 @@ from greedw_daemon.checkpoints.store import NO_LINEAGE, CheckpointStore
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.metrics_log import MetricsLog
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
-from greedw_p2p.jobs.spec import JobPhase
+from greedw_p2p.description.progress import JobPhase
 
 from .checkpoint_victim import JOB, LAYOUT_HOOKS, checkpoint_at, snapshot_at
 

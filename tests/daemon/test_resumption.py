@@ -18,16 +18,18 @@ from greedw_daemon.jobs.resumption import (
     resume_warnings,
     resumed_spec,
 )
+from greedw_p2p.description.kinds import MNIST_2NN
+from greedw_p2p.description.optimizer_settings import OptimizerKind
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.job import Job, StateBytes
-from greedw_p2p.jobs.kinds import MNIST_2NN
 from greedw_p2p.jobs.registry import open_data, open_job
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.optim.settings import OptimizerKind
 from tests.daemon.snapshots import write_state
+from tests.support.specs import changed_spec
 
 from .checkpoint_victim import JOB, LAYOUT_HOOKS, checkpoint_at, snapshot_at
 
@@ -216,10 +218,10 @@ def test_resume_can_change_the_learning_rate_if_the_job_has_one(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
     spec = resumed_spec(stored_at(37), ResumeRequest(learning_rate=0.01))
-    assert (spec.learning_rate, spec.first_round) == (0.01, 37)
+    assert (spec.rule.learning_rate, spec.first_round) == (0.01, 37)
     job = stored_at(37).checkpoint.entry.job
     assert job is not None
-    ranking = stored_at(38, spec=msgspec.structs.replace(job.spec, kind="pagerank"))
+    ranking = stored_at(38, spec=changed_spec(job.spec, kind="pagerank"))
     with pytest.raises(DaemonError, match="a pagerank job has no learning rate") as caught:
         resumed_spec(ranking, ResumeRequest(learning_rate=0.01))
     assert caught.value.exit_code == 2

@@ -6,18 +6,18 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from greedw_daemon.emulation.conditions import Conditions, LabNodeContext, NodeConditions
 from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
 from greedw_daemon.emulation.slow_job import SlowReplica, with_slowdown
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.flat_replica import flat_replica
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
 from greedw_p2p.jobs.replica import SpeculativeReplica
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import MetricSums
+from tests.support.specs import changed_spec, make_spec
 
 from .conftest import Clock
 
@@ -169,7 +169,7 @@ def test_held_out_samples_are_evaluated_once_in_whole_micro_batches(
     spec: JobSpec, shared_node: LabNodeContext, first: int, count: int, micro_batch: int
 ) -> None:
     inner, start = TimedJob(Clock()), first * micro_batch
-    spec = replace(spec, micro_batch_size=micro_batch)
+    spec = changed_spec(spec, micro_batch_size=micro_batch)
     slow = SlowReplica(flat_replica(spec, inner, ()), CpuSlowdown(shared_node), spec)
     assert slow.evaluate(start, count).samples == count
     assert [sample for part in inner.scored for sample in part] == list(range(start, start + count))
@@ -185,7 +185,7 @@ def shared_node(tmp_path_factory: pytest.TempPathFactory) -> LabNodeContext:
 
 @pytest.fixture(scope="module")
 def spec() -> JobSpec:
-    return JobSpec(
+    return make_spec(
         id="job-1",
         kind="mnist-2nn",
         data_dir="",

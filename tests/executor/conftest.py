@@ -17,19 +17,19 @@ from greedw_p2p.ids import (
     NodeId,
     StateDigest,
 )
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, FlipState
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.plan.plan import NodeUnits, Plan
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 from greedw_p2p.view import Stripe, Tree
+from tests.support.specs import make_spec
 
 ME: Final = MemberId(NodeId("0" * 32), Incarnation(1))
 OTHER: Final = MemberId(NodeId("f" * 32), Incarnation(1))
 BATCH: Final = 8
 FIRST_STATE: Final = StateDigest(b"the first state0")
-SPEC: Final = JobSpec(
+SPEC: Final = make_spec(
     id=JobId("job-1"),
     kind="mnist-2nn",
     data_dir="",

@@ -3,12 +3,13 @@
 import msgspec
 import pytest
 
+from greedw_p2p.description.mode import LocalSgd
 from greedw_p2p.executor.requests import Apply, CancelComputation, Compute
 from greedw_p2p.ids import ContentDigest
-from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, LocalSgdSettings
 from greedw_p2p.node.effects import FetchResult
 from greedw_p2p.node.events import ResultFetched
 from greedw_p2p.reduction.parts import UnitRun
+from tests.support.specs import changed_spec
 
 from .conftest import (
     BATCH,
@@ -27,8 +28,8 @@ from .conftest import (
     only,
 )
 
-BLOCKING = msgspec.structs.replace(SPEC, local=LocalSgdSettings(OUTER_OPTIMIZER))
-OVERLAPPED = msgspec.structs.replace(SPEC, local=LocalSgdSettings(OUTER_OPTIMIZER, overlap_steps=2))
+BLOCKING = changed_spec(SPEC, batch=1, local=LocalSgd(SPEC.batch))
+OVERLAPPED = changed_spec(SPEC, batch=1, local=LocalSgd(SPEC.batch, overlap_steps=2))
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ import math
 import msgspec
 import pytest
 
+from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor
 from greedw_p2p.executor.reports import Applied, SegmentTrained, SnapshotSaved
@@ -16,11 +17,11 @@ from greedw_p2p.executor.requests import (
     TrainSegment,
 )
 from greedw_p2p.ids import NO_CONTENT, ContentDigest, EntryIndex, StateDigest
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import ApplyResult, FetchResult, FlipState
 from greedw_p2p.node.events import ResultFetched, StateApplied, WorkerFailed
 from greedw_p2p.reduction.parts import MetricSums
+from tests.support.specs import changed_spec
 
 from .conftest import (
     AFTER,
@@ -211,7 +212,7 @@ def test_segment_of_a_large_job_releases_round_results_unless_one_is_being_appli
         executor.handle(Applied(entry(1), AFTER))
     executor.handle(FetchResult(EntryIndex(2), A, OTHER.node, is_state=True))
     executor.handle(ResultFetched(EntryIndex(2), A))
-    large = msgspec.structs.replace(SPEC, kind=PROGRAM, payload_bytes=100_000_000)
+    large = changed_spec(SPEC, kind=PROGRAM, payload_bytes=100_000_000)
     effects = commit(executor, msgspec.structs.replace(apply_state(2, A), spec=large))
     assert (ev.ReleaseResults((region,)) in effects) is is_applied
     assert executor.region_of(B) == (None if is_applied else region)

@@ -2,8 +2,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.explain.what_if import alternatives, hypothetical_view, placements
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.costs.rooted_trees import degrees

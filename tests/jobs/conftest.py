@@ -21,6 +21,7 @@ from greedw_daemon.store.file_store import FileStore
 from greedw_daemon.system.throttle import CpuThrottle, Hours
 from greedw_daemon.worker.messages import DeviceLost
 from greedw_daemon.worker.resources import WorkerResources
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import (
     NO_STATE,
@@ -36,7 +37,6 @@ from greedw_p2p.ids import (
     StateDigest,
 )
 from greedw_p2p.jobs.registry import open_data
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, LoadJob
 from greedw_p2p.node.events import AttemptFinished, Event, JobLoaded, StateApplied
@@ -46,6 +46,7 @@ from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.view import Stripe, Tree
 from greedw_p2p.wire.messages import JobExpected, StealingMessage
 from tests.daemon.snapshots import file_bytes, flat_state, snapshot_of
+from tests.support.specs import make_spec
 
 ME: Final = MemberId(NodeId("0" * 32), Incarnation(1))
 OTHER: Final = MemberId(NodeId("f" * 32), Incarnation(1))
@@ -283,7 +284,7 @@ def _fork(fork_workers: None) -> None:  # pyright: ignore[reportUnusedFunction]
 @pytest.fixture(scope="session")
 def spec() -> JobSpec:
     facts = open_data("mnist-2nn", "")
-    return JobSpec(
+    return make_spec(
         id=JobId("job-1"),
         kind="mnist-2nn",
         data_dir="",

@@ -9,11 +9,11 @@ import pytest
 from threadpoolctl import threadpool_limits
 
 from greedw_daemon.jobs.attempts import contributions_of
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor.events import AddOwnMetrics
 from greedw_p2p.ids import ContentDigest, EntryId, EntryIndex, StateDigest
 from greedw_p2p.jobs.job import Job
 from greedw_p2p.jobs.registry import open_job
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import FetchResult, LoadJob

@@ -13,6 +13,7 @@ from greedw_daemon.store.entries import (
     data_entry,
 )
 from greedw_daemon.store.server import file_key
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, MalformedMessageError, PeerError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.data_files import (
@@ -24,10 +25,10 @@ from greedw_p2p.jobs.data_files import (
 )
 from greedw_p2p.jobs.job import DataSetInfo, check_data
 from greedw_p2p.jobs.registry import open_data
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import FetchData
 from greedw_p2p.node.events import DataMissing, DataNotFetched, DataProgress, DataWaitEnded
 from tests.store.test_file_store import Machine
+from tests.support.specs import make_spec
 
 from .conftest import HOLDER, OTHER, FakeNode, run
 
@@ -42,7 +43,7 @@ def _small_parts(monkeypatch: pytest.MonkeyPatch) -> None:  # pyright: ignore[re
 def job_on(path: Path) -> JobSpec:
     """Return a PageRank job as submitted on a machine that has the graph at ``path``."""
     facts = open_data("pagerank", str(path))
-    return JobSpec(
+    return make_spec(
         id=JobId("ranks-1"),
         kind="pagerank",
         data_dir="/nowhere/edges.txt",

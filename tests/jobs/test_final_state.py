@@ -5,8 +5,8 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
 from greedw_daemon.network.content import Pending
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, StateDigest
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import InstallState
 from greedw_p2p.node.events import StateInstalled, StateNotInstalled
 from tests.daemon.snapshots import file_bytes, filled_state, flat_state, snapshot_of

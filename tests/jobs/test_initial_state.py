@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.registry import layout_of, open_job
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from tests.daemon.snapshots import filled_state
 

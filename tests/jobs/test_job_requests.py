@@ -4,18 +4,20 @@ from typing import Any
 import pytest
 
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
-from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
-from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.jobs.registry import layout_of
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState, PlanStyle, Reduction
-from greedw_p2p.models.text_settings import TextUse
-from greedw_p2p.optim.settings import (
+from greedw_p2p.description.mode import PlanStyle, Reduction
+from greedw_p2p.description.optimizer_settings import (
     OptimizerKind,
     OptimizerSettings,
     ScheduleKind,
     ScheduleSettings,
 )
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import TextUse
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
+from greedw_p2p.jobs.job import DataSetInfo
+from greedw_p2p.jobs.registry import layout_of
 
 
 @pytest.mark.parametrize(
@@ -51,7 +53,7 @@ def test_batch_larger_than_the_data_is_rejected_but_the_default_batch_is_clamped
 def test_every_round_of_an_all_reduce_is_evaluated_by_every_node() -> None:
     request = AllReduceRequest.parse({"payload_bytes": 401, "rounds": 3, "plan": "sharded-star"})
     spec = request.spec(JobId("allreduce-1"), 5)
-    assert (spec.rounds, spec.rounds_per_epoch, spec.plan) == (3, 1, PlanStyle.SHARDED_STAR)
+    assert (spec.rounds, spec.rounds_per_epoch, spec.mode.plan) == (3, 1, PlanStyle.SHARDED_STAR)
     assert (spec.batch, spec.held_out) == (5, 5)
     assert layout_of(spec).gradient.nbytes == 448
     job = JobState.started(spec, NO_STATE)
@@ -92,25 +94,25 @@ def test_defaults_suit_the_optimizer() -> None:
     def spec(**options: object) -> JobSpec:
         return JobRequest.parse({"kind": "mnist-2nn"} | options).spec(JobId("job-1"), facts)
 
-    assert (spec().learning_rate, spec().momentum) == (0.15, 0.9)
-    assert spec().optimizer == OptimizerSettings()
+    assert (spec().rule.learning_rate, spec().rule.momentum) == (0.15, 0.9)
+    assert spec().rule.optimizer == OptimizerSettings()
     adamw = spec(optimizer="adamw", beta1=0.8)
-    assert (adamw.learning_rate, adamw.momentum) == (0.001, 0.0)
-    assert adamw.optimizer == OptimizerSettings(OptimizerKind.ADAMW, 0.01, beta1=0.8)
-    assert spec(optimizer="adamw", weight_decay=0.0).optimizer.weight_decay == 0
+    assert (adamw.rule.learning_rate, adamw.rule.momentum) == (0.001, 0.0)
+    assert adamw.rule.optimizer == OptimizerSettings(OptimizerKind.ADAMW, 0.01, beta1=0.8)
+    assert spec(optimizer="adamw", weight_decay=0.0).rule.optimizer.weight_decay == 0
 
 
 def test_work_unit_is_a_micro_batch_for_exact_sums_and_a_sample_otherwise() -> None:
     facts = DataSetInfo(NO_CONTENT, 100, 10)
     request = {"kind": "mnist-2nn", "reduction": "exact", "plan": "ring"}
     spec = JobRequest.parse(request).spec(JobId("job-1"), facts)
-    assert (spec.reduction, spec.micro_batch_size, spec.plan) == (
+    assert (spec.mode.reduction, spec.unit_samples, spec.mode.plan) == (
         Reduction.EXACT,
         16,
         PlanStyle.RING,
     )
     default = JobRequest.parse({"kind": "mnist-2nn"}).spec(JobId("job-1"), facts)
-    assert (default.reduction, default.micro_batch_size, default.plan) == (
+    assert (default.mode.reduction, default.unit_samples, default.mode.plan) == (
         Reduction.FLOAT32,
         1,
         PlanStyle.AUTO,

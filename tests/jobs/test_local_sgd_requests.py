@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.local_sgd_request import LOCAL_BATCH, with_resized_rounds
+from greedw_p2p.description.optimizer_settings import OptimizerKind, ScheduleKind
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, JobSpec
-from greedw_p2p.optim.settings import OptimizerKind, ScheduleKind
 
 
 def spec_of(samples: int = 8000, **options: Any) -> JobSpec:
@@ -23,19 +23,22 @@ def spec_of(samples: int = 8000, **options: Any) -> JobSpec:
 
 def test_round_has_local_steps_batches_for_each_member() -> None:
     spec = spec_of(batch=20, optimizer="momentum", momentum=0.8)
-    assert (spec.batch, spec.micro_batch_size) == (8 * 20 * 3, 20)
-    assert spec.local is not None
-    assert (spec.local.optimizer.kind, spec.local.momentum) == (OptimizerKind.MOMENTUM, 0.8)
-    assert spec.optimizer == OUTER_OPTIMIZER
+    assert (spec.round_size, spec.unit_samples) == (8 * 20 * 3, 20)
+    assert spec.mode.local is not None
+    assert (spec.rule.optimizer.kind, spec.rule.momentum) == (
+        OptimizerKind.MOMENTUM,
+        0.8,
+    )
+    assert spec.state_slots == ()
     assert not spec.streams_buckets
 
 
 def test_defaults_are_small_batches_adamw_and_work_stealing() -> None:
     spec = spec_of()
-    assert spec.micro_batch_size == LOCAL_BATCH
-    assert spec.local is not None
-    assert spec.local.optimizer.kind is OptimizerKind.ADAMW
-    assert spec.learning_rate == 0.001
+    assert spec.unit_samples == LOCAL_BATCH
+    assert spec.mode.local is not None
+    assert spec.rule.optimizer.kind is OptimizerKind.ADAMW
+    assert spec.rule.learning_rate == 0.001
     assert spec.stealing
     assert not spec_of(stealing=False).stealing
 
@@ -78,9 +81,9 @@ def test_job_resumes_at_the_same_sample_when_its_step_count_changes(
     other = with_resized_rounds(spec, after, members)
     assert other.epoch_of(other.first_round) == spec.epoch_of(spec.first_round)
     assert other.batch_range(other.first_round)[0] == spec.batch_range(spec.first_round)[0]
-    assert other.batch % other.micro_batch_size == 0
+    assert other.round_size % other.batch == 0
     if spec.first_round % spec.rounds_per_epoch == 0:
-        assert other.batch == after * members * spec.micro_batch_size
+        assert other.round_size == after * members * spec.unit_samples
 
 
 def test_schedule_is_rescaled_when_rounds_become_longer() -> None:

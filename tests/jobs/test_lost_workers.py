@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from greedw_daemon.worker.fault import FAULT_VARIABLE
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId, StateDigest
 from greedw_p2p.jobs.registry import open_job
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.node.effects import InstallState

@@ -13,13 +13,13 @@ from greedw_daemon.jobs.mode_choice import (
     compare_modes,
     compare_splits,
 )
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.optimizer_settings import OptimizerKind
+from greedw_p2p.description.program_settings import ProgramFindings
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.goodput import samples_factor
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.jobs.wrappers.local_sgd import Trajectory
-from greedw_p2p.optim.settings import OptimizerKind
-from greedw_p2p.programs.settings import ProgramFindings
 
 MS = 1_000_000
 HOME = {"desk": 300, "tower": 300, "laptop": 600, "pi": 600}
@@ -132,12 +132,12 @@ def test_every_choice_gives_a_valid_job_with_the_users_hyperparameters(
     plain = spec_of(request, samples)
     found = choice_of(float32_ms, spec=plain)
     spec = spec_of(request.with_mode(found, 32), samples)
-    assert (spec.local is not None) == (found.best is ModeName.LOCAL_SGD)
-    assert spec.learning_rate == plain.learning_rate
+    assert (spec.mode.local is not None) == (found.best is ModeName.LOCAL_SGD)
+    assert spec.rule.learning_rate == plain.learning_rate
     assert steps <= spec.optimizer_steps < steps + 4 * found.steps
     assert spec.schedule.warmup_rounds < spec.rounds
-    if spec.local is not None:
-        assert (spec.local.optimizer, spec.micro_batch_size) == (plain.optimizer, 32)
+    if spec.mode.local is not None:
+        assert (spec.rule.optimizer, spec.unit_samples) == (plain.rule.optimizer, 32)
         assert spec.rounds >= min(ROUNDS_MIN, steps // 4)
 
 
@@ -145,7 +145,7 @@ def test_fastest_keeps_the_models_defaults_and_counts_rounds_as_steps_of_one_mac
     options = {"steps": 6_400, "warmup_rounds": 40, "evaluate_rounds": 100}
     plain = spec_of(request_of(fastest=False, **options))
     spec = spec_of(request_of(local_steps=8, **options))
-    assert (spec.micro_batch_size, spec.local.optimizer) == (plain.batch, plain.optimizer)
+    assert (spec.unit_samples, spec.rule.optimizer) == (plain.batch, plain.rule.optimizer)
     assert (spec.evaluate_rounds, spec.schedule.warmup_rounds) == (3, 5)
     long_warmup = spec_of(request_of(local_steps=8, steps=6_400, warmup_rounds=3_200))
     assert long_warmup.schedule.warmup_rounds == pytest.approx(long_warmup.rounds / 2, abs=1)
@@ -164,8 +164,12 @@ def test_auto_without_local_sgd_covers_the_same_samples(float32_ms):
     request = request_of(fastest=False, local_steps=0, **options)
     found = choice_of(float32_ms, spec=spec_of(request), may_quantize=False)
     spec = spec_of(request.with_mode(found, 16))
-    assert (spec.local, spec.batch, spec.samples_between(0, spec.rounds)) == (None, 16, 600 * 16)
-    assert (spec.optimizer.kind, spec.learning_rate) == (OptimizerKind.ADAMW, 0.001)
+    assert (spec.mode.local, spec.batch, spec.samples_between(0, spec.rounds)) == (
+        None,
+        16,
+        600 * 16,
+    )
+    assert (spec.rule.optimizer.kind, spec.rule.learning_rate) == (OptimizerKind.ADAMW, 0.001)
     assert spec.evaluate_rounds == 4 * found.steps
     assert spec.schedule.warmup_rounds == 2 * spec.evaluate_rounds
 
@@ -179,7 +183,7 @@ def test_samples_factor_spans_no_gain_to_perfect_scaling():
 def test_local_step_of_fastest_is_one_pass_over_the_given_batch():
     def pass_size(**options):
         request = request_of(batch=32, local_steps=4, **PROGRAM, **options)
-        return spec_of(request, is_size_free=False).local.micro_batch_size
+        return spec_of(request, is_size_free=False).mode.micro_batch_size
 
     assert (pass_size(), pass_size(micro_batch=8), pass_size(fastest=False)) == (32, 8, 16)
 
@@ -205,7 +209,7 @@ def test_fixed_micro_batches_are_kept_only_if_they_beat_whole_batches(
         choice_of(float32_ms, spec=spec_of(whole, is_size_free=False), noise=96 / batch),
     )
     spec = spec_of((request if is_split else whole).with_mode(found, batch), is_size_free=False)
-    assert (found.best, (spec.local or spec).micro_batch_size) == (best, pass_size)
+    assert (found.best, (spec.mode.local or spec).micro_batch_size) == (best, pass_size)
     assert found.takes_ms[ModeName.SOLO] == HOME["desk"]
 
 
@@ -228,7 +232,7 @@ def test_whole_batches_are_not_timed_if_they_are_ruled_out_or_change_nothing(opt
 @pytest.mark.parametrize(("optimizer", "factor"), [("sgd", 1), ("momentum", 1), ("adamw", 2)])
 def test_fastest_scales_only_the_steps_of_adam(optimizer, factor):
     spec = spec_of(request_of(local_steps=4, optimizer=optimizer))
-    assert Trajectory(spec, samples=4 * spec.micro_batch_size).step_factor(0) == factor
+    assert Trajectory(spec, samples=4 * spec.unit_samples).step_factor(0) == factor
 
 
 def test_resume_with_other_local_steps_drops_what_was_chosen_for_the_old_ones():

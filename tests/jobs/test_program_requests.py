@@ -6,15 +6,17 @@ from typing import Any
 import pytest
 
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
 from greedw_daemon.jobs.resumption import ResumeRequest, resumed_spec
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.mode import LocalSgd, Reduction
+from greedw_p2p.description.mode_change import with_chosen_mode
+from greedw_p2p.description.program_settings import ProgramFindings
+from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX, JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.tasks import OwnUpdates
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobPhase, JobSpec, JobState
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings, ScheduleSettings
-from greedw_p2p.programs.settings import ProgramFindings
 from greedw_p2p.reduction.faults import NOT_FINITE, Fault
 
 from .test_steps import stored_after
@@ -63,20 +65,11 @@ def test_program_without_optimizer_rejects_unused_options(field: str) -> None:
         spec_of(request_of(**{field: 0.5}), ProgramFindings())
 
 
-def test_spec_has_a_stateless_optimizer_that_only_clips_in_every_mode() -> None:
-    expected = OptimizerSettings(OptimizerKind.SGD, clip_norm=2.0), 0.0
-    automatic = request_of(clip_norm=2.0, local_steps=0, members=2)
-    choices = {mode: ModeChoice(mode, 4, 1.0, 1.0, {}, "a") for mode in ModeName}
-    local = spec_of(automatic.with_mode(choices[ModeName.LOCAL_SGD], 8)).local
-    assert local is not None
-    assert (local.optimizer, local.momentum) == expected
-    for request in (
-        request_of(clip_norm=2.0),
-        automatic.with_mode(choices[ModeName.DATA_PARALLEL], 8),
-    ):
-        spec = spec_of(request)
-        assert (spec.optimizer, spec.momentum) == expected
-        assert spec.schedule == ScheduleSettings()
+@pytest.mark.parametrize("is_local", [False, True])
+def test_own_optimizer_keeps_its_clipping_in_every_mode(is_local) -> None:
+    plain = spec_of(request_of(clip_norm=2.0, local_steps=0))
+    spec = with_chosen_mode(plain, Reduction.INT8, LocalSgd(2, 2), is_local=is_local)
+    assert (spec.task.updates, spec.state_slots) == (OwnUpdates(clip_norm=2.0), ())
 
 
 def test_resume_rejects_a_learning_rate() -> None:

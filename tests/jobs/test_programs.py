@@ -22,19 +22,20 @@ from greedw_daemon.store.entries import (
 )
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.store.server import file_key
+from greedw_p2p.description.program_settings import ProgramSettings
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, DataSetError
 from greedw_p2p.ids import NO_STATE, ContentDigest, StateDigest
 from greedw_p2p.jobs.registry import layout_of
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import LoadJob
 from greedw_p2p.node.events import JobLoaded, JobMayLoad, JobRefused, WorkerFailed
 from greedw_p2p.programs.bundle import Bundle, digest_of, pack
 from greedw_p2p.programs.packages import PACKAGE_LIST_FILE
-from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.daemon.snapshots import write_state
 from tests.programs.tiny import TINY
 from tests.store.test_file_store import Machine
+from tests.support.specs import changed_spec
 
 from .conftest import HOLDER, FakeNode, run
 
@@ -108,7 +109,7 @@ def test_remote_program_is_not_fetched_or_run_without_permission(tmp_path: Path)
             for variant in (
                 spec,
                 msgspec.structs.replace(spec, data_dir=str(evil)),
-                msgspec.structs.replace(spec, data_dir=str(evil), program=None),
+                changed_spec(spec, data_dir=str(evil), program=None),
             ):
                 reason = await other.refusal(variant)
                 assert COMMAND in reason or "specifies no program" in reason, reason
@@ -158,12 +159,12 @@ def test_corrupt_or_oversized_program_or_missing_package_is_rejected_with_a_reas
                 spec.program, digest=digest_of(lacking), nbytes=len(lacking)
             )
             other.contents[key_of(program.digest)] = lacking
-            reason = await other.refusal(msgspec.structs.replace(spec, program=program))
+            reason = await other.refusal(changed_spec(spec, program=program))
             assert "no module named 'rarelib'" in reason
             assert "-m pip install python-rarelib==3.1\nOr let greedw install" in reason
 
             huge = msgspec.structs.replace(program, digest=ContentDigest(b"x" * 16), nbytes=2**40)
-            assert "bytes" in await other.refusal(msgspec.structs.replace(spec, program=huge))
+            assert "bytes" in await other.refusal(changed_spec(spec, program=huge))
         finally:
             await asyncio.gather(submitter.close(), other.close())
 
@@ -217,7 +218,7 @@ def test_program_is_kept_while_a_checkpoint_of_its_job_exists(tmp_path: Path) ->
     for one in packed:
         files.write_packed(digest_of(one), one, is_local=True)
     checkpoint = checkpoint_at(30)
-    spec = msgspec.structs.replace(checkpoint.entry.job.spec, program=ProgramSettings(trained))
+    spec = changed_spec(checkpoint.entry.job.spec, program=ProgramSettings(trained))
     job = msgspec.structs.replace(checkpoint.entry.job, spec=spec)
     entry = msgspec.structs.replace(checkpoint.entry, job=job)
     state = b"\0" * layout_of(spec).state_bytes

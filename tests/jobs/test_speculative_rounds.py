@@ -8,11 +8,11 @@ from threadpoolctl import threadpool_limits
 
 from greedw_daemon.events.spans import SpanKind, unpack
 from greedw_daemon.worker import run_queue
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.executor import attempt_executor
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Job, StateBytes
 from greedw_p2p.jobs.registry import open_job
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import InstallState

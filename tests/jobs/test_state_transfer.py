@@ -10,8 +10,8 @@ import pytest
 from greedw_daemon.jobs import job_snapshots, snapshots
 from greedw_daemon.network.content import Pending
 from greedw_daemon.worker import snapshot_files
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import ContentDigest, EntryId, EntryIndex, JobId, NodeId, StateDigest
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import MIB
 from greedw_p2p.node.effects import ApplyResult, FetchResult, InstallState
 from greedw_p2p.node.events import (

@@ -13,14 +13,16 @@ from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.resumption import ResumeRequest, resumed_spec
+from greedw_p2p.description.kinds import PROGRAM, TEXT_CNN
+from greedw_p2p.description.program_settings import ProgramOptions
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.jobs.kinds import PROGRAM, TEXT_CNN
 from greedw_p2p.jobs.registry import open_data
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.programs.settings import ProgramOptions
+from greedw_p2p.optim.schedule import learning_rate_of
 from tests.daemon.checkpoint_victim import checkpoint_at
 
 JOB = JobId("job-1")
@@ -71,15 +73,16 @@ def test_local_steps_are_rounded_up_to_the_fewest_whole_rounds(
 ) -> None:
     spec = spec_of(samples, steps=steps, local_steps=local_steps, members=members)
     per_round = [len(range(*spec.batch_range(number), 10)) for number in range(spec.rounds)]
-    assert sum(per_round[:-1]) < steps <= sum(per_round) == spec.optimizer_steps == spec.steps
+    assert sum(per_round[:-1]) < steps <= sum(per_round) == spec.optimizer_steps
+    assert spec.steps == steps
     assert spec.epochs == spec.epoch_of(spec.rounds - 1) + 1
 
 
 def test_schedules_span_the_steps() -> None:
     cosine = spec_of(steps=24, schedule="cosine", learning_rate=1.0)
-    assert cosine.learning_rate_of(12) == pytest.approx(0.5)
+    assert learning_rate_of(cosine, 12) == pytest.approx(0.5)
     step = spec_of(steps=6, schedule="step", learning_rate=1.0, step_factor=0.5)
-    assert [step.learning_rate_of(n) for n in range(6)] == [1, 1, 0.5, 0.5, 0.25, 0.25]
+    assert [learning_rate_of(step, n) for n in range(6)] == [1, 1, 0.5, 0.5, 0.25, 0.25]
     assert spec_of(steps=25, schedule="step", step_epochs=2).schedule.step_rounds == 20
 
 

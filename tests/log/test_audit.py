@@ -7,6 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import (
     NO_CONTENT,
     ContentDigest,
@@ -19,7 +21,6 @@ from greedw_p2p.ids import (
     NodeId,
     StateDigest,
 )
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.log.audit import (
     FAULTS_MAX,
     NODES_MAX,
@@ -36,8 +37,9 @@ from greedw_p2p.log.history import JobRecord, Rounds, unwitnessed_after
 from greedw_p2p.record import pack
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import ViewDelta
+from tests.support.specs import make_spec
 
-SPEC = JobSpec(
+SPEC = make_spec(
     id=JobId("job-1"),
     kind="mnist-2nn",
     data_dir="",

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import (
     NO_CONTENT,
     NO_STATE,
@@ -11,7 +12,6 @@ from greedw_p2p.ids import (
     LineageId,
     MemberId,
 )
-from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.node import effects, events
 from greedw_p2p.node.core import Node

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.description.mode import PlanStyle, Shares
 from greedw_p2p.ids import Incarnation, NodeId
-from greedw_p2p.jobs.spec import PlanStyle, Shares
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
 from greedw_p2p.plan.planner import make_plan

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.ids import Incarnation, NodeId
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.scale import code_of_cost
 from greedw_p2p.plan.active_set import active_view

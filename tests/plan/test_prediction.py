@@ -5,7 +5,7 @@ from fractions import Fraction
 
 import pytest
 
-from greedw_p2p.jobs.spec import PlanStyle
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan import compiled_loops, prediction
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib

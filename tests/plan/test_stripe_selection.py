@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.ids import Incarnation
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.plan.costs.network import Network

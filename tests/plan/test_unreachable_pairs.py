@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.ids import EntryIndex, Incarnation
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib

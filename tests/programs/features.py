@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from greedw_p2p.data.permutation import epoch_permutation
-from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.optim.settings import OptimizerKind
-from greedw_p2p.programs.settings import LossKind
+from greedw_p2p.description.optimizer_settings import OptimizerKind
+from greedw_p2p.description.program_settings import LossKind
+from greedw_p2p.description.spec import JobSpec
 
 
 @dataclass(frozen=True)
@@ -259,11 +259,11 @@ def plain_loop(path: Path, spec: JobSpec, loss: str) -> PlainResult:
     model = program["model"]()
     if hasattr(model, "fixed"):
         model.fixed.train()
-    groups, rate = program["param_groups"](model), spec.learning_rate
-    if spec.optimizer.kind is OptimizerKind.ADAMW:
-        optimizer = torch.optim.AdamW(groups, rate, eps=spec.optimizer.epsilon)
+    groups, rate = program["param_groups"](model), spec.rule.learning_rate
+    if spec.rule.optimizer.kind is OptimizerKind.ADAMW:
+        optimizer = torch.optim.AdamW(groups, rate, eps=spec.rule.optimizer.epsilon)
     else:
-        optimizer = torch.optim.SGD(groups, rate, spec.momentum)
+        optimizer = torch.optim.SGD(groups, rate, spec.rule.momentum)
 
     is_per_sample = (
         spec.program.findings.loss is LossKind.SUM

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from greedw_p2p.data.permutation import EpochOrders
-from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.programs.loading import open_program
 
 PROGRAM = """
@@ -93,8 +93,8 @@ def plain_loop(path: Path, spec: JobSpec, device: str = "cpu") -> tuple[dict[str
         order = orders.at(spec.epoch_of(number), range(*spec.batch_range(number)))
         model.zero_grad()
         loss_of([program.train[index] for index in order]).backward()
-        if spec.optimizer.clip_norm:
-            torch.nn.utils.clip_grad_norm_(model.parameters(), spec.optimizer.clip_norm)
+        if spec.clip_norm:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), spec.clip_norm)
         for part in parts:
             if isinstance(part, torch.optim.swa_utils.AveragedModel):
                 part.update_parameters(model)

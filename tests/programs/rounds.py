@@ -10,20 +10,22 @@ import msgspec
 import numpy as np
 
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.description.kinds import PROGRAM, PROGRAM_DEFAULTS
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.program_settings import ProgramOptions, ProgramSettings
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import StateBytes
-from greedw_p2p.jobs.kinds import PROGRAM, PROGRAM_DEFAULTS
 from greedw_p2p.jobs.programs.runner import ProgramRunner
 from greedw_p2p.jobs.programs.stored_model import model_file_of
 from greedw_p2p.jobs.registry import open_data, open_replica, state_arrays
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.programs.settings import ProgramOptions, ProgramSettings
 from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.snapshot import Snapshot, write_snapshot
+from tests.support.specs import changed_spec, make_spec
 
 Split = Sequence[tuple[int, int]]
 """Each node's (first micro-batch, count), in the order in which the shares are summed."""
@@ -44,7 +46,7 @@ def spec_of(path: Path, **changes: Any) -> JobSpec:
     seed, batch = changes.get("seed", PROGRAM_DEFAULTS.seed), changes.get("batch", 16)
     use = ProgramOptions(seed, batch, changes.get("micro_batch_size", 4), settings.precision)
     facts = open_data(PROGRAM, str(path), use)
-    spec = JobSpec(
+    spec = make_spec(
         id="train-1",
         kind=PROGRAM,
         data_dir=str(path),
@@ -60,7 +62,7 @@ def spec_of(path: Path, **changes: Any) -> JobSpec:
         micro_batch_size=4,
         program=msgspec.structs.replace(settings, findings=facts.findings),
     )
-    return msgspec.structs.replace(spec, **changes)
+    return changed_spec(spec, **changes)
 
 
 ADD = {
@@ -154,7 +156,7 @@ class Rounds:
     def sum(self, split: Split | None = None) -> Floats:
         """Return the sum of all shares of the next round."""
         start, stop = self.spec.batch_range(self.number)
-        size, metric_sums, total = self.spec.micro_batch_size, MetricSums(0, 0.0, 0), None
+        size, metric_sums, total = self.spec.unit_samples, MetricSums(0, 0.0, 0), None
         for node, (first, count) in enumerate(split or [(0, stop)]):
             begin, end = min(start + first * size, stop), min(start + (first + count) * size, stop)
             replica = self.replicas[node % len(self.replicas)]
@@ -163,7 +165,7 @@ class Rounds:
             if total is None:
                 total = share
             else:
-                ADD[self.spec.reduction](total, total, [share])
+                ADD[self.spec.mode.reduction](total, total, [share])
         self.losses.append(metric_sums.mean_loss)
         self.metric_sums = metric_sums
         assert total is not None
@@ -172,8 +174,8 @@ class Rounds:
     def mean(self, split: Split | None = None) -> Floats:
         """Return the result of the next round."""
         result = self.sum(split)
-        if self.spec.reduction is not Reduction.EXACT:
-            is_quantized = self.spec.reduction is Reduction.INT8
+        if self.spec.mode.reduction is not Reduction.EXACT:
+            is_quantized = self.spec.mode.reduction is Reduction.INT8
             divide = quantization.sum_quantized_slots if is_quantized else summation.sum_slots
             start, stop = self.spec.batch_range(self.number)
             no_slots = np.empty((0, 1, 0), np.float32)

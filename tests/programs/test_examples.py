@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from greedw_p2p.jobs.spec import Reduction
+from greedw_p2p.description.mode import Reduction
 from greedw_p2p.programs.loading import load
 
 from .rounds import Rounds, spec_of

@@ -14,9 +14,9 @@ from greedw_cli.models import trained_program
 from greedw_cli.models.checkpoint_choice import load_checkpoint
 from greedw_cli.models.export_program import export_program
 from greedw_cli.models.predict_program import predict_with_program
+from greedw_p2p.description.kinds import MNIST_2NN, PROGRAM
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import StateDigest
-from greedw_p2p.jobs.kinds import MNIST_2NN, PROGRAM
 from greedw_p2p.snapshot import Snapshot, SnapshotContent, write_snapshot
 
 from .conftest import RunCommand

@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import pytest
 
 from greedw_p2p.jobs.registry import open_replica
+from tests.support.specs import changed_spec
 
 from .conftest import MakeProgram, unload_program
 from .rounds import Rounds, spec_of
@@ -38,6 +38,6 @@ def test_first_job_reuses_the_examined_model(path: Path) -> None:
 
 
 def test_model_is_created_again_for_a_different_seed(path: Path) -> None:
-    open_replica(msgspec.structs.replace(spec_of(path), seed=77))
+    open_replica(changed_spec(spec_of(path), seed=77))
     assert models_created(path) == 2
     unload_program()

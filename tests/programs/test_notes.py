@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.program_settings import LossKind, Precision
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data
-from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.settings import LossKind, Precision
 
 from .conftest import MakeProgram
 from .rounds import Rounds, notes_of, spec_of
@@ -160,10 +160,10 @@ def test_configured_micro_batch_is_used_even_if_it_changes_the_loss(
         facts = open_data(PROGRAM, str(path), request.data_use())
         return request.spec(JobId("job-1"), facts), facts.description[0]
 
-    assert job()[0].micro_batch_size == 32
-    assert job(local_steps=1)[0].local.micro_batch_size == 32
+    assert job()[0].unit_samples == 32
+    assert job(local_steps=1)[0].mode.micro_batch_size == 32
     spec, note = job(micro_batch=8)
-    assert spec.micro_batch_size == 8
+    assert spec.unit_samples == 8
     assert "micro-batches of 8 train differently from batches of 32" in note
     with pytest.raises(DaemonError, match="--max-share cannot split it"):
         job(max_share=0.5)

@@ -6,7 +6,7 @@ import sys
 import numpy as np
 import pytest
 
-from greedw_p2p.jobs.spec import Reduction
+from greedw_p2p.description.mode import Reduction
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.loading import load
 from greedw_p2p.reduction.content import state_digest

@@ -1,16 +1,17 @@
 """A program's ``optimizer()`` and ``metrics()``, compared with a plain PyTorch loop."""
 
-import msgspec
 import numpy as np
 import pytest
 
 from greedw_daemon.jobs.mode_choice import JobTimings, ModeName, compare_modes
+from greedw_p2p.description.progress import named_metrics
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.jobs.programs import inspection
 from greedw_p2p.jobs.registry import layout_of, open_replica
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.reduction.parts import HeldOutLoss
 from greedw_p2p.snapshot import no_progress
+from tests.support.specs import changed_spec
 
 from .conftest import MakeProgram
 from .optimizers import OPTIMIZERS, assert_same_bits, plain_loop, source_of
@@ -261,8 +262,8 @@ def test_metrics_are_means_over_all_held_out_samples(make_program: MakeProgram) 
     rounds = Rounds(spec)
     x, y = torch.utils.data.default_collate(rounds.replica.trainer.program.held_out)
     expected = {"size": float(x.abs().mean()), "first_class": float(x[y == 0, 0].mean())}
-    assert spec.named_metrics(rounds.evaluate()) == pytest.approx(expected)
-    exact = Rounds(msgspec.structs.replace(spec, reduction=type(spec.reduction).EXACT))
+    assert named_metrics(spec, rounds.evaluate()) == pytest.approx(expected)
+    exact = Rounds(changed_spec(spec, reduction=type(spec.mode.reduction).EXACT))
     parts = exact.replica.evaluate(16, 24).plus(exact.replica.evaluate(0, 16))
     assert parts.named == exact.evaluate().named
 

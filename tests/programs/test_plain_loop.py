@@ -2,11 +2,12 @@
 
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import pytest
 
-from greedw_p2p.jobs.spec import JobSpec, Reduction
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
+from tests.support.specs import changed_spec
 
 from .conftest import MakeProgram
 from .features import FEATURES, LOSSES, plain_loop, random_program, source_of
@@ -39,7 +40,7 @@ def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "al
     spec, notes = examine_program(path, batch=24, seed=seed, learning_rate=0.03, **rule)
     if "batch normalization sees 16 samples at a time" in notes:
         assert "--micro-batch 24 gives a plain loop's result" in notes
-        spec = msgspec.structs.replace(spec, micro_batch_size=24)  # the note's advice must work
+        spec = changed_spec(spec, micro_batch_size=24)  # the note's advice must work
     plain = plain_loop(path, spec, loss)
     runs = [
         (Reduction.FLOAT32, 2),
@@ -49,7 +50,7 @@ def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "al
         (Reduction.INT8, 2),
     ]
     for reduction, nodes in runs if modes == "all" else runs[:2]:
-        rounds = Rounds(msgspec.structs.replace(spec, reduction=reduction), nodes or 1)
+        rounds = Rounds(changed_spec(spec, reduction=reduction), nodes or 1)
         for _ in range(spec.rounds):
             rounds.train() if nodes == SOLO else rounds.step(SHARES if nodes > 1 else None)
         found, tolerance = rounds.arrays(), 2e-2 if reduction is Reduction.INT8 else 2e-5

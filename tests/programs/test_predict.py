@@ -13,17 +13,18 @@ import pytest
 
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.programs.files import ProgramFiles
-from greedw_p2p.jobs.kinds import PROGRAM
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.program_settings import ProgramSettings
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.jobs.programs import program_prediction, trained
 from greedw_p2p.jobs.programs.trained import TrainedProgram
 from greedw_p2p.jobs.registry import open_data
-from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.programs.bundle import collect, digest_of, pack
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.loading import load
 from greedw_p2p.programs.outputs import to_json_value
-from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
+from tests.support.specs import changed_spec
 
 from .conftest import MakeProgram, RunCommand, unload_program
 from .rounds import Rounds, snapshot_of, spec_of
@@ -221,7 +222,7 @@ def test_a_job_of_version_0_2_is_exported_without_its_data(
     path = make_program(source)
     facts = open_data(PROGRAM, str(path))
     old = {"program": None, "data_digest": facts.digest, "payload_bytes": facts.payload_bytes}
-    rounds = Rounds(msgspec.structs.replace(spec_of(path), **old))
+    rounds = Rounds(changed_spec(spec_of(path), **old))
     rounds.step()
     unload_program()
     make_program(source + "def data(): raise FileNotFoundError")

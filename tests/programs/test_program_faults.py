@@ -4,17 +4,17 @@ import math
 import re
 import sys
 
-import msgspec
 import numpy as np
 import pytest
 
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.program_settings import DIGEST_LAYOUT
 from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.ids import ContentDigest
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.machine import PROGRAM_HOST
-from greedw_p2p.programs.settings import DIGEST_LAYOUT
+from tests.support.specs import changed_spec
 
 from .conftest import MakeProgram
 from .rounds import Rounds, no_step, spec_of
@@ -347,7 +347,7 @@ def test_mismatch_with_the_node_that_started_the_job_is_rejected_by_name(
         digests[change] += 1
         change = {"data_digest": ContentDigest(DIGEST_LAYOUT.pack(*digests))}
     with pytest.raises(DataSetError, match=message) as error:
-        open_replica(msgspec.structs.replace(spec, **change))
+        open_replica(changed_spec(spec, **change))
     assert error.value.hint
 
 

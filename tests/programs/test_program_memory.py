@@ -7,20 +7,20 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import msgspec
 import pytest
 import uvloop
 
 from greedw_daemon.worker.footprint import footprint_bytes
 from greedw_daemon.worker.programs.program_memory import check_micro_batch, check_vectors
+from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.jobs.registry import open_replica
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.limits import MIB
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.machine import PROGRAM_HOST
+from tests.support.specs import changed_spec
 from tests.worker.conftest import start_worker  # noqa: F401 - a fixture
 
 from .conftest import MakeProgram
@@ -87,7 +87,7 @@ def large_spec(make_program: MakeProgram, **changes: object) -> JobSpec:
     spec = spec_of(
         make_program(MEMORY_INTENSIVE), optimizer=OptimizerSettings(OptimizerKind.MOMENTUM)
     )
-    return msgspec.structs.replace(spec, **fields)
+    return changed_spec(spec, **fields)
 
 
 def test_large_model_needs_less_memory_if_solo_mode_is_allowed(make_program: MakeProgram) -> None:
@@ -152,7 +152,7 @@ def test_worker_rejects_job_that_exceeds_memory_and_accepts_the_next(
     make_program: MakeProgram,
 ) -> None:
     spec = spec_of(make_program(MEMORY_INTENSIVE), micro_batch_size=2)
-    huge = msgspec.structs.replace(spec, payload_bytes=2**44)
+    huge = changed_spec(spec, payload_bytes=2**44)
 
     async def main() -> None:
         async with start_worker() as (worker, _):

@@ -11,9 +11,9 @@ import uvloop
 
 from greedw_daemon.worker.messages import Applied, Apply, Compute
 from greedw_daemon.worker.resources import WorkerResources
+from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import Ballot, EntryId, EntryIndex, NodeId
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.reduction.parts import UnitRun
 from tests.support.forked_process import fork_server
 from tests.worker.conftest import share, start_worker  # noqa: F401 - a fixture

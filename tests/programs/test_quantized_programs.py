@@ -5,8 +5,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from greedw_p2p.jobs.spec import Reduction
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 
 from .conftest import MakeProgram
 from .rounds import Rounds, spec_of

@@ -15,9 +15,9 @@ from greedw_cli.models.export_program import export_program
 from greedw_cli.models.predict_program import predict_with_program
 from greedw_daemon.checkpoints.store import MANIFEST, STATE, CheckpointStore
 from greedw_daemon.programs.files import ProgramFiles
-from greedw_p2p.jobs.spec import JobState
+from greedw_p2p.description.program_settings import ProgramSettings
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.programs.bundle import collect, digest_of, pack
-from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 
 from .conftest import MakeProgram, RunCommand

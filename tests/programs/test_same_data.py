@@ -4,7 +4,6 @@ import math
 import subprocess
 import sys
 
-import msgspec
 import numpy as np
 import pytest
 
@@ -15,6 +14,7 @@ from greedw_p2p.programs import fingerprint
 from greedw_p2p.programs.loading import load
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.reading import MicroBatch
+from tests.support.specs import changed_spec
 
 from .conftest import MakeProgram, unload_program
 from .rounds import Rounds, notes_of, spec_of
@@ -195,6 +195,6 @@ def test_a_large_job_of_version_0_2_keeps_its_order(
 ) -> None:
     monkeypatch.setattr("greedw_p2p.data.permutation.SORTED_SAMPLES_MAX", 100)
     spec, first = spec_of(make_program(TINY)), MicroBatch(0, 0, 16)
-    old = Rounds(msgspec.structs.replace(spec, program=None)).runner
+    old = Rounds(changed_spec(spec, program=None)).runner
     assert old._sample_indices(first) == epoch_permutation(1, 0, 300)[:16].tolist()
     assert Rounds(spec).runner._sample_indices(first) != old._sample_indices(first)

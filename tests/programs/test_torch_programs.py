@@ -5,12 +5,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from greedw_p2p.jobs.spec import Reduction
-from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
+from greedw_p2p.description.program_settings import Precision, ProgramSettings
 from greedw_p2p.programs.loading import load
 from greedw_p2p.programs.reading import MicroBatch
 from greedw_p2p.programs.seeding import seed_global_generators, seed_of
-from greedw_p2p.programs.settings import Precision, ProgramSettings
 from greedw_p2p.reduction.content import state_digest
 
 from .conftest import MakeProgram, unload_program
@@ -28,8 +28,8 @@ def plain_step(path: Any, spec: Any, number: int, module: Any, optimizer: Any) -
     before = {name: buffer.clone() for name, buffer in module.named_buffers()}
     changes = {name: torch.zeros_like(buffer) for name, buffer in before.items()}
     optimizer.zero_grad()
-    for first in range(start, stop, spec.micro_batch_size):
-        end = min(first + spec.micro_batch_size, stop)
+    for first in range(start, stop, spec.unit_samples):
+        end = min(first + spec.unit_samples, stop)
         part = (end - first) / (stop - start)
         batch = rounds.runner._read(MicroBatch(0, first, end))
         torch.manual_seed(seed_of(spec.seed, number, first))
@@ -62,7 +62,7 @@ def test_rounds_match_pytorch_with_batch_norm_dropout_and_augmentation(
     path = make_program(CNN)
     spec = spec_of(path)
     rounds, module = Rounds(spec), initial_module(path, spec)
-    optimizer = torch.optim.SGD(module.parameters(), spec.learning_rate, spec.momentum)
+    optimizer = torch.optim.SGD(module.parameters(), spec.rule.learning_rate, spec.rule.momentum)
     for number in range(2):
         plain_step(path, spec, number, module, optimizer)
         optimizer.step()
@@ -207,7 +207,7 @@ def test_weighted_loss_is_averaged_over_the_whole_round(
     (total / weight).backward()
     if clip:
         torch.nn.utils.clip_grad_norm_(module.parameters(), clip)
-    torch.optim.SGD(module.parameters(), spec.learning_rate).step()
+    torch.optim.SGD(module.parameters(), spec.rule.learning_rate).step()
     found, tolerance = rounds.arrays(), 1e-3 if reduction is Reduction.INT8 else 1e-6
     for name, parameter in module.named_parameters():
         np.testing.assert_allclose(found[name], parameter.detach(), rtol=1e-5, atol=tolerance)

@@ -15,15 +15,16 @@ from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.runs.reservations import Reservations
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.runs.script_results import ScriptResults
+from greedw_p2p.description.program_settings import ScriptSettings
+from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.errors import CheckpointError, PeerError
-from greedw_p2p.jobs.spec import JobPhase
-from greedw_p2p.programs.settings import ScriptSettings
 from tests.daemon.checkpoint_victim import LAYOUT_HOOKS, checkpoint_at, snapshot_at
 from tests.scripts.test_script_rounds import spec_of
 from tests.store.test_file_store import Machine
+from tests.support.specs import changed_spec
 
-SPEC = replace(spec_of(ScriptSettings(200, 200, keep_every=(2,)), round_steps=1), local=None)
-SPEC = replace(SPEC, payload_bytes=1024)
+SPEC = changed_spec(spec_of(ScriptSettings(200, 200, keep_every=(2,)), round_steps=1), local=None)
+SPEC = changed_spec(SPEC, payload_bytes=1024)
 GB = 10**9
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from greedw_cli.models.checkpoint_choice import outdated_warnings
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.history.job_history import JobHistoryStore, stored_status_entries
-from greedw_p2p.jobs.spec import JobPhase
+from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.log.history import JOB_HISTORY_MAX, RunState, RunSummary
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.wire.messages import HistoryUpdate

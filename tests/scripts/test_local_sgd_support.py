@@ -2,14 +2,19 @@
 
 import math
 
-import msgspec
 import pytest
 
 from greedw_daemon.history.metrics_log import RoundMetrics
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.runs.step_losses import stored_losses
-from greedw_p2p.programs.settings import LossKind, ProgramFindings, ProgramSettings, ScriptSettings
+from greedw_p2p.description.program_settings import (
+    LossKind,
+    ProgramFindings,
+    ProgramSettings,
+    ScriptSettings,
+)
 from tests.scripts.test_script_rounds import BATCH, spec_of
+from tests.support.specs import changed_spec
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
@@ -58,7 +63,7 @@ def test_steps_of_a_round_get_its_loss_on_the_frameworks_scale(
 ):
     script = ScriptSettings(6, 5, 2, batch_size=BATCH, last_step_factor=last_step_factor)
     program = ProgramSettings(findings=ProgramFindings(kind, script=script))
-    spec = msgspec.structs.replace(spec_of(script, round_steps=3), program=program)
+    spec = changed_spec(spec_of(script, round_steps=3), program=program)
     rounds = [RoundMetrics(0.0, 2, 2.0, 20, mean, None, 2, skipped=skipped)]
 
     ScriptFiles(tmp_path, spec.id).write_losses(stored_losses(spec, script, rounds))

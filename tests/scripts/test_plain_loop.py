@@ -6,7 +6,7 @@ import pytest
 
 import greedw
 from greedw_p2p import GreedwError
-from greedw_p2p.programs.settings import ScriptSettings
+from greedw_p2p.description.program_settings import ScriptSettings
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 data = torch.utils.data

@@ -5,18 +5,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.mode import LocalSgd
+from greedw_p2p.description.program_settings import ProgramFindings, ProgramSettings, ScriptSettings
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
-from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, JobPhase, JobSpec, JobState, LocalSgdSettings
-from greedw_p2p.programs.settings import ProgramFindings, ProgramSettings, ScriptSettings
 from greedw_p2p.reduction.faults import Fault
+from tests.support.specs import changed_spec, make_spec
 
 BATCH = 4
 
 
 def spec_of(script, round_steps, missing_samples=0):
     step = BATCH * script.accumulate
-    spec = JobSpec(
+    spec = make_spec(
         id=JobId("script-1"),
         kind=PROGRAM,
         data_dir="",
@@ -24,13 +26,13 @@ def spec_of(script, round_steps, missing_samples=0):
         samples=script.batches_read * BATCH - missing_samples,
         held_out=0,
         epochs=1,
-        batch=round_steps * step,
+        batch=step,
         learning_rate=1.0,
         momentum=0.0,
         seed=0,
         micro_batch_size=step,
         program=ProgramSettings(findings=ProgramFindings(script=script)),
-        local=LocalSgdSettings(OUTER_OPTIMIZER),
+        local=LocalSgd(round_steps),
     ).with_steps(script.steps)
     return msgspec.structs.replace(spec, first_round=spec.rounds_for(script.first_step))
 
@@ -66,7 +68,7 @@ def test_rounds_end_at_all_kept_steps_and_cover_each_sample_once(script, round_s
     for number in range(spec.epochs * spec.rounds_per_epoch):
         start, stop = spec.batch_range(number)
         assert position == start < stop <= spec.samples
-        assert start % spec.micro_batch_size == 0
+        assert start % spec.unit_samples == 0
         assert spec.rounds_for(spec.steps_before(number) + 1) == number + 1
         position = stop % spec.samples
     assert position == 0
@@ -91,7 +93,7 @@ def test_spec_with_extreme_sizes_needs_no_table_of_stops():
     script = ScriptSettings(2**30, 2**30, accumulate=2**30, keep_every_batches=1)
     spec = spec_of(ScriptSettings(6, 5), round_steps=3)
     program = ProgramSettings(findings=ProgramFindings(script=script))
-    changed = msgspec.structs.replace(spec, program=program, samples=2**39, batch=1, steps=2**30)
+    changed = changed_spec(spec, program=program, samples=2**39, batch=1, steps=2**30)
     assert changed.rounds >= changed.steps
 
 

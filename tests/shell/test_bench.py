@@ -9,7 +9,7 @@ from typing import Any, Final
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_p2p.jobs.spec import PlanStyle
+from greedw_p2p.description.mode import PlanStyle
 from tests.support.forked_process import ForkedPopen
 from tests.support.training import Training
 

@@ -19,8 +19,8 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import CONDITIONS_FILE
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.programs.loading import load
 from tests.conftest import forking

@@ -5,8 +5,8 @@ from functools import partialmethod
 
 import pytest
 
+from greedw_p2p.description.mode import LocalSgd
 from greedw_p2p.executor.requests import CancelComputation, Compute, Request
-from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, LocalSgdSettings
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.faults import KINDS
 from greedw_p2p.testing.process import SimProcess
@@ -20,7 +20,7 @@ NODES = 3
 @pytest.fixture
 def outcomes(monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
     """Enable the overlap in all jobs, and count the shares by whether a worker expected them."""
-    local = LocalSgdSettings(OUTER_OPTIMIZER, overlap_steps=1)
+    local = LocalSgd(1, overlap_steps=1)
     monkeypatch.setattr(SimCluster, "submit", partialmethod(SimCluster.submit, local=local))
     counts, expected, submit = (
         Counter[bool](),

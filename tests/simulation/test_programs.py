@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
+from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
 from greedw_p2p.executor.job_executor import RESTARTS_MAX
-from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX
 from greedw_p2p.testing.campaign import CampaignSpec
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.programs import ProgramFailureMode

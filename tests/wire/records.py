@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from msgspec import inspect as types
 
 from greedw_p2p.config import Config, Member
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryIndex
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.record import Record
 from greedw_p2p.view import View

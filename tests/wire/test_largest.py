@@ -4,6 +4,7 @@ import pytest
 
 from greedw_daemon.worker.messages import PACKET_BYTES_MAX
 from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.ids import (
     Ballot,
     ContentDigest,
@@ -15,7 +16,6 @@ from greedw_p2p.ids import (
     NodeId,
     StateDigest,
 )
-from greedw_p2p.jobs.spec import JobSpec, PlanStyle
 from greedw_p2p.limits import (
     CONTROL_HEADER_BYTES_MAX,
     ENTRIES_KEPT,
@@ -54,6 +54,7 @@ from greedw_p2p.wire.messages import (
     RecoveryPromise,
     SnapshotOffer,
 )
+from tests.support.specs import make_spec
 
 LINEAGE = LineageId("a" * 32)
 INCARNATION = Incarnation(2**31)
@@ -72,7 +73,7 @@ BALLOT = Ballot(2**31, NODES[0])
 SUMS = MetricSums(COUNT, 1.0, COUNT, 1.0, COUNT, "f" * FAULT_CHARS_MAX, ((1.0, 1.0),) * METRICS_MAX)
 EVALUATIONS = (Evaluation(COUNT, SUMS),) * EVALUATIONS_MAX
 LOSSES = bytes(LOSS_BYTES * SEGMENT_ROUNDS_MAX)
-SPEC = JobSpec(
+SPEC = make_spec(
     JobId("j" * 40),
     "k" * 40,
     "d" * TEXT_CHARS_MAX,

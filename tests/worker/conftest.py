@@ -36,13 +36,14 @@ from greedw_daemon.worker.messages import (
 )
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.shared_memory import SharedMemory, create_memory
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import Ballot, EntryIndex, JobId, NodeId
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.registry import layout_of, open_data
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.snapshot import Snapshot
 from tests.daemon.snapshots import filled_state, flat_state, snapshot_of
+from tests.support.specs import make_spec
 
 JOB = JobId("job-1")
 WAIT_S = 60.0
@@ -210,7 +211,7 @@ def start_worker() -> StartWorker:
 @pytest.fixture(scope="session")
 def spec() -> JobSpec:
     facts = open_data("mnist-2nn", "")
-    return JobSpec(
+    return make_spec(
         id=JOB,
         kind="mnist-2nn",
         data_dir="",

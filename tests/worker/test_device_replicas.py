@@ -14,8 +14,8 @@ from greedw_daemon.worker.messages import (
     SegmentTrained,
     TrainSegment,
 )
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryIndex
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 from .conftest import BALLOT, InProcessJob, buckets_of, only, share

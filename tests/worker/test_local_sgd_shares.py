@@ -16,10 +16,10 @@ from greedw_daemon.worker.messages import (
     ShareBlocks,
     StageReached,
 )
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.registry import open_data, open_replica
-from greedw_p2p.jobs.spec import JobSpec
 
 from .conftest import JOB, InProcessJob, only, share
 

@@ -6,7 +6,6 @@ import sys
 from collections.abc import Callable, Iterator
 from itertools import count
 
-import msgspec
 import numpy as np
 import pytest
 from hypothesis import given
@@ -20,13 +19,15 @@ from greedw_daemon.worker.main import JobRunner
 from greedw_daemon.worker.messages import Compute, OpenJob, ShareBlocks
 from greedw_daemon.worker.pieces import Piece, WorkerShare, whole_pieces
 from greedw_daemon.worker.shared_memory import SharedMemory
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import Ballot, EntryIndex, NodeId
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
 from greedw_p2p.jobs.registry import open_job
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
+from tests.support.specs import changed_spec
 
 FIRST = 1000
 """Position of the round's first sample."""
@@ -189,7 +190,7 @@ class InterceptingJob:
 def test_exact_sums_are_bit_identical_despite_work_stealing(
     spec: JobSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    spec = msgspec.structs.replace(spec, reduction=Reduction.EXACT, micro_batch_size=16, batch=256)
+    spec = changed_spec(spec, reduction=Reduction.EXACT, micro_batch_size=16, batch=256)
     memory = JobMemory()
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs, threadpool_limits(1):

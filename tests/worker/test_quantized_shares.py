@@ -2,15 +2,16 @@
 
 import math
 
-import msgspec
 import numpy as np
 from threadpoolctl import threadpool_limits
 
 from greedw_daemon.worker.messages import Computed
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.registry import open_job
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels import quantization
 from greedw_p2p.kernels.arrays import Floats
+from tests.support.specs import changed_spec
 
 from .conftest import InProcessJob, only, share
 from .test_worker import gradient_of, new_state
@@ -25,7 +26,7 @@ def dequantized(quantized: Floats) -> Floats:
 def test_extended_share_matches_round_sum_within_one_quantization_step_per_part(
     spec: JobSpec,
 ) -> None:
-    quantized = msgspec.structs.replace(spec, reduction=Reduction.INT8)
+    quantized = changed_spec(spec, reduction=Reduction.INT8)
     with threadpool_limits(1):
         job, handled = open_job(quantized), InProcessJob(quantized)
         state = new_state(job)
@@ -41,7 +42,7 @@ def test_extended_share_matches_round_sum_within_one_quantization_step_per_part(
 
 def test_loss_is_nan_if_a_part_is_not_finite(spec: JobSpec) -> None:
     with threadpool_limits(1):
-        handled = InProcessJob(msgspec.structs.replace(spec, reduction=Reduction.INT8))
+        handled = InProcessJob(changed_spec(spec, reduction=Reduction.INT8))
         (finite,) = only(handled.send(share((64, 20))), Computed)
         handled.memory.sums[0][0] = np.nan
         (broken,) = only(handled.send(share((100, 5), extends=True)), Computed)

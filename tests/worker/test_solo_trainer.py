@@ -24,14 +24,15 @@ from greedw_daemon.worker.messages import (
     TrainSegment,
 )
 from greedw_daemon.worker.solo_trainer import job_ends_soon
+from greedw_p2p.description.kinds import TEXT_CNN
+from greedw_p2p.description.progress import JobPhase
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.job import Job, StateBytes
-from greedw_p2p.jobs.kinds import TEXT_CNN
 from greedw_p2p.jobs.registry import open_data, open_job
-from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.log.entry import unpack_floats
-from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
 from tests.daemon.snapshots import filled_state, flat_state, snapshot_of

@@ -18,10 +18,10 @@ from greedw_daemon.worker.messages import (
     SnapshotSaved,
     SpeculationReport,
 )
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Gradient, Job, StateBytes
 from greedw_p2p.jobs.registry import open_job
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.parts import UnitRun
 

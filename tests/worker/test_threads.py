@@ -11,7 +11,7 @@ import uvloop
 
 from greedw_daemon.worker.hosting.process import worker_environment
 from greedw_daemon.worker.messages import OpenJob, encode
-from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.description.spec import JobSpec
 
 from .conftest import compute
 

@@ -25,14 +25,16 @@ from greedw_daemon.worker.messages import (
     Evaluate,
     SaveSnapshot,
 )
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest, EntryId, EntryIndex, short
 from greedw_p2p.jobs.job import Gradient, Job, StateBytes
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 from tests.daemon.snapshots import flat_state, snapshot_of
+from tests.support.specs import changed_spec
 
 from .conftest import BALLOT, InProcessJob, buckets_of, only, saved_snapshot, share
 
@@ -217,7 +219,7 @@ def test_snapshot_header_names_the_job_and_the_round(opened: InProcessJob) -> No
 
 
 def test_exact_shares_and_extensions_equal_round_sum_in_any_order(spec: JobSpec) -> None:
-    exact = msgspec.structs.replace(spec, reduction=Reduction.EXACT, micro_batch_size=8)
+    exact = changed_spec(spec, reduction=Reduction.EXACT, micro_batch_size=8)
     with threadpool_limits(1):
         job, in_process = open_job(exact), InProcessJob(exact)
         state = new_state(job)
@@ -233,7 +235,7 @@ def test_exact_shares_and_extensions_equal_round_sum_in_any_order(spec: JobSpec)
 
 def test_unstreamed_gradient_is_reported_once_when_complete(spec: JobSpec) -> None:
     with threadpool_limits(1):
-        in_process = InProcessJob(msgspec.structs.replace(spec, streams_buckets=False))
+        in_process = InProcessJob(changed_spec(spec, streams_buckets=False))
         reports = in_process.send(share((0, 32), (32, 32)))
         assert buckets_of(reports) == [len(layout_of(spec).gradient.buckets) - 1]
         in_process.close()

@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 from greedw_daemon.worker import messages as messages
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.ids import Ballot, ContentDigest, EntryId, EntryIndex, JobId, NodeId, StateDigest
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.reduction.layout import ElementKind
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, MetricSums, UnitRun
+from tests.support.specs import make_spec
 
 BALLOT = Ballot(3, NodeId("ab" * 16))
-SPEC = JobSpec(JobId("j"), "k", "", ContentDigest(b"d" * 16), 10, 2, 1, 4, 0.1, 0.9, 5)
+SPEC = make_spec(JobId("j"), "k", "", ContentDigest(b"d" * 16), 10, 2, 1, 4, 0.1, 0.9, 5)
 RANGES = (UnitRun(3, 4), UnitRun(9, 1))
 REQUESTS: list[messages.Request] = [
     messages.ProbeData("mnist-2nn", "/données"),

@@ -31,9 +31,9 @@ from greedw_daemon.worker.messages import (
     Apply,
     BucketReady,
 )
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import WorkerError
 from greedw_p2p.ids import EntryId, JobId
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import TEXT_CHARS_MAX
 
 from .conftest import buckets_of, compute, freeze, saved_snapshot, share

@@ -16,8 +16,8 @@ from greedw_cli.diagnosis.wsl import wsl_findings
 from greedw_cli.experiments.simulation_pool import SimulationPool
 from greedw_cli.measuring.bench_kernels import single_thread_throughput
 from greedw_daemon.process.kernels import allow_cache_in
+from greedw_p2p.description.kinds import MNIST_2NN, PAGERANK, TEXT_CNN
 from greedw_p2p.errors import ConfigError
-from greedw_p2p.jobs.kinds import MNIST_2NN, PAGERANK, TEXT_CNN
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.limits import MIB
 

@@ -20,9 +20,9 @@ from greedw_daemon.system.clock import boot_time_s
 from greedw_daemon.worker.hosting.host import Worker, WorkerListener
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.shared_memory import Regions
+from greedw_p2p.description.kinds import MNIST_2NN
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import MNIST_2NN
 
 _TEST_JOB: Final = JobId("doctor-1")
 _CALL_TIMEOUT_S: Final = 5.0

@@ -29,8 +29,8 @@ from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import CALL_TIMEOUT_S, DaemonProcess
+from greedw_p2p.description.kinds import DEFAULTS, MNIST_2NN
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.jobs.kinds import DEFAULTS, MNIST_2NN
 from greedw_p2p.log.audit_report import AuditReport
 from greedw_p2p.node.status import ModeStatus
 

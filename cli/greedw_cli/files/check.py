@@ -18,10 +18,10 @@ from greedw_cli.jobs.program_start import (
     reject_program_options,
 )
 from greedw_p2p.data.paths import path_text
+from greedw_p2p.description.kinds import PROGRAM_DEFAULTS
+from greedw_p2p.description.optimizer_settings import OptimizerKind
+from greedw_p2p.description.program_settings import Precision, ProgramOptions
 from greedw_p2p.errors import ConfigError, DaemonError, Exit
-from greedw_p2p.jobs.kinds import PROGRAM_DEFAULTS
-from greedw_p2p.optim.settings import OptimizerKind
-from greedw_p2p.programs.settings import Precision, ProgramOptions
 
 SCHEMA: Final = 1
 

@@ -16,9 +16,9 @@ from greedw_cli.files.check_program import RoundTrial, TrialResult
 from greedw_cli.isolation import serve
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.worker.programs.program_memory import check_micro_batch, memory_headroom
+from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import ConfigError, DaemonError, GreedwError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.limits import KIB
 from greedw_p2p.programs.machine import PROGRAM_HOST
@@ -72,12 +72,12 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
             raise GreedwError(result.fault)
         return time.perf_counter() - start_s
 
-    first = range(start, min(start + spec.micro_batch_size, stop))
+    first = range(start, min(start + spec.unit_samples, stop))
     compute(first)
     batch_s = _batch_seconds(compute, range(start, stop), compute(first), len(first))
     gradient /= len(first)
     replica.apply(0, gradient)
-    replica.evaluate(0, min(spec.held_out, spec.micro_batch_size))
+    replica.evaluate(0, min(spec.held_out, spec.unit_samples))
     return TrialResult(
         digest=data_info.digest.hex(),
         parameters=data_info.parameters,

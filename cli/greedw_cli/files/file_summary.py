@@ -19,9 +19,9 @@ from greedw_p2p.data.language.embeddings import summarize_vectors
 from greedw_p2p.data.language.texts import count_unlabeled_texts, load_texts
 from greedw_p2p.data.paths import path_of, path_text
 from greedw_p2p.data.stored_text import Notes
+from greedw_p2p.description.kinds import training_kinds
 from greedw_p2p.errors import DaemonError, DataSetError
 from greedw_p2p.invitation import parse_token
-from greedw_p2p.jobs.kinds import training_kinds
 from greedw_p2p.record import DIGEST_BYTES
 
 _OPTION_NAMES: Final = {"learning_rate": "lr", "data_dir": "data"}

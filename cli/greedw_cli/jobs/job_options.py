@@ -14,18 +14,18 @@ from typing import Any, Final, cast
 import typer
 
 from greedw_daemon.configuration.option_file import OptionFile
-from greedw_daemon.jobs.local_sgd_request import LOCAL_STEPS_MAX
 from greedw_p2p.data.paths import absolute_text, path_of
-from greedw_p2p.errors import ConfigError, DaemonError, Exit
-from greedw_p2p.jobs.kinds import TEXT_CNN, training_kinds
-from greedw_p2p.jobs.spec import EPOCHS_MAX, STEPS_MAX, PlanStyle, Reduction
-from greedw_p2p.optim.settings import (
+from greedw_p2p.description.kinds import TEXT_CNN, training_kinds
+from greedw_p2p.description.mode import LOCAL_STEPS_MAX, PlanStyle, Reduction
+from greedw_p2p.description.optimizer_settings import (
     LEARNING_RATE_MAX,
     WEIGHT_DECAY_MAX,
     OptimizerKind,
     ScheduleKind,
 )
-from greedw_p2p.programs.settings import Precision
+from greedw_p2p.description.program_settings import Precision
+from greedw_p2p.description.spec import EPOCHS_MAX, STEPS_MAX
+from greedw_p2p.errors import ConfigError, DaemonError, Exit
 
 PROGRAM_SUFFIX: Final = ".py"
 """File name suffix of a user's program."""

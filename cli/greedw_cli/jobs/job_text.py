@@ -6,7 +6,7 @@ from typing import Final
 
 from greedw_cli import formatting
 from greedw_cli.status_details import PARTICIPATING_STATES, JobDetails
-from greedw_p2p.jobs.kinds import PROGRAM, is_pagerank
+from greedw_p2p.description.kinds import PROGRAM, is_pagerank
 from greedw_p2p.node.status import MemberStatus, ModeStatus
 
 

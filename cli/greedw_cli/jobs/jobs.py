@@ -29,8 +29,8 @@ from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.lazy_commands import LazyCommand, LazyGroup
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.control.client import ControlClient
+from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.jobs.kinds import PROGRAM
 
 PREPARE_TIMEOUT_S: Final = 300.0
 """Timeout of a submission: every member first loads the data and may compile kernels."""

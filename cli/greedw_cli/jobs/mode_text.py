@@ -6,7 +6,7 @@ from typing import Any
 from greedw_cli import formatting
 from greedw_cli.daemon import convert
 from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
-from greedw_p2p.jobs.spec import Reduction
+from greedw_p2p.description.mode import Reduction
 
 
 def mode_lines(response: Mapping[str, Any]) -> list[str]:

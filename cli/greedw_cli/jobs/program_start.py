@@ -16,7 +16,8 @@ from greedw_cli.jobs.program_reads import find_uses
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.server import BODY_BYTES_MAX
-from greedw_p2p.jobs.kinds import PROGRAM
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.limits import MIB
 from greedw_p2p.programs.bundle import FILES_MAX, Bundle, collect, digest_of, pack, read_file
 from greedw_p2p.programs.declared_requirements import read_declaration
@@ -27,7 +28,6 @@ from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.manifest import MANIFEST_FILE, DataManifest, DataStream, Ranges
 from greedw_p2p.programs.package_listing import list_packages
 from greedw_p2p.programs.packages import PACKAGE_LIST_FILE, PackageList
-from greedw_p2p.programs.settings import SCRIPT_FILE
 from greedw_p2p.record import pack as pack_record
 
 PANEL: Final = "Your own program"

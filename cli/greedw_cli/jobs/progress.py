@@ -34,8 +34,8 @@ from greedw_cli.jobs.program_output import ProgramOutput
 from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.status_details import JobDetails, unavailable_members
 from greedw_daemon.control.client import ControlClient
+from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.node.jobs.installations import INSTALLING
 from greedw_p2p.node.status import MemberStatus, NodeState
 

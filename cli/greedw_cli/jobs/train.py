@@ -21,10 +21,10 @@ from greedw_cli.jobs.program_start import (
     reject_program_options,
     upload_program,
 )
-from greedw_p2p.jobs.kinds import TEXT_CNN, training_kinds
-from greedw_p2p.jobs.spec import PlanStyle, Reduction
-from greedw_p2p.optim.settings import OptimizerKind, ScheduleKind
-from greedw_p2p.programs.settings import Precision
+from greedw_p2p.description.kinds import TEXT_CNN, training_kinds
+from greedw_p2p.description.mode import PlanStyle, Reduction
+from greedw_p2p.description.optimizer_settings import OptimizerKind, ScheduleKind
+from greedw_p2p.description.program_settings import Precision
 
 _OPTIMIZER = "Optimizer"
 _LEARNING_RATE = "Learning rate"

@@ -19,9 +19,9 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import CALL_TIMEOUT_S as CALL_S
 from greedw_daemon.worker.shared_memory import Regions, available_bytes
 from greedw_p2p import sizes
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.allreduce import PAYLOAD_BYTES_MAX, PAYLOAD_BYTES_MIN, allreduce_layout
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
 
 DEFAULT_BYTES: Final = "6.65MB"

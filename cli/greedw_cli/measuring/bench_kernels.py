@@ -22,9 +22,9 @@ from greedw_daemon.configuration.settings import THREADS_MAX
 from greedw_daemon.system import proc_files
 from greedw_daemon.system.cgroup_limits import default_threads
 from greedw_p2p.data.images.mnist import load_digits
-from greedw_p2p.jobs.kinds import DEFAULTS, TEXT_CNN, training_kinds
+from greedw_p2p.description.kinds import DEFAULTS, TEXT_CNN, training_kinds
+from greedw_p2p.description.optimizer_settings import OptimizerSettings
 from greedw_p2p.jobs.registry import open_model
-from greedw_p2p.optim.settings import OptimizerSettings
 
 SCHEMA: Final = 1
 DEFAULT_BATCH: Final = 32

@@ -20,9 +20,9 @@ from greedw_cli.measuring.bench_results import (
     check_rounds,
     job_error,
 )
+from greedw_p2p.description.kinds import ALLREDUCE
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.jobs.kinds import ALLREDUCE
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.node.stats.measurements import RoundMeasurement
 from greedw_p2p.node.status import JobStatus
 from greedw_p2p.sizes import format_size

@@ -27,8 +27,8 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import common_slowdown, set_conditions
 from greedw_daemon.harness.lab_profile import PROFILES, load_profile
 from greedw_daemon.system import proc_files
-from greedw_p2p.jobs.kinds import PAGERANK, training_kinds
-from greedw_p2p.jobs.spec import Shares
+from greedw_p2p.description.kinds import PAGERANK, training_kinds
+from greedw_p2p.description.mode import Shares
 from greedw_p2p.limits import MEMBERS_MAX
 
 _MODELS: Final = (*training_kinds(), PAGERANK)

@@ -11,7 +11,7 @@ from typing import Any, Final, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN
+from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN
 
 _SIDE: Final = 28
 

@@ -11,8 +11,8 @@ import msgspec
 
 from greedw_cli import formatting
 from greedw_cli.measuring.bench_results import table_lines
+from greedw_p2p.description.mode import Shares
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.jobs.spec import Shares
 from greedw_p2p.node.stats.measurements import RoundMeasurement
 
 SCHEMA: Final = 1

@@ -31,9 +31,9 @@ from greedw_daemon.history.metrics_log import (
     RoundMetrics,
 )
 from greedw_p2p.data.paths import absolute_text
+from greedw_p2p.description.kinds import PAGERANK
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.jobs.kinds import PAGERANK
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.node.stats.measurements import RoundMeasurement
 from greedw_p2p.node.status import JobStatus
 

@@ -14,10 +14,10 @@ from greedw_daemon.checkpoints.store import READ_ATTEMPTS, STATE, CheckpointStor
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.history.job_history import stored_status_entries
 from greedw_daemon.jobs.resumption import ResumeRequest, choose_checkpoint
+from greedw_p2p.description.kinds import is_benchmark, training_kinds
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import CheckpointError, DaemonError
-from greedw_p2p.jobs.kinds import is_benchmark, training_kinds
 from greedw_p2p.jobs.model_labels import ModelLabels
-from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.snapshot import Snapshot
 

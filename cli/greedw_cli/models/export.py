@@ -19,10 +19,16 @@ from greedw_p2p.data.graphs.edge_format import detect_file_format
 from greedw_p2p.data.graphs.node_names import read_names
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
 from greedw_p2p.data.stored_text import Notes
+from greedw_p2p.description.kinds import (
+    PROGRAM,
+    TEXT_CNN,
+    WEIGHTED_PAGERANK,
+    is_pagerank,
+    training_kinds,
+)
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.kinds import PROGRAM, TEXT_CNN, WEIGHTED_PAGERANK, is_pagerank, training_kinds
 from greedw_p2p.jobs.model_labels import ModelLabels
-from greedw_p2p.jobs.spec import JobSpec
 
 SCHEMA: Final = 1
 
@@ -207,7 +213,7 @@ def names_in_data(spec: JobSpec) -> tuple[str, ...]:
         from greedw_p2p.data.graphs.graph import load_graph  # noqa: PLC0415
 
         weighted = spec.kind == WEIGHTED_PAGERANK
-        graph = load_graph(spec.data_dir, weighted=weighted, undirected=spec.undirected)
+        graph = load_graph(spec.data_dir, weighted=weighted, undirected=spec.graph.undirected)
     except DataSetError:
         return ()
     return graph.names if graph.digest == spec.data_digest else ()

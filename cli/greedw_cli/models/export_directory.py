@@ -22,8 +22,8 @@ from greedw_cli.models.trained_program import (
     trained_program_of,
 )
 from greedw_daemon.system import proc_files
+from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.jobs.kinds import PROGRAM
 
 
 class _DirectoryRequest(ProgramRequest, frozen=True, kw_only=True):

@@ -104,7 +104,7 @@ def _write_model(request: _ExportRequest) -> tuple[str, ...]:
         optimizer_metadata = {_OPTIMIZER: snapshot.metadata.get(_OPTIMIZER, "null")}
     elif request.whole:
         arrays |= external_parameters | dict(
-            trained.file.optimizer_state(trained.rows, spec.optimizer.slots)
+            trained.file.optimizer_state(trained.rows, spec.state_slots)
         )
     elif external_parameters:
         print_warning(

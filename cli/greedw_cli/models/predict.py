@@ -20,8 +20,8 @@ from greedw_cli.models.predict_program import ARRAY_SUFFIX, Predictions, predict
 from greedw_cli.models.trained_program import DeviceOption
 from greedw_daemon.system.terminal_text import escape_json_controls
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
-from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.spec import JobState
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
 

@@ -16,8 +16,8 @@ from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
 from greedw_daemon.system.terminal_text import single_line
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import Notes
+from greedw_p2p.description.kinds import TEXT_CNN, training_kinds
 from greedw_p2p.errors import ConfigError, DaemonError, DataSetError, Exit, GreedwError, JobError
-from greedw_p2p.jobs.kinds import TEXT_CNN, training_kinds
 
 if TYPE_CHECKING:
     from greedw_p2p.jobs.built_in.trained import TrainedModel

@@ -23,9 +23,9 @@ from greedw_daemon.programs.files import DIRECTORY, ENVIRONMENT_LINK, ProgramFil
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.data.paths import path_of
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import CheckpointError, ConfigError, DaemonError, DataSetError, GreedwError
-from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.spec import JobState
 
 if TYPE_CHECKING:
     from greedw_p2p.jobs.programs.trained import TrainedProgram

@@ -14,6 +14,7 @@ from greedw_cli.observation.plan_text import (
     lower_bound_text,
     ratio_to_bound,
 )
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.explain.responses import (
     AlternativeStatus,
     ExplanationStatus,
@@ -22,7 +23,6 @@ from greedw_p2p.explain.responses import (
     PlanStatus,
     RateStatus,
 )
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.plan.stripe_selection import GAIN_PERCENT
 from greedw_p2p.plan.trees.shape import describe_shape
 

@@ -37,10 +37,10 @@ from greedw_cli.status_details import (
     unavailable_members,
 )
 from greedw_daemon.network.reachability import LISTEN_HINT, LOOPBACK_ONLY
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.mode import Reduction
 from greedw_p2p.errors import Exit
 from greedw_p2p.explain.responses import BottleneckStatus
-from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.node.status import (
     HealthWarning,
     MemberStatus,

@@ -24,11 +24,11 @@ from greedw_daemon.runs.directory import (
     PREEMPTION_SIGNALS,
     RunDirectory,
 )
+from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import DaemonError, StateDirError
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.scripts.outline import Outline, save_start, with_kept_steps
 from greedw_p2p.programs.scripts.recipe import Recipe
-from greedw_p2p.programs.settings import ScriptSettings
 from greedw_p2p.snapshot import Snapshot
 
 PLAIN_SUFFIX: Final = ".pt"

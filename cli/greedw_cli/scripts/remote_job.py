@@ -24,13 +24,13 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.script_files import ScriptFiles, open_state
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.description.program_settings import MODELS_DIRECTORY, ScriptSettings
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.programs.trained import read_model_file
 from greedw_p2p.node.status import NodeState
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.scripts.outline import Outline
-from greedw_p2p.programs.settings import MODELS_DIRECTORY, ScriptSettings
 from greedw_p2p.snapshot import Snapshot
 
 _POLL_S: Final = 0.05

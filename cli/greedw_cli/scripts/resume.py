@@ -24,8 +24,8 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.continuation import NO_STATE_TEXT
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.description.spec import STEPS_MAX
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.jobs.spec import STEPS_MAX
 from greedw_p2p.log.history import RunState
 
 

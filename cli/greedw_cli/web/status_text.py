@@ -9,9 +9,9 @@ from greedw_cli.jobs.run_text import run_of_newest_job
 from greedw_cli.observation.status import HEALTHY, health_of, status_lines
 from greedw_cli.status_details import JobDetails, NodeDetails, newest_job, unavailable_members
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.description.kinds import PROGRAM, is_pagerank
+from greedw_p2p.description.mode import Reduction
 from greedw_p2p.explain.responses import BottleneckStatus
-from greedw_p2p.jobs.kinds import PROGRAM, is_pagerank
-from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.log.history import RunState
 
 ENDED: Final = frozenset({"finished", "stopped", "failed", "paused", "interrupted"})

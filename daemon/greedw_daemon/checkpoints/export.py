@@ -14,8 +14,8 @@ from greedw_daemon.checkpoints.exported import DESCRIPTION_KEY, ModelDescription
 from greedw_daemon.checkpoints.ranks import ranking_of
 from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_p2p.data.stored_text import Notes
+from greedw_p2p.description.kinds import is_pagerank
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.jobs.kinds import is_pagerank
 from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.jobs.registry import parameter_arrays, state_arrays
 

@@ -19,11 +19,11 @@ from greedw_daemon.checkpoints.arrays import open_safetensors
 from greedw_p2p.data.language.tokens import _TOKEN as TOKEN  # pyright: ignore[reportPrivateUsage]
 from greedw_p2p.data.language.tokens import FIRST_WORD
 from greedw_p2p.data.paths import path_text
+from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
 from greedw_p2p.jobs.model_labels import PADDING_WORD, UNKNOWN_WORD, ModelLabels
 from greedw_p2p.jobs.registry import parameter_arrays
-from greedw_p2p.jobs.spec import JobState
 
 DESCRIPTION_KEY: Final = "about"
 SCHEMA: Final = 1

@@ -10,11 +10,15 @@ from typing import Annotated, Final
 
 import msgspec
 
+from greedw_daemon.old_records import unpack_stored
+from greedw_p2p.description.kinds import PROGRAM, is_pagerank
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, MalformedMessageError
-from greedw_p2p.jobs.kinds import PROGRAM, is_pagerank
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.record import pack, unpack
+from greedw_p2p.optim.schedule import peak_rate
+from greedw_p2p.record import pack
 
 SCHEMA: Final = 1
 
@@ -130,16 +134,15 @@ def parse(data: bytes) -> tuple[Manifest, Checkpoint]:
             raise CheckpointError(f"its schema is {schema}, this version of greedw reads {SCHEMA}")
         manifest = msgspec.json.decode(data, type=Manifest)
         record = bytes.fromhex(manifest.record)
-        checkpoint = unpack(record, Checkpoint)
+        checkpoint = unpack_stored(record, Checkpoint)
     except (msgspec.DecodeError, MalformedMessageError, ValueError) as error:
         raise CheckpointError(f"the manifest cannot be read: {error}") from error
     expected = describe(
         checkpoint, manifest.state, number=manifest.number, written_s=manifest.written_s
     )
     if pack(checkpoint) != record:
-        # Written by an older version: its records have fewer fields and thus a different encoding,
-        # from which the entry id is derived. The defaults of the missing fields match that
-        # version's behavior.
+        # Written by an older version: its records have a different encoding, from which the entry
+        # id is derived.
         expected = _with_checksum(
             msgspec.structs.replace(expected, entry_id=manifest.entry_id, record=manifest.record)
         )
@@ -180,7 +183,8 @@ def _job(checkpoint: Checkpoint) -> JobDescription | None:
     job = checkpoint.entry.job
     if job is None:
         return None
-    spec: JobSpec = job.spec
+    spec = job.spec
+    momentum = spec.rule.momentum if spec.has_rule and spec.mode.local is None else 0.0
     return JobDescription(
         id=spec.id,
         kind=spec.kind,
@@ -189,9 +193,9 @@ def _job(checkpoint: Checkpoint) -> JobDescription | None:
         rounds=spec.rounds,
         epoch=spec.epoch_of(job.next_round),
         epochs=spec.epochs,
-        batch=spec.batch,
-        learning_rate=None if spec.has_optimizer else spec.learning_rate,
-        momentum=None if spec.has_optimizer else spec.momentum,
+        batch=spec.round_size,
+        learning_rate=None if spec.has_optimizer else peak_rate(spec),
+        momentum=None if spec.has_optimizer else momentum,
         seed=spec.seed,
         samples=spec.samples,
         held_out=spec.held_out,
@@ -202,13 +206,16 @@ def _job(checkpoint: Checkpoint) -> JobDescription | None:
         loss=job.loss,
         accuracy=job.accuracy,
         options=_options(spec),
-        steps=spec.steps or None,
+        steps=spec.optimizer_steps if spec.steps else None,
         metrics=job.metrics or None,
     )
 
 
 def _options(spec: JobSpec) -> dict[str, dict[str, str | int | float]] | None:
-    groups = {"optimizer": spec.optimizer, "schedule": spec.schedule}
+    optimizer = spec.rule.optimizer if spec.has_rule else OptimizerSettings()
+    if spec.mode.local is not None:  # a round applies the mean parameter delta
+        optimizer = OptimizerSettings(OptimizerKind.SGD)
+    groups = {"optimizer": optimizer, "schedule": spec.schedule}
     options = {
         name: msgspec.structs.asdict(group)
         for name, group in groups.items()
@@ -221,20 +228,18 @@ def _options(spec: JobSpec) -> dict[str, dict[str, str | int | float]] | None:
             "every_rounds": spec.rounds_between_evaluations,
             "target_accuracy": spec.target_accuracy,
         }
-    if spec.reduction is not Reduction.FLOAT32:
-        options["reduction"] = {"kind": spec.reduction, "micro_batch": spec.micro_batch_size}
-    if spec.local is not None:
-        local_optimizer = spec.local.optimizer.kind, spec.local.momentum
+    if spec.mode.reduction is not Reduction.FLOAT32:
+        options["reduction"] = {"kind": spec.mode.reduction, "micro_batch": spec.unit_samples}
+    if spec.mode.local is not None and spec.has_rule:
         options["local_steps"] = {
-            "batch": spec.micro_batch_size,
-            "optimizer": local_optimizer[0],
-            "momentum": local_optimizer[1],
+            "batch": spec.batch,
+            "optimizer": spec.rule.optimizer.kind,
+            "momentum": spec.rule.momentum,
         }
     if spec.has_optimizer:
-        clip_norm = (spec.optimizer if spec.local is None else spec.local.optimizer).clip_norm
-        options["optimizer"] = {"kind": PROGRAM, "clip_norm": clip_norm}
-        if spec.local is not None:
-            options["local_steps"] = {"batch": spec.micro_batch_size, "optimizer": PROGRAM}
+        options["optimizer"] = {"kind": PROGRAM, "clip_norm": spec.clip_norm}
+        if spec.mode.local is not None:
+            options["local_steps"] = {"batch": spec.batch, "optimizer": PROGRAM}
     if is_pagerank(spec.kind):
-        options["pagerank"] = {"damping": spec.damping, "tolerance": spec.target_loss}
+        options["pagerank"] = {"damping": spec.graph.damping, "tolerance": spec.target_loss}
     return options or None

@@ -56,10 +56,12 @@ from greedw_daemon.checkpoints.manifest import (
     read_sequence_number,
 )
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.progress import JobPhase
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, JobError
 from greedw_p2p.ids import JobId, LineageId, StateDigest
 from greedw_p2p.jobs.job import StateArray
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.model_labels import (
     MajorityBaseline,
     ModelLabels,
@@ -67,7 +69,6 @@ from greedw_p2p.jobs.model_labels import (
     decode_labels,
 )
 from greedw_p2p.jobs.registry import layout_of, state_arrays
-from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.limits import CHECKPOINTS_KEPT, MIB
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.snapshot import Snapshot, encode_header
@@ -286,7 +287,7 @@ class CheckpointStore:
             CheckpointError: the checkpoint is damaged.
         """
         job, state_bytes = stored.checkpoint.entry.job, stored.manifest.state.state_bytes
-        optional = () if job is None else job.spec.optimizer.slots
+        optional = () if job is None else job.spec.state_slots
         return read_flat_state(self.open(stored), self._arrays_in(stored), state_bytes, optional)
 
     def read_labels(self, stored: StoredCheckpoint) -> ModelLabels | None:

@@ -37,9 +37,10 @@ from greedw_daemon.store.entries import (
 )
 from greedw_daemon.store.implied_pins import programs_by_job, unreleased_jobs
 from greedw_daemon.store.local import LocalStore, remove_tree
+from greedw_p2p.description.progress import JobPhase
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, Exit, MalformedMessageError, StateDirError
 from greedw_p2p.ids import NodeId
-from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.log.history import RunState
 
 CACHES: Final = "caches"

@@ -54,6 +54,7 @@ from greedw_daemon.cluster.state_files import (
     sync_directory,
     write_file,
 )
+from greedw_daemon.old_records import unpack_stored
 from greedw_daemon.security.contexts import AUTHORITY as AUTHORITY
 from greedw_daemon.security.contexts import CERTIFICATE as CERTIFICATE
 from greedw_daemon.security.contexts import NODE_KEY as NODE_KEY
@@ -69,7 +70,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.limits import NAME_CHARS_MAX
 from greedw_p2p.log.durable import DurableState
 from greedw_p2p.log.history import JobHistory
-from greedw_p2p.record import DIGEST_BYTES, Record, RecordT, pack, unpack
+from greedw_p2p.record import DIGEST_BYTES, Record, RecordT, pack
 from greedw_p2p.wire.messages import Credentials
 
 SCHEMA: Final = 1
@@ -446,7 +447,7 @@ def _read_record(path: Path, magic: bytes, kind: type[RecordT]) -> RecordT | Non
     if data[:head] != magic or data[head:body] != _checksum(data[body:]):
         raise damaged_file_error(path, "its checksum does not match")
     try:
-        return unpack(data[body:], kind)
+        return unpack_stored(data[body:], kind)
     except MalformedMessageError as error:
         raise damaged_file_error(path, str(error)) from error
 

@@ -40,6 +40,7 @@ from greedw_daemon.store.working_copy import remove_unfinished_files
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.data.paths import path_text
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.jobs.data_files import (
@@ -53,7 +54,6 @@ from greedw_p2p.jobs.data_files import (
     unpack_listing,
 )
 from greedw_p2p.jobs.job import DataSetInfo, check_data
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import FetchData
 from greedw_p2p.node.events import (
     DataMissing,

@@ -8,11 +8,11 @@ from typing import Final
 
 from greedw_daemon.emulation.conditions import LabNodeContext
 from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.replica import OverlappingReplica, Replica, SpeculativeReplica
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
 from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
 
@@ -54,7 +54,7 @@ class SlowReplica:
         self._replica = replica
         self._slowdown = slowdown
         self._spec = spec
-        size = spec.micro_batch_size
+        size = spec.unit_samples
         self._evaluation_batch_size = -(-EVALUATION_BATCH_SIZE // size) * size
 
     def warm(self) -> None:

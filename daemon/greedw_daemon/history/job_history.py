@@ -15,10 +15,12 @@ from msgspec.structs import replace
 from greedw_daemon.cluster.state_dir import StateDir, read_history
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.description.program_settings import DIGEST_LAYOUT
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, StateDirError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.goodput import ASSUMED_NOISE_BATCHES
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.log.audit_report import AuditReport, audit
 from greedw_p2p.log.history import (
     JOB_HISTORY_MAX,
@@ -30,7 +32,6 @@ from greedw_p2p.log.history import (
 )
 from greedw_p2p.node.reporting.report import job_status
 from greedw_p2p.node.status import JobStage, JobStatus
-from greedw_p2p.programs.settings import DIGEST_LAYOUT
 from greedw_p2p.wire.messages import GetHistory, HistoryUpdate
 
 _LENGTH_RATIO_MAX: Final = 2
@@ -189,7 +190,7 @@ class JobHistoryStore:
         assumption: a short test must not rule out local SGD for the real run.
         """
         samples = spec.samples_between(0, spec.rounds)
-        assumed = ASSUMED_NOISE_BATCHES * _step_size(spec)
+        assumed = ASSUMED_NOISE_BATCHES * spec.batch
         by_distance: dict[float, float] = {}
         for job in (record.state for record in self._records.values()):
             if job.noise_scale is None or not _trains_the_same(job.spec, spec):
@@ -245,12 +246,8 @@ def _trains_the_same(one: JobSpec, other: JobSpec) -> bool:
     if 0 < first.train.count == second.train.count:  # the count depends on the time to read
         return first.train == second.train
     # A script's checksum includes its sample order, and its loader may drop a short batch.
-    is_same_size = abs(one.samples - other.samples) < max(_step_size(one), _step_size(other))
+    is_same_size = abs(one.samples - other.samples) < max(one.batch, other.batch)
     return is_same_size and (samples == other_samples or None not in (one.script, other.script))
-
-
-def _step_size(spec: JobSpec) -> int:
-    return spec.batch if spec.local is None else spec.micro_batch_size
 
 
 def _has_ended(record: JobRecord) -> bool:

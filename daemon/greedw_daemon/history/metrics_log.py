@@ -25,12 +25,13 @@ from greedw_daemon.history.curves import SUFFIX as SUFFIX
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.messages import SoloJobFinished
+from greedw_p2p.description.kinds import is_benchmark, is_pagerank
+from greedw_p2p.description.progress import JobState, named_metrics
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import is_benchmark, is_pagerank
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.limits import MIB
 from greedw_p2p.log.entry import Entry, EntryKind, unpack_floats
-from greedw_p2p.log.workload import state_bytes_of
+from greedw_p2p.optim.schedule import learning_rate_of
 from greedw_p2p.plan.costs.snapshots import snapshot_interval_us
 from greedw_p2p.plan.followers import SEGMENT_US_MAX
 from greedw_p2p.reduction.parts import Evaluation
@@ -265,7 +266,7 @@ def _segment_lines(
     evaluations = {evaluation.rounds_done: evaluation for evaluation in segment.evaluations}
     lines: list[_Line] = []
     rounds = len(losses)
-    longest_us = SEGMENT_US_MAX + snapshot_interval_us(state_bytes_of(spec))
+    longest_us = SEGMENT_US_MAX + snapshot_interval_us(spec.state_bytes)
     start_s = min(end_s, max(start_s, end_s - longest_us / 1e6))  # exclude earlier idle time
     for position, loss in enumerate(losses, 1):
         number = job.next_round - rounds + position - 1
@@ -285,7 +286,7 @@ def _segment_lines(
 
 
 def _learning_rate(spec: JobSpec, round_number: int) -> float | None:
-    return None if spec.has_optimizer else spec.learning_rate_of(round_number)
+    return None if spec.has_optimizer else learning_rate_of(spec, round_number)
 
 
 def _evaluation_line(evaluation: Evaluation, spec: JobSpec, time_s: float) -> EvaluationMetrics:
@@ -293,5 +294,5 @@ def _evaluation_line(evaluation: Evaluation, spec: JobSpec, time_s: float) -> Ev
     rounds_done, metrics = evaluation.rounds_done, evaluation.metrics
     epoch, counts = rounds_done / spec.rounds_per_epoch, (metrics.weight or None, metrics.skipped)
     score = metrics.mean_loss, metrics.correct / max(metrics.samples, 1)
-    named = spec.named_metrics(metrics)
+    named = named_metrics(spec, metrics)
     return EvaluationMetrics(time_s, rounds_done, epoch, metrics.samples, *score, *counts, named)

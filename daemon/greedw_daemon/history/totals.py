@@ -8,9 +8,9 @@ from typing import Final, Self
 import msgspec
 from msgspec.structs import replace
 
+from greedw_p2p.description.kinds import is_benchmark, is_pagerank
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.jobs.kinds import is_benchmark, is_pagerank
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import Entry, unpack_floats
 from greedw_p2p.view import RoundReport
 

@@ -36,6 +36,8 @@ from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.messages import DeviceLost, Preload, SoloJobFinished
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
 from greedw_p2p.executor import events as ev
 from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
@@ -43,10 +45,7 @@ from greedw_p2p.executor.reports import Report, StageReached
 from greedw_p2p.executor.requests import BeginSpeculation, Request
 from greedw_p2p.ids import NO_STATE, ContentDigest, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo
-from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.effects import ApplyResult, BeginAttempt, InstallState, LoadJob
 from greedw_p2p.node.events import (
     AttemptFinished,
@@ -253,7 +252,7 @@ class ActiveJob:
 
     async def finish_snapshots(self) -> None:
         """Wait, with a timeout, until the worker has written the requested snapshots."""
-        await self._snapshots.finish_requests(0 if self.spec is None else state_bytes_of(self.spec))
+        await self._snapshots.finish_requests(0 if self.spec is None else self.spec.state_bytes)
 
     async def stop(self) -> None:
         """Stop the worker once it has written the requested snapshots, and release the memory."""

@@ -7,15 +7,11 @@ import msgspec
 from greedw_daemon.jobs.local_sgd_request import (
     LOCAL_BATCH,
     LOCAL_OPTIMIZER,
-    LOCAL_STEPS_MAX,
     check_local_sgd_supported,
-    with_local_steps,
+    check_round_size,
 )
 from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
-from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.ids import NO_CONTENT, ContentDigest, JobId, JobIdField, NodeId
-from greedw_p2p.jobs.job import DataSetInfo, GraphOptions
-from greedw_p2p.jobs.kinds import (
+from greedw_p2p.description.kinds import (
     ADAM_LEARNING_RATE,
     ADAMW_WEIGHT_DECAY,
     ALLREDUCE,
@@ -28,20 +24,21 @@ from greedw_p2p.jobs.kinds import (
     defaults_of,
     training_kinds,
 )
-from greedw_p2p.jobs.spec import (
-    EPOCHS_MAX,
-    STEPS_MAX,
-    EvaluateEvery,
-    JobSpec,
+from greedw_p2p.description.mode import (
+    LOCAL_STEPS_MAX,
+    MICRO_BATCH_MAX,
+    ExecutionMode,
+    LocalSgd,
     MicroBatchSize,
+    OpenChoice,
     PlanStyle,
     Reduction,
     Shares,
 )
-from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
-from greedw_p2p.models.text_settings import TextSettings, TextUse
-from greedw_p2p.optim.settings import (
+from greedw_p2p.description.mode_change import with_chosen_mode
+from greedw_p2p.description.optimizer_settings import (
     ADAPTIVE,
+    DEFAULT_SCHEDULE_STEPS,
     WITH_MOMENTUM,
     Beta,
     ClipNorm,
@@ -53,21 +50,31 @@ from greedw_p2p.optim.settings import (
     StepFactor,
     WeightDecay,
 )
-from greedw_p2p.programs.settings import Precision, ProgramFindings, ProgramOptions, ProgramSettings
+from greedw_p2p.description.program_settings import (
+    Precision,
+    ProgramFindings,
+    ProgramOptions,
+    ProgramSettings,
+)
+from greedw_p2p.description.spec import EPOCHS_MAX, STEPS_MAX, EvaluateEvery, JobSpec
+from greedw_p2p.description.tasks import (
+    OwnUpdates,
+    PageRankTask,
+    ProgramTask,
+    TextTask,
+    TrainingTask,
+    UpdateRule,
+)
+from greedw_p2p.description.text_settings import TextSettings, TextUse
+from greedw_p2p.errors import DaemonError, Exit, JobError
+from greedw_p2p.ids import NO_CONTENT, ContentDigest, JobId, JobIdField, NodeId
+from greedw_p2p.jobs.job import DataSetInfo, GraphOptions
+from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.reduction.parts import NOISE_UNIT
-
-DEFAULT_SCHEDULE_STEPS: Final = 3
-"""Default number of distinct learning rates in a step schedule."""
-
-WHOLE_BATCH_MAX: Final = 65_536
-"""Maximum size of a batch that cannot be split; the upper bound of ``MicroBatchSize``."""
 
 STEP_UNITS_MIN: Final = 16
 """Number of work units in a program's step, if it has enough samples. Batches for one machine are
 often small, and shares can follow the machines' speeds only in whole units."""
-
-WARMUP_DIVISOR: Final = 10
-"""``fastest`` lengthens a warm-up to at most a tenth of the job."""
 
 ExcludedMembers = Annotated[tuple[str, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 Steps = Annotated[int, msgspec.Meta(ge=1, le=STEPS_MAX)]
@@ -157,7 +164,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Local steps that a node takes during an all-reduce. Set by the daemon."""
 
     fallback_noise: Annotated[int, msgspec.Meta(ge=0, le=NOISE_UNIT)] = 0
-    """``LocalSgdSettings.fallback_noise``. Set by the daemon."""
+    """``LocalSgd.fallback_noise``. Set by the daemon."""
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
@@ -286,7 +293,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         is_fixed = self.kind == PROGRAM and spec.script is None and not spec.is_size_free
         is_free = self.fastest and self.micro_batch is None and self.max_share == 1
-        if is_fixed and is_free and spec.micro_batch_size < spec.batch <= WHOLE_BATCH_MAX:
+        if is_fixed and is_free and spec.unit_samples < spec.batch <= MICRO_BATCH_MAX:
             return msgspec.structs.replace(self, micro_batch=spec.batch)
         return None
 
@@ -353,7 +360,6 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             DaemonError: a round needs more samples than the data set has, the job is too long, the
                 warm-up is at least as long as the job, or an option does not apply (exit 2).
         """
-        defaults = defaults_of(self.kind)
         if self.kind == PROGRAM:
             self.check_optimizer(data_info.findings)
         if self.batch is not None and self.batch > data_info.samples:
@@ -373,48 +379,28 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             held_out=data_info.held_out,
             epochs=self._epochs,
             batch=batch,
-            learning_rate=_or_default(
-                self.learning_rate,
-                ADAM_LEARNING_RATE
-                if self.effective_optimizer in ADAPTIVE
-                else defaults.learning_rate,
-            ),
-            momentum=_or_default(
-                self.momentum,
-                defaults.momentum if self.effective_optimizer in WITH_MOMENTUM else 0.0,
-            ),
-            seed=_or_default(self.seed, defaults.seed),
-            optimizer=self._optimizer_settings(),
+            task=self._task(data_info),
+            mode=self._mode(batch, data_info.findings),
             evaluate_every=self.evaluate_every,
             evaluate_rounds=self.evaluate_rounds,
             target_accuracy=_or_default(self.target_accuracy, 0.0),
-            reduction=self.reduction or Reduction.FLOAT32,
-            micro_batch_size=self._micro_batch_size(batch, data_info.findings),
             payload_bytes=data_info.payload_bytes if self.program else 0,
-            program=self._program_settings(data_info.findings),
-            plan=self.plan,
-            shares=self.shares,
-            streams_buckets=self.divides,
-            text=data_info.text,
-            stealing=bool(self.stealing),
-            solo_enabled=not self.together,
-            max_share_percent=self.max_share_percent,
             excluded_nodes=tuple(NodeId(node) for node in self.without),
         )
-        if spec.has_optimizer:
-            clipping = OptimizerSettings(OptimizerKind.SGD, clip_norm=self.clip_norm)
-            spec = msgspec.structs.replace(
-                spec, optimizer=clipping, learning_rate=1.0, momentum=0.0
-            )
-        if self.local_steps:
-            spec = self._with_local_steps(spec, self.local_steps)
         if self.steps is not None:
             spec = with_total_steps(spec, self.steps)
-            spec = msgspec.structs.replace(spec, text=self._text_settings(spec))
+        if spec.text is not None:
+            spec = spec.with_task(text=self._text_settings(spec))
         if spec.script is not None:
-            spec = msgspec.structs.replace(
-                spec, first_round=spec.rounds_for(spec.script.first_step)
-            )
+            spec = msgspec.structs.replace(spec, first_round=spec.script.first_step)
+        if spec.has_rule:
+            rule = msgspec.structs.replace(spec.rule, schedule=self._schedule_settings(spec))
+            spec = spec.with_task(updates=rule)
+        if self.local_steps:
+            check_round_size(spec, self.local_steps, self.members)
+            steps = self.local_steps * self.members
+            local = LocalSgd(steps, self.members, self.overlap_steps, self.fallback_noise)
+            spec = with_chosen_mode(spec, spec.mode.reduction, local, is_local=True)
         length = spec.optimizer_steps if self.fastest else spec.rounds
         if self.warmup_rounds is not None and self.warmup_rounds >= length:
             raise DaemonError(
@@ -422,33 +408,45 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 f"{length:,}",
                 exit_code=Exit.WRONG_USAGE,
             )
-        return msgspec.structs.replace(spec, schedule=self._schedule_settings(spec))
+        return _sized(spec)
 
-    def _with_local_steps(self, spec: JobSpec, steps: int) -> JobSpec:
-        spec = with_local_steps(spec, steps, self.members, stealing=self.stealing is not False)
-        assert spec.local is not None, "the job uses local SGD"
-        local = msgspec.structs.replace(
-            spec.local,
-            overlap_steps=self.overlap_steps,
-            scales_own_optimizer=self.fastest and spec.has_optimizer,
-            fallback_noise=self.fallback_noise,
+    def _task(self, data_info: DataSetInfo) -> TrainingTask:
+        defaults, optimizer = defaults_of(self.kind), self.effective_optimizer
+        seed, findings = _or_default(self.seed, defaults.seed), data_info.findings
+        rate = ADAM_LEARNING_RATE if optimizer in ADAPTIVE else defaults.learning_rate
+        rule = UpdateRule(
+            _or_default(self.learning_rate, rate),
+            _or_default(self.momentum, defaults.momentum if optimizer in WITH_MOMENTUM else 0.0),
+            self._optimizer_settings(),
         )
-        interval = self.evaluate_rounds
-        if self.fastest and interval:
-            interval = max(round(interval / (steps * self.members)), 1)
-        return msgspec.structs.replace(spec, local=local, evaluate_rounds=interval)
+        if self.kind == PROGRAM:
+            updates = OwnUpdates(self.clip_norm) if findings and findings.has_optimizer else rule
+            return ProgramTask(seed, updates, self._program_settings(findings))
+        return TextTask(seed, rule, data_info.text) if data_info.text else TrainingTask(seed, rule)
 
-    def _warmup_rounds(self, spec: JobSpec) -> int:
-        """Return the rounds of the warm-up; ``fastest`` converts it from one machine's steps.
-
-        Each member has its own optimizer state, so each takes the warm-up's number of steps. That
-        multiplies the samples of the warm-up, which a long one does not need.
-        """
-        given = self.warmup_rounds or 0
-        if not self.fastest or not self.local_steps:
-            return given
-        per_member = min(-(-given // self.local_steps), spec.rounds // WARMUP_DIVISOR)
-        return min(max(per_member, spec.rounds_for(given)), spec.rounds - 1)
+    def _mode(self, batch: int, findings: ProgramFindings | None) -> ExecutionMode:
+        """Return the mode with one step per round."""
+        has_fixed_passes = self.kind == PROGRAM and not (
+            findings and (findings.script or findings.is_size_free)
+        )
+        may_join = self.fastest and has_fixed_passes and self.micro_batch is None
+        choice = OpenChoice(
+            is_fastest=self.fastest,
+            may_quantize=self.fastest and self.reduction is None,
+            may_use_whole_batches=may_join and self.max_share == 1,
+            has_whole_local_steps=may_join and self.batch is not None,
+        )
+        return ExecutionMode(
+            reduction=self.reduction or Reduction.FLOAT32,
+            micro_batch_size=self._micro_batch_size(batch, findings),
+            plan=self.plan,
+            shares=self.shares,
+            max_share_percent=self.max_share_percent,
+            solo_enabled=not self.together,
+            streams_buckets=self.divides,
+            stealing=self.stealing,
+            choice=choice if self.fastest or self.local_steps is not None else None,
+        )
 
     @property
     def _epochs(self) -> int:
@@ -480,20 +478,16 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if findings is not None and findings.script is not None:
             return self._script_micro_batch_size(batch, findings.script.batch_size, findings)
         if findings is not None and not findings.is_splittable and self.micro_batch is None:
-            if batch > WHOLE_BATCH_MAX or (self.max_share < 1 and self.local_steps is None):
+            if batch > MICRO_BATCH_MAX or (self.max_share < 1 and self.local_steps is None):
                 raise DaemonError(
                     f"{self.program_name} needs each whole batch on one machine: --max-share "
-                    f"cannot split it, and it can have at most {WHOLE_BATCH_MAX:,} samples",
+                    f"cannot split it, and it can have at most {MICRO_BATCH_MAX:,} samples",
                     hint="--micro-batch N splits it anyway, which changes the result",
                     exit_code=Exit.WRONG_USAGE,
                 )
             return batch
         if findings is not None and findings.is_size_free and not self._is_size_fixed:
             return _small_unit(batch)
-        is_whole_step = self.fastest and self.local_steps and self.batch and self.kind == PROGRAM
-        if is_whole_step and self.micro_batch is None:
-            # One machine takes the whole step, so batch normalization can see the user's batch.
-            return min(batch, WHOLE_BATCH_MAX)
         uses_micro_batches = self.kind == PROGRAM or self.reduction is Reduction.EXACT
         return _or_default(self.micro_batch, MICRO_BATCH) if uses_micro_batches else 1
 
@@ -509,9 +503,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             )
         return self.micro_batch
 
-    def _program_settings(self, findings: ProgramFindings | None) -> ProgramSettings | None:
-        if self.kind != PROGRAM:
-            return None
+    def _program_settings(self, findings: ProgramFindings | None) -> ProgramSettings:
         digest = ContentDigest(bytes.fromhex(self.program))
         precision = self.precision or Precision.FLOAT32
         if findings is not None and self._is_size_fixed:
@@ -531,7 +523,7 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def _schedule_settings(self, spec: JobSpec) -> ScheduleSettings:
-        kind, warmup_rounds = self.schedule or ScheduleKind.CONSTANT, self._warmup_rounds(spec)
+        kind, warmup_rounds = self.schedule or ScheduleKind.CONSTANT, self.warmup_rounds or 0
         if kind is not ScheduleKind.STEP:
             return ScheduleSettings(kind, warmup_rounds)
         epochs = _or_default(self.step_epochs, -(-spec.epochs // DEFAULT_SCHEDULE_STEPS))
@@ -564,7 +556,7 @@ class AllReduceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Each round is a separate epoch and is therefore followed by an evaluation, in which every
         node reports whether the result was correct.
         """
-        return JobSpec(
+        spec = JobSpec(
             id=job,
             kind=ALLREDUCE,
             data_dir="",
@@ -573,13 +565,11 @@ class AllReduceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             held_out=units,
             epochs=self.rounds,
             batch=units,
-            learning_rate=1.0,
-            momentum=0.0,
-            seed=0,
-            plan=self.plan,
+            task=None,
+            mode=ExecutionMode(plan=self.plan),
             payload_bytes=self.payload_bytes,
-            stealing=False,
         )
+        return _sized(spec)
 
 
 class PageRankRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -626,7 +616,7 @@ class PageRankRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def spec(self, job: JobId, data_info: DataSetInfo) -> JobSpec:
         """Return the job's complete spec for a graph. Every round processes all edges."""
-        return JobSpec(
+        spec = JobSpec(
             id=job,
             kind=self.kind,
             data_dir=self.data_dir,
@@ -635,19 +625,28 @@ class PageRankRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             held_out=data_info.held_out,
             epochs=self.rounds,
             batch=data_info.samples,
-            learning_rate=1.0,
-            momentum=0.0,
-            seed=0,
+            task=PageRankTask(self.damping, self.undirected),
+            mode=ExecutionMode(
+                plan=self.plan,
+                shares=self.shares,
+                solo_enabled=not self.together,
+                streams_buckets=self.divides,
+                stealing=self.stealing,
+            ),
             payload_bytes=data_info.payload_bytes,
             target_loss=self.tolerance,
-            damping=self.damping,
-            stealing=self.stealing,
-            solo_enabled=not self.together,
-            plan=self.plan,
-            shares=self.shares,
-            streams_buckets=self.divides,
-            undirected=self.undirected,
         )
+        return _sized(spec)
+
+
+def _sized(spec: JobSpec) -> JobSpec:
+    # Imported lazily: commands use the request types, and must not wait for numpy.
+    from greedw_p2p.jobs.registry import with_sizes  # noqa: PLC0415
+
+    try:
+        return with_sizes(spec)
+    except JobError as error:
+        raise DaemonError(str(error)) from error
 
 
 def check_one_length(epochs: int | None, steps: int | None) -> None:

@@ -20,13 +20,14 @@ from greedw_daemon.programs.output_buffer import OutputBuffer
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.job_memory import JobMemory
+from greedw_p2p.description.kinds import ALLREDUCE, PROGRAM
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, JobError, PeerError, WorkerError
 from greedw_p2p.executor.events import TimePassed
 from greedw_p2p.ids import EntryId, JobId, MemberId, StateDigest
-from greedw_p2p.jobs.kinds import ALLREDUCE, PROGRAM
 from greedw_p2p.jobs.model_labels import MajorityBaseline
-from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.models.text_settings import TextUse
+from greedw_p2p.jobs.registry import with_sizes
 from greedw_p2p.node.effects import (
     ApplyResult,
     BeginAttempt,
@@ -159,7 +160,7 @@ class JobTable:
                 probed_text = (await self._context.data_sets.probe_data(spec, me, probe)).text
                 touched = 0 if probed_text is None else probed_text.touched
                 text = msgspec.structs.replace(text, touched=touched)
-                spec = msgspec.structs.replace(spec, text=text)
+                spec = with_sizes(spec.with_task(text=text))
             await active_job.restore(spec, snapshot)
             return spec
 
@@ -549,7 +550,7 @@ def _preparing_status(active_job: ActiveJob, kind: str) -> JobStatus:
         round=0,
         rounds=0 if spec is None else spec.rounds,
         epochs=0 if spec is None else spec.epochs,
-        batch=0 if spec is None else spec.batch,
+        batch=0 if spec is None else spec.round_size,
         samples=0 if spec is None else spec.samples,
         held_out=0 if spec is None else spec.held_out,
         loss=None,

@@ -13,11 +13,12 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.description.kinds import TEXT_CNN
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NodeId
 from greedw_p2p.jobs.goodput import ASSUMED_NOISE_BATCHES, samples_factor
-from greedw_p2p.jobs.kinds import TEXT_CNN
-from greedw_p2p.jobs.registry import allows_overlap, allows_solo, layout_of
-from greedw_p2p.jobs.spec import JobSpec, Reduction
+from greedw_p2p.jobs.registry import layout_of
 from greedw_p2p.plan.mode import Mode, select
 from greedw_p2p.plan.mode_records import ChosenMode, ModeOptions
 from greedw_p2p.plan.mode_records import ModeName as ModeName
@@ -61,7 +62,7 @@ class ModeChoice(msgspec.Struct, frozen=True):
         overlap_steps: the steps that a member takes during the all-reduce.
         speedup: the chosen mode's speed relative to the job without the choice.
         obstacle: the reason why local SGD is not possible, or empty.
-        fallback_noise: the job's ``LocalSgdSettings.fallback_noise``.
+        fallback_noise: the job's ``LocalSgd.fallback_noise``.
     """
 
     best: ModeName
@@ -105,12 +106,12 @@ def mode_options(
         noise = round(NOISE_UNIT * noise_samples / (noise_samples + spec.batch))
     round_steps_max = min(spec.steps_per_round_max, spec.samples // spec.batch)
     return ModeOptions(
-        batch=min(spec.batch, spec.samples),
+        batch=spec.round_samples,
         steps=spec.rounds - spec.first_round,
         state_bytes=layout_of(spec).state_bytes,
         int8_bytes=int8_bytes,
         round_steps_max=0 if _model_obstacle(spec) else round_steps_max,
-        may_overlap=allows_overlap(spec),
+        may_overlap=spec.allows_overlap,
         may_use_whole_batches=may_use_whole_batches,
         noise=noise,
         rounds_min=rounds_min,
@@ -131,7 +132,7 @@ def describe_choice(chosen: ChosenMode, spec: JobSpec, names: Mapping[NodeId, st
         round_ms=mode.round_ns / 1e6,
         samples_factor=mode.samples_permille / 1_000,
         is_noise_measured=chosen.is_noise_measured,
-        reduction=Reduction.INT8 if mode.is_int8 else spec.reduction,
+        reduction=Reduction.INT8 if mode.is_int8 else spec.mode.reduction,
         overlap_steps=mode.overlap_steps,
         speedup=_speedup(chosen),
         obstacle=_model_obstacle(spec) or _cluster_obstacle(spec, chosen),
@@ -228,13 +229,13 @@ def compare_modes(
     """
     fastest = min(measured.step_ns, key=lambda name: (measured.step_ns[name], name))
     parallel, solo, local = Mode(), Mode(solo=NodeId(fastest)), Mode(is_local_sgd=True)
-    candidates = {parallel: _data_parallel(spec, measured, spec.reduction)}
-    if allows_solo(spec):
+    candidates = {parallel: _data_parallel(spec, measured, spec.mode.reduction)}
+    if spec.allows_solo:
         step_ns = measured.step_ns[fastest]
-        candidates[solo] = _Candidate(step_ns, step_ns, spec.reduction)
+        candidates[solo] = _Candidate(step_ns, step_ns, spec.mode.reduction)
     best = select(None, _costs(candidates))
     default = candidates[best]
-    reduction = Reduction.INT8 if may_quantize else spec.reduction
+    reduction = Reduction.INT8 if may_quantize else spec.mode.reduction
     quantized = _data_parallel(spec, measured, reduction)
     if select(solo, {solo: default.progress_ns, parallel: quantized.progress_ns}) == parallel:
         best, candidates[parallel] = parallel, quantized
@@ -258,7 +259,7 @@ def compare_modes(
         chosen.overlap_steps,
         default.progress_ns / chosen.progress_ns,
         obstacle,
-        _break_even_noise(chosen, measured) if best == local and allows_solo(spec) else 0,
+        _break_even_noise(chosen, measured) if best == local and spec.allows_solo else 0,
     )
 
 
@@ -297,11 +298,11 @@ def _costs(candidates: Mapping[Mode, _Candidate]) -> dict[Mode, int]:
 
 def _data_parallel(spec: JobSpec, measured: JobTimings, reduction: Reduction) -> _Candidate:
     """Estimate rounds in which the members share one step's micro-batches."""
-    units, fixed = count_micro_batches(spec.batch, spec.micro_batch_size), measured.fixed_fraction
+    units, fixed = count_micro_batches(spec.batch, spec.unit_samples), measured.fixed_fraction
     timings = [
         (int(ns * fixed), max(int(ns * (1 - fixed) / units), 1)) for ns in measured.step_ns.values()
     ]
-    shares = split(timings, units, spec.max_share_percent)
+    shares = split(timings, units, spec.mode.max_share_percent)
     round_ns = makespan_ns(timings, shares) + measured.exchange_ns(reduction)
     return _Candidate(round_ns, round_ns, reduction)
 
@@ -316,7 +317,7 @@ def _best_local_sgd(
         rounds = (_local_sgd(measured, reduction, steps, overlaps=overlaps) for steps in counts)
         return min(rounds, key=lambda candidate: candidate.progress_ns)
 
-    blocking, overlapping = best(overlaps=False), best(overlaps=allows_overlap(spec))
+    blocking, overlapping = best(overlaps=False), best(overlaps=spec.allows_overlap)
     is_gain = overlapping.progress_ns * OVERLAP_SPEEDUP_MIN <= blocking.progress_ns
     return overlapping if is_gain else blocking
 

@@ -3,12 +3,11 @@
 from collections.abc import Collection, Mapping
 from typing import Final
 
-import msgspec
-
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.explain.snapshot import ClusterSnapshot
 from greedw_p2p.ids import NodeId
 from greedw_p2p.jobs.registry import layout_of
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.stripe_selection import predict, select_for_network
 from greedw_p2p.view import Workload
@@ -47,7 +46,10 @@ def exchange_ns(
     """Return the time from the end of a round's computation to the start of the next one."""
     if len(nodes) < 2:
         return 0
-    view, layout = snapshot.view, layout_of(msgspec.structs.replace(spec, reduction=reduction))
-    network, workload = Network.of(nodes, view.links), Workload(layout.gradient.nbytes, spec.plan)
+    view, layout = snapshot.view, layout_of(spec.with_mode(reduction=reduction))
+    network, workload = (
+        Network.of(nodes, view.links),
+        Workload(layout.gradient.nbytes, spec.mode.plan),
+    )
     all_reduce_ns = predict(select_for_network(network, workload, ()), network, workload)
     return all_reduce_ns + int(CONSENSUS_ROUND_TRIPS * 1_000 * int(network.hop_us.max()))

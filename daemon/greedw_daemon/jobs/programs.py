@@ -29,9 +29,9 @@ from greedw_daemon.store.entries import (
     program_entry,
 )
 from greedw_daemon.store.file_store import FileStore
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.bundle import PACKED_BYTES_MAX, digest_of
 from greedw_p2p.programs.manifest import Ranges
 

@@ -27,9 +27,9 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.messages import SoloJobFinished
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.ids import JobId, StateDigest
-from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.limits import STATE_TRANSFER_TIMEOUT_S
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.history import JobRecord

@@ -25,13 +25,12 @@ from greedw_daemon.store.entries import (
 from greedw_daemon.system import proc_files
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.snapshot_files import DISK_RESERVE_BYTES, open_snapshot
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DataSetError, PeerError, WorkerError
 from greedw_p2p.ids import JobId, NodeId, StateDigest
 from greedw_p2p.jobs.data_files import has_transferable_data
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import MIB
 from greedw_p2p.log.job_queue import QueuedJob
-from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.effects import StoreJob
 from greedw_p2p.node.events import JobStored
 from greedw_p2p.snapshot import Snapshot
@@ -138,7 +137,7 @@ class QueueStore:
 
     async def _store_state(self, job: QueuedJob, source: NodeId, loaded: ActiveJob | None) -> None:
         store, entry = self._context.store, queue_entry(job.spec.id)
-        reserve_max = DISK_RESERVE_BYTES if state_bytes_of(job.spec) <= SMALL_STATE_BYTES else None
+        reserve_max = DISK_RESERVE_BYTES if job.spec.state_bytes <= SMALL_STATE_BYTES else None
         if loaded is None:
             verify = partial(_open_state, digest=job.initial_state)
             await store.fetch(entry, STATE, verify=verify, holder=source, reserve_max=reserve_max)

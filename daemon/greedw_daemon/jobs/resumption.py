@@ -15,13 +15,14 @@ from greedw_daemon.jobs.job_request import (
     check_one_length,
     with_total_steps,
 )
-from greedw_daemon.jobs.local_sgd_request import LOCAL_STEPS_MAX
+from greedw_p2p.description.kinds import PROGRAM, training_kinds
+from greedw_p2p.description.mode import LOCAL_STEPS_MAX
+from greedw_p2p.description.optimizer_settings import LEARNING_RATE_MAX
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import EPOCHS_MAX, JobSpec
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import JobId, JobIdField
-from greedw_p2p.jobs.kinds import PROGRAM, training_kinds
-from greedw_p2p.jobs.spec import EPOCHS_MAX, JobSpec, JobState
 from greedw_p2p.limits import TEXT_CHARS_MAX
-from greedw_p2p.optim.settings import LEARNING_RATE_MAX
 
 _NAME_CHARS_MAX: Final = 30
 """Maximum length of a program's name within a job id, which users have to type."""
@@ -126,21 +127,24 @@ def resumed_spec(stored: StoredCheckpoint, request: ResumeRequest) -> JobSpec:
             exit_code=Exit.WRONG_USAGE,
         )
     spec = _with_requested_length(job, request)
-    program = spec.program
-    if program is not None and request.learning_rate is not None:
-        factor = program.group_rate_factor * request.learning_rate / spec.learning_rate
-        program = msgspec.structs.replace(program, group_rate_factor=factor)
+    if request.learning_rate is not None:
+        spec = _with_learning_rate(spec, request.learning_rate)
     return msgspec.structs.replace(
         spec,
-        program=program,
         id=new_job_id(spec.id.rpartition("-")[0] if spec.kind == PROGRAM else spec.kind),
-        learning_rate=request.learning_rate or spec.learning_rate,
         first_round=job.next_round,
         resumed_from=spec.id,
         continued_run=None,
         target_accuracy=0.0 if job.has_reached_target else spec.target_accuracy,
         target_loss=0.0 if job.has_reached_target else spec.target_loss,
     )
+
+
+def _with_learning_rate(spec: JobSpec, rate: float) -> JobSpec:
+    if (program := spec.program) is not None:
+        factor = program.group_rate_factor * rate / spec.rule.learning_rate
+        spec = spec.with_task(program=msgspec.structs.replace(program, group_rate_factor=factor))
+    return spec.with_task(updates=msgspec.structs.replace(spec.rule, learning_rate=rate))
 
 
 def continued_spec(spec: JobSpec, rounds_done: int) -> JobSpec:
@@ -267,8 +271,6 @@ def _with_requested_length(job: JobState, request: ResumeRequest) -> JobSpec:
         spec = msgspec.structs.replace(spec, epochs=request.epochs, steps=0)
     if request.steps is not None:
         spec = with_total_steps(spec, request.steps)
-        if request.local_steps is not None:  # rounded up later, to rounds of the new size
-            spec = msgspec.structs.replace(spec, steps=request.steps)
     is_evaluated = spec.held_out == 0 or job.evaluated == job.next_round
     if spec.rounds > job.next_round or (spec.rounds == job.next_round and not is_evaluated):
         return spec

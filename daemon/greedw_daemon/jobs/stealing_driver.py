@@ -33,7 +33,7 @@ class StealingDriver:
         self._context = context
         self._first = attempt.start
         self._share = SharedMemoryShare(
-            memory, effect.ticket, attempt.start, attempt.spec.micro_batch_size, runs
+            memory, effect.ticket, attempt.start, attempt.spec.unit_samples, runs
         )
         self._stealing = WorkStealing(me, attempt, effect.blocks, self._share)
         self._loop = asyncio.get_running_loop()

@@ -46,9 +46,10 @@ from greedw_daemon.runs.registry import RunRegistry
 from greedw_daemon.runs.script_results import ScriptResults
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.config import Config
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.limits import QUEUE_LENGTH_MAX, TICK_US
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
@@ -137,7 +138,7 @@ class JobSubmitter:
         self._history.set_data_description(spec.id, description)
         cost = self._jobs.round_us(spec.id), self._jobs.fixed_units(spec.id)
         await self._submit(spec, state, may_queue=may_queue)
-        if isinstance(request, JobRequest) and spec.local is None and choice is None:
+        if isinstance(request, JobRequest) and spec.mode.local is None and choice is None:
             # The log now has the speeds that the members measured while loading the job.
             speedup = self._speedup_with_fastest(request, spec, *cost)
         return SubmittedJob(spec.id, description, speedup or None, choice)
@@ -322,7 +323,7 @@ class JobSubmitter:
         self, request: JobRequest, spec: JobSpec, own_us: int, fixed_units: float
     ) -> float:
         """Estimate a started job's speedup with ``--fastest``; 0 if too small to recommend."""
-        if not own_us or spec.reduction is Reduction.EXACT:
+        if not own_us or spec.mode.reduction is Reduction.EXACT:
             return 0.0
         fastest = msgspec.structs.replace(request, fastest=True)
         speedup = self._compare_modes(fastest, spec, own_us, fixed_units, {}).speedup

@@ -23,9 +23,9 @@ from greedw_daemon.store.entries import (
 )
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, MalformedMessageError, StateDirError
 from greedw_p2p.ids import ContentDigest
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.bundle import Bundle, digest_of, unpack, write
 from greedw_p2p.programs.manifest import MANIFEST_FILE
 from greedw_p2p.record import DIGEST_BYTES

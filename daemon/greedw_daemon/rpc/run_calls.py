@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from greedw_p2p.description.spec import STEPS_MAX
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, PeerError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.spec import STEPS_MAX
 from greedw_p2p.wire.messages import StatesReleased
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.runs.script_files import open_state
 from greedw_daemon.runs.script_results import ScriptResults
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import CheckpointError, DaemonError, DataSetError, PeerError
-from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.log.history import RunSummary
 from greedw_p2p.snapshot import Snapshot
 

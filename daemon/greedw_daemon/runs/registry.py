@@ -17,9 +17,9 @@ from greedw_daemon.runs.status import RunStatus, run_statuses
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.config import Member
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, MalformedMessageError, StateDirError
 from greedw_p2p.ids import JobId, MemberId
-from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.log.history import RunState, RunSummary
 from greedw_p2p.node.core import Node

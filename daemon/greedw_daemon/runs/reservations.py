@@ -7,7 +7,7 @@ waits before a step, and does not lose that step's state.
 from collections.abc import Callable
 from typing import Final
 
-from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.limits import KIB, MIB
 
 _AHEAD_BYTES: Final = 64 * MIB

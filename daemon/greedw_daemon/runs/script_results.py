@@ -32,13 +32,13 @@ from greedw_daemon.store.file_store import FileStore
 from greedw_daemon.system import proc_files
 from greedw_daemon.system.failures import report_failure
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DataSetError, PeerError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import unpack_floats
 from greedw_p2p.log.history import RunState, RunSummary
-from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.events import StorageReported
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import StatesReleased
@@ -249,9 +249,7 @@ class ScriptResults:
         spec, reservations = job.spec, self._reservations
         if reservations is None or reservations.spec.id != spec.id:
             self._pin(spec, run)
-            reservations = self._reservations = Reservations(
-                spec, state_bytes_of(spec), self._has_room
-            )
+            reservations = self._reservations = Reservations(spec, spec.state_bytes, self._has_room)
         if not is_writing:  # this node has skipped the states of these rounds
             reservations.rounds -= {n for n in reservations.rounds if n < job.next_round}
         assert spec.script is not None, "a run's job has a script"

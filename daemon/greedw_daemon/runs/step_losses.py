@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from greedw_daemon.history.metrics_log import RoundMetrics
-from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.programs.settings import LossKind, ScriptSettings
+from greedw_p2p.description.program_settings import LossKind, ScriptSettings
+from greedw_p2p.description.spec import JobSpec
 
 LOSS: Final = struct.Struct("<d")
 """The stored form of a loss. All-zero bytes mark an unknown one."""

@@ -15,9 +15,9 @@ from enum import StrEnum
 from pathlib import Path, PurePath
 from typing import Final, NewType
 
+from greedw_p2p.description.program_settings import MODELS_DIRECTORY
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.data_files import has_transferable_data
-from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.programs.settings import MODELS_DIRECTORY
 
 Entry = NewType("Entry", str)
 

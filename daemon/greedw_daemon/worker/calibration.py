@@ -24,11 +24,11 @@ from dataclasses import replace
 from statistics import median
 from typing import Final
 
+from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, PROGRAM, is_benchmark
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, PROGRAM, is_benchmark
 from greedw_p2p.jobs.replica import Replica
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.plan.mode_records import StepTime
 
 SAMPLES_MAX: Final = 128
@@ -170,12 +170,12 @@ def calibrate_job(
         replica.apply(0, gradient)
         replica.digest()
 
-    samples = min(spec.batch, spec.samples)
-    cost = fit_cost(time_of, samples, spec.micro_batch_size) if spec.local is None else JobCost()
+    samples = spec.round_samples
+    cost = fit_cost(time_of, samples, spec.unit_samples) if spec.mode.local is None else JobCost()
     if cost.sample_ns and spec.kind == PROGRAM:
         cost = anchor_cost(cost, time_of, samples)
-    if not cost.sample_ns and (spec.local is not None or spec.kind == PROGRAM):
-        cost = JobCost(measure_sample_ns(time_of, min(spec.micro_batch_size, samples)))
+    if not cost.sample_ns and (spec.mode.local is not None or spec.kind == PROGRAM):
+        cost = JobCost(measure_sample_ns(time_of, min(spec.unit_samples, samples)))
     if not cost.sample_ns:
         return JobCost()
     if spec.kind == PROGRAM and not (math.isfinite(sum(losses)) and is_finite(gradient)):

@@ -1,8 +1,9 @@
 """Estimate of the host memory that a program's state and vectors need, from its spec."""
 
 from greedw_daemon.worker.shared_memory import RESULTS_MIN, Regions, is_large
-from greedw_p2p.jobs.registry import allows_solo, layout_of
-from greedw_p2p.jobs.spec import JobSpec, Reduction
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.jobs.registry import layout_of
 from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
 
 _SNAPSHOTS_IN_USE = 2
@@ -19,13 +20,13 @@ def footprint_bytes(spec: JobSpec) -> int:
     """
     layout, payload_bytes = layout_of(spec), spec.payload_bytes
     live_bytes = layout.state_bytes + payload_bytes
-    if spec.local is not None:  # local SGD adds local parameters and their optimizer state
-        live_bytes += (1 + len(spec.local.optimizer.slots)) * payload_bytes
-    if spec.reduction == Reduction.INT8:
+    if spec.mode.local is not None:  # local SGD adds local parameters and their optimizer state
+        live_bytes += payload_bytes + spec.sizes.optimizer_bytes
+    if spec.mode.reduction == Reduction.INT8:
         live_bytes += payload_bytes  # the dequantized sum or result
     if not is_large(layout):
         shared_bytes = Regions.of(layout).total
-    elif allows_solo(spec):
+    elif spec.allows_solo:
         shared_bytes = layout.gradient.nbytes  # only calibration writes a gradient
     else:  # one gradient and all results, minus the result that only a failed attempt uses
         shared_bytes = RESULTS_MIN * layout.gradient.nbytes

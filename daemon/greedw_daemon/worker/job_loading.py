@@ -35,17 +35,18 @@ from greedw_daemon.worker.programs.program_memory import (
 )
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_daemon.worker.shared_memory import SharedMemory, read_model_labels
+from greedw_p2p.description import kinds
+from greedw_p2p.description.optimizer_settings import OptimizerSettings
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.tasks import TextTask, TrainingTask, UpdateRule
 from greedw_p2p.ids import NO_STATE, JobId, StateDigest
-from greedw_p2p.jobs import kinds as kinds
 from greedw_p2p.jobs import registry
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import DataSetInfo, Gradient
 from greedw_p2p.jobs.model_labels import pop_cached_labels
 from greedw_p2p.jobs.replica import Replica, SpeculativeReplica
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool
 from greedw_p2p.limits import TEXT_CHARS_MAX
-from greedw_p2p.optim.settings import OptimizerSettings
 from greedw_p2p.programs.machine import PROGRAM_HOST as PROGRAM_HOST
 from greedw_p2p.reduction.layout import ElementKind
 
@@ -81,6 +82,8 @@ def preload(kind: str) -> None:
     finite.warm()
     if defaults := kinds.DEFAULTS.get(kind):
         data_info = registry.open_data(kind, "")
+        optimizer, text = OptimizerSettings(defaults.optimizer), data_info.text
+        rule = UpdateRule(defaults.learning_rate, defaults.momentum, optimizer)
         spec = JobSpec(
             id=JobId(kind),
             kind=kind,
@@ -90,11 +93,7 @@ def preload(kind: str) -> None:
             held_out=data_info.held_out,
             epochs=defaults.epochs,
             batch=defaults.batch,
-            learning_rate=defaults.learning_rate,
-            momentum=defaults.momentum,
-            seed=defaults.seed,
-            optimizer=OptimizerSettings(defaults.optimizer),
-            text=data_info.text,
+            task=TextTask(defaults.seed, rule, text) if text else TrainingTask(defaults.seed, rule),
         )
         registry.open_replica(spec).warm()
 
@@ -146,7 +145,9 @@ def open_job(
         check_micro_batch(replica, spec, memory.sums[0])
     cost = _calibrate(replica, memory.sums[0], spec, is_finite)
     memory.release_sums()
-    if request.initialise or spec.local is not None:  # a snapshot lacks the local optimizer's state
+    if (
+        request.initialise or spec.mode.local is not None
+    ):  # a snapshot lacks the local optimizer's state
         replica.initialize()
     digest = replica.digest() if request.initialise else NO_STATE
     emulated, run_queue = _emulate_machine(replica, spec, cost)
@@ -245,7 +246,7 @@ def _round_us(cost: JobCost, spec: JobSpec) -> int:
     if not cost.sample_ns:
         return 0
     lab_node = current_lab_node()
-    measured_ns = int(cost.duration_ns(min(spec.batch, spec.samples)) + cost.apply_ns)
+    measured_ns = int(cost.duration_ns(spec.round_samples) + cost.apply_ns)
     if lab_node is None:
         return measured_ns // 1_000
     common_ns = lab_node.conditions.round_ns(lab_node.node, job_hash(spec.id), measured_ns)

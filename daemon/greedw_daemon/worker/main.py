@@ -385,7 +385,7 @@ class JobRunner:
     def _apply(self, request: Apply) -> None:
         opened, state = self._require_share_computer().opened, self._require_state()
         self._restore(request.round_number, request.evaluation)
-        if opened.spec.local is not None:
+        if opened.spec.mode.local is not None:
             opened.memory.release_sums()  # the gradient buffers are idle until the next share ends
         started_ns = opened.run_queue.begin()
         state.begin_change()

@@ -20,6 +20,10 @@ import msgspec
 
 from greedw_daemon.system.system_calls import RECEIVE_CLOEXEC
 from greedw_daemon.worker.snapshot_files import open_snapshot
+from greedw_p2p.description.program_settings import ProgramFindings
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec, Text
+from greedw_p2p.description.text_settings import TextSettings
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.executor.reports import Applied as Applied
 from greedw_p2p.executor.reports import BucketReady as BucketReady
@@ -45,10 +49,7 @@ from greedw_p2p.executor.requests import ShareBlocks as ShareBlocks
 from greedw_p2p.executor.requests import TrainSegment as TrainSegment
 from greedw_p2p.ids import NO_STATE, ContentDigestField, Counter, StateDigestField
 from greedw_p2p.jobs.job import DataOptions
-from greedw_p2p.jobs.spec import JobSpec, JobState, Text
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
-from greedw_p2p.models.text_settings import TextSettings
-from greedw_p2p.programs.settings import ProgramFindings
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.layout import ElementKind
 from greedw_p2p.reduction.parts import Evaluation, FaultText

@@ -26,8 +26,8 @@ from greedw_daemon.worker.messages import (
     SpeculationReport,
 )
 from greedw_daemon.worker.share_computer import ComputedPrefix
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.replica import OverlappingReplica
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 OVERLAP_PERCENT_MAX: Final = 75
@@ -103,12 +103,14 @@ class OverlappedSteps:
 
     @property
     def _step_size(self) -> int:
-        return self._opened.spec.micro_batch_size
+        return self._opened.spec.unit_samples
 
 
 def _steps_max(spec: JobSpec, round_number: int, share: UnitRun) -> int:
     """Return this node's part of the overlapped steps of all nodes, in proportion to its share."""
-    assert spec.local is not None, "the job uses local SGD"
+    assert spec.mode.local is not None, "the job uses local SGD"
     start, stop = spec.batch_range(round_number)
-    steps = -(-spec.local.overlap_steps * spec.local.members * share.units // (stop - start))
-    return min(steps, share.units * OVERLAP_PERCENT_MAX // 100 // spec.micro_batch_size)
+    steps = -(
+        -spec.mode.local.overlap_steps * spec.mode.local.members * share.units // (stop - start)
+    )
+    return min(steps, share.units * OVERLAP_PERCENT_MAX // 100 // spec.unit_samples)

@@ -80,7 +80,7 @@ class ShareComputer:
         ranges, worked_ns = prefix.rest, prefix.worked_ns
         self._throttle.begin(request.allowed_percent)
         units, replica = sum(run.units for run in request.ranges), opened.replica
-        if opened.spec.local is not None and replica.accumulates and not request.extends:
+        if opened.spec.mode.local is not None and replica.accumulates and not request.extends:
             opened.memory.release_sum(request.own_vector)  # written only after the last step
         replica.begin_share(
             units, self._throttle.step_done, extends=request.extends or bool(partials)

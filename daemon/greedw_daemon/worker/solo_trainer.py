@@ -36,9 +36,9 @@ from greedw_daemon.worker.messages import (
     StageReached,
     TrainSegment,
 )
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, StateDigest
-from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.log.entry import EVALUATIONS_MAX
 from greedw_p2p.log.entry import SEGMENT_ROUNDS_MAX as ROUNDS_MAX
 from greedw_p2p.reduction.parts import Evaluation, HeldOutLoss, MetricSums

@@ -9,6 +9,9 @@ import numpy as np
 
 from greedw_p2p.data.images.mnist import DigitSet, load_digits
 from greedw_p2p.data.permutation import EpochOrders
+from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.built_in.training import (
     BatchT,
     Samples,
@@ -26,9 +29,7 @@ from greedw_p2p.jobs.job import (
     StateBytes,
     check_data,
 )
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN
 from greedw_p2p.jobs.model_labels import cache_labels
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.pixels import Bytes, Order, gather
 from greedw_p2p.kernels.softmax import Labels
@@ -68,12 +69,12 @@ def layout_of(spec: JobSpec) -> JobLayout:
     """Return the memory layout of the gradient, the parameters and the optimizer state."""
     architecture = _ARCHITECTURES[spec.kind]
     order = architecture.speculative_order if _can_speculate(spec) else ()
-    return training_layout(architecture.buckets, architecture.shapes, spec.optimizer, order)
+    return training_layout(architecture.buckets, architecture.shapes, spec.state_slots, order)
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     """Return the arrays of the model and of the optimizer state."""
-    return training_arrays(_ARCHITECTURES[spec.kind].shapes, spec.optimizer)
+    return training_arrays(_ARCHITECTURES[spec.kind].shapes, spec.state_slots)
 
 
 def open_data(kind: str, data_dir: str, options: DataOptions | None) -> DataSetInfo:
@@ -104,7 +105,7 @@ def open_job(spec: JobSpec) -> Job:
         layout_of(spec),
         model,
         ImageSamples(digits.train, digits.held_out, model.samples_max),
-        Optimizer(spec.optimizer, spec.momentum),
+        Optimizer(spec.rule.optimizer, spec.rule.momentum),
         EpochOrders(spec.seed, spec.samples),
     )
 
@@ -120,7 +121,7 @@ def _can_speculate(spec: JobSpec) -> bool:
     This requires float32 sums without clipping. Clipping needs the norm of the whole gradient, and
     exact sums cannot be applied bucket by bucket either.
     """
-    return spec.reduction is Reduction.FLOAT32 and spec.optimizer.clip_norm == 0
+    return spec.mode.reduction is Reduction.FLOAT32 and spec.clip_norm == 0
 
 
 def _data_set_info(digits: DigitSet) -> DataSetInfo:

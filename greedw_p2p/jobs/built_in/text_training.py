@@ -4,6 +4,9 @@ from dataclasses import replace
 
 from greedw_p2p.data.language.embeddings import dimension_of, read_embeddings, summarize_vectors
 from greedw_p2p.data.language.texts import TextSet, load_texts
+from greedw_p2p.description.kinds import DEFAULTS
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import DIMENSION, TextSettings, TextUse
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.built_in.texts import (
     SparseEmbeddingUpdate,
@@ -13,25 +16,22 @@ from greedw_p2p.jobs.built_in.texts import (
 )
 from greedw_p2p.jobs.built_in.training import TrainingJob, training_arrays, training_layout
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo, Job, JobLayout, StateArray, check_data
-from greedw_p2p.jobs.kinds import DEFAULTS
 from greedw_p2p.jobs.model_labels import cache_labels
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.text_cnn import TextCnn, buckets_of, shapes_of
-from greedw_p2p.models.text_settings import DIMENSION, TextSettings, TextUse
 from greedw_p2p.optim.optimizer import Optimizer
 
 
 def layout_of(spec: JobSpec) -> JobLayout:
     """Return the memory layout. The gradient holds only the embedding rows that a round uses."""
     sizes = sizes_of(spec.text)
-    layout = training_layout(buckets_of(sizes), shapes_of(sizes), spec.optimizer)
+    layout = training_layout(buckets_of(sizes), shapes_of(sizes), spec.state_slots)
     return replace(layout, applies_in_place=True)
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     """Return the arrays of the model and of the optimizer state."""
-    return training_arrays(shapes_of(sizes_of(spec.text)), spec.optimizer)
+    return training_arrays(shapes_of(sizes_of(spec.text)), spec.state_slots)
 
 
 def open_data(kind: str, data_dir: str, options: DataOptions | None) -> DataSetInfo:
@@ -79,7 +79,7 @@ def open_job(spec: JobSpec) -> Job:
         model,
         TextSamples(texts, touched, spec.seed, model.samples_max),
         SparseEmbeddingUpdate(
-            Optimizer(spec.optimizer, spec.momentum), model, sizes, touched.tokens
+            Optimizer(spec.rule.optimizer, spec.rule.momentum), model, sizes, touched.tokens
         ),
         touched.orders,
     )

@@ -14,8 +14,9 @@ import numpy as np
 
 from greedw_p2p.data.language.texts import Corpus, TextSet
 from greedw_p2p.data.permutation import EpochOrders
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import TextSettings
 from greedw_p2p.errors import JobError
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats, aligned_floats, padded
 from greedw_p2p.kernels.dropout import Keys, sample_keys
 from greedw_p2p.kernels.embedding import NO_INDEX, Indices
@@ -25,7 +26,6 @@ from greedw_p2p.kernels.texts import find_rows, max_distinct, pack
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
 from greedw_p2p.kernels.time_pooling import Spans
 from greedw_p2p.models.text_cnn import BORDER, TextCnn, Texts
-from greedw_p2p.models.text_settings import TextSettings
 from greedw_p2p.optim.optimizer import Optimizer, Step
 
 SCANNED_TOKENS_MAX: Final = 200_000_000

@@ -9,15 +9,15 @@ from numpy.typing import NDArray
 
 from greedw_p2p.data.images.mnist import CLASSES
 from greedw_p2p.data.language.texts import load_texts
+from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN, training_kinds
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.description.text_settings import TextSettings
 from greedw_p2p.errors import DataSetError, JobError
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN, training_kinds
 from greedw_p2p.jobs.model_labels import ModelLabels
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models import mnist_2nn, mnist_cnn
 from greedw_p2p.models.layout import Layout, Shapes
 from greedw_p2p.models.text_cnn import shapes_of
-from greedw_p2p.models.text_settings import TextSettings
 
 DIGIT_LABELS: Final = ModelLabels(tuple(map(str, range(CLASSES))))
 """The labels of every built-in image model."""

@@ -7,15 +7,15 @@ from typing import Final, Generic, Protocol, TypeVar
 import numpy as np
 
 from greedw_p2p.data.permutation import EpochOrders
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.job import Gradient, JobLayout, StateArray, StateBytes
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats, aligned_floats, padded
 from greedw_p2p.kernels.pixels import Order
 from greedw_p2p.kernels.softmax import Labels
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.models.model import Model, Score, no_wait
 from greedw_p2p.optim.optimizer import Step
-from greedw_p2p.optim.settings import OptimizerSettings
+from greedw_p2p.optim.schedule import learning_rate_of
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
 from greedw_p2p.reduction.parts import MetricSums
 
@@ -58,7 +58,7 @@ class Update(Protocol):
 def training_layout(
     buckets: tuple[int, ...],
     shapes: Shapes,
-    optimizer: OptimizerSettings,
+    slots: tuple[str, ...],
     order: tuple[int, ...] = (),
 ) -> JobLayout:
     """Return the memory layout of a model's gradient, parameters and optimizer state.
@@ -66,18 +66,18 @@ def training_layout(
     ``order`` is the order in which the buckets become final, if it differs from memory order.
     """
     parameters = sum(padded(math.prod(shape)) for _, shape in shapes)
-    state_bytes = (1 + len(optimizer.slots)) * parameters * ELEMENT_BYTES
+    state_bytes = (1 + len(slots)) * parameters * ELEMENT_BYTES
     return JobLayout(BucketLayout(buckets, order=order), state_bytes)
 
 
-def training_arrays(shapes: Shapes, optimizer: OptimizerSettings) -> tuple[StateArray, ...]:
+def training_arrays(shapes: Shapes, slots: tuple[str, ...]) -> tuple[StateArray, ...]:
     """Return the arrays of a training state, given the model's array names and shapes.
 
     Parameters keep the model's names. Optimizer arrays get a prefix such as ``velocity.``.
     """
     arrays: list[StateArray] = []
     offset = 0
-    for prefix in ("", *(f"{slot}." for slot in optimizer.slots)):
+    for prefix in ("", *(f"{slot}." for slot in slots)):
         for name, shape in shapes:
             arrays.append(StateArray(prefix + name, shape, offset))
             offset += padded(math.prod(shape)) * ELEMENT_BYTES
@@ -190,7 +190,7 @@ class TrainingJob(Generic[BatchT]):
 
     def _step_of(self, round_number: int) -> Step:
         """Return a round's optimizer step. In a resumed job, the earlier rounds count too."""
-        return Step(round_number + 1, self._spec.learning_rate_of(round_number))
+        return Step(round_number + 1, learning_rate_of(self._spec, round_number))
 
     def _rows_of(self, state: StateBytes) -> Floats:
         """View a state as rows: the parameters, then each optimizer vector."""

@@ -7,8 +7,14 @@ from functools import partial
 
 import msgspec
 
+from greedw_p2p.description.kinds import MICRO_BATCH
+from greedw_p2p.description.program_settings import (
+    LossKind,
+    Precision,
+    ProgramFindings,
+    ProgramOptions,
+)
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.jobs.kinds import MICRO_BATCH
 from greedw_p2p.jobs.programs.job_checks import program_info, sample_readers
 from greedw_p2p.jobs.programs.model_recipe import TRIAL_SAMPLES, ModelRecipe
 from greedw_p2p.programs import fingerprint
@@ -17,12 +23,6 @@ from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.observations import Inspection, LossCall, Observation, SplitAnalysis
 from greedw_p2p.programs.program import Batch, Program
-from greedw_p2p.programs.settings import (
-    LossKind,
-    Precision,
-    ProgramFindings,
-    ProgramOptions,
-)
 from greedw_p2p.programs.splitting import analyze_splitting
 
 BuildModel = Callable[[ModelRecipe], tuple[Program, ModelBackend]]

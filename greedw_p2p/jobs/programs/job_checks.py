@@ -4,18 +4,18 @@ import math
 from collections.abc import Callable, Iterator
 from functools import partial
 
+from greedw_p2p.description.program_settings import (
+    DIGEST_LAYOUT,
+    ProgramSettings,
+)
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.job import DataSetInfo
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs import fingerprint
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_backend import FROZEN_TOLERANCE, ModelBackend
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.settings import (
-    DIGEST_LAYOUT,
-    ProgramSettings,
-)
 from greedw_p2p.reduction.layout import ELEMENT_BYTES
 
 

@@ -4,14 +4,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from greedw_p2p.jobs.kinds import PROGRAM_DEFAULTS
-from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.settings import (
+from greedw_p2p.description.kinds import PROGRAM_DEFAULTS
+from greedw_p2p.description.program_settings import (
     Precision,
     ProgramFindings,
     ProgramSettings,
 )
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.programs.program import Program
 
 TRIAL_SAMPLES: Final = 2
 """Samples in a model's trial run. This is the minimum for batch normalization; large models need a

@@ -5,6 +5,7 @@ from typing import Final
 
 import numpy as np
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.job import (
     Gradient,
     JobLayout,
@@ -12,7 +13,6 @@ from greedw_p2p.jobs.job import (
 )
 from greedw_p2p.jobs.programs.program_update import ProgramUpdate
 from greedw_p2p.jobs.programs.runner import ProgramRunner, SampleBatch
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.flat_layout import FlatLayout
@@ -28,7 +28,7 @@ def layout_of(spec: JobSpec) -> JobLayout:
         spec.payload_bytes // ELEMENT_BYTES,
         _row_count(spec) * spec.payload_bytes,
     )
-    if spec.program is not None and spec.program.findings is not None and spec.local is None:
+    if spec.program is not None and spec.program.findings is not None and spec.mode.local is None:
         state_bytes += spec.program.findings.optimizer_state_bytes
     return JobLayout(BucketLayout((elements,)), state_bytes)
 
@@ -111,4 +111,4 @@ class NumpyProgramJob:
 
 
 def _row_count(spec: JobSpec) -> int:
-    return 1 + len(spec.optimizer.slots)
+    return 1 + len(spec.state_slots)

@@ -5,6 +5,8 @@ For these jobs, the spec's ``data_dir`` is the path of the program file on this 
 
 from typing import Final
 
+from greedw_p2p.description.program_settings import ProgramOptions
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.job import (
     DataOptions,
     DataSetInfo,
@@ -13,13 +15,11 @@ from greedw_p2p.jobs.job import (
 from greedw_p2p.jobs.programs.numpy_job import NumpyProgramJob as NumpyProgramJob
 from greedw_p2p.jobs.programs.numpy_job import layout_of as layout_of
 from greedw_p2p.jobs.programs.program_loader import ProgramLoader
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.flat_layout import PARAMETERS
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.numpy_backend import NumpyBackend
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.settings import ProgramOptions
 from greedw_p2p.reduction.layout import ELEMENT_BYTES
 
 _inspected: Final[list[ProgramLoader]] = []
@@ -28,7 +28,7 @@ _inspected: Final[list[ProgramLoader]] = []
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     """Return the flat vectors. The job's ``ModelFile`` names the arrays within them."""
     elements = spec.payload_bytes // ELEMENT_BYTES
-    names = (PARAMETERS, *spec.optimizer.slots)
+    names = (PARAMETERS, *spec.state_slots)
     return tuple(
         StateArray(name, (elements,), row * spec.payload_bytes) for row, name in enumerate(names)
     )

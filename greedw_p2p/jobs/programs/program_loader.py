@@ -4,12 +4,16 @@ import gc
 import os
 from typing import Any, Final
 
+from greedw_p2p.description.program_settings import (
+    ProgramOptions,
+    ProgramSettings,
+)
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.jobs.programs.inspection import find_working_recipe, inspect_program
 from greedw_p2p.jobs.programs.job_checks import check_data, check_model, program_info
 from greedw_p2p.jobs.programs.model_recipe import ModelRecipe, trial_samples
 from greedw_p2p.jobs.programs.stored_model import save_model_file
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.errors import (
     ProgramError,
     explain_device_assertion,
@@ -19,10 +23,6 @@ from greedw_p2p.programs.loading import load
 from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.settings import (
-    ProgramOptions,
-    ProgramSettings,
-)
 from greedw_p2p.programs.type_guards import is_mapping
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_p2p.jobs.kinds import MICRO_BATCH
+from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.jobs.programs.trained import TrainedProgram
 from greedw_p2p.programs.batches import stack_samples, to_device
 from greedw_p2p.programs.errors import ProgramError
@@ -61,7 +61,7 @@ def predict(job: TrainedProgram, files: Sequence[str], path: str = "") -> Iterat
         raise job.data_error
     job.warn_if_data_differs(program)
     trained = _load_model(job, program)
-    size = spec.micro_batch_size if spec.local is None else spec.local.micro_batch_size
+    size = spec.mode.micro_batch_size
     size = MICRO_BATCH if spec.is_size_free else size
     predictor = _choose_predictor(program, trained.model)
     for samples, split in _samples(program, files):

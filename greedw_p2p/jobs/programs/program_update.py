@@ -5,11 +5,12 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.description.optimizer_settings import ADAPTIVE, OptimizerSettings
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, aligned_floats
 from greedw_p2p.optim.optimizer import Optimizer, Step, clip_factor
-from greedw_p2p.optim.settings import ADAPTIVE, OptimizerSettings
+from greedw_p2p.optim.schedule import learning_rate_of
 from greedw_p2p.programs.flat_layout import ArrayLocation, FlatLayout, GroupSettings
 
 
@@ -26,11 +27,11 @@ class ProgramUpdate:
             location.settings for location in flat.locations if location.settings is not None
         }
         self._optimizers: Final = {kind: _optimizer(spec, kind) for kind in distinct_settings}
-        self.rows: Final = 1 + len(spec.optimizer.slots)
+        self.rows: Final = 1 + len(spec.state_slots)
         """Number of vectors in a state."""
 
         has_findings = spec.program is not None and spec.program.findings is not None
-        self._counts_steps: Final = has_findings and spec.optimizer.kind in ADAPTIVE
+        self._counts_steps: Final = has_findings and spec.rule.optimizer.kind in ADAPTIVE
         """Whether steps are counted per array. Adam's bias correction uses each array's own step
         count, which may be lower than the number of rounds.
 
@@ -46,8 +47,8 @@ class ProgramUpdate:
 
     def apply(self, state: Floats, result: Gradient, new_state: Floats, round_number: int) -> None:
         """Write the state after a round. ``result`` has the mean gradients."""
-        gradient = self._clipped(result) if self._spec.optimizer.clip_norm else result
-        rate = self._spec.learning_rate_of(round_number)
+        gradient = self._clipped(result) if self._spec.clip_norm else result
+        rate = learning_rate_of(self._spec, round_number)
 
         def group_key(location: ArrayLocation) -> tuple[GroupSettings, int]:
             steps = int(state[1, location.stop]) if self._counts_steps else round_number
@@ -71,18 +72,18 @@ class ProgramUpdate:
         gradient = result.copy()
         for metadata in self._flat.metadata_indices:
             gradient[metadata] = 0
-        gradient *= clip_factor(gradient, self._spec.optimizer.clip_norm)
+        gradient *= clip_factor(gradient, self._spec.clip_norm)
         return gradient
 
 
 def _optimizer(spec: JobSpec, group: GroupSettings) -> Optimizer:
-    return Optimizer(group_settings(spec, group), spec.momentum)
+    return Optimizer(group_settings(spec, group), spec.rule.momentum)
 
 
 def group_settings(spec: JobSpec, group: GroupSettings) -> OptimizerSettings:
     """Return a parameter group's optimizer settings. Clipping covers all groups together."""
-    decay = spec.optimizer.weight_decay if group.weight_decay is None else group.weight_decay
-    return msgspec.structs.replace(spec.optimizer, clip_norm=0.0, weight_decay=decay)
+    decay = spec.rule.optimizer.weight_decay if group.weight_decay is None else group.weight_decay
+    return msgspec.structs.replace(spec.rule.optimizer, clip_norm=0.0, weight_decay=decay)
 
 
 def group_rate(spec: JobSpec, group: GroupSettings, rate: float) -> float:
@@ -90,4 +91,4 @@ def group_rate(spec: JobSpec, group: GroupSettings, rate: float) -> float:
     if group.learning_rate is None:
         return rate
     factor = 1.0 if spec.program is None else spec.program.group_rate_factor
-    return rate * (factor * group.learning_rate / spec.learning_rate)
+    return rate * (factor * group.learning_rate / spec.rule.learning_rate)

@@ -14,10 +14,11 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from greedw_p2p.data.permutation import EpochOrders
-from greedw_p2p.jobs.kinds import MICRO_BATCH
+from greedw_p2p.description.kinds import MICRO_BATCH
+from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.programs.model_recipe import TRIAL_SAMPLES, ModelRecipe
 from greedw_p2p.jobs.programs.share_tracker import ShareTracker
-from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobSpec
 from greedw_p2p.programs.errors import ProgramError, UnsupportedError, is_out_of_memory
 from greedw_p2p.programs.model_backend import BatchScore, ModelBackend
 from greedw_p2p.programs.program import Batch, Program, format_samples
@@ -63,7 +64,7 @@ class ProgramRunner:
         """The largest micro-batch on this machine."""
         if self._spec.is_size_free:
             return min(self._size_limit, self._backend.host.micro_batch_max)
-        return self._spec.micro_batch_size
+        return self._spec.unit_samples
 
     def warm(self) -> None:
         """Run trials on short micro-batches and on held-out samples.
@@ -74,13 +75,13 @@ class ProgramRunner:
         spec = self._spec
         for number in sorted({0, spec.rounds_per_epoch - 1}):
             start, stop = spec.batch_range(number)
-            if not spec.is_size_free and (size := (stop - start) % spec.micro_batch_size):
+            if not spec.is_size_free and (size := (stop - start) % spec.unit_samples):
                 self._try_short_batch(MicroBatch(0, stop - size, stop))
         if spec.held_out:
             size = min(
                 max(
                     TRIAL_SAMPLES,
-                    min(ModelRecipe.from_spec(spec).first_batch_size, spec.micro_batch_size),
+                    min(ModelRecipe.from_spec(spec).first_batch_size, spec.unit_samples),
                 ),
                 spec.held_out,
             )
@@ -128,9 +129,7 @@ class ProgramRunner:
             except ProgramError as error:
                 context = format_samples(self._sample_indices(micro_batch))
                 raise ProgramError(f"{context}: {error}", hint=error.hint) from error
-            self._has_fit_in_memory |= (
-                self._spec.is_size_free or count == self._spec.micro_batch_size
-            )
+            self._has_fit_in_memory |= self._spec.is_size_free or count == self._spec.unit_samples
         return results
 
     def read_aside(self, round_number: int, positions: range) -> Iterator[SampleBatch]:
@@ -262,7 +261,7 @@ class ProgramRunner:
         if isinstance(fault, UnsupportedError):
             raise ProgramError(f"round {round_number + 1}: {fault}. {fault.hint}") from fault
         if not self._has_fit_in_memory and is_out_of_memory(fault):
-            context = f"{self._spec.micro_batch_size} samples at a time do not fit in memory"
+            context = f"{self._spec.unit_samples} samples at a time do not fit in memory"
             hint = "try a smaller --micro-batch"
             if self._spec.is_size_free:
                 context, hint = "a single sample does not fit in memory", "use a smaller model"

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
-from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.programs.reading import MicroBatch
 
 _ROUNDS_AHEAD_MAX: Final = 64

@@ -8,13 +8,13 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.description.program_settings import MODELS_DIRECTORY
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import MalformedMessageError
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.settings import MODELS_DIRECTORY
 from greedw_p2p.record import pack, unpack
 
 _CHECKSUM_BYTES: Final = 4

@@ -10,13 +10,14 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
+from greedw_p2p.description.program_settings import DIGEST_LAYOUT
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.programs.job_checks import check_data
 from greedw_p2p.jobs.programs.model_recipe import ModelRecipe, trial_samples
 from greedw_p2p.jobs.programs.program_loader import ProgramLoader
 from greedw_p2p.jobs.programs.stored_model import model_file_of, model_file_path, read_model_file
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.launch import LaunchSettings
@@ -25,7 +26,6 @@ from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.numpy_backend import numpy_model_file, trained_arrays
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.settings import DIGEST_LAYOUT
 from greedw_p2p.programs.type_guards import is_mapping
 
 
@@ -61,7 +61,7 @@ class TrainedProgram:
         """
         self.spec: Final = spec
         self.host: Final = host or ProgramHost()
-        self.rows: Final = state.view(np.float32).reshape(1 + len(spec.optimizer.slots), -1)
+        self.rows: Final = state.view(np.float32).reshape(1 + len(spec.state_slots), -1)
         self.rounds: Final = rounds
         self.data_error: DataSetError | None = None
         """The error that ``data()`` raised when the ``program`` method called it, if any."""

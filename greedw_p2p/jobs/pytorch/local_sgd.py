@@ -17,16 +17,17 @@ from typing import Final
 import numpy as np
 import xxhash
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.pytorch.optimizers import OwnOptimizer, StepPosition
 from greedw_p2p.jobs.pytorch.replica import FloatSums
 from greedw_p2p.jobs.pytorch.trainer import Trainer
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.jobs.wrappers.local_sgd import Trajectory, inner_round
 from greedw_p2p.kernels import finite
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX
+from greedw_p2p.optim.schedule import peak_rate
 from greedw_p2p.programs.errors import explain_device_assertion
 from greedw_p2p.programs.flat_layout import PARAMETERS
 from greedw_p2p.programs.pytorch.tensors import torch
@@ -150,7 +151,7 @@ class LocalSgdTorchReplica:
         ready: Callable[[int], None],
     ) -> MetricSums:
         """Extend the trajectory, and write its weighted parameter delta after the last piece."""
-        trajectory, size = self._trajectory, self._spec.micro_batch_size
+        trajectory, size = self._trajectory, self._spec.batch
         assert trajectory is not None, "a share has begun"
         total = MetricSums(0, 0.0, 0)
         for first in range(start, start + count, size):
@@ -212,7 +213,7 @@ class LocalSgdTorchReplica:
 
         If the program allows no skipping, the loss is NaN, which fails the job.
         """
-        rate = self._spec.learning_rate * trajectory.step_factor(round_number)
+        rate = peak_rate(self._spec) * trajectory.step_factor(round_number)
         job_step = trajectory.job_step(round_number)
         if self._overlap is not None:  # a snapshot needs the schedulers at the end of its round
             job_step = self._spec.steps_before(round_number)

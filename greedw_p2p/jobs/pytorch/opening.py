@@ -1,10 +1,11 @@
 """Creation of the replica for a PyTorch program's job."""
 
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.pytorch.local_sgd import LocalSgdTorchReplica
 from greedw_p2p.jobs.pytorch.replica import ExactTorchReplica, TorchReplica
 from greedw_p2p.jobs.pytorch.trainer import Trainer
 from greedw_p2p.jobs.replica import Replica
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.torch_backend import TorchBackend
@@ -16,6 +17,8 @@ def torch_replica(
     """Return a job's replica. In the spec ``inner``, each round is one optimizer step."""
     assert isinstance(backend, TorchBackend), "the model is not a dict of numpy arrays"
     trainer = Trainer(inner, program, backend, spec.optimizer_steps)
-    if spec.local is not None:
+    if spec.mode.local is not None:
         return LocalSgdTorchReplica(spec, trainer)
-    return (ExactTorchReplica if spec.reduction is Reduction.EXACT else TorchReplica)(spec, trainer)
+    return (ExactTorchReplica if spec.mode.reduction is Reduction.EXACT else TorchReplica)(
+        spec, trainer
+    )

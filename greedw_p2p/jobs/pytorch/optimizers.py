@@ -8,11 +8,11 @@ import msgspec
 import numpy as np
 import xxhash
 
+from greedw_p2p.description.optimizer_settings import ADAPTIVE
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.programs.program_update import group_rate, group_settings
 from greedw_p2p.jobs.pytorch.tensor_updates import TensorUpdate, clip_factor
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.optim.optimizer import Step
-from greedw_p2p.optim.settings import ADAPTIVE
 from greedw_p2p.programs.flat_layout import GroupSettings
 from greedw_p2p.programs.pytorch.model_state import ModelState
 from greedw_p2p.programs.pytorch.program_optimizer import ProgramOptimizer
@@ -96,7 +96,7 @@ class OwnOptimizer:
     modifies_gradients = True
 
     def __init__(self, spec: JobSpec, backend: TorchBackend, steps: int) -> None:
-        self._backend, self._clip_norm = backend, spec.optimizer.clip_norm
+        self._backend, self._clip_norm = backend, spec.clip_norm
         self._parts: Final[ProgramOptimizer] = backend.program_optimizer(steps, spec.seed)
         program = None if spec.program is None else spec.program.digest
         self.job_identity: Final = msgspec.msgpack.encode((program, spec.seed, spec.batch, steps))
@@ -134,7 +134,7 @@ class BuiltInOptimizer:
 
     def __init__(self, spec: JobSpec, state: ModelState, *, counts_steps: bool) -> None:
         self._spec, self._state = spec, state
-        self._counts_steps = counts_steps and spec.optimizer.kind in ADAPTIVE
+        self._counts_steps = counts_steps and spec.rule.optimizer.kind in ADAPTIVE
         self._moments: list[Tensor] = []
         """One vector per ``OptimizerSettings.slots``; empty before the first step."""
 
@@ -144,7 +144,7 @@ class BuiltInOptimizer:
     @property
     def identity(self) -> bytes:
         """The kind of the optimizer and its step counts."""
-        return msgspec.msgpack.encode((self._spec.optimizer.kind, self._step_counts))
+        return msgspec.msgpack.encode((self._spec.rule.optimizer.kind, self._step_counts))
 
     def arithmetic(self) -> int:
         """Return 0 if this device rounds as the kernels do, and otherwise a hash of its result."""
@@ -167,8 +167,8 @@ class BuiltInOptimizer:
         """Update the parameters that have a gradient. The others do not decay either."""
         spec, state = self._spec, self._state
         flat = [None if gradient is None else gradient.reshape(-1) for gradient in gradients]
-        scale = clip_factor(flat, spec.optimizer.clip_norm)
-        self._moments = self._moments or [self._zeros() for _ in spec.optimizer.slots]
+        scale = clip_factor(flat, spec.clip_norm)
+        self._moments = self._moments or [self._zeros() for _ in spec.state_slots]
         updates: dict[tuple[GroupSettings, int], TensorUpdate] = {}
         for number, (location, gradient) in enumerate(zip(state.locations, flat, strict=True)):
             if gradient is None or location.settings is None:
@@ -177,7 +177,7 @@ class BuiltInOptimizer:
             if (key := (location.settings, earlier)) not in updates:
                 step = Step(earlier + 1, group_rate(spec, location.settings, position.rate))
                 settings = group_settings(spec, location.settings)
-                updates[key] = TensorUpdate(settings, spec.momentum, step, scale)
+                updates[key] = TensorUpdate(settings, spec.rule.momentum, step, scale)
             moments = [vector[location.start : location.stop] for vector in self._moments]
             updates[key].apply(state.values(number), gradient, moments)
             self._step_counts[number] += self._counts_steps
@@ -190,13 +190,13 @@ class BuiltInOptimizer:
         if self._counts_steps:
             counts = torch.tensor(self._step_counts, dtype=torch.float32)
             self._moments[0][self._count_indices()] = counts.to(self._state.device)
-        pairs = zip(self._spec.optimizer.slots, self._moments, strict=True)
+        pairs = zip(self._spec.state_slots, self._moments, strict=True)
         return SnapshotContent([array_of(name, vector) for name, vector in pairs])
 
     def load(self, snapshot: Snapshot, on_piece: OnPiece) -> None:
         """Replace the moments with a snapshot's; raises CheckpointError."""
         self.clear()
-        names = self._spec.optimizer.slots
+        names = self._spec.state_slots
         if not any(name in snapshot.arrays for name in names):
             return
         for name in names:
@@ -221,10 +221,10 @@ class BuiltInOptimizer:
             return place(rng.integers(-(2**23), 2**23, _TRIAL_ELEMENTS) * 2.0**-23)
 
         parameters = draw()
-        moments = [torch.zeros_like(parameters) for _ in spec.optimizer.slots]
+        moments = [torch.zeros_like(parameters) for _ in spec.state_slots]
         for number in range(1, _TRIAL_STEPS + 1):
             gradient = draw()
-            scale = clip_factor([gradient], 1.0 if spec.optimizer.clip_norm else 0.0)
-            update = TensorUpdate(spec.optimizer, spec.momentum, Step(number, 0.1), scale)
+            scale = clip_factor([gradient], 1.0 if spec.clip_norm else 0.0)
+            update = TensorUpdate(spec.rule.optimizer, spec.rule.momentum, Step(number, 0.1), scale)
             update.apply(parameters, gradient, moments)
         return bytes(parameters.cpu().numpy())

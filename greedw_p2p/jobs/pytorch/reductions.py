@@ -9,9 +9,9 @@ from typing import Final
 
 import numpy as np
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.pytorch.tensor_updates import divide, widest_float
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.jobs.wrappers.exact_sums import RANGE, fraction_bits, mean_divisor
 from greedw_p2p.kernels import fixed_point
 from greedw_p2p.kernels.arrays import Floats

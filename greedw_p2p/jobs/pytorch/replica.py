@@ -12,6 +12,8 @@ from typing import Final
 import msgspec
 import xxhash
 
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.job import Gradient, JobLayout
@@ -19,10 +21,10 @@ from greedw_p2p.jobs.programs.numpy_job import layout_of
 from greedw_p2p.jobs.pytorch.optimizers import StepPosition
 from greedw_p2p.jobs.pytorch.reductions import FixedPointSink, VectorSink
 from greedw_p2p.jobs.pytorch.trainer import Trainer
-from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.jobs.wrappers import exact_sums
 from greedw_p2p.jobs.wrappers.quantized_sums import Quantizer
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.optim.schedule import learning_rate_of
 from greedw_p2p.programs.errors import explain_device_assertion
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.pytorch.devices import request_determinism
@@ -38,7 +40,7 @@ class FloatSums:
     def __init__(self, spec: JobSpec, flat: FlatLayout) -> None:
         self.layout = JobLayout(BucketLayout(flat.buckets), layout_of(spec).state_bytes)
         self._quantizer = None
-        if spec.reduction is Reduction.INT8:
+        if spec.mode.reduction is Reduction.INT8:
             self._quantizer = Quantizer(self.layout, flat.non_gradient_indices)
             self.layout = self._quantizer.layout
 
@@ -152,7 +154,7 @@ class TorchReplica:
         self._rounds_done = round_number + 1
 
     def _position(self, round_number: int) -> StepPosition:
-        return StepPosition(round_number, self._spec.learning_rate_of(round_number))
+        return StepPosition(round_number, learning_rate_of(self._spec, round_number))
 
     def _buckets_of(self, mean: Floats) -> Iterator[Tensor]:
         yield from torch.from_numpy(mean).split(self._state.flat.buckets)

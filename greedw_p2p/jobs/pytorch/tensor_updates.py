@@ -12,13 +12,13 @@ from typing import Final
 
 import numpy as np
 
+from greedw_p2p.description.optimizer_settings import ADAPTIVE, OptimizerKind, OptimizerSettings
 from greedw_p2p.kernels.adam import AdamFactors
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats
 from greedw_p2p.kernels.in_place_updates import adam_in_place, sgd_in_place, sgd_momentum_in_place
 from greedw_p2p.kernels.norm import square_sum
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
 from greedw_p2p.optim.optimizer import Step, adam_factors
-from greedw_p2p.optim.settings import ADAPTIVE, OptimizerKind, OptimizerSettings
 from greedw_p2p.programs.pytorch.tensors import Tensor, torch
 from greedw_p2p.reduction.layout import ELEMENT_BYTES
 

@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.programs.runner import ProgramRunner, SampleBatch
 from greedw_p2p.jobs.pytorch.optimizers import StepPosition, optimizer_of
 from greedw_p2p.jobs.pytorch.reductions import split_result
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.jobs.wrappers.noise_probe import noise_between, probe_stride
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.errors import ProgramError, UnsupportedError, is_out_of_memory

@@ -19,9 +19,9 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels import fixed_point
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
@@ -55,7 +55,7 @@ def exact_layout(layout: JobLayout) -> JobLayout:
 
 def fraction_bits(spec: JobSpec) -> int:
     """Return b: gradients are summed in multiples of 2^-b."""
-    count = _count_micro_batches(spec, min(spec.batch, spec.samples))
+    count = _count_micro_batches(spec, spec.round_samples)
     return SUM_BITS - RANGE_BITS - (count - 1).bit_length()
 
 
@@ -111,7 +111,7 @@ class ExactJob:
             for bucket in self._layout.gradient.send_order:
                 ready(bucket)
             return MetricSums(0, 0.0, 0)
-        assert (start - self._spec.batch_range(round_number)[0]) % self._spec.micro_batch_size == 0
+        assert (start - self._spec.batch_range(round_number)[0]) % self._spec.unit_samples == 0
         partials: list[MetricSums] = []
         overflowed: list[int] = []
         for first, size in micro_batches(self._spec, start, count):
@@ -141,7 +141,7 @@ class ExactJob:
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> MetricSums:
         """Evaluate held-out samples, also in micro-batches."""
-        assert start % self._spec.micro_batch_size == 0
+        assert start % self._spec.unit_samples == 0
         batches = micro_batches(self._spec, start, count)
         partials = [self._job.evaluate(state, first, size) for first, size in batches]
         return sum_metrics(self._spec, partials, self._spec.held_out)
@@ -178,7 +178,7 @@ class ExactJob:
 
 def micro_batches(spec: JobSpec, start: int, count: int) -> list[tuple[int, int]]:
     """Return the start and size of each micro-batch. The last one may be smaller."""
-    stop, size = start + count, spec.micro_batch_size
+    stop, size = start + count, spec.unit_samples
     return [(first, min(size, stop - first)) for first in range(start, stop, size)]
 
 
@@ -238,7 +238,7 @@ def sum_metrics(spec: JobSpec, partials: list[MetricSums], samples: int) -> Metr
 
 
 def _count_micro_batches(spec: JobSpec, samples: int) -> int:
-    return -(-samples // spec.micro_batch_size)
+    return -(-samples // spec.unit_samples)
 
 
 def _round_loss(loss: float, limit: float) -> float:

@@ -1,7 +1,7 @@
 """Local SGD for any training job: nodes take many optimizer steps between all-reduces.
 
 Each node starts a round at the agreed parameters and takes one optimizer step per
-``JobSpec.micro_batch_size`` samples of its share. These steps form its *trajectory*. In place of
+``JobSpec.batch`` samples of its share. These steps form its *trajectory*. In place of
 gradients, nodes all-reduce their parameter deltas (agreed minus local parameters), weighted by
 sample count. Every node subtracts the weighted mean, which averages the nodes' parameters.
 
@@ -35,14 +35,15 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.optimizer_settings import ADAPTIVE, OptimizerKind, ScheduleSettings
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
-from greedw_p2p.jobs.spec import JobSpec, LocalSgdSettings, Reduction
 from greedw_p2p.jobs.wrappers.noise_probe import is_probed_round, noise_between, probe_stride
 from greedw_p2p.kernels import finite
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.models.model import no_wait
 from greedw_p2p.optim.schedule import rate_factor
-from greedw_p2p.optim.settings import ADAPTIVE, OptimizerKind, ScheduleSettings
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
 from greedw_p2p.reduction.parts import MetricSums
 
@@ -54,35 +55,34 @@ def inner_spec(spec: JobSpec) -> JobSpec:
     constant. AdamW's weight decay is divided by the step scale, so that scaled steps decay the
     parameters no more than unscaled ones.
     """
-    local = spec.local
-    assert local is not None, "the job does not use local SGD"
-    optimizer = local.optimizer
-    if optimizer.kind is OptimizerKind.ADAMW:
-        decay = optimizer.weight_decay / _step_scale_of(local)
-        optimizer = msgspec.structs.replace(optimizer, weight_decay=decay)
-    return msgspec.structs.replace(
-        spec,
-        batch=min(spec.micro_batch_size, spec.samples),
-        micro_batch_size=local.micro_batch_size,
-        optimizer=optimizer,
-        momentum=local.momentum,
-        schedule=ScheduleSettings(),
-        reduction=Reduction.FLOAT32,
-        first_round=0,
-        local=None,
+    steps = spec.steps and spec.optimizer_steps
+    inner = msgspec.structs.replace(spec, first_round=0, steps=steps).with_mode(
+        local=None, intervals=None, reduction=Reduction.FLOAT32
     )
+    if not spec.has_rule:
+        return inner
+    optimizer = spec.rule.optimizer
+    if optimizer.kind is OptimizerKind.ADAMW:
+        decay = optimizer.weight_decay / _step_scale_of(spec)
+        optimizer = msgspec.structs.replace(optimizer, weight_decay=decay)
+    rule = msgspec.structs.replace(spec.rule, optimizer=optimizer, schedule=ScheduleSettings())
+    return inner.with_task(updates=rule)
 
 
-def _step_scale_of(local: LocalSgdSettings) -> float:
+def _step_scale_of(spec: JobSpec) -> float:
     """Return the factor by which a local step is scaled relative to a single-node step."""
-    is_scaled = local.optimizer.kind in ADAPTIVE or local.scales_own_optimizer
+    local = spec.mode.local
+    assert local is not None, "the job does not use local SGD"
+    is_scaled = (
+        spec.rule.optimizer.kind in ADAPTIVE if spec.has_rule else local.scales_own_optimizer
+    )
     return math.sqrt(local.members) if is_scaled else 1.0
 
 
 def inner_round(spec: JobSpec, round_number: int, position: int) -> int:
     """Return the round of the inner job that starts at a position of a round's epoch."""
-    per_epoch = -(-spec.samples // spec.micro_batch_size)
-    return spec.epoch_of(round_number) * per_epoch + position // spec.micro_batch_size
+    per_epoch = -(-spec.samples // spec.batch)
+    return spec.epoch_of(round_number) * per_epoch + position // spec.batch
 
 
 @dataclass(slots=True)
@@ -96,7 +96,7 @@ class Trajectory:
     def step_factor(self, round_number: int) -> float:
         """Return the multiplier of the next step's learning rate (rules 4 and 6)."""
         spec, (step, steps) = self.spec, self._progress
-        assert spec.local is not None, "the job does not use local SGD"
+        assert spec.mode.local is not None, "the job does not use local SGD"
         by_steps = msgspec.structs.replace(
             spec.schedule,
             warmup_rounds=spec.schedule.warmup_rounds * steps,
@@ -104,8 +104,8 @@ class Trajectory:
         )
         factor = rate_factor(by_steps, round_number * steps + step, spec.rounds * steps)
         is_alone = self.samples >= spec.samples_between(round_number, round_number + 1)
-        is_fallen_back = is_alone and spec.local.fallback_noise > 0
-        return factor if is_fallen_back else _step_scale_of(spec.local) * factor
+        is_fallen_back = is_alone and spec.mode.local.fallback_noise > 0
+        return factor if is_fallen_back else _step_scale_of(spec) * factor
 
     def job_step(self, round_number: int) -> int:
         """Estimate the total steps of all nodes, assuming that all are equally far in a round."""
@@ -118,15 +118,15 @@ class Trajectory:
         The probe is in the middle of the trajectory, because the averaged parameters at its start
         are not typical of its steps.
         """
-        size, steps = self.spec.micro_batch_size, self._progress[1]
+        size, steps = self.spec.batch, self._progress[1]
         is_due = is_probed_round(round_number, steps) and self.samples_done // size == steps // 2
         return is_due and first + 2 * size <= self.spec.samples
 
     @property
     def _progress(self) -> tuple[int, int]:
         """The number of the next step in the share, and the expected number of steps."""
-        steps = max(-(-self.samples // self.spec.micro_batch_size), 1)
-        return min(self.samples_done // self.spec.micro_batch_size, steps - 1), steps
+        steps = max(-(-self.samples // self.spec.batch), 1)
+        return min(self.samples_done // self.spec.batch, steps - 1), steps
 
 
 class LocalSgdJob:
@@ -138,7 +138,7 @@ class LocalSgdJob:
 
     def __init__(self, spec: JobSpec, job: Job) -> None:
         """Wrap the inner single-node job, whose data and model are already loaded."""
-        assert spec.local is not None, "the job does not use local SGD"
+        assert spec.mode.local is not None, "the job does not use local SGD"
         self._spec = spec
         self.inner: Final = job
         self._inner_rounds = inner_spec(spec).rounds
@@ -200,8 +200,8 @@ class LocalSgdJob:
         np.subtract(self._local_state[0], agreed, out=gradient)
         gradient *= np.float32(trajectory.samples_done)
         total = MetricSums(0, 0.0, 0)
-        for first in range(start, start + count, self._spec.micro_batch_size):
-            size = min(self._spec.micro_batch_size, start + count - first)
+        for first in range(start, start + count, self._spec.batch):
+            size = min(self._spec.batch, start + count - first)
             total = total.plus(self._take_step(round_number, first, size))
             trajectory.samples_done += size
             self._step_done()

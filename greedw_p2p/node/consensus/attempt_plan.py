@@ -1,9 +1,9 @@
 """An attempt's sample range and plan, and validation of the entry that it produces."""
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_CONTENT, MemberId, NodeId
-from greedw_p2p.jobs.registry import layout_of
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
@@ -50,7 +50,7 @@ def next_samples(
 def plan_attempt(view: View, job: JobState, start: Start) -> Plan:
     """Return the plan that every participant derives from a ``Start``."""
     first, stop = units_of(start.kind, job)
-    nbytes = layout_of(job.spec).gradient.nbytes if start.kind is EntryKind.ROUND else 0
+    nbytes = job.spec.gradient_bytes if start.kind is EntryKind.ROUND else 0
     return make_plan(
         view,
         nodes_of(start.participants),
@@ -120,11 +120,8 @@ def validation_error(entry: Entry, config: Config, job: JobState | None) -> str:
             entry.contributions, units
         ),
         (
-            f"its contributions are not aligned to micro-batches of {job.spec.micro_batch_size} "
-            "samples"
-        ): any(
-            part.start % job.spec.micro_batch_size for part in entry.contributions if part.units
-        ),
+            f"its contributions are not aligned to micro-batches of {job.spec.unit_samples} samples"
+        ): any(part.start % job.spec.unit_samples for part in entry.contributions if part.units),
         f"it counts {entry.outcome.samples} samples instead of {units}": entry.outcome.samples
         != units,
         "its evaluations do not match the schedule": not has_expected_evaluations,

@@ -10,9 +10,8 @@ Rules:
    names the peer at the other end of the failed edge, or itself.
 """
 
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import MemberId
-from greedw_p2p.jobs.registry import layout_of
-from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.consensus.attempt_plan import (
@@ -111,7 +110,7 @@ class Attempts:
         steals = steals and not job.local_progress.is_fallen_back
         min_duration_us = 0
         if attempt.kind is EntryKind.SEGMENT:
-            state_bytes = layout_of(job.spec).state_bytes
+            state_bytes = job.spec.state_bytes
             min_duration_us = segment_us(ledger.view, ledger.config, me, state_bytes)
         context.out.emit(
             BeginAttempt(

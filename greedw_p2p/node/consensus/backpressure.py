@@ -15,8 +15,9 @@ the participants of the round, or the solo trainer and its followers. Rules:
 from functools import lru_cache
 from typing import Final
 
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, MemberId, NodeId
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import SEGMENT_ROUNDS_MAX
 from greedw_p2p.node.context import Context

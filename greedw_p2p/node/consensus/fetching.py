@@ -1,7 +1,7 @@
 """Fetching an entry's result from a peer that has it (a holder), if no all-reduce delivers it."""
 
+from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.ids import NodeId
-from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.node.context import Context

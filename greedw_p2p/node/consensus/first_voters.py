@@ -12,7 +12,6 @@ Rules:
 """
 
 from greedw_p2p.ids import Ballot, EntryIndex, MemberId
-from greedw_p2p.jobs.registry import layout_of
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.consensus.participants import ParticipantSelection
 from greedw_p2p.node.context import Context
@@ -41,7 +40,7 @@ class FirstVoters:
         if entry.proposer.holder != me:
             return all_members  # recovered from a promise, so it may already be chosen
         if self._limited_proposal is None or self._limited_proposal[:2] != (entry.index, ballot):
-            state_bytes = layout_of(job.spec).state_bytes
+            state_bytes = job.spec.state_bytes
             until_us = context.now_us + replication_us(ledger.view, ledger.config, me, state_bytes)
             self._limited_proposal = entry.index, ballot, until_us
         if context.now_us >= self._limited_proposal[2]:

@@ -19,13 +19,13 @@ requests a hold in its heartbeats (``StateCatchUp``). Rules:
 from dataclasses import dataclass
 from typing import Final
 
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, MemberId, NodeId
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.limits import MIB, TICK_US
 from greedw_p2p.links.cell import CODE_UNKNOWN
 from greedw_p2p.links.scale import cost_ns_per_mib
 from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.membership.heartbeat import Heartbeat
 from greedw_p2p.node.context import Context
 from greedw_p2p.plan.costs.snapshots import slow_disk_us, slow_link_us
@@ -50,7 +50,7 @@ EXPLAINED_AFTER_US: Final = 2_000_000
 
 def hold_limit_us(spec: JobSpec) -> int:
     """Return the maximum time for which a job waits for one node."""
-    return max(LIMIT_US_MIN, slow_link_us(state_bytes_of(spec)))
+    return max(LIMIT_US_MIN, slow_link_us(spec.state_bytes))
 
 
 @dataclass(slots=True)
@@ -183,7 +183,7 @@ class Holds:
             return now_us >= budget.cooldown_until_us
         if (
             budget.waited_us >= limit_us
-            or budget.stalled_us >= STALL_US + slow_disk_us(state_bytes_of(spec))
+            or budget.stalled_us >= STALL_US + slow_disk_us(spec.state_bytes)
             or budget.segments_ended > SEGMENTS_ENDED_MAX
         ):
             budget.cooldown_until_us = now_us + cooldown_us
@@ -193,12 +193,12 @@ class Holds:
         """Return the duration of a state transfer over a node's fastest measured link, or 0."""
         cells = self._context.links.written_by(node)
         costs = (cost_ns_per_mib(cell.cost) for cell in cells if cell.cost != CODE_UNKNOWN)
-        return min(costs, default=0) * state_bytes_of(spec) // MIB // 1_000
+        return min(costs, default=0) * spec.state_bytes // MIB // 1_000
 
     def _predict_remaining_us(self, ledger: Ledger, job: JobState) -> int | None:
         view, spec = ledger.view, job.spec
         if view.solo_trainer is None:
-            planned_ns = compute_ns(view, min(spec.batch, spec.samples))
+            planned_ns = compute_ns(view, spec.round_samples)
             round_ns = max(planned_ns, 1_000 * self._context.measurements.round_us)
         else:
             times = solo_times(view.members, view.speeds, view.workload)

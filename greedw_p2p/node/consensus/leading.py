@@ -26,8 +26,8 @@ Rules:
 
 import msgspec
 
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import MemberId, NodeId
-from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import Ledger

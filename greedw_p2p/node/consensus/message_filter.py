@@ -17,8 +17,8 @@ Rules for a message about entry i at a node that has committed entry c; the firs
 from collections import deque
 from collections.abc import Callable
 
+from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.ids import EntryId, EntryIndex, MemberId
-from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.limits import ENTRIES_KEPT, HELD_MESSAGES_MAX, MEMBERS_MAX
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.node.consensus.voting import Voting

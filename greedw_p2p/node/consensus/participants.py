@@ -20,8 +20,9 @@ Rules:
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import EntryIndex, JobId, MemberId, NodeId
-from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.log.ledger import Ledger
@@ -327,7 +328,7 @@ def needs_trial_round(job: JobState, view: View) -> bool:
     a failed trainer. A reported speed counts as proof, because a data-parallel round may take
     minutes on links that call for single-node mode.
     """
-    if job.spec.program is None or job.loss is not None:
+    if job.spec.kind != PROGRAM or job.loss is not None:
         return False
     return not {*job.spec.excluded_nodes, *(speed.node for speed in view.speeds)}.issuperset(
         view.members

@@ -25,9 +25,9 @@ from typing import TypeAlias
 import msgspec
 
 from greedw_p2p.config import Config, Member
+from greedw_p2p.description.kinds import is_benchmark
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, EntryIndex, MemberId, NodeId
-from greedw_p2p.jobs.kinds import is_benchmark
-from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.limits import ENTRY_LINKS_MAX
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.log.entry import Entry, EntryKind
@@ -300,7 +300,7 @@ class Proposals:
         job = ledger.running_job
         if job is None or ledger.view.solo_trainer is None:
             return ()
-        units = min(job.spec.batch, job.spec.samples)
+        units = job.spec.round_samples
         allowed = {speed.node: speed.allowed_percent for speed in ledger.view.speeds}
         reports: list[RoundReport] = []
         for peer in self._context.peers.all():

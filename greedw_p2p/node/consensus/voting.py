@@ -21,8 +21,8 @@ Rules:
 
 from collections.abc import Callable
 
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import NO_STATE, Ballot, EntryId, JobId, MemberId, StateDigest
-from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.log.audit import AuditTrail
 from greedw_p2p.log.durable import AcceptedConfig
 from greedw_p2p.log.entry import Entry, EntryKind

@@ -1,8 +1,9 @@
 """Log events for the queueing, the start and the end of a job."""
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import JobId, MemberId, NodeId, StateDigest
-from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.reduction.faults import Fault, group_by_cause

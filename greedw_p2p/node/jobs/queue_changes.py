@@ -16,8 +16,8 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import EntryIndex, JobId, MemberId
-from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.limits import QUEUE_LENGTH_MAX, TICK_US
 from greedw_p2p.log.job_queue import JobQueue, QueuedJob, without_job
 from greedw_p2p.log.ledger import Ledger

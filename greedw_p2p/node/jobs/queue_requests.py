@@ -14,8 +14,9 @@ Rules:
 from dataclasses import dataclass
 from typing import Final
 
+from greedw_p2p.description.progress import JobPhase
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_STATE, JobId
-from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.limits import QUEUE_LENGTH_MAX, TEXT_CHARS_MAX, TICK_US
 from greedw_p2p.log.job_queue import QueuedJob
 from greedw_p2p.log.ledger import Ledger

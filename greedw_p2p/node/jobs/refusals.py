@@ -5,9 +5,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from greedw_p2p.description.kinds import PROGRAM, training_kinds
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import MemberId
-from greedw_p2p.jobs.kinds import PROGRAM, training_kinds
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.jobs.job_data import join_names

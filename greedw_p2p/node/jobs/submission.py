@@ -28,8 +28,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, MemberId, NodeId, StateDigest
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX, TICK_US
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.log.history import JOB_HISTORY_MAX
@@ -356,7 +357,7 @@ class JobSubmission:
         starting, spec = self._pending_start, job.spec
         if starting is None or starting.spec.id != spec.id:
             return ()
-        units = min(spec.batch, spec.samples)
+        units = spec.round_samples
         return tuple(
             RoundReport(node, units, round_us, 0, 0, 0, 0, is_origin=node == starting.origin.node)
             for node, round_us in sorted(starting.round_us.items())

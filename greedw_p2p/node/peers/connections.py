@@ -23,8 +23,8 @@ from dataclasses import dataclass, field
 import msgspec
 
 from greedw_p2p.config import Member
+from greedw_p2p.description.spec import STEPS_MAX
 from greedw_p2p.ids import NO_ENTRY, NO_STATE, EntryIndex, MemberId, NodeId
-from greedw_p2p.jobs.spec import STEPS_MAX
 from greedw_p2p.limits import MEMBERS_MAX, TICK_US
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.membership.dissemination import TransmitQueue

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.ids import Ballot, MemberId
-from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.durable import Succession
 from greedw_p2p.log.succession import SuccessionBallot, SuccessorPromise, qualifies, with_promise

@@ -21,8 +21,8 @@ Rules (see "Recovery after a quorum restarts" in docs/protocol.md):
 from collections.abc import Callable
 
 from greedw_p2p.config import Config
+from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.ids import EntryIndex, LineageId, MemberId, NodeId
-from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.limits import RECOVER_AFTER_US, TICK_US
 from greedw_p2p.log.durable import Succession
 from greedw_p2p.log.succession import Incarnations, qualifies, required_configs

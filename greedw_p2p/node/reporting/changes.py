@@ -6,8 +6,9 @@ because it indicates a leader takeover or a repeated attempt.
 """
 
 from greedw_p2p.config import Config, Member
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import Ballot, EntryIndex, NodeId, short
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.membership.gossip_update import Liveness
 from greedw_p2p.node.context import Context
@@ -300,7 +301,7 @@ class ChangeReporter:
 def shares_of(view: View, spec: JobSpec) -> tuple[tuple[NodeId, int], ...]:
     """Return each non-excluded member's sample count in a full round."""
     nodes = tuple(node for node in view.members if node not in spec.excluded_nodes)
-    units = min(spec.batch, spec.samples)
+    units = spec.round_samples
     micro_batch, max_share_percent = view.workload.micro_batch_size, view.workload.max_share_percent
     spans = spans_for_attempt((nodes,), units, view.share_speeds, micro_batch, max_share_percent)
     return tuple((span.node, span.units) for span in spans)

@@ -5,10 +5,11 @@ from collections.abc import Iterator
 import msgspec
 
 from greedw_p2p.config import Member
+from greedw_p2p.description.local_progress import DECISION_PROBES
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
 from greedw_p2p.jobs.goodput import samples_factor
-from greedw_p2p.jobs.local_progress import DECISION_PROBES
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.peers import Condition, Peer
 from greedw_p2p.node.consensus.participants import STAR_FROM_ATTEMPT
@@ -230,7 +231,7 @@ def _current_plan(ledger: Ledger, nodes: tuple[NodeId, ...]) -> Plan:
     root = ledger.leader if ledger.leader in nodes else None
     job = ledger.job
     # Use a full round: an epoch's last round may be smaller and have different shares.
-    units = 0 if job is None else min(job.spec.batch, job.spec.samples)
+    units = 0 if job is None else job.spec.round_samples
     nbytes = ledger.view.workload.nbytes or IDLE_BYTES
     return make_plan(ledger.view, nodes, units, nbytes, root)
 
@@ -351,7 +352,7 @@ def job_status(
         round=0 if state is None else state.next_round,
         rounds=spec.rounds,
         epochs=spec.epochs,
-        batch=spec.batch,
+        batch=spec.round_size,
         samples=spec.samples,
         held_out=spec.held_out,
         loss=None if state is None else state.loss,
@@ -362,14 +363,14 @@ def job_status(
         first_round=spec.first_round,
         resumed_from=spec.resumed_from,
         run=spec.run,
-        reduction=spec.reduction,
+        reduction=spec.mode.reduction,
         held_out_loss=None if state is None else state.held_out_loss,
         warnings=tuple(skip.text for skip in skips),
         skipped_rounds=0 if state is None else state.skipped_rounds,
         skipped_samples=0 if state is None else state.skipped_samples,
         held_out_skipped=0 if state is None else state.held_out_skipped,
         skips=skips,
-        steps=spec.steps,
+        steps=spec.steps and spec.optimizer_steps,
         steps_done=0 if state is None else spec.steps_before(state.next_round),
         metrics=dict.fromkeys(spec.metric_names) if state is None else state.metrics,
         efficiency=None if state is None else _efficiency(state),
@@ -387,11 +388,11 @@ def _efficiency(job: JobState) -> EfficiencyStatus | None:
     if progress.largest_shares:
         speedup = parallel_samples / progress.largest_shares
         local_steps = steps / (job.next_round - spec.first_round) / speedup
-        factor = samples_factor(noise_scale / spec.micro_batch_size, speedup, local_steps)
+        factor = samples_factor(noise_scale / spec.batch, speedup, local_steps)
         is_wasteful = factor >= speedup and progress.noise.probes >= DECISION_PROBES
     return EfficiencyStatus(
         noise_scale=noise_scale,
-        batch=spec.micro_batch_size,
+        batch=spec.batch,
         steps=steps,
         one_machine_steps=round(
             steps * (progress.solo_samples + parallel_samples / factor) / samples

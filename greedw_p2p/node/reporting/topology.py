@@ -40,7 +40,7 @@ def take_snapshot(context: Context) -> ClusterSnapshot:
             (cell.writer, cell.peer): context.link_ages.age_us(cell, context.now_us)
             for cell in view.links
         },
-        0 if job is None else min(job.spec.batch, job.spec.samples),
+        0 if job is None else job.spec.round_samples,
         tuple(n for n in view.members if n in view.standby or context.job_excludes(n)),
         sample_ns={
             n: s.unit_ns for n, s in reported_speeds(context.measurements.reports.values()).items()

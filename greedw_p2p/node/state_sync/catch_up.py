@@ -30,12 +30,12 @@ starts from a checkpoint. Rules:
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_STATE, EntryIndex, JobId, MemberId, StateDigest
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.checkpoint import Checkpoint, snapshot_error
 from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.consensus.holds import hold_limit_us
 from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Context
@@ -265,7 +265,7 @@ class StateCatchUp:
             pause_us = max(
                 STANDBY_COPY_INTERVAL_US,
                 STANDBY_PAUSE_FACTOR * event.elapsed_us,
-                snapshot_interval_us(state_bytes_of(transfer.spec)),
+                snapshot_interval_us(transfer.spec.state_bytes),
             )
             self._next_copy_us = context.now_us + pause_us
         context.out.log(
@@ -406,7 +406,7 @@ class StateCatchUp:
         if context.now_us >= until_us or self._last_commit is None:
             return False
         stall_us = STALL_TICKS * TICK_US
-        if is_large(state_bytes_of(spec)) and not context.no_round_reason:
+        if is_large(spec.state_bytes) and not context.no_round_reason:
             stall_us = max(stall_us, STALL_ENTRY_FACTOR * self._commit_interval_us_max)
         if context.now_us - self._last_commit[1] < stall_us:
             return True

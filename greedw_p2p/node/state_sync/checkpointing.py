@@ -23,13 +23,12 @@ Rules:
    ends at such a step.
 """
 
+from greedw_p2p.description.kinds import PROGRAM, is_benchmark
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import NO_STATE, EntryIndex, StateDigest
-from greedw_p2p.jobs.kinds import PROGRAM, is_benchmark
-from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity, WriteCheckpoint
 from greedw_p2p.node.events import CheckpointEnded
@@ -107,7 +106,7 @@ class CheckpointScheduler:
             return
         self._is_pending = False
         self._requested_us = context.now_us
-        self._earliest_write_us = context.now_us + snapshot_interval_us(state_bytes_of(job.spec))
+        self._earliest_write_us = context.now_us + snapshot_interval_us(job.spec.state_bytes)
         if not is_benchmark(job.spec.kind):
             self._write(ledger, state)
 
@@ -198,11 +197,11 @@ def saves_final_state(job: JobState) -> bool:
 
 
 def _is_large_segment(entry: Entry, job: JobState) -> bool:
-    return entry.kind is EntryKind.SEGMENT and is_large(state_bytes_of(job.spec))
+    return entry.kind is EntryKind.SEGMENT and is_large(job.spec.state_bytes)
 
 
 def _is_large_and_untrained(job: JobState) -> bool:
-    return job.next_round == job.spec.first_round and is_large(state_bytes_of(job.spec))
+    return job.next_round == job.spec.first_round and is_large(job.spec.state_bytes)
 
 
 def _may_be_corrupt(job: JobState) -> bool:

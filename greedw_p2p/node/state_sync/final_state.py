@@ -18,12 +18,11 @@ Rules:
 from collections import Counter
 from dataclasses import dataclass, field
 
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import NO_STATE, JobId, MemberId, StateDigest
-from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.log.workload import state_bytes_of
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import InstallState, KeepState, Severity, UnloadJob
 from greedw_p2p.node.events import StateInstalled, StateNotInstalled
@@ -156,7 +155,7 @@ class FinalStateTransfer:
             return
         context.reported_state = self._checkpointing.final_state(job)
         if not context.reported_state and self._needs_final_state(job):
-            period_us = RETRY_PERIOD_US + slow_disk_us(state_bytes_of(job.spec))
+            period_us = RETRY_PERIOD_US + slow_disk_us(job.spec.state_bytes)
             self._search = _Search(job, context.now_us + period_us)
             self._request_state(self._search)
 
@@ -229,7 +228,7 @@ class FinalStateTransfer:
         untried = [member for member in holders if member not in search.failed_holders]
         if untried:
             search.holder, search.state, search.is_transferring = untried[0], state, False
-            write_us = slow_disk_us(state_bytes_of(search.job.spec))
+            write_us = slow_disk_us(search.job.spec.state_bytes)
             search.reply_deadline_us = now_us + write_us + SNAPSHOT_TIMEOUT_TICKS * TICK_US
             context.out.send(untried[0], GetSnapshot())
         elif now_us >= search.until_us:

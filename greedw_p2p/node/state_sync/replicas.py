@@ -187,8 +187,7 @@ class ReplicaChecker:
     def _may_round_differently(self, ledger: Ledger) -> bool:
         """Return whether rounding can explain a mismatch in the running job (rule 6)."""
         context, job = self._context, ledger.running_job
-        program = None if job is None else job.spec.program
-        if program is not None and program.findings is not None and program.findings.has_optimizer:
+        if job is not None and job.spec.has_optimizer:
             return True
         heartbeats = (peer.heartbeat for peer in context.peers.all() if peer.connected)
         return bool(context.arithmetic) or any(h and h.state and h.arithmetic for h in heartbeats)

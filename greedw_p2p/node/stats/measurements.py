@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.ids import EntryIndex, JobId, NodeId
-from greedw_p2p.jobs.kinds import is_benchmark
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.plan.costs.rooted_trees import depth_in_hops

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable, Sequence
 
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.ids import NodeId
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell
 from greedw_p2p.links.scale import (
     COST_CODES_PER_DOUBLING,

@@ -10,7 +10,7 @@ from typing import Final
 
 import numpy as np
 
-from greedw_p2p.jobs.spec import PlanStyle
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.rooted_trees import Parents, centre_of, rerooted
 from greedw_p2p.plan.trees.growth import FORBIDDEN_US, UNREACHABLE_PENALTY_US

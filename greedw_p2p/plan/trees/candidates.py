@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from greedw_p2p.jobs.spec import PlanStyle
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.rooted_trees import Parents, bottleneck_ns_per_mib

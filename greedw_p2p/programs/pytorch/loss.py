@@ -5,13 +5,13 @@ from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final
 
+from greedw_p2p.description.program_settings import LossKind, Precision
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import LossError, ProgramError
 from greedw_p2p.programs.named_metrics import named_metrics
 from greedw_p2p.programs.program import Batch, Program, correct_count
 from greedw_p2p.programs.pytorch.devices import device_hint
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
-from greedw_p2p.programs.settings import LossKind, Precision
 from greedw_p2p.programs.type_guards import is_list_or_tuple
 
 

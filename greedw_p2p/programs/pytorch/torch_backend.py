@@ -16,6 +16,7 @@ from typing import Final
 
 import numpy as np
 
+from greedw_p2p.description.program_settings import LossKind, Precision
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.batches import to_device
@@ -36,7 +37,7 @@ from greedw_p2p.programs.pytorch.saving import describe_model
 from greedw_p2p.programs.pytorch.share_sums import BucketSink, ShareSums
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, TensorSlot, floats_of, torch
 from greedw_p2p.programs.pytorch.trial import ModelTrial
-from greedw_p2p.programs.settings import LossKind, Precision
+from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subsample
 
 
 @dataclass(frozen=True, slots=True)

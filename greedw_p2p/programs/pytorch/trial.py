@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.errors import LossError, ProgramError, format_names
 from greedw_p2p.programs.flat_layout import GroupSettings, TrainedArray
@@ -30,7 +31,6 @@ from greedw_p2p.programs.pytorch.tensors import (
     torch,
 )
 from greedw_p2p.programs.pytorch.write_detection import detect_writes
-from greedw_p2p.programs.settings import Precision
 
 
 def listed_parameters(

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from greedw_p2p.description.program_settings import ZERO_LOSS, Precision, ScriptSettings
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.programs.buffers import decode_buffer
 from greedw_p2p.programs.errors import ProgramError
@@ -27,7 +28,6 @@ from greedw_p2p.programs.scripts.guards import LossGuard, OutdatedParameters, Sc
 from greedw_p2p.programs.scripts.outline import named_tensors
 from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.programs.scripts.restart import RestartCheckpoint
-from greedw_p2p.programs.settings import ZERO_LOSS, Precision, ScriptSettings
 from greedw_p2p.snapshot import Snapshot, no_progress
 
 _ZERO_LOSS_MAX: Final = ZERO_LOSS * 2**20

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from functools import wraps
 from typing import Any, Final
 
+from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.machine import print_warning
@@ -30,7 +31,6 @@ from greedw_p2p.programs.scripts.recipe import (
 from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders, check_loader
 from greedw_p2p.programs.scripts.session import ScriptSession
 from greedw_p2p.programs.scripts.side_effects import assigned, preserved, seeded
-from greedw_p2p.programs.settings import Precision, ScriptSettings
 from greedw_p2p.programs.type_guards import is_mapping
 
 Package = Any

@@ -15,6 +15,7 @@ from importlib import import_module
 from itertools import chain, zip_longest
 from typing import Any, Final
 
+from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import ProgramError, format_names
 from greedw_p2p.programs.machine import print_warning
@@ -40,7 +41,6 @@ from greedw_p2p.programs.scripts.recipe import (
 from greedw_p2p.programs.scripts.sample_orders import SamplerOrders, check_loader
 from greedw_p2p.programs.scripts.session import ScriptSession
 from greedw_p2p.programs.scripts.side_effects import assigned, followed_by
-from greedw_p2p.programs.settings import Precision, ScriptSettings
 from greedw_p2p.programs.type_guards import attributes_of, is_mapping
 
 OLDEST_RELEASE: Final = (2, 4)

@@ -19,6 +19,12 @@ from typing import Any, Final
 
 import msgspec
 
+from greedw_p2p.description.program_settings import (
+    ZERO_LOSS,
+    LossKind,
+    ProgramFindings,
+    ScriptSettings,
+)
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import ProgramError, format_names
@@ -44,7 +50,6 @@ from greedw_p2p.programs.scripts.running import run_script
 from greedw_p2p.programs.scripts.session import ScriptSession
 from greedw_p2p.programs.scripts.side_effects import assigned
 from greedw_p2p.programs.seeding import seed_global_generators
-from greedw_p2p.programs.settings import ZERO_LOSS, LossKind, ProgramFindings, ScriptSettings
 from greedw_p2p.programs.type_guards import attributes_of, is_pair
 from greedw_p2p.record import unpack
 

@@ -10,6 +10,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from greedw_p2p.description.program_settings import Fingerprint, ScriptSettings
 from greedw_p2p.programs import fingerprint
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.pytorch.program_optimizer import load_optimizer
@@ -17,7 +18,6 @@ from greedw_p2p.programs.pytorch.tensors import Module, Tensor, projection, torc
 from greedw_p2p.programs.scripts.invocation import EntryKind, Invocation
 from greedw_p2p.programs.scripts.recipe import Optimizer, Recipe
 from greedw_p2p.programs.scripts.side_effects import seeded
-from greedw_p2p.programs.settings import Fingerprint, ScriptSettings
 from greedw_p2p.programs.type_guards import is_list_or_tuple
 from greedw_p2p.record import Record
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.machine import print_warning
@@ -28,7 +29,6 @@ from greedw_p2p.programs.scripts.recipe import (
 from greedw_p2p.programs.scripts.restart import RestartCheckpoint
 from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
 from greedw_p2p.programs.scripts.session import SESSIONS, ScriptSession
-from greedw_p2p.programs.settings import ScriptSettings
 from greedw_p2p.programs.type_guards import is_pair
 
 _VARIABLES: Final = "variables"

@@ -8,18 +8,19 @@ from greedw_cli.jobs.audit import audit_lines
 from greedw_cli.jobs.job_text import RANKING
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.harness.cluster import LocalCluster
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import Exit
 from greedw_p2p.ids import ContentDigest, EntryIndex, Incarnation, JobId, MemberId, NodeId
 from greedw_p2p.ids import StateDigest as Digest
-from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.log.audit import AuditTrail, count_rounds
 from greedw_p2p.log.audit_report import AuditReport, audit
 from greedw_p2p.log.history import JobHistory, JobRecord, Rounds
 from greedw_p2p.reduction.parts import Contribution
 from tests.support.forked_process import ForkedPopen
+from tests.support.specs import changed_spec, make_spec
 
 NODES = (NodeId("1" * 32), NodeId("2" * 32))
-SPEC = JobSpec(
+SPEC = make_spec(
     id=JobId("mnist-2nn-3f09ac"),
     kind="mnist-2nn",
     data_dir="",
@@ -36,7 +37,7 @@ SPEC = JobSpec(
 
 def record(rounds: list[int], *, done: int = 12, **changes: Any) -> JobRecord:
     """Return a job record that counts ``rounds``: four per epoch, with shares 200 and 50."""
-    spec = msgspec.structs.replace(SPEC, **changes)
+    spec = changed_spec(SPEC, **changes)
     parts = tuple(
         Contribution(MemberId(node, Incarnation(1)), start, units)
         for node, start, units in ((NODES[0], 0, 200), (NODES[1], 200, 50))

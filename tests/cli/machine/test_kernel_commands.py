@@ -9,7 +9,7 @@ import pytest
 
 from greedw_cli.measuring import bench_kernels
 from greedw_cli.measuring.bench_kernels import interleaved_medians
-from greedw_p2p.jobs.kinds import training_kinds
+from greedw_p2p.description.kinds import training_kinds
 
 Run = Callable[..., Any]
 

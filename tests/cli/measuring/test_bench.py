@@ -18,8 +18,8 @@ from greedw_cli.measuring.bench_results import (
     result_lines,
 )
 from greedw_cli.measuring.bench_runs import AllReduceBench, BenchProgress
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.node.stats.measurements import NodeMeasurement, RoundMeasurement
 from greedw_p2p.node.status import JobStatus
 

@@ -13,9 +13,9 @@ import pytest
 from greedw_daemon.control.server import ControlServer
 from greedw_daemon.rpc.calls import NodeCalls
 from greedw_daemon.runtime import NodeRuntime
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import Exit
 from greedw_p2p.explain.snapshot import ClusterSnapshot
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.testing.routers import view_behind_routers
 from greedw_p2p.testing.views import NBYTES, view_of
 from greedw_p2p.view import View, Workload

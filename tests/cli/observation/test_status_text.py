@@ -10,8 +10,8 @@ from greedw_cli.observation.node_table import node_table
 from greedw_cli.observation.status import health_of, status_lines
 from greedw_cli.status_details import JobDetails, NodeDetails, Totals
 from greedw_daemon.history.totals import SmoothedLoss, TimeBreakdown
+from greedw_p2p.description.mode import Reduction
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.node.status import (
     CheckpointStatus,
     EdgeStatus,

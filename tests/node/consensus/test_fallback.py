@@ -4,9 +4,8 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from greedw_p2p.description.mode import LocalSgd
 from greedw_p2p.jobs.goodput import samples_factor
-from greedw_p2p.jobs.spec import LocalSgdSettings
-from greedw_p2p.optim.settings import OptimizerSettings
 from greedw_p2p.reduction.parts import MetricSums, NoiseSums
 from greedw_p2p.testing.cluster import SimCluster
 
@@ -29,7 +28,7 @@ def start(fraction_of: Callable[[int], int], fallback_noise: int) -> tuple[SimCl
 
         cluster.hosts[host].program.adjust_metrics = probe
         cluster.hosts[host].unit_us = 1_000 if host == FASTEST else 2_000
-    local = LocalSgdSettings(OptimizerSettings(), members=3, fallback_noise=fallback_noise)
+    local = LocalSgd(1, members=3, fallback_noise=fallback_noise)
     samples = ROUNDS * ROUND_SAMPLES
     cluster.submit(
         0, samples=samples, epochs=1, batch=ROUND_SAMPLES, micro_batch_size=4, local=local

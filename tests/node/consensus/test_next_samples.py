@@ -7,18 +7,20 @@ import msgspec
 import pytest
 
 from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import ContentDigest, Incarnation, JobId, NodeId, StateDigest
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.consensus.attempt_plan import next_samples
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
+from tests.support.specs import changed_spec, make_spec
 
 NODES = [NodeId(f"{number:032x}") for number in range(4)]
 CONFIG = Config(tuple(Member(n, Incarnation(1), n[-1], Address("127.0.0.1", 1)) for n in NODES))
 
-SPEC = JobSpec(
+SPEC = make_spec(
     id=JobId("job-1"),
     kind="mnist-cnn",
     data_dir="",
@@ -102,7 +104,7 @@ def test_no_samples_are_predicted_before_an_evaluation_or_the_end_of_the_job(
     changes: dict[str, int], round_number: int, samples: int
 ) -> None:
     view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Workload(1_000))
-    job = job_at(round_number, msgspec.structs.replace(SPEC, **changes))
+    job = job_at(round_number, changed_spec(SPEC, **changes))
     assert sum(count for _, count in expected(view, job)) == samples
     assert expected(view, job, EntryKind.EVALUATION) == [(0, 0)] * 4
 

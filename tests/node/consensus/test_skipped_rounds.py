@@ -2,7 +2,7 @@
 
 import pytest
 
-from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX
+from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
 from greedw_p2p.log.audit import FaultKind
 from greedw_p2p.log.audit_report import audit
 from greedw_p2p.testing.cluster import SimCluster

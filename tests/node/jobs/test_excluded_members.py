@@ -3,11 +3,11 @@
 import pytest
 
 from greedw_p2p.ids import ContentDigest, JobId
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node import events
 from greedw_p2p.node.status import NodeState
 from greedw_p2p.testing.cluster import INITIAL_STATE, SimCluster
 from greedw_p2p.wire.messages import RequestFault
+from tests.support.specs import make_spec
 
 SECOND_US = 1_000_000
 REQUEST = 77
@@ -18,7 +18,7 @@ def submit(cluster: SimCluster, number: int, *left_out: int, epochs: int = 2) ->
     """Submit a job with slow rounds at host ``number``, excluding the hosts ``left_out``."""
     for host in cluster.hosts:
         host.unit_us = SECOND_US // 10
-    spec = JobSpec(
+    spec = make_spec(
         id=JOB,
         kind="mnist-2nn",
         data_dir="",

@@ -2,7 +2,7 @@
 
 import pytest
 
-from greedw_p2p.jobs.spec import JobPhase
+from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.node.jobs.job_data import DATA_WAIT_US
 from greedw_p2p.testing.cluster import SimCluster
 

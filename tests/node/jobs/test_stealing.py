@@ -6,7 +6,6 @@ import pytest
 
 from greedw_p2p.ids import Ballot, ContentDigest, EntryIndex, Incarnation, JobId, LineageId, NodeId
 from greedw_p2p.ids import MemberId as Member
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import BeginAttempt
 from greedw_p2p.node.jobs.stealing import (
@@ -27,6 +26,7 @@ from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.testing.share import SimShare
 from greedw_p2p.view import Speed, Stripe, Tree
 from greedw_p2p.wire.messages import StealGrant, StealRequest, StragglerNotice
+from tests.support.specs import make_spec
 
 UNIT_US = 1_000
 SHARE = 160
@@ -60,7 +60,7 @@ def attempt_spec_of(plan: Plan) -> BeginAttempt:
         ballot=ballot,
         kind=EntryKind.ROUND,
         plan=plan,
-        spec=JobSpec(
+        spec=make_spec(
             JobId("job-1"), "mnist-2nn", "", ContentDigest(b""), 480, 0, 1, 480, 0.1, 0.9, 1
         ),
         round_number=0,

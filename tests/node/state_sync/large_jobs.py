@@ -1,14 +1,14 @@
 """Simulated jobs whose spec describes a large model. Their transfers keep the usual sizes."""
 
+from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.ids import ContentDigest, JobId
-from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.scale import code_of_cost
 from greedw_p2p.node import events
 from greedw_p2p.testing.cluster import INITIAL_STATE, SimCluster
 from greedw_p2p.testing.worker import measured_round_us
 from greedw_p2p.wire.messages import Gossip
+from tests.support.specs import make_spec
 
 from .test_catching_up import SECOND_US
 
@@ -61,7 +61,7 @@ def large_job(
     cluster.run_for(2 * SECOND_US)
     for host in cluster.hosts:
         host.unit_us = unit_us
-    spec = JobSpec(
+    spec = make_spec(
         id=JobId("large"),
         kind=PROGRAM,
         data_dir="",

@@ -2,15 +2,15 @@
 
 import pytest
 
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.program_settings import ProgramFindings, ProgramSettings, ScriptSettings
 from greedw_p2p.ids import ContentDigest, JobId
-from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node import effects, events
-from greedw_p2p.programs.settings import ProgramFindings, ProgramSettings, ScriptSettings
 from greedw_p2p.testing.cluster import INITIAL_STATE, FaultHooks, SimCluster
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.worker import measured_round_us
+from tests.support.specs import make_spec
 
 from .large_jobs import report_slow_links
 from .test_catching_up import SECOND_US, slow_down
@@ -42,7 +42,7 @@ class ScriptRun(FaultHooks):
                 report_slow_links(cluster, number)
         cluster.run_for(2 * SECOND_US)
         script = ScriptSettings(STEPS, batches=STEPS, keep_every=(10,))
-        spec = JobSpec(
+        spec = make_spec(
             id=JOB,
             kind=PROGRAM,
             data_dir="",

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from greedw_p2p.jobs.spec import JobPhase
+from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node import effects, events

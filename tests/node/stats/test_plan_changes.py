@@ -1,7 +1,7 @@
 import re
 
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.ids import EntryIndex, Incarnation, NodeId
-from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.scale import code_of_cost, code_of_latency
 from greedw_p2p.node.stats.plan_changes import (

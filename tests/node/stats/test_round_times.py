@@ -3,6 +3,7 @@
 import msgspec
 
 from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import (
     NO_CONTENT,
     NO_ENTRY,
@@ -14,7 +15,6 @@ from greedw_p2p.ids import (
     LineageId,
     NodeId,
 )
-from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.open_entry import Attempt, OpenEntry
@@ -24,6 +24,7 @@ from greedw_p2p.plan.prediction import FIXED_NS
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.view import RoundReport, Stripe, Tree, ViewDelta
+from tests.support.specs import make_spec
 
 SECOND_US = 1_000_000
 LINEAGE = LineageId("f" * 32)
@@ -35,7 +36,7 @@ NODES = tuple(member.node for member in MEMBERS)
 
 
 def state_of(job: str, next_round: int) -> JobState:
-    spec = JobSpec(
+    spec = make_spec(
         JobId(job), "allreduce", "", NO_CONTENT, 3, 3, 1000, 3, 1.0, 0.0, 0, payload_bytes=400
     )
     return msgspec.structs.replace(JobState.started(spec, NO_STATE), next_round=next_round)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from greedw_p2p.jobs.spec import PlanStyle
+from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network

@@ -48,6 +48,7 @@ from greedw_daemon.worker.messages import (
 )
 from greedw_daemon.worker.resources import WorkerResources, resolve_threads
 from greedw_daemon.worker.run_queue import CpuContention
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import (
     CheckpointError,
     DataSetError,
@@ -58,7 +59,6 @@ from greedw_p2p.errors import (
 from greedw_p2p.executor.reports import Report, SegmentTrained, SnapshotSaved
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo, JobLayout
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.snapshot import Snapshot

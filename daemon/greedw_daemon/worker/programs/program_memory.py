@@ -12,9 +12,9 @@ from greedw_daemon.system import proc_files
 from greedw_daemon.system.system_calls import trim_heap
 from greedw_daemon.worker.footprint import footprint_bytes
 from greedw_daemon.worker.shared_memory import available_bytes
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.replica import Replica
-from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import MIB
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.machine import PROGRAM_HOST
@@ -50,7 +50,7 @@ def check_micro_batch(
     Raises:
         ProgramError: a micro-batch is too large. The message has the needed and the free memory.
     """
-    micro_batch_size = spec.micro_batch_size if spec.local is None else spec.local.micro_batch_size
+    micro_batch_size = spec.mode.micro_batch_size
     full_samples = min(micro_batch_size, spec.batch, spec.samples)
     trial_samples = min(_TRIAL_SAMPLES, full_samples)
 
@@ -61,7 +61,7 @@ def check_micro_batch(
         )
 
     if spec.is_size_free:
-        step_samples = spec.batch if spec.local is None else spec.micro_batch_size
+        step_samples = spec.batch
         PROGRAM_HOST.micro_batch_max = trial_samples
         bytes_used_by(trial_samples)  # warm-up, to exclude one-time allocations from later calls
         budget_bytes = max(free() - footprint_bytes(spec), free() // 2) // _ACTIVATION_MARGIN

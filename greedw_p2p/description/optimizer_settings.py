@@ -1,7 +1,4 @@
-"""Optimizer and learning rate schedule settings, as stored in the job spec.
-
-This module does not import numpy, because nodes that only take part in consensus do not need it.
-"""
+"""Optimizer and learning rate schedule settings, as stored in the job spec."""
 
 from enum import StrEnum
 from typing import Annotated, Final
@@ -24,6 +21,9 @@ class OptimizerKind(StrEnum):
 
 WITH_MOMENTUM: Final = frozenset({OptimizerKind.MOMENTUM, OptimizerKind.NESTEROV})
 ADAPTIVE: Final = frozenset({OptimizerKind.ADAM, OptimizerKind.ADAMW})
+
+DEFAULT_SCHEDULE_STEPS: Final = 3
+"""Default number of distinct learning rates in a step schedule."""
 
 LEARNING_RATE_MAX: Final = 1e5
 WEIGHT_DECAY_MAX: Final = 1e3

@@ -41,7 +41,7 @@ class LocalSgdProgress(Record, frozen=True):
     def after_round(
         self, noise: NoiseSums, contributions: Sequence[Contribution], fallback_noise: int
     ) -> "LocalSgdProgress":
-        """Add a round. ``fallback_noise`` is that of the job's ``LocalSgdSettings``."""
+        """Add a round. ``fallback_noise`` is that of the job's ``LocalSgd``."""
         shares = dict.fromkeys((part.member for part in contributions), 0)
         for part in contributions:
             shares[part.member] += part.units

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from greedw_p2p.programs.settings import ScriptSettings
+from greedw_p2p.description.program_settings import ScriptSettings
 
 _STOPS_MAX: Final = 65_536
 """Limit on the table of an epoch's stops. With more of them, every step is a round."""

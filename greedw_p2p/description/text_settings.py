@@ -1,7 +1,4 @@
-"""Dimensions of a text model, derived from the data and stored in the job spec.
-
-This module does not import numpy, because nodes that only take part in consensus do not need it.
-"""
+"""Dimensions of a text model, derived from the data and stored in the job spec."""
 
 from typing import Annotated, Final
 

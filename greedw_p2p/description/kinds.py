@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-from greedw_p2p.optim.settings import OptimizerKind
+from greedw_p2p.description.optimizer_settings import OptimizerKind
 
 MNIST_2NN: Final = "mnist-2nn"
 MNIST_CNN: Final = "mnist-cnn"

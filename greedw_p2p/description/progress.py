@@ -1,0 +1,289 @@
+"""A job's progress, as each entry of the log records it."""
+
+import math
+from collections.abc import Sequence
+from enum import StrEnum
+from typing import Annotated, Self
+
+import msgspec
+
+from greedw_p2p.description.local_progress import LocalSgdProgress
+from greedw_p2p.description.spec import JobSpec, Text
+from greedw_p2p.ids import Counter, StateDigestField
+from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.record import Record
+from greedw_p2p.reduction.faults import Fault, group_by_cause
+from greedw_p2p.reduction.parts import (
+    METRICS_MAX,
+    Contribution,
+    Evaluation,
+    HeldOutLoss,
+    MetricSums,
+    NoiseSums,
+)
+
+CONSECUTIVE_SKIPS_MAX = 3
+"""Consecutive skipped rounds after which the job pauses. A bad sample can cause one skipped round;
+several in a row indicate a bug in the model or the program."""
+
+SKIPS_MAX = 4
+"""Maximum distinct causes of skipped work in a job's state. Every log entry repeats them."""
+
+
+class JobPhase(StrEnum):
+    """A job's lifecycle phase in the log.
+
+    A paused job has ended like a stopped one, but is meant to be resumed with other settings.
+    """
+
+    RUNNING = "running"
+    PAUSED = "paused"
+    FINISHED = "finished"
+    STOPPED = "stopped"
+    FAILED = "failed"
+
+
+def named_metrics(spec: JobSpec, sums: MetricSums) -> dict[str, float | None]:
+    """Return a program's metrics in an evaluation, by name."""
+    return _by_name(spec.metric_names, _means(sums.named))
+
+
+def _means(named: Sequence[tuple[float, float]]) -> tuple[float | None, ...]:
+    """Divide each sum by its weight. A mean without weight, or a non-finite one, is None."""
+    means = (total / weight if weight else math.nan for total, weight in named)
+    return tuple(mean if math.isfinite(mean) else None for mean in means)
+
+
+def _by_name(names: Sequence[str], values: Sequence[float | None]) -> dict[str, float | None]:
+    return dict.fromkeys(names) | dict(zip(names, values, strict=False))
+
+
+class Skip(Record, frozen=True):
+    """A cause of skipped rounds or local steps, and the round (from 1) it first occurred in."""
+
+    fault: Fault
+    round: Counter
+    is_whole_round: bool
+
+    def __str__(self) -> str:
+        """Return the warning for the job's user."""
+        if self.is_whole_round:
+            return f"round {self.round} was skipped: {self.fault}"
+        return f"local steps were skipped in round {self.round}: {self.fault}"
+
+
+class JobState(Record, frozen=True):
+    """A job's progress as of one log entry.
+
+    ``next_round`` counts committed training rounds. ``evaluated`` is the number of rounds after
+    which ``accuracy``, ``held_out_loss`` and ``metric_values`` were measured. ``loss`` is the mean
+    over the samples that the latest entry trained on, each measured before its round's update. The
+    floats are not used for planning.
+
+    ``consecutive_skips`` counts the latest consecutive skipped rounds, whose results were not
+    applied. ``skipped_rounds`` is the total for the job, and ``skipped_samples`` counts the samples
+    of skipped local steps in the other rounds. ``skips`` holds the latest causes. ``held_out_loss``
+    omits ``held_out_skipped`` samples, which ``held_out_fault`` names.
+    """
+
+    spec: JobSpec
+    phase: JobPhase
+    next_round: Counter
+    evaluated: Counter
+    loss: float | None
+    accuracy: float | None
+    initial_state: StateDigestField
+    reason: Text
+    consecutive_skips: Counter = 0
+    held_out_loss: float | None = None
+    skipped_rounds: Counter = 0
+    skipped_samples: Counter = 0
+    skips: Annotated[tuple[Skip, ...], msgspec.Meta(max_length=SKIPS_MAX)] = ()
+    held_out_skipped: Counter = 0
+    held_out_fault: Text = ""
+    metric_values: Annotated[tuple[float | None, ...], msgspec.Meta(max_length=METRICS_MAX)] = ()
+    """The values of a program's metrics, in the order of ``spec.metric_names``."""
+
+    local_progress: LocalSgdProgress = LocalSgdProgress()
+
+    @classmethod
+    def started(cls, spec: JobSpec, initial_state: StateDigestField) -> Self:
+        """Return the state in which a job enters the log.
+
+        ``evaluated`` is 0, so a job that resumes at the end of an epoch starts with an evaluation.
+        """
+        return cls(spec, JobPhase.RUNNING, spec.first_round, 0, None, None, initial_state, "")
+
+    def after_round(
+        self, loss: float, rounds: int = 1, evaluations: Sequence[Evaluation] = ()
+    ) -> "JobState":
+        """Return the state after a training round or a solo segment with this mean loss.
+
+        A segment has several ``rounds``, and includes the ``evaluations`` that were scheduled
+        within it.
+        """
+        after = msgspec.structs.replace(
+            self, next_round=self.next_round + rounds, loss=loss, consecutive_skips=0, reason=""
+        )
+        if evaluations:
+            done, metric_sums = evaluations[-1].rounds_done, evaluations[-1].metrics
+            after = msgspec.structs.replace(
+                after.with_skipped_held_out(metric_sums.skipped, [metric_sums.fault]),
+                evaluated=done,
+                accuracy=metric_sums.correct / metric_sums.samples,
+                held_out_loss=metric_sums.mean_loss,
+                metric_values=_means(metric_sums.named),
+            )
+        has_final_evaluation = after.next_round == after.spec.rounds == after.evaluated
+        is_done = after.has_no_round_left or after.has_reached_target or has_final_evaluation
+        return msgspec.structs.replace(after, phase=JobPhase.FINISHED) if is_done else after
+
+    def after_skipped_round(
+        self, faults: Sequence[Fault], failures: Sequence[Fault] = ()
+    ) -> "JobState":
+        """Return the state after a skipped round, whose result was not applied.
+
+        A script's job fails before that round instead, because the script alone would not skip it.
+
+        Args:
+            faults: why the round's result is unusable.
+            failures: why members have stopped computing the job.
+        """
+        if self.spec.script is not None:
+            return self.ended(JobPhase.FAILED, self._step_failure(faults))
+        done, consecutive = self.next_round + 1, self.consecutive_skips + 1
+        after = msgspec.structs.replace(
+            self,
+            next_round=done,
+            consecutive_skips=consecutive,
+            reason=f"round {done} was skipped: {'; '.join(map(str, faults))}"[:TEXT_CHARS_MAX],
+            skipped_rounds=self.skipped_rounds + 1,
+            skips=self._skips_with(faults, is_whole_round=True),
+        )
+        if consecutive < CONSECUTIVE_SKIPS_MAX:
+            is_done = after.has_no_round_left
+            return msgspec.structs.replace(after, phase=JobPhase.FINISHED) if is_done else after
+        resume = f"greedw resume {self.spec.id}"
+        advice = f"Fix the error and train again. Or continue from the newest checkpoint: {resume}"
+        is_numeric = all(fault.is_numeric for fault in faults)
+        if is_numeric and self.spec.has_optimizer:
+            advice = (
+                "Set a smaller learning rate in optimizer() and train again. Or continue from the"
+                f" newest checkpoint: {resume}"
+            )
+        elif is_numeric and self.spec.has_rule:
+            advice = (
+                "To continue from the newest checkpoint with a smaller learning rate:"
+                f" {resume} --lr {self.spec.rule.learning_rate / 10:g}"
+            )
+        ending = f"{consecutive} rounds in a row were skipped. {advice}"
+        causes = "\n".join(map(str, self.with_earlier_machines((*faults, *failures))))
+        causes = causes[: TEXT_CHARS_MAX - len(ending) - 2]
+        return after.ended(JobPhase.PAUSED, causes + ("\n" if "\n" in causes else ". ") + ending)
+
+    def _step_failure(self, faults: Sequence[Fault]) -> str:
+        """Return the reason for the failure of a script's job in its next round."""
+        done, last = (self.spec.steps_before(self.next_round + n) for n in (0, 1))
+        steps = f"step {last:,}" if last == done + 1 else f"a step from {done + 1:,} to {last:,}"
+        text = f"{steps} has failed: " + "\n".join(map(str, faults))
+        if all(fault.is_numeric for fault in faults):
+            text += ". Check the samples for NaN, or lower the learning rate"
+        return text[:TEXT_CHARS_MAX]
+
+    def with_earlier_machines(self, faults: Sequence[Fault]) -> tuple[Fault, ...]:
+        """Group faults by cause, adding the machines that skipped work for that cause before."""
+        causes = {fault.cause for fault in faults}
+        return group_by_cause((*faults, *(s.fault for s in self.skips if s.fault.cause in causes)))
+
+    def with_skipped_steps(self, samples: int, faults: Sequence[Fault]) -> "JobState":
+        """Return the state with skipped local steps recorded for the next round."""
+        return msgspec.structs.replace(
+            self,
+            skipped_samples=self.skipped_samples + samples,
+            skips=self._skips_with(faults, is_whole_round=False),
+        )
+
+    def with_local_round(
+        self, noise: NoiseSums, contributions: Sequence[Contribution]
+    ) -> "JobState":
+        """Return the state with the measurements of a round of local SGD added."""
+        if (local := self.spec.mode.local) is None:
+            return self
+        progress = self.local_progress.after_round(noise, contributions, local.fallback_noise)
+        return msgspec.structs.replace(self, local_progress=progress)
+
+    @property
+    def noise_scale(self) -> float | None:
+        """The gradient noise scale in samples, over the rounds so far; None if it is unknown."""
+        batches = self.local_progress.noise.batches
+        return None if batches is None else round(batches * self.spec.batch, 2)
+
+    def with_skipped_held_out(self, samples: int, faults: Sequence[str]) -> "JobState":
+        """Return the state with the latest evaluation's skipped samples and their causes."""
+        fault = "; ".join(sorted(set(faults) - {""}))[:TEXT_CHARS_MAX] if samples else ""
+        return msgspec.structs.replace(self, held_out_skipped=samples, held_out_fault=fault)
+
+    def _skips_with(self, faults: Sequence[Fault], *, is_whole_round: bool) -> tuple[Skip, ...]:
+        """Return ``skips`` with the faults of round ``next_round`` merged in."""
+        skips = {skip.fault.cause: skip for skip in self.skips}
+        for fault in faults:
+            first = skips.get(fault.cause, Skip(fault, self.next_round + 1, is_whole_round))
+            skips[fault.cause] = msgspec.structs.replace(first, fault=first.fault.merged(fault))
+        return tuple(skips.values())[-SKIPS_MAX:]
+
+    @property
+    def newest_evaluation(self) -> HeldOutLoss | None:
+        """The newest held-out loss, which a program's scheduler may depend on."""
+        loss = self.held_out_loss
+        return None if loss is None else HeldOutLoss(self.evaluated, loss)
+
+    @property
+    def metrics(self) -> dict[str, float | None]:
+        """The program's metrics in the newest evaluation, by name; None for an unknown value."""
+        return _by_name(self.spec.metric_names, self.metric_values)
+
+    @property
+    def has_no_round_left(self) -> bool:
+        """Whether all rounds are done and there are no held-out samples to evaluate."""
+        return self.next_round == self.spec.rounds and self.spec.held_out == 0
+
+    def after_evaluation(
+        self, accuracy: float, loss: float | None = None, named: Sequence[tuple[float, float]] = ()
+    ) -> "JobState":
+        """Return the state after an evaluation with this accuracy, mean loss and metric sums.
+
+        The job finishes with its last evaluation, or with one that reaches the target.
+        """
+        after = msgspec.structs.replace(
+            self,
+            evaluated=self.next_round,
+            accuracy=accuracy,
+            held_out_loss=loss,
+            metric_values=_means(named),
+        )
+        if self.next_round < self.spec.rounds and not after.has_reached_target:
+            return after
+        return msgspec.structs.replace(after, phase=JobPhase.FINISHED)
+
+    def ended(self, phase: JobPhase, reason: str) -> "JobState":
+        """Return the state after the job is paused, stopped or failed for ``reason``."""
+        return msgspec.structs.replace(self, phase=phase, reason=reason[:TEXT_CHARS_MAX])
+
+    @property
+    def has_reached_target(self) -> bool:
+        """Whether the latest round has reached the target accuracy or the target loss."""
+        target = self.spec.target_accuracy
+        if self.spec.held_out == 0:
+            return self.loss is not None and self.loss <= self.spec.target_loss > 0
+        is_evaluated = self.accuracy is not None and self.evaluated == self.next_round
+        return is_evaluated and 0 < target <= (self.accuracy or 0)
+
+    @property
+    def evaluation_due(self) -> bool:
+        """Whether the next entry must be an evaluation. Each scheduled one runs once."""
+        return (
+            self.phase is JobPhase.RUNNING
+            and self.spec.held_out > 0
+            and self.next_round > self.evaluated
+            and not self.spec.continues_after(self.next_round)
+        )
