@@ -12,7 +12,6 @@ from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.observations import LossCall, Observation
 from greedw_p2p.programs.program import Batch
-from greedw_p2p.programs.splitting import LossCall, Observation
 
 FROZEN_TOLERANCE: Final = 1e-4
 """Tolerance for ``ModelBackend.frozen_projection``. Weights of another model revision differ by

@@ -24,7 +24,6 @@ from greedw_p2p.programs.named_metrics import named_metrics
 from greedw_p2p.programs.observations import LossCall, Observation, perturbed, subsample
 from greedw_p2p.programs.param_groups import check_listed, group_settings
 from greedw_p2p.programs.program import Batch, Program, correct_count
-from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subsample
 from greedw_p2p.programs.type_guards import is_mapping
 
 _FINITE_DIFFERENCE_STEP: Final = 1e-4

@@ -121,7 +121,7 @@ def test_work_unit_is_a_micro_batch_for_exact_sums_and_a_sample_otherwise() -> N
 
 
 def test_work_stealing_is_enabled_only_on_request() -> None:
-    facts = DataSetInfo(NO_CONTENT, 100, 10)
+    facts = DataSetInfo(NO_CONTENT, 100, 10, payload_bytes=80)
     for options in ({}, {"stealing": True}):
         requests = JobRequest.parse({"kind": "mnist-2nn"} | options), PageRankRequest.parse(options)
         found = {request.spec(JobId("job-1"), facts).stealing for request in requests}

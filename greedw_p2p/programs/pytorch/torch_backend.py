@@ -37,7 +37,6 @@ from greedw_p2p.programs.pytorch.saving import describe_model
 from greedw_p2p.programs.pytorch.share_sums import BucketSink, ShareSums
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, TensorSlot, floats_of, torch
 from greedw_p2p.programs.pytorch.trial import ModelTrial
-from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subsample
 
 
 @dataclass(frozen=True, slots=True)
