@@ -47,9 +47,9 @@ DEPTH_MAX: Final = 16
 
 _FORMAT: Final = 1
 _COMPRESSION_LEVEL: Final = 9
-_GENERATED_FILES: Final = 4
-"""Files that greedw adds to the user's: the package list, the launch settings, the manifest and a
-script's description."""
+_GENERATED_FILES: Final = 5
+"""Files that greedw adds to the user's: the package list, the launch settings, the manifest, the
+file layout and a script's description."""
 
 
 @dataclass(frozen=True, slots=True)

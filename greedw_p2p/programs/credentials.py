@@ -41,6 +41,33 @@ _TEXT_CONTENT: Final = re.compile(
 )
 """Private keys, and the token formats of Hugging Face, GitHub, AWS, OpenAI, Anthropic and Slack."""
 
+_SECRET_WORD: Final = re.compile(rb"passw|secret|key|token")
+_SECRET_SETTING: Final = re.compile(
+    rb"""(password | passwd | secret | (api|access|private|secret|wandb)[_-]?key
+        | (api|access|auth|bot|github|hf|hub|refresh)[_-]?token | (?<![\w-])token
+    )["']?[ \t]*[:=][ \t]*(?P<quote>["']?)(?![$<{%\[])[^\s"']{6}""",
+    re.VERBOSE,
+)
+_URL_WITH_PASSWORD: Final = re.compile(rb"://[\w.-]+:[^\s/@${<]+@")
+
+
+def may_hold_secret(name: str, content: bytes) -> bool:
+    """Return whether source or configuration assigns a literal value to a password or a key.
+
+    This test has more false positives than ``is_credential``, so it suits only unused files.
+    """
+    if _TEXT_CONTENT.search(content) or _URL_WITH_PASSWORD.search(content):
+        return True
+    lines = (line for line in content.lower().splitlines() if _SECRET_WORD.search(line))
+    settings = (found for line in lines for found in _SECRET_SETTING.finditer(line))
+    return any(found["quote"] or not name.endswith(".py") for found in settings)
+
+
+def is_secret_module(name: str, content: bytes) -> bool:
+    """Return whether an imported module holds credentials. A name like ``keys.py`` is no proof."""
+    is_named = _PATH.search(name) or _TEXT_STEM.search(os.path.basename(name).removesuffix(".py"))
+    return may_hold_secret(name, content) if is_named else bool(_TEXT_CONTENT.search(content))
+
 
 def is_credential(path: str, name: str, nbytes: int) -> bool:
     """Return whether a file probably holds a key, a token or a password.

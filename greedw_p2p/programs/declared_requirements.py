@@ -39,13 +39,14 @@ class Declaration:
 def read_declaration(program: Path) -> Declaration:
     """Return the requirements in a program's inline metadata, or else in ``requirements.txt``.
 
-    That file is next to the program, or in the working directory if the program is below it.
+    That file is next to the program, or in the working directory if the program is below it. The
+    program need not exist, as for an installed command.
 
     Raises:
         ProgramError: a file is unreadable, or the inline metadata is invalid.
     """
     program = program.absolute()
-    if block := _METADATA.search(_read_text(program)):
+    if block := _METADATA.search(_read_text(program) if program.exists() else ""):
         text = "".join(f"{line[2:]}\n" for line in block["content"].splitlines())
         try:
             return _parse(

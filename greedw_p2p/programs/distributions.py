@@ -1,20 +1,28 @@
 """The distributions that are installed for an interpreter, and the dependencies among them."""
 
+import json
+import os
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from importlib import metadata
+from pathlib import Path
 from typing import Final
+from urllib.parse import unquote, urlsplit
 
 from packaging.markers import UndefinedComparison, UndefinedEnvironmentName
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from greedw_p2p.programs.file_access import is_library_path
+
 GREEDW: Final = "greedw-p2p"
 PYTORCH: Final = frozenset({"torch", "torchaudio", "torchvision"})
 """The distributions that have a separate build for each kind of accelerator."""
+
+_PACKAGE_MANAGERS: Final = frozenset({"conda", "debian", "rpm", "spack"})
 
 
 def name_of(requirement: Requirement) -> str:
@@ -37,7 +45,24 @@ class Inventory:
 
     def is_local(self, name: str) -> bool:
         """Return whether a distribution other than PyTorch was installed from a path or URL."""
-        return name not in PYTORCH and bool(self.distributions[name].read_text("direct_url.json"))
+        read = self.distributions[name].read_text
+        # A package manager's build leaves the path of its own temporary directory in the package.
+        is_managed = (read("INSTALLER") or "").strip().lower() in _PACKAGE_MANAGERS
+        return name not in PYTORCH and not is_managed and bool(read("direct_url.json"))
+
+    def editable_sources(self) -> dict[Path, str]:
+        """Return the distributions that are installed in editable mode, by source directory."""
+        sources: dict[Path, str] = {}
+        for name, distribution in self.distributions.items():
+            place = os.path.abspath(str(distribution.locate_file("")))
+            # setuptools also leaves an .egg-info beside the source, which may be found first.
+            if not is_library_path(f"{place}/") and distribution.read_text("SOURCES.txt"):
+                sources[Path(place)] = name
+            with suppress(ValueError, KeyError, TypeError):
+                origin = json.loads(distribution.read_text("direct_url.json") or "{}")
+                if origin["dir_info"]["editable"]:
+                    sources[Path(unquote(urlsplit(origin["url"]).path))] = name
+        return {source: name for source, name in sources.items() if name != GREEDW}
 
     def requirements_of(self, name: str, extra: str = "") -> list[Requirement]:
         """Return what a distribution requires on this platform, or what an extra adds to that."""

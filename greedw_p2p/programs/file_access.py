@@ -1,8 +1,8 @@
 """Recording of the paths that a process reads, lists and writes.
 
-An audit hook reports opened files and listed directories. ``os.stat`` raises no audit event, so it
-is wrapped while a watcher is active. Neither covers native code, such as Arrow and safetensors, or
-other processes.
+An audit hook reports opened files and listed directories. ``os.stat`` and ``os.readlink`` raise no
+audit event, so they are wrapped while a watcher is active. Neither covers native code, such as
+Arrow and safetensors, or other processes.
 """
 
 import inspect
@@ -19,7 +19,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final, Self
 
-_IMPORTERS: Final = ("importlib", "pkg_resources", "pkgutil")
+GREEDW_MODULES: Final = frozenset({"greedw", "greedw_cli", "greedw_daemon", "greedw_p2p"})
+REPOSITORIES: Final = (".git", ".hg")
+
+_STANDARD_LIBRARY: Final = os.path.join(os.path.dirname(inspect.__file__), "")
+_IMPORTERS: Final = ("importlib", "_frozen_importlib", "pkg_resources", "pkgutil")
 _STAT: Final = os.stat
 
 
@@ -32,6 +36,8 @@ class PathUse(Enum):
 
     LIST = auto()
     WRITE = auto()
+    RESOLVE = auto()
+    """A call of ``os.readlink``, as in ``os.path.realpath``."""
 
 
 class PathUser(Enum):
@@ -47,6 +53,8 @@ class PathUser(Enum):
 Watcher = Callable[[str, PathUse], None]
 
 _watchers: Final[list[Watcher]] = []
+_unwatched: Final[dict[str, Any]] = {}
+"""The functions of ``os`` that the watched ones replace."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +79,9 @@ class FileAccesses:
 
     started_ns: int | None = None
     """Wall-clock start of the run. A file that changed later is an output of the run."""
+
+    resolved: frozenset[str] = frozenset()
+    """Symbolic links whose targets were looked up."""
 
     def is_changed_by_run(self, status: os.stat_result) -> bool:
         """Return whether a file has changed since the run started, also through native code."""
@@ -132,19 +143,29 @@ class FileRecorder:
             tested=paths[PathUse.TEST],
             sampled=frozenset(self._sampled),
             started_ns=self._started_ns,
+            resolved=paths[PathUse.RESOLVE],
         )
+
+    @property
+    def modules(self) -> set[str]:
+        """The names of the modules that were loaded after the recorder's creation."""
+        return set(sys.modules) - self._earlier_modules
 
     def _record(self, given: str, use: PathUse) -> None:
         with suppress(OSError, ValueError):  # the program's own call fails in the same way
             path = os.path.abspath(given)
             prefix = next((p for p in self._prefixes if f"{path}{os.sep}".startswith(p)), None)
-            if prefix is None or path_user(self._prefixes) is PathUser.IMPORTER:
+            if prefix is None or is_library_path(path + os.sep):
+                return
+            if path_user(self._prefixes) is PathUser.IMPORTER:
                 return
             name = path[len(prefix) :] or os.curdir
             if os.path.isabs(given):
                 name = os.path.normpath(self._directory + name)
             if use in {PathUse.READ, PathUse.TEST}:
                 status = _STAT(path)
+                if os.path.basename(path) in REPOSITORIES:
+                    self._paths[PathUse.TEST].add(name)
                 if not stat.S_ISREG(status.st_mode) or name in self._paths[PathUse.WRITE]:
                     return
                 if _has_changed_since(status, self._started_ns):
@@ -156,7 +177,7 @@ class FileRecorder:
     def _imported_files(self) -> set[str]:
         """Return the directory's modules that the run imported, also by a computed name."""
         files: set[str] = set()
-        for name in set(sys.modules) - self._earlier_modules:
+        for name in self.modules:
             stem = name.replace(".", os.sep)
             if not name.startswith("greedw"):
                 candidates = f"{stem}.py", os.path.join(stem, "__init__.py")
@@ -164,20 +185,35 @@ class FileRecorder:
         return files
 
 
+def start_recording() -> FileRecorder:
+    """Start recording all paths of a script, whose projects are known only after its set-up."""
+    recorder = FileRecorder(Path(os.sep))
+    recorder.start()
+    return recorder
+
+
+def is_library_path(path: str) -> bool:
+    """Return whether an absolute path is inside the standard library or the installed packages."""
+    is_installed = "/site-packages/" in path or "/dist-packages/" in path
+    return is_installed or path.startswith(_STANDARD_LIBRARY)
+
+
 def add_watcher(watcher: Watcher) -> None:
     """Call ``watcher`` before each operation of this process on a path."""
     _install()
+    if not _watchers:
+        _unwatched.update(stat=os.stat, readlink=os.readlink)
+        vars(os).update(stat=_watched_stat, readlink=_watched_readlink)
     if watcher not in _watchers:
         _watchers.append(watcher)
-    os.stat = _watched_stat
 
 
 def remove_watcher(watcher: Watcher) -> None:
     """Undo ``add_watcher``."""
     if watcher in _watchers:
         _watchers.remove(watcher)
-    if not _watchers:
-        os.stat = _STAT
+        if not _watchers:
+            vars(os).update(_unwatched)
 
 
 def path_user(prefixes: tuple[str, ...]) -> PathUser:
@@ -186,10 +222,13 @@ def path_user(prefixes: tuple[str, ...]) -> PathUser:
     The paths of the program's source files start with one of ``prefixes``.
     """
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if any(word in str(frame.f_globals.get("__name__")) for word in _IMPORTERS):
+        module = str(frame.f_globals.get("__name__"))
+        if module.startswith("importlib.resources") or frame.f_code.co_name == "get_data":
+            continue  # also reads a package's data files
+        if module.startswith(_IMPORTERS):
             return PathUser.IMPORTER
         file = frame.f_code.co_filename
-        if file.startswith(prefixes) and file != __file__:
+        if file.startswith(prefixes) and file != __file__ and not is_library_path(file):
             return PathUser.PROGRAM
     return PathUser.OTHER
 
@@ -207,9 +246,14 @@ def _install() -> None:
         supported.add(_watched_stat)
 
 
-def _watched_stat(path: Any, **options: Any) -> os.stat_result:  # noqa: ANN401
+def _watched_stat(path: Any, **options: Any) -> Any:  # noqa: ANN401
     _notify(path, PathUse.TEST)
-    return _STAT(path, **options)
+    return _unwatched["stat"](path, **options)
+
+
+def _watched_readlink(path: Any, **options: Any) -> Any:  # noqa: ANN401
+    _notify(path, PathUse.RESOLVE)
+    return _unwatched["readlink"](path, **options)
 
 
 def _audit_hook(event: str, arguments: tuple[Any, ...]) -> None:

@@ -10,9 +10,10 @@ Rules:
    with the same suffixes as the files that were read are sent.
 5. The run's outputs are not sent. Listing or naming a directory that the run wrote to does not send
    the directory, which probably holds the outputs of earlier runs.
-6. Hidden files, credentials and Python environments are sent only if ``--with`` names them.
+6. Hidden files, credentials and Python environments are sent only if ``--with`` names them. An
+   empty hidden file that the run used is a marker, and is sent.
 7. A path that the program spells out as an absolute path is not sent, because the program would
-   not read the copy.
+   not read the copy. This does not apply within a script's project (``script_files.py``).
 """
 
 import ast
@@ -30,6 +31,7 @@ from greedw_p2p.programs.bundle import DEPTH_MAX, NAME_BYTES_MAX, Bundle, is_val
 from greedw_p2p.programs.credentials import is_credential
 from greedw_p2p.programs.errors import ProgramError, format_names
 from greedw_p2p.programs.file_access import FileAccesses
+from greedw_p2p.programs.file_layout import LAYOUT_FILE
 from greedw_p2p.programs.launch import LAUNCH_FILE
 from greedw_p2p.programs.manifest import DATA_FILES_MAX, MANIFEST_FILE
 from greedw_p2p.programs.packages import PACKAGE_LIST_FILE
@@ -41,9 +43,9 @@ _ENVIRONMENT_MARKERS: Final = ("pyvenv.cfg", "conda-meta", "node.key")
 """Entries of a virtual environment, a conda environment and a node's state directory."""
 
 _GENERATED_SUFFIXES: Final = ("__pycache__", ".egg-info", ".dist-info")
-RESERVED_NAMES: Final = (LAUNCH_FILE, MANIFEST_FILE, PACKAGE_LIST_FILE, SCRIPT_FILE)
+RESERVED_NAMES: Final = (LAUNCH_FILE, LAYOUT_FILE, MANIFEST_FILE, PACKAGE_LIST_FILE, SCRIPT_FILE)
 
-_PRIVATE: Final = (
+PRIVATE_NOTE: Final = (
     "hidden files and possible credentials are not sent: {names}. To send one to all members: "
     "--with {first}"
 )
@@ -76,6 +78,7 @@ def select_files(
     extra: Iterable[Path],
     arguments: Sequence[str],
     accesses: FileAccesses,
+    own: Iterable[str] = (),
 ) -> FileSelection:
     """Select the files of a program's directory that its members need.
 
@@ -85,12 +88,15 @@ def select_files(
         extra: the paths of ``--with``.
         arguments: the program's arguments and the values of its variables.
         accesses: the paths that a run of the program used.
+        own: subdirectories that also count as the program's own, such as its working directory.
 
     Raises:
         ProgramError: a path of ``extra`` cannot be sent, or there are too many files.
     """
     words = [word for text in arguments for word in (text, *re.split("[=,]", text))]
-    selector = _Selector(str(directory), accesses, _absolute_paths(source, directory, words))
+    has_absolute = any(map(os.path.isabs, accesses.read | accesses.listed | accesses.tested))
+    spelled = _absolute_paths(source, directory, words) if has_absolute else []
+    selector = _Selector(str(directory), accesses, spelled, own)
     for given in extra:
         selector.add_given(given)
     selector.add_used(words)
@@ -103,9 +109,9 @@ def has_other_files(directory: Path) -> bool:
         directories[:] = [
             name
             for name in directories
-            if not _is_ignored(name) and not _is_environment(os.path.join(parent, name))
+            if not is_hidden_or_generated(name) and not is_environment(os.path.join(parent, name))
         ]
-        if any(not _is_ignored(name) and not name.endswith(".py") for name in files):
+        if any(not is_hidden_or_generated(name) and not name.endswith(".py") for name in files):
             return True
         if any(os.path.islink(os.path.join(parent, name)) for name in directories):
             return True
@@ -115,7 +121,10 @@ def has_other_files(directory: Path) -> bool:
 class _Selector:
     """Accumulates the selected files, and the withheld ones by reason."""
 
-    def __init__(self, root: str, accesses: FileAccesses, absolute_paths: Sequence[str]) -> None:
+    def __init__(
+        self, root: str, accesses: FileAccesses, absolute_paths: Sequence[str], own: Iterable[str]
+    ) -> None:
+        self._own = {os.curdir, *own}
         self._root, self._accesses = os.path.join(root, ""), accesses
         self._absolute_paths = tuple(absolute_paths)
         self._sizes: dict[str, int] = {}
@@ -152,8 +161,8 @@ class _Selector:
         for name in sorted(self._names(accesses.tested) - read):
             if self._is_eligible(name, is_noted=False):
                 self._add(name)
-        outputs = {parent for name in self._written for parent in (name, *_parents(name))}
-        for name in sorted((listed | self._names(named)) - {os.curdir}):
+        outputs = {parent for name in self._written for parent in (name, *parents_of(name))}
+        for name in sorted((listed | self._names(named)) - self._own):
             if not self._is_eligible(name, is_noted=True):
                 continue
             if name in outputs and os.path.isdir(self._root + name):
@@ -161,7 +170,8 @@ class _Selector:
             else:
                 self._add(name)
         self._add_samples(sampled)
-        self._add_siblings(read if os.curdir in listed else set())
+        for directory in sorted(listed & self._own):
+            self._add_siblings(directory, read)
         for name in {*listed, *map(os.path.dirname, self._written)} - {"", os.curdir}:
             is_made_by_run = name in self._written or not os.path.isdir(self._root + name)
             if not is_made_by_run and self._is_eligible(name, is_noted=False):
@@ -171,7 +181,7 @@ class _Selector:
         """Return the selection without the files of ``source``."""
         sizes = {name: size for name, size in self._sizes.items() if name not in source.files}
         parents = {os.path.dirname(name) for name in (*sizes, *source.files)}
-        parents.update(parent for name in tuple(parents) for parent in _parents(name))
+        parents.update(parent for name in tuple(parents) for parent in parents_of(name))
         directories = tuple(sorted(filter(is_valid_name, self._directories - parents)))
         notes: list[str] = []
         for text, withheld in self._withheld.items():
@@ -203,14 +213,16 @@ class _Selector:
         """Return whether a path may be added automatically; ``is_noted`` reports a hidden one."""
         if _is_outside(name):
             return False
-        for parent in (*_parents(name), name):
+        for parent in (*parents_of(name), name):
+            if parent in self._own:
+                continue
             if parent not in self._environments and parent != name:
-                self._environments[parent] = _is_environment(self._root + parent)
+                self._environments[parent] = is_environment(self._root + parent)
             if self._environments.get(parent) or parent.endswith(_GENERATED_SUFFIXES):
                 return False
-            if os.path.basename(parent).startswith("."):
-                if is_noted and not _is_environment(self._root + parent):
-                    self._withhold(_PRIVATE, parent)
+            if os.path.basename(parent).startswith(".") and not _is_empty_file(self._root + parent):
+                if is_noted and not is_environment(self._root + parent):
+                    self._withhold(PRIVATE_NOTE, parent)
                 return False
         return True
 
@@ -218,18 +230,22 @@ class _Selector:
         groups: dict[str, list[str]] = {}
         for name in sorted(sampled):
             if self._is_eligible(name, is_noted=False):
-                groups.setdefault(name.split(os.sep)[0] if os.sep in name else "", []).append(name)
+                parents = os.curdir, *parents_of(name)
+                top = next((one for one in parents if one not in self._own), parents[-1])
+                groups.setdefault(top, []).append(name)
         for top, names in groups.items():
-            if len(names) >= _SAMPLE_FILES_MIN and top:
-                self._add(os.path.commonpath(names))
+            if len(names) >= _SAMPLE_FILES_MIN and top in self._own:
+                self._add_siblings(top, names)
             elif len(names) >= _SAMPLE_FILES_MIN:
-                self._add_siblings(names)
+                self._add(os.path.commonpath(names))
 
-    def _add_siblings(self, names: Iterable[str]) -> None:
-        """Add the top-level files that have the suffix of a top-level file in ``names``."""
-        suffixes = {os.path.splitext(name)[1] for name in names if os.sep not in name} - {".py"}
-        for name in sorted(os.listdir(self._root)) if suffixes else ():
-            is_similar = os.path.splitext(name)[1] in suffixes and not _is_ignored(name)
+    def _add_siblings(self, directory: str, names: Iterable[str]) -> None:
+        """Add a directory's files that have the suffix of one of its files in ``names``."""
+        inside = (name for name in names if (os.path.dirname(name) or os.curdir) == directory)
+        suffixes = {os.path.splitext(name)[1] for name in inside} - {".py"}
+        for entry in sorted(os.listdir(self._root + directory)) if suffixes else ():
+            name = os.path.normpath(os.path.join(directory, entry))
+            is_similar = os.path.splitext(name)[1] in suffixes and not is_hidden_or_generated(entry)
             if is_similar and os.path.isfile(self._root + name):
                 self._add(name)
 
@@ -258,7 +274,7 @@ class _Selector:
             status = os.stat(path)
             is_output = name in self._written or self._accesses.is_changed_by_run(status)
             if stat.S_ISDIR(status.st_mode):
-                if may_be_secret or not _is_environment(path):
+                if may_be_secret or not is_environment(path):
                     self._add_directory(name, ancestors, is_given=is_given)
             elif not stat.S_ISREG(status.st_mode):
                 problem = f"{name} is not a regular file"
@@ -266,7 +282,7 @@ class _Selector:
             elif is_output and not (is_given or is_input):
                 pass
             elif not may_be_secret and is_credential(path, name, status.st_size):
-                self._withhold(_PRIVATE, name)
+                self._withhold(PRIVATE_NOTE, name)
             else:
                 self._add_file(name, status.st_size)
         except OSError as error:
@@ -281,7 +297,7 @@ class _Selector:
             self._reject(name, problem, "remove the link", is_given=is_given)
             return
         for entry in sorted(os.listdir(real)):
-            if not _is_ignored(entry):
+            if not is_hidden_or_generated(entry):
                 child = entry if name == os.curdir else f"{name}{os.sep}{entry}"
                 self._add(child, (*ancestors, real), is_given=is_given)
         self._walked.add(name)
@@ -316,7 +332,9 @@ class _Selector:
     def _has_unsent_input(self, directory: str) -> bool:
         """Return whether a directory has a file that is neither sent nor an output of the run."""
         for parent, _, files in os.walk(self._root + directory):
-            for path in (os.path.join(parent, file) for file in files if not _is_ignored(file)):
+            for path in (
+                os.path.join(parent, file) for file in files if not is_hidden_or_generated(file)
+            ):
                 name = self._relative(path)
                 if name not in self._sizes and name not in self._written:
                     with suppress(OSError):
@@ -347,19 +365,25 @@ def _string_literals(source: Bundle) -> Iterator[str]:
                 yield node.value
 
 
-def _parents(name: str) -> list[str]:
+def parents_of(name: str) -> list[str]:
     """Return the directories that contain a relative path, outermost first."""
     parts = name.split(os.sep)
     return [os.sep.join(parts[:count]) for count in range(1, len(parts))]
+
+
+def _is_empty_file(path: str) -> bool:
+    return os.path.isfile(path) and not os.path.getsize(path)
 
 
 def _is_outside(name: str) -> bool:
     return name.partition(os.sep)[0] == os.pardir
 
 
-def _is_ignored(entry: str) -> bool:
+def is_hidden_or_generated(entry: str) -> bool:
+    """Return whether a directory entry is hidden, or is a by-product of Python."""
     return entry.startswith(".") or entry.endswith(_GENERATED_SUFFIXES)
 
 
-def _is_environment(path: str) -> bool:
+def is_environment(path: str) -> bool:
+    """Return whether a directory is a Python environment or a node's state directory."""
     return any(os.path.lexists(os.path.join(path, marker)) for marker in _ENVIRONMENT_MARKERS)

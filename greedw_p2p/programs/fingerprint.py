@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from greedw_p2p.data.permutation import hashed
 from greedw_p2p.description.program_settings import SKETCH_BYTES_MAX, Fingerprint
 from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.relocation import original_text
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
 ROUNDING_TOLERANCE: Final = 1e-4
@@ -204,12 +205,12 @@ def _random_factors(numbers: NDArray[np.uint64]) -> NDArray[np.float64]:
 def _leaves(sample: Any) -> Iterator[str | NDArray[Any]]:  # noqa: ANN401 - samples have any type
     """Yield the text and the arrays of numbers that a sample consists of."""
     if isinstance(sample, str | int):
-        yield str(sample)
+        yield original_text(str(sample))
     elif isinstance(sample, bytes):
         yield np.frombuffer(sample, np.uint8)
     elif is_mapping(sample):
         for key in sample:
-            yield str(key)
+            yield original_text(str(key))
             yield from _leaves(sample[key])
     elif is_list_or_tuple(sample):
         if len(sample) > _COLUMNS_MAX and set(map(type, sample)) in ({int}, {float}):

@@ -56,18 +56,18 @@ class DataManifest(Record, frozen=True):
     @classmethod
     def create(
         cls,
-        directory: Path,
+        path_of: Callable[[str], str | Path],
         names: Iterable[str],
         directories: Iterable[str] = (),
         on_read: Callable[[int], None] = lambda _: None,
     ) -> Self:
-        """Hash the named files of a directory. ``on_read`` receives the size of each read.
+        """Hash the named files. ``on_read`` receives the size of each read.
 
         Raises:
             ProgramError: a file cannot be read.
         """
         files = (
-            ManifestFile(os.fsencode(name), _content_of(directory, name, on_read))
+            ManifestFile(os.fsencode(name), _content_of(path_of(name), name, on_read))
             for name in sorted(names)
         )
         return cls(tuple(files), tuple(map(os.fsencode, sorted(directories))))
@@ -155,10 +155,10 @@ def _read_exactly(path: bytes, offset: int, nbytes: int) -> bytes:
     return content
 
 
-def _content_of(directory: Path, name: str, on_read: Callable[[int], None]) -> FileContent:
+def _content_of(path: str | Path, name: str, on_read: Callable[[int], None]) -> FileContent:
     content_hash, nbytes = new_hash(), 0
     try:
-        with open(os.path.join(directory, name), "rb", buffering=0) as file:
+        with open(path, "rb", buffering=0) as file:
             while part := file.read(_READ_BYTES):
                 content_hash.update(part)
                 nbytes += len(part)

@@ -2,20 +2,21 @@
 
 import ast
 import importlib.util
+import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from importlib import metadata
-from typing import Final
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from greedw_p2p.programs.bundle import Bundle
 from greedw_p2p.programs.distributions import GREEDW, PYTORCH, Inventory, name_of
+from greedw_p2p.programs.file_access import GREEDW_MODULES, is_library_path
 from greedw_p2p.programs.imports import imports_of
+from greedw_p2p.programs.own_modules import OwnModule
 from greedw_p2p.programs.packages import PACKAGES_MAX, Package, PackageList, Pin
-
-_GREEDW_MODULES: Final = frozenset({"greedw", "greedw_p2p"})
+from greedw_p2p.programs.script_files import ScriptFiles
 
 
 def third_party_imports(bundle: Bundle) -> set[str]:
@@ -26,15 +27,46 @@ def third_party_imports(bundle: Bundle) -> set[str]:
     imported_modules = {
         imported.parts[0]
         for name, source in bundle.files.items()
-        if name.endswith(".py")
+        if name.endswith(".py") or name == bundle.main
         for imported in imports_of(_parsed(source))
         if imported.level == 0
     }
-    return imported_modules - own_modules - sys.stdlib_module_names - _GREEDW_MODULES
+    return imported_modules - own_modules - sys.stdlib_module_names - GREEDW_MODULES
+
+
+def script_imports(files: ScriptFiles, entry: Iterable[str]) -> set[str]:
+    """Return the installed top-level modules that a script needs, in the process that runs it.
+
+    ``entry`` names those of an installed command. A package of the user may import many optional
+    modules inside functions, so of its imports only the loaded ones count.
+    """
+    main, source = files.imported.main, files.imported.files
+    beside = {n: source[n] for n in source if os.path.dirname(n) == os.path.dirname(main)}
+    others = {name: source[name] for name in source.keys() - beside.keys()}
+    modules = third_party_imports(Bundle(main, beside)) | set(entry)
+    modules |= third_party_imports(Bundle(main, others)) & sys.modules.keys()
+    modules -= {"__main__", *(module.name for module in files.modules)}
+    return {module for module in modules if not _is_in_project(module, files)}
+
+
+def _is_in_project(module: str, files: ScriptFiles) -> bool:
+    """Return whether a module that has not loaded any file yet comes from a project."""
+    if getattr(sys.modules.get(module), "__file__", None):
+        return False
+    try:
+        spec = importlib.util.find_spec(module)
+    except ValueError:  # the script has created the module
+        return True
+    paths = (spec.submodule_search_locations or [spec.origin or ""]) if spec else []
+    return any(not is_library_path(path) and files.layout.name_of(path) for path in paths)
 
 
 def list_packages(
-    bundle: Bundle, declared: Iterable[Requirement] = (), loaded: Iterable[str] = ()
+    bundle: Bundle,
+    declared: Iterable[Requirement] = (),
+    loaded: Iterable[str] = (),
+    modules: Iterable[str] | None = None,
+    own: Sequence[OwnModule] = (),
 ) -> PackageList:
     """Return the packages of a program that are installed on this machine.
 
@@ -46,16 +78,18 @@ def list_packages(
         bundle: the program's files.
         declared: the requirements that the program declares.
         loaded: the names of the modules in ``sys.modules`` after the program has run.
+        modules: the top-level modules that members need; by default all that the files import.
+        own: the modules that are sent as source.
     """
-    inventory, loaded = Inventory(), set(loaded)
+    inventory, loaded = Inventory(), set(loaded) - {module.name for module in own}
     providers = {
         module: sorted({canonicalize_name(n) for n in names if n} & inventory.versions.keys())
         for module, names in metadata.packages_distributions().items()
     }
     used = _loaded_distributions(loaded, providers, inventory)
     imported: list[Package] = []
-    for module in sorted(third_party_imports(bundle)):
-        if importlib.util.find_spec(module) is None:
+    for module in sorted(third_party_imports(bundle) if modules is None else modules):
+        if module not in sys.modules and importlib.util.find_spec(module) is None:
             continue
         if names := providers.get(module):
             name = next((name for name in names if name in used), names[0])
@@ -65,7 +99,8 @@ def list_packages(
             imported.append(Package(module, "", ""))
     direct = {package.distribution for package in imported}
     named = set(map(name_of, inventory.with_extras(declared)))
-    everything = inventory.closure(direct | used | named)
+    sent = {module.distribution for module in own}
+    everything = inventory.closure(direct | used | named | sent) - sent
     listed = everything - direct - (inventory.closure({GREEDW, *PYTORCH}) - PYTORCH)
     listed = {name for name in listed if not inventory.is_local(name)}
     required = {

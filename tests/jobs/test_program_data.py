@@ -83,7 +83,7 @@ class Machine:
         for name, content in files.items():
             (origin / name).parent.mkdir(parents=True, exist_ok=True)
             (origin / name).write_bytes(content)
-        manifest = DataManifest.create(origin, files, ["nothing/here"])
+        manifest = DataManifest.create(origin.joinpath, files, ["nothing/here"])
         stream = b"".join(dict.fromkeys(files[name] for name in sorted(files)))
         data = self.data(manifest)
         ranges = await self.resolver.begin_upload(data)
@@ -291,7 +291,7 @@ def test_upload_is_rejected_if_a_part_is_out_of_sequence_or_a_file_has_changed(
     async def main() -> None:
         a = Machine(tmp_path / "a")
         (tmp_path / "table").write_bytes(b"1234")
-        data = a.data(DataManifest.create(tmp_path, ["table"]))
+        data = a.data(DataManifest.create(tmp_path.joinpath, ["table"]))
         assert await a.resolver.begin_upload(data) == [(0, 4)]
         for position, part, message in (
             (1, b"234", "was interrupted"),

@@ -166,8 +166,8 @@ def test_bundle_with_too_many_files_is_rejected() -> None:
         names = ["a.py", *map(str, range(files - 1))]
         return packed(1, "a.py", *(value for name in names for value in (name, b"")))
 
-    assert len(unpack(program(bundle.FILES_MAX + 4)).files) == bundle.FILES_MAX + 4
-    for files in (bundle.FILES_MAX + 5, 100_000):
+    assert len(unpack(program(bundle.FILES_MAX + 5)).files) == bundle.FILES_MAX + 5
+    for files in (bundle.FILES_MAX + 6, 100_000):
         with pytest.raises(MalformedMessageError, match="too many"):
             unpack(program(files))
 

@@ -95,7 +95,7 @@ def find_uses(
 def main(encoded_request: bytes) -> _Response:
     """Run the program, and return what it used until the end or until an error."""
     # Imported lazily: it loads numpy, which the parent command does not need.
-    from greedw_p2p.programs.program import Program  # noqa: PLC0415
+    from greedw_p2p.programs.loading import open_program  # noqa: PLC0415
 
     request = msgspec.json.decode(encoded_request, type=_Request)
     path, sys.dont_write_bytecode = Path(os.fsdecode(request.path)), True
@@ -104,7 +104,7 @@ def main(encoded_request: bytes) -> _Response:
     source, declared = collect(path), read_declaration(path).requirements
     os.chdir(path.parent)
     with FileRecorder(path.parent) as recorder, suppress(GreedwError):
-        program = Program(path, LaunchSettings(request.arguments))
+        program = open_program(path, LaunchSettings(request.arguments))
         program.read_data()
         with recorder.reading_samples():
             for data in (program.train, program.held_out):

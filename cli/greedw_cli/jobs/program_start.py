@@ -23,6 +23,7 @@ from greedw_p2p.programs.bundle import FILES_MAX, Bundle, collect, digest_of, pa
 from greedw_p2p.programs.declared_requirements import read_declaration
 from greedw_p2p.programs.errors import ProgramError, format_names
 from greedw_p2p.programs.file_access import FileAccesses
+from greedw_p2p.programs.file_layout import LAYOUT_FILE, METADATA_DIRECTORY, FileLayout, encoded
 from greedw_p2p.programs.file_selection import FileSelection, select_files
 from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.manifest import MANIFEST_FILE, DataManifest, DataStream, Ranges
@@ -31,9 +32,6 @@ from greedw_p2p.programs.packages import PACKAGE_LIST_FILE, PackageList
 from greedw_p2p.record import pack as pack_record
 
 PANEL: Final = "Your own program"
-
-_SOURCE: Final = ".source"
-"""Directory for the source of a script that is outside the directory of its data."""
 
 BUNDLED_BYTES_MAX: Final = 1 * MIB
 """Total size of the data files that are packed with the source. Such files, like a vocabulary, stay
@@ -89,6 +87,7 @@ class PackedProgram:
     launch: LaunchSettings
     data: FileSelection
     packages: PackageList
+    layout: FileLayout
     python: str = ""
     """The interpreter in which this machine has run the program; empty for the default."""
 
@@ -103,7 +102,6 @@ class PackedProgram:
         arguments: Sequence[str],
         variables: Iterable[str],
         accesses: FileAccesses | None = None,
-        root: Path | None = None,
         packages: PackageList | None = None,
     ) -> Self:
         """Read a program, and select the files to send with it (``file_selection`` has the rules).
@@ -114,30 +112,22 @@ class PackedProgram:
             arguments: the program's arguments.
             variables: the values of ``--env``.
             accesses: the paths that a run of the program used, from a ``FileRecorder``.
-            root: the directory that members get a copy of; by default that of the main file.
             packages: the program's packages; by default those that are installed for this process.
 
         Raises:
             ProgramError: the program cannot be read, or has too many files.
             typer.BadParameter: a variable cannot be passed on.
         """
-        source, directory = collect(path), Path(os.path.abspath(path)).parent
-        origin = root or directory
-        inside = (
-            directory.relative_to(origin) if directory.is_relative_to(origin) else Path(_SOURCE)
-        )
-        names = {name: str(inside / name) for name in source.files}
-        source = Bundle(names[source.main], {names[n]: text for n, text in source.files.items()})
+        source, origin = collect(path), Path(os.path.abspath(path)).parent
         given = _launch_settings(source, origin, arguments, variables := tuple(variables))
         words = *arguments, *map(os.fsdecode, given.variables.values())
         selection = select_files(source, origin, extra, words, accesses or FileAccesses())
-        small = _bundled_names(selection.sizes, FILES_MAX - len(source.files))
-        files = {name: read_file(origin / name, name) for name in small}
-        bundle = Bundle(source.main, {**source.files, **files})
-        sizes = {name: size for name, size in selection.sizes.items() if name not in files}
-        data = FileSelection(sizes, selection.directories, selection.notes)
+        layout = FileLayout(encoded({str(origin): os.curdir}))
+        layout = layout.with_orders([*source.files, *selection.sizes, *selection.directories])
+        bundle, data = bundle_small_files(source, selection, layout)
         packages = packages or list_packages(bundle, read_declaration(path).requirements)
-        return cls(bundle, _launch_settings(bundle, origin, arguments, variables), data, packages)
+        launch = _launch_settings(bundle, origin, arguments, variables)
+        return cls(bundle, launch, data, packages, layout)
 
     @classmethod
     def from_run(
@@ -165,11 +155,13 @@ class PackedProgram:
     def files(self) -> tuple[str, ...]:
         """The names of the user's files, the main one first."""
         others = {*self.bundle.files, *self.data.sizes} - {self.bundle.main}
-        return self.bundle.main, *sorted(others)
+        own = (name for name in others if not name.startswith(METADATA_DIRECTORY))
+        return tuple(filter(None, (self.bundle.main, *sorted(own))))
 
     def pack(self, manifest: DataManifest | None = None) -> bytes:
         """Return the bytes that members receive; raises ProgramError if they are too many."""
         files = {**self.bundle.files, PACKAGE_LIST_FILE: pack_record(self.packages)}
+        files[LAYOUT_FILE] = pack_record(self.layout)
         bundle = self.launch.added_to(Bundle(self.bundle.main, files))
         if manifest is not None:
             bundle = Bundle(bundle.main, {**bundle.files, MANIFEST_FILE: pack_record(manifest)})
@@ -185,14 +177,21 @@ class PackedProgram:
         for top, names in _by_top_level(self.files).items():
             nbytes = sum(sizes[name] for name in names)
             if len(names) > _DIRECTORY_FILES_MAX:
-                shown[f"{top}/ ({len(names):,} files, {formatting.size(nbytes)})"] = nbytes
+                shown[f"{self._shown(top)}/ ({len(names):,} files, {formatting.size(nbytes)})"] = (
+                    nbytes
+                )
             else:
-                shown |= {name: sizes[name] for name in names}
-        main, *others = shown
+                shown |= {self._shown(name): sizes[name] for name in names}
+        main, *others = shown or ["none"]
         largest = set(sorted(others, key=lambda item: -shown[item])[: _NAMED_MAX - 1])
         more = f" and {len(others) - len(largest):,} more" if len(others) > len(largest) else ""
         total = formatting.size(len(packed) + sum(self.data.sizes.values()))
         return f"{', '.join([main, *(item for item in others if item in largest)])}{more} ({total})"
+
+    def _shown(self, name: str) -> str:
+        """Return a name, or its original path if that is outside the program's directory."""
+        path = self.layout.path_of(name)
+        return name if Path(path).is_relative_to(self.origin) else path
 
     def shell_note(self, daemon_variables: Mapping[str, str] | None) -> str:
         """Return a note on shell variables that the program reads but will not inherit."""
@@ -203,10 +202,8 @@ class PackedProgram:
         if not not_inherited:
             return ""
         return (
-            f"{self.bundle.main} reads {format_names(not_inherited)}, but a job does not inherit "
-            "this "
-            "shell's "
-            f"variables. To pass one: --env {not_inherited[0]}"
+            f"{self.bundle.main or 'the script'} reads {format_names(not_inherited)}, but a job "
+            f"does not inherit this shell's variables. To pass one: --env {not_inherited[0]}"
         )
 
 
@@ -227,7 +224,7 @@ def upload_program(client: ControlClient, program: PackedProgram) -> dict[str, s
         progress = _Progress("reading the data", sum(program.data.sizes.values()))
         with reporting_wait(progress.describe):
             names = program.data.sizes, program.data.directories
-            manifest = DataManifest.create(program.origin, *names, progress.add)
+            manifest = DataManifest.create(program.layout.path_of, *names, progress.add)
             packed = program.pack(manifest)
     digest = digest_of(packed).hex()
     upload = partial(client.call, "upload", digest=digest, nbytes=len(packed))
@@ -237,7 +234,7 @@ def upload_program(client: ControlClient, program: PackedProgram) -> dict[str, s
     if manifest is not None:
         progress = _Progress("copying the data to greedwd", sum(size for _, size in missing))
         with reporting_wait(progress.describe):
-            for body in _read_ranges(program.origin, manifest, missing):
+            for body in _read_ranges(program.layout, manifest, missing):
                 upload(position=len(packed) + progress.done_bytes, body=body)
                 progress.add(len(body))
     return {"kind": PROGRAM, "program": digest, "program_name": program.bundle.main}
@@ -257,11 +254,13 @@ class _Progress:
         return f"{self.activity}: {percent} % of {formatting.size(self.nbytes)}"
 
 
-def _read_ranges(directory: Path, manifest: DataManifest, ranges: Ranges) -> Iterator[bytes]:
+def _read_ranges(layout: FileLayout, manifest: DataManifest, ranges: Ranges) -> Iterator[bytes]:
     """Yield the bytes of ranges of the data stream, in parts that fit into a control call."""
-    prefix = os.path.join(os.fsencode(directory), b"")
     contents = manifest.paths_by_content().items()
-    stream = DataStream((prefix + paths[0], 0, content.nbytes) for content, paths in contents)
+    stream = DataStream(
+        (os.fsencode(layout.path_of(os.fsdecode(paths[0]))), 0, content.nbytes)
+        for content, paths in contents
+    )
     body = bytearray()
     for first, nbytes in ranges:
         start, stop = first, first + nbytes
@@ -270,7 +269,7 @@ def _read_ranges(directory: Path, manifest: DataManifest, ranges: Ranges) -> Ite
             try:
                 body += stream.read(start, size)
             except OSError as error:
-                name = os.fsdecode(error.filename or directory)
+                name = os.fsdecode(error.filename or layout.path_of(os.curdir))
                 raise ProgramError(f"{name} cannot be read: {error.strerror}") from error
             start += size
             if len(body) == BODY_BYTES_MAX:
@@ -287,6 +286,16 @@ def _launch_settings(
         return LaunchSettings.create(bundle, origin, arguments, variables)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--env") from error
+
+
+def bundle_small_files(
+    source: Bundle, selection: FileSelection, layout: FileLayout
+) -> tuple[Bundle, FileSelection]:
+    """Move small data files from a selection into a bundle; raises ProgramError."""
+    small = _bundled_names(selection.sizes, FILES_MAX - len(source.files))
+    files = {name: read_file(Path(layout.path_of(name)), name) for name in small}
+    sizes = {name: size for name, size in selection.sizes.items() if name not in files}
+    return Bundle(source.main, {**source.files, **files}), replace(selection, sizes=sizes)
 
 
 def _bundled_names(sizes: Mapping[str, int], files_max: int) -> list[str]:

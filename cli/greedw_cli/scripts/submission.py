@@ -2,31 +2,30 @@
 
 import json
 import os
-import re
 import secrets
 import sys
 import time
 from collections.abc import Generator, Iterable
-from contextlib import contextmanager
-from dataclasses import replace
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
-
-import typer
 
 from greedw_cli.console import print_stderr
 from greedw_cli.isolation import daemon_environment
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Submission
-from greedw_cli.jobs.program_start import PackedProgram, upload_program
+from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files, upload_program
+from greedw_cli.scripts.submitted_files import START_PREFIX
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.jobs.mode_choice import ModeName
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.jobs.queue_requests import QUEUE_FULL
-from greedw_p2p.programs.bundle import collect
 from greedw_p2p.programs.declared_requirements import read_declaration
-from greedw_p2p.programs.file_access import FileAccesses, FileRecorder
-from greedw_p2p.programs.package_listing import list_packages
+from greedw_p2p.programs.file_access import FileRecorder, start_recording
+from greedw_p2p.programs.launch import LaunchSettings
+from greedw_p2p.programs.package_listing import list_packages, script_imports
+from greedw_p2p.programs.script_files import ScriptUse, select_script_files
+from greedw_p2p.programs.scripts.invocation import EntryKind, Invocation
 from greedw_p2p.programs.scripts.outline import Outline, ScriptLaunch, save_start
 from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.programs.scripts.side_effects import seeded
@@ -35,25 +34,27 @@ from greedw_p2p.record import pack
 _SAMPLES_READ: Final = 16
 """Number of evenly spaced samples that are read to find the files of a data set."""
 
-_LEVELS_UP_MAX: Final = 2
 _QUEUE_WAIT: Final = "a place in the queue, which is full"
 _QUEUE_POLL_S: Final = 2.0
 
 
 class ScriptSubmission:
-    """Records the files that a script uses, and sends them with its job.
+    """Sends a script's job, with the files that ``recorder`` has seen it use."""
 
-    The job's directory corresponds to the working directory, or to a parent of it if the script
-    is nearby or reads a path such as ``../data``.
-    """
-
-    def __init__(self, directory: RunDirectory, script: Path) -> None:
-        """Start recording."""
-        self._directory, self._record, self._script = directory, directory.read(), script
-        working = self._working = Path(os.fsdecode(self._record.directory))
-        self._recorded = (working, *working.parents)[: _LEVELS_UP_MAX + 1][-1]
-        self._recorder = FileRecorder(self._recorded)
-        self._recorder.start()
+    def __init__(
+        self,
+        directory: RunDirectory,
+        invocation: Invocation | Path,
+        recorder: FileRecorder | None = None,
+    ) -> None:
+        self._directory, self._record = directory, directory.read()
+        if isinstance(invocation, Path):
+            arguments = tuple(map(os.fsdecode, self._record.command[1:]))
+            search_path = (invocation.resolve().parent,)
+            invocation = Invocation(
+                EntryKind.FILE, str(invocation), arguments, Path.cwd(), search_path
+            )
+        self._invocation, self._recorder = invocation, recorder or start_recording()
 
     def submit(self, recipe: Recipe, outline: Outline) -> str:
         """Send the files, start the job, and return its id.
@@ -68,12 +69,13 @@ class ScriptSubmission:
             program = self._pack(outline, start)
             request: dict[str, object] = {**upload_program(client, program)}
         names = *program.launch.inherited_variables(os.environ), *program.launch.variables
-        self._directory.update(environment={n: os.environb[n] for n in map(os.fsencode, names)})
+        present = os.environb.keys() & map(os.fsencode, names)
+        self._directory.update(environment={name: os.environb[name] for name in present})
         if note := program.shell_note(daemon_environment(self._directory.state_dir)):
             print_stderr(f"note: {note}")
         settings, orders = outline.settings, recipe.orders
         request |= {
-            "program_name": self._script.name,
+            "program_name": self._invocation.name,
             "run": self._record.id,
             "steps": settings.steps,
             "batch": min(orders.batch_size * settings.accumulate, orders.samples),
@@ -121,7 +123,10 @@ class ScriptSubmission:
         data = recipe.loader.dataset
         with self._recorder.reading_samples(), seeded(0):
             numbers = {(len(data) - 1) * n // (_SAMPLES_READ - 1) for n in range(_SAMPLES_READ)}
-            recipe.loader.collate_fn([data[number] for number in sorted(numbers)])
+            for number in sorted(numbers):
+                # Arbitrary samples may not fit into one batch. The training reports real errors.
+                with suppress(Exception):
+                    recipe.loader.collate_fn([data[number]])
 
     @contextmanager
     def _start_file(self, recipe: Recipe) -> Generator[Path | None]:
@@ -129,84 +134,47 @@ class ScriptSubmission:
         if not recipe.settings.first_step:
             yield None
             return
-        path = self._working / f".greedw-start-{secrets.token_hex(4)}.pt"
+        path = self._invocation.working_directory / f"{START_PREFIX}{secrets.token_hex(4)}.pt"
         try:
             save_start(recipe, path)
             yield path
         finally:
             path.unlink(missing_ok=True)
 
-    def _is_nearby(self, directory: Path) -> bool:
-        """Return whether a directory shares a parent with the working directory, other than /."""
-        common = Path(os.path.commonpath([directory, self._working]))
-        return common == self._working or (
-            common.is_relative_to(self._recorded) and common.parent != common
-        )
-
-    def _used_files(self) -> tuple[Path, FileAccesses]:
-        """Return the directory that the members get a copy of, and the paths used in it."""
-        found, arguments = self._recorder.accesses, map(os.fsdecode, self._record.command[1:])
-        words = (word for argument in arguments for word in re.split("[=,]", argument) if word)
-        named = {
-            os.path.relpath(self._working / w, self._recorded) for w in words if w[0] != os.sep
-        }
-        named = {
-            n for n in named if not n.startswith(os.pardir) and os.path.exists(self._recorded / n)
-        }
-        inputs = (
-            self._recorded / n for n in (*found.read, *found.tested, *named) if not os.path.isabs(n)
-        )
-        files = (path.parent for path in inputs if path.is_file() or any(path.glob("[!.]*")))
-        own = [self._working, *filter(self._is_nearby, [self._script.parent])]
-        root = Path(os.path.commonpath([*own, *files]))
-
-        resumed = os.fsdecode(self._record.resume_path)
-
-        def is_sent(name: str) -> bool:
-            if resumed and (self._recorded / name).is_relative_to(self._working / resumed):
-                return False  # the members get this checkpoint's state in the start file
-            directories = (
-                [one for one in own if one.parent != one] if os.path.isabs(name) else [root]
-            )
-            return any(map((self._recorded / name).is_relative_to, directories))
-
-        def rebased(names: Iterable[str]) -> frozenset[str]:
-            inside = filter(is_sent, names)
-            return frozenset(
-                n if os.path.isabs(n) else os.path.relpath(self._recorded / n, root) for n in inside
-            )
-
-        directories = {name for name in named if (self._recorded / name).is_dir()}
-        return root, FileAccesses(
-            rebased(found.read),
-            rebased(found.listed | directories),
-            rebased(found.written),
-            rebased(found.tested | named - directories),
-            rebased(found.sampled),
-            found.started_ns,
-        )
-
     def _pack(self, outline: Outline, start: Path | None) -> PackedProgram:
-        record, working, script = self._record, self._working, self._script
-        root, accesses = self._used_files()
-        extra = [Path(os.fsdecode(path)) for path in record.extra]
+        record, invocation = self._record, self._invocation
+        variables = [*map(os.fsdecode, record.variables)]
+        variables += (f"{name}={value}" for name, value in invocation.variables.items())
+        files = select_script_files(self._use(variables, start))
+        root = Path(files.layout.path_of(os.curdir))
         try:
-            program = PackedProgram.of(
-                script,
-                extra if start is None else [*extra, start],
-                list(map(os.fsdecode, record.command[1:])),
-                map(os.fsdecode, record.variables),
-                accesses,
-                root,
-                list_packages(collect(script), read_declaration(script).requirements, sys.modules),
-            )
-        except typer.BadParameter as error:
-            raise DaemonError(f"--env: {error.message}") from error
-        launch = ScriptLaunch(
-            os.fsencode(program.bundle.main),
-            os.fsencode(working.relative_to(root)),
-            record.seed,
-            outline,
-            b"" if start is None else os.fsencode(start.relative_to(root)),
+            settings = LaunchSettings.create(files.imported, root, invocation.arguments, variables)
+        except ValueError as error:
+            raise DaemonError(f"--env: {error}") from error
+        declaration = read_declaration(
+            invocation.file or invocation.working_directory / "__main__.py"
         )
-        return replace(program, script=pack(launch))
+        needed = script_imports(files, invocation.packages)
+        packages = list_packages(
+            files.imported, declaration.requirements, sys.modules, needed, files.modules
+        )
+        bundle, data = bundle_small_files(files.bundle, files.data, files.layout)
+        start_file = b"" if start is None else os.fsencode(start.relative_to(root))
+        launch = ScriptLaunch.of(invocation, root, bundle.main, record.seed, outline, start_file)
+        return PackedProgram(bundle, settings, data, packages, files.layout, script=pack(launch))
+
+    def _use(self, variables: Iterable[str], start: Path | None) -> ScriptUse:
+        record, invocation = self._record, self._invocation
+        values = (one.partition("=")[2] or os.environ.get(one, "") for one in variables)
+        extra = [Path(os.fsdecode(record.directory), os.fsdecode(path)) for path in record.extra]
+        resumed = invocation.working_directory / os.fsdecode(record.resume_path)
+        return ScriptUse(
+            invocation.file,
+            invocation.working_directory,
+            invocation.search_path,
+            (*invocation.arguments, *values),
+            self._recorder.accesses,
+            self._recorder.modules,
+            extra if start is None else [*extra, start],
+            resumed if record.resume_path else None,  # its state is in the start file
+        )

@@ -20,22 +20,32 @@ from types import CodeType
 from typing import Any, Final
 
 from greedw_p2p.programs.bundle import Bundle
+from greedw_p2p.programs.file_layout import LAYOUT_FILE, METADATA_DIRECTORY, FileLayout
 from greedw_p2p.programs.file_selection import RESERVED_NAMES
-from greedw_p2p.programs.scripts.outline import ScriptLaunch
+from greedw_p2p.programs.launch import LAUNCH_FILE, LaunchSettings
 from greedw_p2p.record import unpack
 
 _OPEN: Final[Any] = io.open
 
+START_PREFIX: Final = ".greedw-start-"
+"""Prefix of the temporary file that holds the state of a resumed script."""
 
-def changed_files(bundle: Bundle, script: Path, working: Path) -> dict[str, bytes]:
-    """Return the submitted content of each file that has changed or is gone, by its real path."""
-    launch = unpack(bundle.files[bundle.main], ScriptLaunch)
-    source = Path(os.fsdecode(launch.path)).parent
-    root = (working, *working.parents)[len(Path(os.fsdecode(launch.working_directory)).parts)]
+
+def changed_files(bundle: Bundle, script: Path, _working: object = None) -> dict[str, bytes]:
+    """Return the submitted content of each file that has changed or is gone, by its real path.
+
+    ``script`` is the main file. It matters only for jobs of version 0.3, which have no layout.
+    """
+    if LAYOUT_FILE in bundle.files:
+        layout = unpack(bundle.files[LAYOUT_FILE], FileLayout)
+    else:
+        origin = unpack(bundle.files[LAUNCH_FILE], LaunchSettings).origin
+        layout = FileLayout({os.fsencode(script.parent): b".source", origin: b"."})
     changed: dict[str, bytes] = {}
-    for name in bundle.files.keys() - {*RESERVED_NAMES, os.fsdecode(launch.start_file)}:
-        is_beside_script = Path(name).is_relative_to(source)
-        path = script.parent / Path(name).relative_to(source) if is_beside_script else root / name
+    for name in bundle.files.keys() - {*RESERVED_NAMES}:
+        path = Path(layout.path_of(name))
+        if name.startswith(METADATA_DIRECTORY) or path.name.startswith(START_PREFIX):
+            continue
         with suppress(OSError):
             if path.read_bytes() == bundle.files[name]:
                 continue

@@ -27,6 +27,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError, MalformedMessageError, StateDirError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.programs.bundle import Bundle, digest_of, unpack, write
+from greedw_p2p.programs.file_layout import translate_bundle
 from greedw_p2p.programs.manifest import MANIFEST_FILE
 from greedw_p2p.record import DIGEST_BYTES
 
@@ -128,9 +129,9 @@ class ProgramFiles:
             )
         bundle, directory = unpack_program(packed), self.working_directory(digest)
         try:
-            main = str(write(bundle, directory))
+            main = str(write(translate_bundle(bundle, directory.absolute()), directory))
             main.encode()
-        except OSError as error:
+        except (OSError, MalformedMessageError) as error:
             raise DataSetError(f"the program cannot be unpacked: {error}") from error
         except UnicodeEncodeError as error:
             raise DataSetError(
