@@ -23,6 +23,7 @@ from greedw_p2p.jobs.job import DataOptions, DataSetInfo, Job, JobFamily, JobLay
 from greedw_p2p.jobs.replica import Replica
 
 if TYPE_CHECKING:
+    from greedw_p2p.jobs.programs.program_loader import ProgramLoader
     from greedw_p2p.models.model import Model
 
 
@@ -92,8 +93,10 @@ def open_data(kind: str, data_dir: str, options: DataOptions | None = None) -> D
     return _family_of(kind).open_data(kind, data_dir, options)
 
 
-def open_replica(spec: JobSpec) -> Replica:
+def open_replica(spec: JobSpec, programs: "ProgramLoader | None" = None) -> Replica:
     """Load a job's data and model, and return a replica that has no state yet.
+
+    ``programs`` provides a program's model; by default, a new one is built.
 
     Raises:
         JobError: this version of greedw does not support the job kind or the spec.
@@ -107,7 +110,7 @@ def open_replica(spec: JobSpec) -> Replica:
     from greedw_p2p.programs.numpy_backend import NumpyBackend  # noqa: PLC0415
 
     inner = _inner_spec(spec)
-    program, backend = open_model(inner)
+    program, backend = open_model(inner, programs)
     if isinstance(backend, NumpyBackend):
         job = _wrapped(spec, NumpyProgramJob(inner, program, backend))
         return flat_replica(spec, job, state_arrays(spec))
