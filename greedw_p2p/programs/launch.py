@@ -17,6 +17,7 @@ from typing import Any, Final, Self
 import msgspec
 
 from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.programs import relocation
 from greedw_p2p.programs.bundle import Bundle
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.record import Record, pack, unpack
@@ -82,11 +83,12 @@ class LaunchSettings(Record, frozen=True):
 
     def enter(self, path: Path) -> "Argv":
         """Prepare this process for importing the program's main file."""
+        relocation.install(path.parent)
         os.chdir(path.parent)
         if str(path.parent) not in sys.path:
             sys.path.insert(0, str(path.parent))
-        os.environ.update({name: os.fsdecode(value) for name, value in self.variables.items()})
-        argv = sys.argv = Argv([path.name, *map(os.fsdecode, self.arguments)])
+        os.environ.update({name: _translated(value) for name, value in self.variables.items()})
+        argv = sys.argv = Argv([path.name, *map(_translated, self.arguments)])
         return argv
 
     def inherited_variables(self, environment: Mapping[str, str]) -> list[str]:
@@ -123,6 +125,10 @@ def _parse_variable(given: str) -> tuple[str, bytes]:
     if not has_value and name not in os.environ:
         raise ValueError(f"{name} is not set in this shell; export it, or give {name}=VALUE")
     return name, os.fsencode(value if has_value else os.environ[name])
+
+
+def _translated(text: bytes) -> str:
+    return relocation.translate(os.fsdecode(text))
 
 
 def _referenced_variables(bundle: Bundle) -> Iterator[str]:
