@@ -109,3 +109,8 @@ class ChosenMode(Record, frozen=True):
     fastest: NodeIdField
     step_ns: Counter
     is_noise_measured: bool
+
+    @property
+    def local_steps(self) -> int:
+        """The steps per member and round that local SGD uses or would use; at least 1."""
+        return max(1, *(found.local_steps for found in (self.mode, *self.alternatives)))

@@ -9,7 +9,7 @@ import pytest
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
-from greedw_daemon.jobs.mode_choice import AUTO_ROUNDS_MIN
+from greedw_p2p.log.job_mode import AUTO_ROUNDS_MIN
 from tests.support.training import Training
 
 from .fault_scenario import FaultScenario

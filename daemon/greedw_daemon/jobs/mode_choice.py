@@ -18,9 +18,9 @@ from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NodeId
 from greedw_p2p.jobs.goodput import ASSUMED_NOISE_BATCHES, samples_factor
-from greedw_p2p.jobs.registry import layout_of
+from greedw_p2p.log.job_mode import model_obstacle
 from greedw_p2p.plan.mode import Mode, select
-from greedw_p2p.plan.mode_records import ChosenMode, ModeOptions
+from greedw_p2p.plan.mode_records import ChosenMode
 from greedw_p2p.plan.mode_records import ModeName as ModeName
 from greedw_p2p.plan.shares.allocation import count_micro_batches, makespan_ns, split
 from greedw_p2p.reduction.parts import NOISE_UNIT
@@ -81,50 +81,13 @@ class ModeChoice(msgspec.Struct, frozen=True):
     fallback_noise: int = 0
 
 
-def mode_options(
-    spec: JobSpec,
-    *,
-    may_quantize: bool,
-    may_use_whole_batches: bool = False,
-    rounds_min: int = ROUNDS_MIN,
-    noise_samples: float | None = None,
-) -> ModeOptions:
-    """Return the estimator's input for a job that takes one step per round.
-
-    Args:
-        spec: the job.
-        may_quantize: whether int8 may replace the job's number format.
-        may_use_whole_batches: whether one pass per step may replace fixed micro-batches.
-        rounds_min: the minimum number of rounds with local SGD.
-        noise_samples: the gradient noise scale that an earlier job measured.
-    """
-    int8_bytes, noise = 0, None
-    if may_quantize:
-        quantized = msgspec.structs.replace(spec, reduction=Reduction.INT8)
-        int8_bytes = layout_of(quantized).gradient.nbytes
-    if noise_samples is not None:
-        noise = round(NOISE_UNIT * noise_samples / (noise_samples + spec.batch))
-    round_steps_max = min(spec.steps_per_round_max, spec.samples // spec.batch)
-    return ModeOptions(
-        batch=spec.round_samples,
-        steps=spec.rounds - spec.first_round,
-        state_bytes=layout_of(spec).state_bytes,
-        int8_bytes=int8_bytes,
-        round_steps_max=0 if _model_obstacle(spec) else round_steps_max,
-        may_overlap=spec.allows_overlap,
-        may_use_whole_batches=may_use_whole_batches,
-        noise=noise,
-        rounds_min=rounds_min,
-    )
-
-
 def describe_choice(chosen: ChosenMode, spec: JobSpec, names: Mapping[NodeId, str]) -> ModeChoice:
     """Return a choice as the client sees it. ``spec`` is the job before the choice."""
     mode, modes = chosen.mode, {found.name: found for found in (*chosen.alternatives, chosen.mode)}
     local = modes.get(ModeName.LOCAL_SGD)
     return ModeChoice(
         best=mode.name,
-        steps=1 if local is None else local.local_steps,
+        steps=chosen.local_steps,
         sending_ms=(local or modes.get(ModeName.DATA_PARALLEL, mode)).exchange_ns / 1e6,
         step_ms=chosen.step_ns / 1e6,
         takes_ms={name: found.progress_ns / 1e6 for name, found in modes.items()},
@@ -135,7 +98,7 @@ def describe_choice(chosen: ChosenMode, spec: JobSpec, names: Mapping[NodeId, st
         reduction=Reduction.INT8 if mode.is_int8 else spec.mode.reduction,
         overlap_steps=mode.overlap_steps,
         speedup=_speedup(chosen),
-        obstacle=_model_obstacle(spec) or _cluster_obstacle(spec, chosen),
+        obstacle=model_obstacle(spec) or _cluster_obstacle(spec, chosen),
         fallback_noise=mode.fallback_noise,
     )
 
@@ -148,13 +111,6 @@ def recommended_speedup(chosen: ChosenMode) -> float | None:
 
 def _speedup(chosen: ChosenMode) -> float:
     return chosen.default_ns / max(chosen.mode.progress_ns, 1)
-
-
-def _model_obstacle(spec: JobSpec) -> str:
-    """Return why a job's model cannot use local SGD; empty if it can."""
-    if findings := spec.program and spec.program.findings:
-        return findings.averaging_obstacle
-    return f"{TEXT_CNN} does not support it" if spec.kind == TEXT_CNN else ""
 
 
 def _cluster_obstacle(spec: JobSpec, chosen: ChosenMode) -> str:
