@@ -4,6 +4,7 @@ from typing import Annotated, Any, Final, Self, TypeVar
 
 import msgspec
 
+from greedw_daemon.jobs.job_options import JobOptions
 from greedw_daemon.jobs.local_sgd_request import (
     LOCAL_BATCH,
     LOCAL_OPTIMIZER,
@@ -29,7 +30,6 @@ from greedw_p2p.description.mode import (
     MICRO_BATCH_MAX,
     ExecutionMode,
     LocalSgd,
-    MicroBatchSize,
     OpenChoice,
     PlanStyle,
     Reduction,
@@ -40,23 +40,17 @@ from greedw_p2p.description.optimizer_settings import (
     ADAPTIVE,
     DEFAULT_SCHEDULE_STEPS,
     WITH_MOMENTUM,
-    Beta,
-    ClipNorm,
-    Epsilon,
     OptimizerKind,
     OptimizerSettings,
     ScheduleKind,
     ScheduleSettings,
-    StepFactor,
-    WeightDecay,
 )
 from greedw_p2p.description.program_settings import (
-    Precision,
     ProgramFindings,
     ProgramOptions,
     ProgramSettings,
 )
-from greedw_p2p.description.spec import EPOCHS_MAX, STEPS_MAX, EvaluateEvery, JobSpec
+from greedw_p2p.description.spec import EPOCHS_MAX, JobSpec
 from greedw_p2p.description.tasks import (
     OwnUpdates,
     PageRankTask,
@@ -76,8 +70,6 @@ STEP_UNITS_MIN: Final = 16
 """Number of work units in a program's step, if it has enough samples. Batches for one machine are
 often small, and shares can follow the machines' speeds only in whole units."""
 
-ExcludedMembers = Annotated[tuple[str, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
-Steps = Annotated[int, msgspec.Meta(ge=1, le=STEPS_MAX)]
 Fields = tuple[str, ...]
 
 _UNUSED_OPTIONS: Final[dict[OptimizerKind, Fields]] = {
@@ -97,40 +89,14 @@ RequestT = TypeVar("RequestT", bound=msgspec.Struct)
 NumberT = TypeVar("NumberT", int, float)
 
 
-class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A user's request for a training job. None selects the kind's or optimizer's default."""
+class JobRequest(JobOptions, frozen=True):
+    """A request for a training job: the user's options, and the values that commands add.
 
-    kind: str
-    data_dir: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
-    epochs: Annotated[int, msgspec.Meta(ge=1, le=EPOCHS_MAX)] | None = None
-    batch: Annotated[int, msgspec.Meta(ge=1, lt=2**31)] | None = None
-    learning_rate: Annotated[float, msgspec.Meta(gt=0, lt=1e6)] | None = None
-    momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] | None = None
-    seed: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] | None = None
-    optimizer: OptimizerKind | None = None
-    weight_decay: WeightDecay | None = None
-    beta1: Beta | None = None
-    beta2: Beta | None = None
-    epsilon: Epsilon | None = None
-    clip_norm: ClipNorm = 0.0
-    schedule: ScheduleKind | None = None
-    warmup_rounds: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] | None = None
-    step_epochs: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] | None = None
-    step_factor: StepFactor | None = None
-    evaluate_every: EvaluateEvery = 1
-    evaluate_rounds: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] = 0
-    target_accuracy: Annotated[float, msgspec.Meta(gt=0, le=1)] | None = None
-    reduction: Reduction | None = None
-    plan: PlanStyle = PlanStyle.AUTO
-    stealing: bool | None = None
-    together: bool = False
-    """Whether to force data-parallel mode even if single-node mode would be faster."""
+    With ``fastest``, all other options describe the training on one machine.
+    """
 
     shares: Shares = Shares.ADAPTIVE
     divides: bool = True
-    embeddings: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
-    static: bool = False
-    max_share: Annotated[float, msgspec.Meta(ge=0.01, le=1)] = 1.0
     program: Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{32})?\Z")] = ""
     """Digest of a previously uploaded program. ``program_name`` is its file name."""
 
@@ -142,23 +108,8 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     program_bytes: int = 0
     """Size of the packed program. Set by the daemon."""
 
-    micro_batch: MicroBatchSize | None = None
-    precision: Precision | None = None
-    without: ExcludedMembers = ()
-    """Members excluded from the job, by name or id. The daemon resolves names to ids."""
-
-    local_steps: Annotated[int, msgspec.Meta(ge=0, le=LOCAL_STEPS_MAX)] | None = None
-    """Local SGD steps per node and round; 0 until the daemon has chosen the number."""
-
     members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)] = 1
     """Number of participants. Set by the daemon for local SGD."""
-
-    steps: Steps | None = None
-    """The job's length in optimizer steps, instead of ``epochs``."""
-
-    fastest: bool = False
-    """Whether greedw may change the result to reach the same loss sooner. All other options then
-    describe the training on one machine, where a round is one step."""
 
     overlap_steps: Annotated[int, msgspec.Meta(ge=0, le=LOCAL_STEPS_MAX)] = 0
     """Local steps that a node takes during an all-reduce. Set by the daemon."""
@@ -333,14 +284,12 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 "evaluate-rounds": self.evaluate_rounds != 0,
                 "local-steps": self.local_steps is not None,
             }
-            return ProgramOptions(
-                _or_default(self.seed, defaults_of(PROGRAM).seed),
-                _or_default(self.batch, self._default_batch),
-                self.micro_batch,
-                self.precision or Precision.FLOAT32,
-                tuple(option for option, is_given in is_option_given.items() if is_given),
-                self._epochs,
-                self.steps or 0,
+            return self.settings(
+                ProgramOptions,
+                seed=_or_default(self.seed, defaults_of(PROGRAM).seed),
+                batch=_or_default(self.batch, self._default_batch),
+                option_names=tuple(name for name, is_given in is_option_given.items() if is_given),
+                epochs=self._epochs,
             )
         if self.kind != TEXT_CNN:
             return None
@@ -505,22 +454,18 @@ class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def _program_settings(self, findings: ProgramFindings | None) -> ProgramSettings:
         digest = ContentDigest(bytes.fromhex(self.program))
-        precision = self.precision or Precision.FLOAT32
         if findings is not None and self._is_size_fixed:
             findings = msgspec.structs.replace(findings, is_size_free=False)
-        return ProgramSettings(digest, self.program_bytes, precision, findings)
+        return self.settings(
+            ProgramSettings, digest=digest, nbytes=self.program_bytes, findings=findings
+        )
 
     def _optimizer_settings(self) -> OptimizerSettings:
-        default = OptimizerSettings()
-        is_adamw = self.effective_optimizer is OptimizerKind.ADAMW
-        return OptimizerSettings(
-            self.effective_optimizer,
-            _or_default(self.weight_decay, ADAMW_WEIGHT_DECAY if is_adamw else 0.0),
-            _or_default(self.beta1, default.beta1),
-            _or_default(self.beta2, default.beta2),
-            _or_default(self.epsilon, default.epsilon),
-            self.clip_norm,
+        kind = self.effective_optimizer
+        decay = _or_default(
+            self.weight_decay, ADAMW_WEIGHT_DECAY if kind is OptimizerKind.ADAMW else 0.0
         )
+        return self.settings(OptimizerSettings, kind=kind, weight_decay=decay)
 
     def _schedule_settings(self, spec: JobSpec) -> ScheduleSettings:
         kind, warmup_rounds = self.schedule or ScheduleKind.CONSTANT, self.warmup_rounds or 0

@@ -9,17 +9,15 @@ from typing import Annotated, Any, Final, Self
 import msgspec
 
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
+from greedw_daemon.jobs.job_options import Epochs, ExcludedMembers, LearningRate, Steps
 from greedw_daemon.jobs.job_request import (
-    ExcludedMembers,
-    Steps,
     check_one_length,
     with_total_steps,
 )
 from greedw_p2p.description.kinds import PROGRAM, training_kinds
 from greedw_p2p.description.mode import LOCAL_STEPS_MAX
-from greedw_p2p.description.optimizer_settings import LEARNING_RATE_MAX
 from greedw_p2p.description.progress import JobState
-from greedw_p2p.description.spec import EPOCHS_MAX, JobSpec
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import JobId, JobIdField
 from greedw_p2p.limits import TEXT_CHARS_MAX
@@ -46,8 +44,8 @@ class ResumeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     job: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
     checkpoint: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
-    epochs: Annotated[int, msgspec.Meta(ge=1, le=EPOCHS_MAX)] | None = None
-    learning_rate: Annotated[float, msgspec.Meta(gt=0, le=LEARNING_RATE_MAX)] | None = None
+    epochs: Epochs | None = None
+    learning_rate: LearningRate | None = None
     local_steps: Annotated[int, msgspec.Meta(ge=1, le=LOCAL_STEPS_MAX)] | None = None
     without: ExcludedMembers = ()
     all_members: bool = False

@@ -55,7 +55,7 @@ def test_file_sets_options_and_the_command_line_overrides_them(file: Path) -> No
     [
         ("weight_decay = 1", "did you mean 'weight-decay'"),
         ("optimiser = 'adam'", "did you mean 'optimizer'"),
-        ("xyz = 1", "valid keys: kind, data"),
+        ("xyz = 1", "valid keys: kind, epochs"),
         ("[optimizer]\nkind = 'adam'", "one of: sgd, momentum"),
         ("optimizer = 'lion'", "one of: sgd, momentum"),
         ("epochs = 2.5", "whole number from 1"),
