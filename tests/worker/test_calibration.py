@@ -14,10 +14,10 @@ from greedw_daemon.worker.calibration import (
     PASSES_MAX,
     SAMPLES_MAX,
     FixedCost,
-    anchor_cost,
     calibrate_job,
     fit_cost,
     measure_apply_ns,
+    program_cost,
 )
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.cost import JobCost
@@ -209,10 +209,18 @@ def test_whole_step_corrects_the_extrapolation_from_small_sizes() -> None:
 
     fitted = fit_cost(unsaturated, 64, 2)
     assert fitted.duration_ns(64) > 2 * unsaturated(64)
-    assert anchor_cost(fitted, unsaturated, 64).duration_ns(64) == pytest.approx(unsaturated(64))
+    assert program_cost(unsaturated, 64, 2).duration_ns(64) == pytest.approx(unsaturated(64))
 
 
-def test_long_step_is_not_timed_whole() -> None:
+@pytest.mark.parametrize(
+    ("step_ms", "micro_batch_size", "expected"),
+    [(320, 2, [4, 8, 32]), (900, 2, [4, 8, 32]), (900, 16, [16, 32]), (3_000, 2, [4, 8])],
+)
+def test_real_size_model_is_timed_in_at_most_three_passes(
+    step_ms: int, micro_batch_size: int, expected: list[int]
+) -> None:
     sizes: list[int] = []
-    assert anchor_cost(JobCost(1e8), _times(0, 1, sizes), 64) == JobCost(1e8)
-    assert sizes == []
+    unit_ns = step_ms * 1_000_000 // 40
+    cost = program_cost(_times(8 * unit_ns, unit_ns, sizes), 32, micro_batch_size)
+    assert sizes == expected
+    assert (cost.duration_ns(32), cost.fixed_units) == pytest.approx((step_ms * 1e6, 8))

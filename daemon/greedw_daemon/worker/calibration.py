@@ -47,7 +47,9 @@ SHARES_KEPT: Final = 8
 
 STEP_PASSES: Final = 9
 WHOLE_STEP_PASSES: Final = 3
-WHOLE_STEP_BUDGET_NS: Final = 1_000_000_000
+WHOLE_STEP_NS_MAX: Final = 1_000_000_000
+"""The longest step that is timed whole. A longer one saturates the device with a part of it."""
+
 APPLY_PASSES: Final = 5
 APPLY_BUDGET_NS: Final = 100_000_000
 """Time budget for timing the application of a result."""
@@ -171,9 +173,8 @@ def calibrate_job(
         replica.digest()
 
     samples = spec.round_samples
-    cost = fit_cost(time_of, samples, spec.unit_samples) if spec.mode.local is None else JobCost()
-    if cost.sample_ns and spec.kind == PROGRAM:
-        cost = anchor_cost(cost, time_of, samples)
+    measure = program_cost if spec.kind == PROGRAM else fit_cost
+    cost = measure(time_of, samples, spec.unit_samples) if spec.mode.local is None else JobCost()
     if not cost.sample_ns and (spec.mode.local is not None or spec.kind == PROGRAM):
         cost = JobCost(measure_sample_ns(time_of, min(spec.unit_samples, samples)))
     if not cost.sample_ns:
@@ -222,15 +223,27 @@ def fit_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int 
     return JobCost(sample_ns, fixed_units * sample_ns)
 
 
-def anchor_cost(cost: JobCost, time_of: Callable[[int], int], samples: int) -> JobCost:
-    """Correct a fitted cost by the measured time of a whole step, unless that takes too long.
+def program_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int) -> JobCost:
+    """Return ``fit_cost``, corrected by the time of a whole step unless that takes too long.
 
     A line through small sizes can miss a whole step by a factor of several, above all on a device
     that small batches do not saturate. The choice of the execution mode depends on that time.
     """
-    if cost.duration_ns(samples) > WHOLE_STEP_BUDGET_NS:
+    whole_ns: list[int] = []
+
+    def recorded(count: int) -> int:
+        elapsed = time_of(count)
+        if count == samples:
+            whole_ns.append(elapsed)
+        return elapsed
+
+    cost = fit_cost(recorded, samples, micro_batch_size)
+    if not cost.sample_ns or cost.duration_ns(samples) > WHOLE_STEP_NS_MAX:
         return cost
-    step_ns = _min_time(lambda: time_of(samples), WHOLE_STEP_PASSES, WHOLE_STEP_BUDGET_NS)
+    # Repetitions filter out short delays, which hardly affect a long step.
+    while len(whole_ns) < WHOLE_STEP_PASSES and sum(whole_ns) < BUDGET_NS:
+        recorded(samples)
+    step_ns = min(whole_ns)
     fixed_ns = min(cost.fixed_ns, step_ns / 2)
     return JobCost((step_ns - fixed_ns) / samples, fixed_ns)
 
@@ -266,17 +279,17 @@ def _timed_passes(
     large size that is timed only once or twice reflects the host's load more than the job.
     """
     first_pass: list[tuple[int, int]] = []
-    spent_ns = 0
+    spent_ns, repeatable_ns = 0, BUDGET_NS // (2 * PASSES_MAX)
     for size in sizes:
-        if len(first_pass) >= 2 and spent_ns >= BUDGET_NS:
+        if len(first_pass) >= 2 and (spent_ns >= BUDGET_NS or first_pass[-1][1] > repeatable_ns):
             break
         elapsed = time_of(size)
         spent_ns += elapsed
-        if len(first_pass) >= 2 and elapsed * PASSES_MAX > BUDGET_NS // 2:
+        if len(first_pass) >= 2 and elapsed > repeatable_ns:
             break
         first_pass.append((size, elapsed))
     passes = [first_pass]
-    while len(passes) < PASSES_MAX and spent_ns < BUDGET_NS:
+    while len(passes) < PASSES_MAX and spent_ns + sum(ns for _, ns in passes[-1]) <= BUDGET_NS:
         passes.append([(size, time_of(size)) for size, _ in first_pass])
         spent_ns += sum(elapsed for _, elapsed in passes[-1])
     return passes
