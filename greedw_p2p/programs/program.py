@@ -12,18 +12,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cached_property
-from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import Any, ClassVar, Final, NamedTuple, Protocol, Self
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 from greedw_p2p.description.program_settings import LossKind, ProgramFindings
 from greedw_p2p.programs.errors import ProgramError, wrap_user_errors
+from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.missing_files import MissingFiles
 from greedw_p2p.programs.observations import Inspection
+from greedw_p2p.programs.relocation import original_text
 from greedw_p2p.programs.seeding import (
-    ProgramGenerators,
     seed_future_generators,
     seed_global_generators,
     seed_libraries,
@@ -87,11 +87,6 @@ class Program(ABC):
 
     zero_loss: ClassVar[float]
     """The loss per sample that is reported for a computed loss of exactly 0."""
-
-    def __new__(cls, *_: object) -> Self:
-        """Create a ``FunctionProgram`` for the callers that do not use ``open_program`` yet."""
-        default = import_module("greedw_p2p.programs.function_program").FunctionProgram
-        return super().__new__(default if cls is Program else cls)
 
     def __init__(self, path: Path, launch: LaunchSettings | None = None, seed: int = 0) -> None:
         """Load the program.
@@ -373,7 +368,8 @@ def _exact_parts(sample: Any) -> list[str]:  # noqa: ANN401 - samples have any t
     if is_list_or_tuple(sample):
         return [part for one in sample for part in _exact_parts(one)]
     if isinstance(sample, str | int):
-        return [repr(sample)]
+        # A sample may contain its own path, which differs between machines.
+        return [repr(original_text(sample) if type(sample) is str else sample)]
     kind = str(getattr(sample, "dtype", "")).removeprefix("torch.")
     if "int" in kind and not kind.endswith("int8"):
         return [repr(sample.tolist())]

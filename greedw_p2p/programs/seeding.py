@@ -1,29 +1,18 @@
-"""Seeds the random number generators of a program, so that all machines draw the same numbers."""
+"""Seeds the global random number generators, so that all machines draw the same numbers.
+
+Every Python process of a command imports this module, so it imports no library itself.
+"""
 
 import hashlib
-import itertools
 import os
 import random
 import sys
-from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
-from types import FunctionType, MethodType, ModuleType
+from types import ModuleType
 from typing import Any, Final
 
-import numpy as np
-
 from greedw_p2p.programs.import_hooks import after_import
-from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
-
-_ITEMS_MAX: Final = 64
-"""Maximum items of one list or dict that are searched for generators. Longer containers are assumed
-to hold samples."""
-
-_OBJECTS_MAX: Final = 20_000
-"""Maximum objects that one search visits, which takes about 20 ms."""
 
 
 @dataclass(slots=True)
@@ -55,7 +44,7 @@ def seed_global_generators(seed: int) -> None:
 def seed_libraries(seed: int) -> None:
     """Seed the global generators of numpy and PyTorch."""
     _SEED_STATE.seed, _SEED_STATE.unseeded_generators = seed, 0
-    np.random.seed(seed & 0xFFFFFFFF)  # noqa: NPY002 - augmentations use the global generator
+    after_import("numpy.random", _seed_numpy)
     _seed_torch()
 
 
@@ -67,10 +56,17 @@ def add_device_generator(seed_device: Callable[[int], object]) -> None:
 
 def seed_future_generators() -> None:
     """Also seed PyTorch when it is imported later, and numpy generators created without a seed."""
-    bit_generator: Any = np.random.bit_generator
-    bit_generator.randbits = _entropy  # the source of SeedSequence(None), so of default_rng()
+    after_import("numpy.random", _replace_entropy)
     if "torch" not in sys.modules:  # a numpy program need not load it
         after_import("torch", _seed_imported_torch)
+
+
+def _seed_numpy(module: ModuleType) -> None:
+    module.seed(_SEED_STATE.seed & 0xFFFFFFFF)
+
+
+def _replace_entropy(module: ModuleType) -> None:
+    module.bit_generator.randbits = _entropy  # the source of SeedSequence(None) and default_rng()
 
 
 def _entropy(_bits: int) -> int:
@@ -92,83 +88,3 @@ def _seed_torch() -> None:
 
 def _seed_imported_torch(torch: Any) -> None:  # noqa: ANN401
     torch.manual_seed(_SEED_STATE.seed)  # includes GPUs that are initialized later
-
-
-class ProgramGenerators:
-    """The generator objects that a program keeps in globals, data sets, transforms or its model.
-
-    Every machine and every loader process has a copy of each. Without reseeding, all copies would
-    repeat the same draws. They are therefore reseeded for each micro-batch, from its position in
-    the training run.
-    """
-
-    def __init__(self) -> None:
-        self._generators: list[Any] = []
-
-    def search(self, roots: Iterable[object]) -> None:
-        """Add the generators that can be reached from these objects, in a reproducible order."""
-        pending, seen = deque(roots), set[int]()
-        while pending and len(seen) < _OBJECTS_MAX:
-            value = pending.popleft()
-            if id(value) in seen:
-                continue
-            seen.add(id(value))
-            if not _is_generator(value):
-                pending.extend(_referents_of(value))
-            elif not any(value is known for known in self._generators):
-                self._generators.append(value)
-
-    def seed(self, seed: int) -> None:
-        """Reseed each generator with its own seed, derived from ``seed``."""
-        for number, generator in enumerate(self._generators):
-            own = seed_of(seed, number)
-            if isinstance(generator, np.random.Generator):
-                kind: Any = type(generator.bit_generator)
-                generator.bit_generator.state = kind(own).state
-            elif isinstance(generator, random.Random | np.random.RandomState):
-                generator.seed(own & 0xFFFFFFFF)
-            else:
-                generator.manual_seed(own)
-
-    @contextmanager
-    def restoring(self) -> Generator[None]:
-        """Restore the generators' states after the context."""
-        with ExitStack() as stack:
-            for one in self._generators:
-                if isinstance(one, np.random.Generator):
-                    stack.callback(setattr, one.bit_generator, "state", one.bit_generator.state)
-                elif not isinstance(one, random.Random):
-                    stack.callback(one.set_state, one.get_state())
-                elif not isinstance(one, random.SystemRandom):
-                    stack.callback(one.setstate, one.getstate())
-            yield
-
-
-def _is_generator(value: object) -> bool:
-    torch: Any = sys.modules.get("torch")
-    kinds = random.Random, np.random.Generator, np.random.RandomState
-    return issubclass(type(value), kinds if torch is None else (*kinds, torch.Generator))
-
-
-def _referents_of(value: Any) -> Iterator[object]:  # noqa: ANN401
-    """Yield the objects that a value refers to, without running any of the program's code."""
-    kind: type[object] = type(value)  # pyright: ignore[reportUnknownVariableType]
-    if issubclass(kind, ModuleType | type | str | bytes | int | float):
-        return
-    shared = [part for part in vars(kind).values() if _is_generator(part)]
-    if kind is FunctionType:
-        yield from value.__defaults__ or ()
-        cells: Any = value.__closure__ or ()
-        for cell in cells:
-            with suppress(ValueError):  # not assigned yet
-                yield cell.cell_contents
-    elif kind is MethodType:
-        yield value.__self__
-    elif kind is partial:
-        yield from (value.func, *value.args, *value.keywords.values())
-    elif issubclass(kind, dict) and is_mapping(value):
-        yield from itertools.islice(dict.values(value), _ITEMS_MAX)  # type: ignore[arg-type]
-    elif kind in {list, tuple} and is_list_or_tuple(value):
-        yield from value[:_ITEMS_MAX]
-    yield from attributes_of(value).values()  # pyright: ignore[reportUnknownArgumentType]
-    yield from shared

@@ -5,9 +5,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from greedw_p2p.jobs.programs import inspection
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.loading import load
 from greedw_p2p.programs.machine import PROGRAM_HOST
 from tests.support.device_runs import run_on_device
 
@@ -57,7 +57,7 @@ def test_built_in_optimizers_give_the_cpus_bits_in_every_mode(make_program: Make
 def compare_with_plain_loop(path: Path) -> None:
     for name in ("adadelta", "one cycle", "sequence of schedules and AveragedModel"):
         path.write_text(source_of(OPTIMIZERS[name]))
-        inspection.load.cache_clear()
+        load.cache_clear()
         rounds = on("auto", path, batch=24, micro_batch=24, epochs=2)
         train_with_takeovers(rounds)
         assert_same_bits(rounds.arrays(), plain_loop(path, rounds.spec, "strict")[0])

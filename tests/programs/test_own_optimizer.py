@@ -3,14 +3,16 @@
 import numpy as np
 import pytest
 
-from greedw_daemon.jobs.mode_choice import JobTimings, ModeName, compare_modes
+from greedw_daemon.jobs.mode_choice import describe_choice
 from greedw_p2p.description.progress import named_metrics
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.jobs.programs import inspection
 from greedw_p2p.jobs.registry import layout_of, open_replica
+from greedw_p2p.plan.mode_records import ModeName
 from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.loading import load
 from greedw_p2p.reduction.parts import HeldOutLoss
 from greedw_p2p.snapshot import no_progress
+from tests.jobs.test_mode_choice import choose
 from tests.support.specs import changed_spec
 
 from .conftest import MakeProgram
@@ -375,7 +377,7 @@ def loss(model, batch):
     for max_norm in (None, 50):
         source = source_of("pass").partition("def optimizer")[0] + model.format(max_norm)
         path = make_program(source)
-        inspection.load.cache_clear()
+        load.cache_clear()
         rounds = Rounds(examine_program(path, learning_rate=1e-3, **WHOLE_BATCHES)[0])
         for _ in range(rounds.spec.rounds):
             rounds.train()
@@ -399,7 +401,6 @@ def test_local_sgd_is_not_chosen_for_parts_that_may_keep_their_own_weights(
     make_program: MakeProgram, body: str, name: str
 ) -> None:
     spec, _ = examine_program(make_program(source_of(body)), batch=12)
-    timings = JobTimings({"a": 10**8, "b": 10**8}, 0.0, lambda _: 10**8)
-    choice = compare_modes(spec, timings, may_quantize=False)
+    choice = describe_choice(choose(spec, 100, (100, 100)), spec, {})
     assert (ModeName.LOCAL_SGD in choice.takes_ms) == (not name)
     assert name in choice.obstacle

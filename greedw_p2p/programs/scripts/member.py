@@ -46,7 +46,7 @@ from greedw_p2p.programs.scripts.recipe import (
     Recipe,
     step_schedulers,
 )
-from greedw_p2p.programs.scripts.running import run_script
+from greedw_p2p.programs.scripts.running import run_on_member
 from greedw_p2p.programs.scripts.session import ScriptSession
 from greedw_p2p.programs.scripts.side_effects import assigned
 from greedw_p2p.programs.seeding import seed_global_generators
@@ -69,14 +69,13 @@ class ScriptProgram(Program):
             launch = unpack(path.read_bytes(), ScriptLaunch)
         except (OSError, MalformedMessageError) as error:
             raise ProgramError(f"the script's description cannot be read: {error}") from error
-        script = self.directory / os.fsdecode(launch.path)
-        self.name, self._outline = script.name, launch.outline
+        self.name, self._outline = launch.name, launch.outline
         self._start_file = self.directory / os.fsdecode(launch.start_file)
         working_directory = self.directory / os.fsdecode(launch.working_directory)
         working_directory.mkdir(parents=True, exist_ok=True)
         os.chdir(working_directory)
         self._preloaded_modules = set(sys.modules) - {"__main__"}
-        self._thread = _ScriptThread(script, launch.seed)
+        self._thread = _ScriptThread(launch, self.directory)
         self._initial_state: dict[str, Any] | None = None
         """The state of the optimizer and the schedulers, unless it is in the start file."""
 
@@ -275,8 +274,8 @@ class _Schedule(torch.optim.lr_scheduler.LRScheduler):  # type: ignore[misc]
 class _ScriptThread:
     """The thread that runs a script. It never runs at the same time as its caller."""
 
-    def __init__(self, path: Path, seed: int) -> None:
-        self._path, self._seed = path, seed
+    def __init__(self, launch: ScriptLaunch, directory: Path) -> None:
+        self._launch, self._directory = launch, directory
         self._events: queue.Queue[Recipe | BaseException | None] = queue.Queue()
         self._may_continue = threading.Event()
         self._batches: list[Batch] = []
@@ -322,11 +321,11 @@ class _ScriptThread:
     def _run(self) -> None:
         session = ScriptSession(True, self._begin, self._watch_optimizer, self._record_batch)  # noqa: FBT003
         try:
-            run_script(session, self._path, self._seed)
+            run_on_member(session, self._launch, self._directory)
         except BaseException as error:  # noqa: BLE001 - raised again by ``_wait``
             self._events.put(error)
         else:
-            self._events.put(ProgramError(f"{self._path.name} has ended without training"))
+            self._events.put(ProgramError(f"{self._launch.name} has ended without training"))
 
     def _begin(self, recipe: Recipe) -> None:
         self._seed_batch = recipe.seed

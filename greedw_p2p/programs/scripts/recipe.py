@@ -11,13 +11,14 @@ from typing import Any, Final, NamedTuple
 
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.program_optimizer import averaging_obstacle
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, flatten_arguments, torch
 from greedw_p2p.programs.scripts.debugging import without_breakpoints
 from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
 from greedw_p2p.programs.scripts.side_effects import preserved, seeded
-from greedw_p2p.programs.seeding import ProgramGenerators, seed_global_generators
+from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.programs.type_guards import is_pair
 
 Optimizer = Any
