@@ -20,6 +20,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 
 from greedw_cli.setup import build_wheel
 from greedw_cli.setup.build_wheel import Wheel
+from greedw_cli.setup.remote_runner import PYTHON_MIN
 from greedw_cli.setup.ssh_connection import SshConnection, cause_in
 from greedw_daemon.upgrading.installation import DISTRIBUTION
 from greedw_p2p.errors import DaemonError
@@ -27,7 +28,6 @@ from greedw_p2p.errors import DaemonError
 DOWNLOAD_S: Final = 1800.0
 """Timeout for downloading Python, or the dependencies: about 150 MB."""
 
-_PYTHON_MIN: Final = (3, 11)
 _MACHINES: Final = ("x86_64", "aarch64")
 """The processors for which all dependencies have wheels."""
 
@@ -85,9 +85,11 @@ class RemoteInstallation:
         """Describe the Python of a new environment."""
         facts = self.connection.facts
         version = _dotted(facts.python_version)
-        if facts.python_version < _PYTHON_MIN:
+        if facts.python_version < PYTHON_MIN:
             return f"a newer Python than its {version}, downloaded if necessary"
-        return f"its Python {version}" + (" and its PyTorch" if facts.has_torch else "")
+        return f"its Python {version}" + (
+            f" ({facts.python}) and its PyTorch" if facts.has_torch else ""
+        )
 
     async def install(self, wheel: Wheel) -> None:
         """Install a build, replacing any other, and verify its digest.
@@ -139,16 +141,21 @@ class RemoteInstallation:
         """Create the environment with the host's ``python3``, or else with a newer Python."""
         facts = self.connection.facts
         command = (installer, "venv", "--no-project", "--clear", self.directory, "--python")
-        if facts.python_version >= _PYTHON_MIN:
-            options = ["--system-site-packages"] if facts.has_torch else []
+        if facts.python_version >= PYTHON_MIN:
+            is_shared = facts.has_torch and not facts.torch_directory
+            options = ["--system-site-packages"] if is_shared else []
             result = await self.connection.run(*command, facts.python, *options)
             result.check(f"create the environment {self.directory}")
+            if facts.torch_directory:  # a virtual environment cannot be the base of another one
+                site = self.directory / f"lib/python{_dotted(facts.python_version)}/site-packages"
+                line = f"import site; site.addsitedir({facts.torch_directory!a})\n"
+                await self.connection.write(site / "greedw-pytorch.pth", line.encode())
         elif not await self._succeeds(
-            *command, f">={_dotted(_PYTHON_MIN)}", "--no-python-downloads"
+            *command, f">={_dotted(PYTHON_MIN)}", "--no-python-downloads"
         ):
             version = _dotted(sys.version_info[:2])
             result = await self.connection.run(*command, version, timeout_s=DOWNLOAD_S)
-            result.check(f"find Python {_dotted(_PYTHON_MIN)} or newer, or download {version}")
+            result.check(f"find Python {_dotted(PYTHON_MIN)} or newer, or download {version}")
 
     async def _succeeds(self, *command: str | PurePosixPath) -> bool:
         return (await self.connection.run(*command)).code == 0

@@ -79,6 +79,8 @@ class HostFacts(msgspec.Struct, frozen=True):
     python_version: tuple[int, int]
     has_torch: bool
     greedw: str | None
+    torch_directory: str = ""
+    """The directory that contains PyTorch, if ``python`` belongs to a virtual environment."""
 
 
 class RemoteOutput(msgspec.Struct, frozen=True):
