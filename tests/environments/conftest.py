@@ -58,6 +58,24 @@ class Index(ThreadingHTTPServer):
             for file, text in package_files(name, version, requires, source).items():
                 wheel.writestr(file, text)
 
+    def add_source(self, name, version, build):
+        """Add a source distribution, whose build first runs the code ``build``."""
+        wheel = f"{name}-{version}-py3-none-any.whl"
+        backend = f"""
+import zipfile
+{build}
+def build_wheel(directory, *_, **__):
+    with zipfile.ZipFile(directory + "/{wheel}", "w") as wheel:
+        for file, text in {package_files(name, version)!r}.items():
+            wheel.writestr(file, text)
+    return "{wheel}"
+"""
+        project = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]'
+        (self.directory / name).mkdir()
+        with zipfile.ZipFile(self.directory / name / f"{name}-{version}.zip", "w") as archive:
+            archive.writestr(f"{name}-{version}/backend.py", backend)
+            archive.writestr(f"{name}-{version}/pyproject.toml", project)
+
     def handle_error(self, *_):
         """Ignore the broken connections of a killed uv."""
 

@@ -120,6 +120,21 @@ def test_machine_without_pytorch_tries_the_index_for_its_gpu_and_then_the_defaul
     assert "pytorch" in index.requests[0]
 
 
+@pytest.mark.parametrize("has_torch", [True, False])
+def test_extension_is_built_with_the_pytorch_that_it_will_run_with(member, index, has_torch):
+    index.add("torch", "2.7")
+    if has_torch:
+        install(member.site, "torch", "2.6")
+    expected = "2.6" if has_torch else "2.7"
+    for name in ("attention", "scatter"):
+        index.add_source(name, "1", f"import torch; assert torch.VERSION == {expected!r}")
+    index.add_source("broken", "1", "raise SystemExit('no nvcc')")
+    python = member.build("attention==1", "torch==2.7", indirect=["broken==1", "scatter==1"])
+    assert versions(python, "attention", "scatter", "torch") == ["1", "1", expected]
+    with pytest.raises(DataSetError, match="no nvcc"):
+        member.build("broken==1")
+
+
 def test_failed_build_names_the_cause_and_leaves_nothing(member, index):
     index.add("private", "99")
     with pytest.raises(DataSetError, match=r"uv: No solution .*private==1\.0"):

@@ -26,6 +26,7 @@ from greedw_daemon.programs.environments.cache import (
 )
 from greedw_daemon.programs.environments.client import BuildReport, BuildRequest
 from greedw_daemon.programs.environments.installer import Choice, Installer
+from greedw_daemon.programs.environments.torch_build import torch_backend
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.programs.distributions import GREEDW, PYTORCH, Inventory, name_of
 from greedw_p2p.programs.packages import (
@@ -57,7 +58,10 @@ class _Build:
             *(Choice(_candidates(pin), is_optional=True) for pin in _pins(listed.indirect, fixed)),
         ]
         self._best = [choice.candidates[0] for choice in self._choices]
-        self._base_key = _key(sys.executable, sys.version, *sorted(self._base.versions.items()))
+        # Without PyTorch in the base, an environment's build depends on the GPU.
+        build = () if "torch" in self._base.versions else {torch_backend(self._base)} - {"", "auto"}
+        versions = sorted(self._base.versions.items())
+        self._base_key = _key(sys.executable, sys.version, *versions, *build)
         self._key = f"{self._base_key}-{_key(*self._best, '', *self._constraints)}"
 
     def provide(self) -> Path | None:

@@ -44,6 +44,13 @@ def site_directory_of(environment: Path) -> Path:
     return Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)}))
 
 
+def base_site_code(*others: Path) -> str:
+    """Return code that appends directories, and then this interpreter's packages, to a path."""
+    own = [*site.getsitepackages(), site.getusersitepackages()]
+    paths = [*map(str, others), *(path for path in sys.path if path in own)]
+    return "".join(f"import site; site.addsitedir({path!a})\n" for path in paths)
+
+
 class EnvironmentCache:
     """The job environments of one node. All methods block, and may raise OSError."""
 
@@ -84,14 +91,7 @@ class EnvironmentCache:
         try:
             venv.create(environment, symlinks=True)
             yield environment
-            base_directories = [*site.getsitepackages(), site.getusersitepackages()]
-            (site_directory_of(environment) / "greedw-base.pth").write_text(
-                "".join(
-                    f"import site; site.addsitedir({path!a})\n"
-                    for path in sys.path
-                    if path in base_directories
-                )
-            )
+            (site_directory_of(environment) / "greedw-base.pth").write_text(base_site_code())
             os.sync()  # after a power failure, a marked environment must have all its files
             (environment / BASE_FILE).write_bytes(os.fsencode(sys.executable))
         except BaseException:

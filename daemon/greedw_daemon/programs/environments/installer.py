@@ -9,6 +9,7 @@ import os
 import re
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,19 +18,13 @@ from typing import Final
 from packaging.requirements import Requirement
 from uv import find_uv_bin
 
-from greedw_daemon.programs.environments.cache import python_of, site_directory_of
+from greedw_daemon.programs.environments.cache import base_site_code, python_of, site_directory_of
+from greedw_daemon.programs.environments.torch_build import torch_backend
 from greedw_daemon.system.terminal_text import plain
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.programs.distributions import GREEDW, PYTORCH, Inventory, name_of
 
 _PLACEHOLDER: Final = "greedw-placeholder"
-_INDEX_VARIABLES: Final = (
-    "UV_TORCH_BACKEND", "UV_DEFAULT_INDEX", "UV_INDEX", "UV_INDEX_URL", "UV_EXTRA_INDEX_URL",
-    "UV_FIND_LINKS", "UV_OFFLINE",
-)  # fmt: skip
-"""Variables with which the machine's owner chooses the source of PyTorch."""
-
-_BACKEND: Final = re.compile(r"cpu|xpu|cu\d+|rocm[\d.]+")
 _ACTIVITY: Final = re.compile(r"(?m)^ *(Downloading|Downloaded|Building|Built) (\S+)(.*)\n")
 _UNSATISFIABLE: Final = 1
 """uv's exit code if the requirements cannot be installed. Other failures, such as those of the
@@ -55,6 +50,7 @@ class _UvError(DataSetError):
             text = f"{text[: _ERROR_CHARS_MAX // 2]} ... {text[-_ERROR_CHARS_MAX // 2 :]}"
         super().__init__(f"uv: {text.rstrip('.') or f'exit status {code}'}")
         self.is_unsatisfiable: Final = code == _UNSATISFIABLE
+        self.is_failed_build: Final = "Failed to build" in output
 
 
 class Installer:
@@ -70,7 +66,7 @@ class Installer:
     ) -> None:
         self._environment, self._base, self._lock, self._wait = environment, base, lock, wait
         self._variables = {"UV_CACHE_DIR": str(downloads), "UV_LINK_MODE": "hardlink"} | os.environ
-        self._backend = _torch_backend(base)
+        self._backend = torch_backend(base)
 
     def install(self, choices: Sequence[Choice], constraints: Sequence[Requirement]) -> None:
         """Install the best candidates, or else the first possible candidate of each package.
@@ -82,19 +78,43 @@ class Installer:
         own = (Requirement(f"{n}=={v}") for n, v in self._base.versions.items() if n in PYTORCH)
         chosen = [*own, *self._base.requirements_of(GREEDW)]
         if self._try([*chosen, *(choice.candidates[0] for choice in choices)], constraints):
+            unbuilt: list[Choice] = []
             for choice in choices:
-                error = None
-                for candidate in choice.candidates:
-                    if (failure := self._try([*chosen, candidate], ())) is None:
-                        chosen.append(candidate)
-                        break
-                    error = error or failure
-                else:
-                    if error is not None and not choice.is_optional:
-                        raise error
+                error = self._add(choice, chosen)
+                if error and error.is_failed_build:
+                    unbuilt.append(choice)
+                elif error and not choice.is_optional:
+                    raise error
+            self._build_with_packages(unbuilt, chosen)
         for placeholder in placeholders:
             if (placeholder / _PLACEHOLDER).exists():
                 shutil.rmtree(placeholder)
+
+    def _add(self, choice: Choice, chosen: list[Requirement]) -> _UvError | None:
+        """Install the first possible candidate and add it to ``chosen``, or return an error."""
+        error = None
+        for candidate in choice.candidates:
+            if (failure := self._try([*chosen, candidate], ())) is None:
+                chosen.append(candidate)
+                return None
+            if failure.is_failed_build:
+                return failure
+            error = error or failure
+        return error
+
+    def _build_with_packages(self, choices: Sequence[Choice], chosen: list[Requirement]) -> None:
+        """Repeat failed builds, and let them import the installed packages.
+
+        uv isolates builds, but an extension such as flash-attn imports PyTorch without declaring
+        it. The result suits only that PyTorch, so it stays out of the shared cache.
+        """
+        with tempfile.TemporaryDirectory(dir=self._environment) as directory:
+            code = base_site_code(site_directory_of(self._environment))
+            Path(directory, "sitecustomize.py").write_text(code, encoding="ascii")
+            self._variables |= {"PYTHONPATH": directory, "UV_CACHE_DIR": f"{directory}/cache"}
+            for choice in choices:
+                if (error := self._add(choice, chosen)) and not choice.is_optional:
+                    raise error
 
     def _write_placeholder(self, name: str) -> Path:
         version, distribution = self._base.versions[name], self._base.distributions[name]
@@ -120,7 +140,7 @@ class Installer:
 
     def _try(
         self, requirements: Iterable[Requirement], constraints: Iterable[Requirement]
-    ) -> DataSetError | None:
+    ) -> _UvError | None:
         """Install requirements. Return the error if they are unsatisfiable; raise other errors."""
         for file, entries in (("requirements.txt", requirements), ("constraints.txt", constraints)):
             (self._environment / file).write_text("".join(map(_line, entries)), encoding="utf-8")
@@ -170,19 +190,6 @@ def _line(requirement: Requirement) -> str:
     """Return a line for uv. A normalized name has no dot, so uv cannot take it for a file."""
     extras = f"[{','.join(sorted(requirement.extras))}]" if requirement.extras else ""
     return f"{name_of(requirement)}{extras}{requirement.specifier}\n"
-
-
-def _torch_backend(base: Inventory) -> str:
-    """Return uv's name for the base's PyTorch build, or ``auto`` to let uv detect the GPU.
-
-    The result is empty if PyTorch's packages come from the same index as all others.
-    """
-    if any(map(os.environ.get, _INDEX_VARIABLES)):
-        return ""
-    if "torch" not in base.versions:
-        return "auto"
-    tag = base.versions["torch"].local or ""
-    return tag if _BACKEND.fullmatch(tag) else ""
 
 
 def _activity(output: str) -> str:
