@@ -23,6 +23,10 @@ PYTORCH: Final = frozenset({"torch", "torchaudio", "torchvision"})
 """The distributions that have a separate build for each kind of accelerator."""
 
 _PACKAGE_MANAGERS: Final = frozenset({"conda", "debian", "rpm", "spack"})
+_CONDA_BUILD: Final = re.compile(
+    r'"file://[^"]*/(feedstock_root/|conda-bld/|croot/|rattler-build_)'
+)
+"""The build directories of conda packages, some of which name pip or uv as their installer."""
 
 
 def name_of(requirement: Requirement) -> str:
@@ -48,7 +52,8 @@ class Inventory:
         read = self.distributions[name].read_text
         # A package manager's build leaves the path of its own temporary directory in the package.
         is_managed = (read("INSTALLER") or "").strip().lower() in _PACKAGE_MANAGERS
-        return name not in PYTORCH and not is_managed and bool(read("direct_url.json"))
+        origin = read("direct_url.json")
+        return not (name in PYTORCH or is_managed or not origin or _CONDA_BUILD.search(origin))
 
     def editable_sources(self) -> dict[Path, str]:
         """Return the distributions that are installed in editable mode, by source directory."""

@@ -22,7 +22,7 @@ from greedw_p2p.record import Record, unpack
 
 LAYOUT_FILE: Final = ".greedw-layout"
 METADATA_DIRECTORY: Final = ".greedw-metadata"
-"""Holds the names, versions and entry points of the editable installations that are sent."""
+"""Holds the names, versions and entry points of the installed packages that are sent."""
 
 CONFIGURATION_SUFFIXES: Final = (
     ".cfg", ".conf", ".gin", ".ini", ".json", ".json5", ".jsonnet", ".toml", ".yaml", ".yml",
@@ -52,10 +52,10 @@ class FileLayout(Record, frozen=True):
     """Paths in the script's text that stay as they are, because nothing of them is sent."""
 
     modules: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
-    """The file of each top-level module that is installed in editable mode."""
+    """The file of each top-level module that is sent instead of being installed."""
 
     import_path: tuple[bytes, ...] = ()
-    """The directories that editable installations and ``.pth`` files add to ``sys.path``."""
+    """The directories that such installations and ``.pth`` files add to ``sys.path``."""
 
     @classmethod
     def read(cls, directory: Path) -> Self:

@@ -14,7 +14,6 @@ from greedw_p2p.programs.bundle import Bundle
 from greedw_p2p.programs.distributions import GREEDW, PYTORCH, Inventory, name_of
 from greedw_p2p.programs.file_access import GREEDW_MODULES, is_library_path
 from greedw_p2p.programs.imports import imports_of
-from greedw_p2p.programs.own_modules import OwnModule
 from greedw_p2p.programs.packages import PACKAGES_MAX, Package, PackageList, Pin
 from greedw_p2p.programs.script_files import ScriptFiles
 
@@ -45,7 +44,7 @@ def script_imports(files: ScriptFiles, entry: Iterable[str]) -> set[str]:
     others = {name: source[name] for name in source.keys() - beside.keys()}
     modules = third_party_imports(Bundle(main, beside)) | set(entry)
     modules |= third_party_imports(Bundle(main, others)) & sys.modules.keys()
-    modules -= {"__main__", *(module.name for module in files.modules)}
+    modules -= {"__main__", *files.modules}
     return {module for module in modules if not _is_in_project(module, files)}
 
 
@@ -66,7 +65,7 @@ def list_packages(
     declared: Iterable[Requirement] = (),
     loaded: Iterable[str] = (),
     modules: Iterable[str] | None = None,
-    own: Sequence[OwnModule] = (),
+    sent: frozenset[str] = frozenset(),
 ) -> PackageList:
     """Return the packages of a program that are installed on this machine.
 
@@ -79,9 +78,9 @@ def list_packages(
         declared: the requirements that the program declares.
         loaded: the names of the modules in ``sys.modules`` after the program has run.
         modules: the top-level modules that members need; by default all that the files import.
-        own: the modules that are sent as source.
+        sent: the distributions that are sent as files.
     """
-    inventory, loaded = Inventory(), set(loaded) - {module.name for module in own}
+    inventory, loaded = Inventory(), set(loaded)
     providers = {
         module: sorted({canonicalize_name(n) for n in names if n} & inventory.versions.keys())
         for module, names in metadata.packages_distributions().items()
@@ -99,10 +98,10 @@ def list_packages(
             imported.append(Package(module, "", ""))
     direct = {package.distribution for package in imported}
     named = set(map(name_of, inventory.with_extras(declared)))
-    sent = {module.distribution for module in own}
     everything = inventory.closure(direct | used | named | sent) - sent
     listed = everything - direct - (inventory.closure({GREEDW, *PYTORCH}) - PYTORCH)
-    listed = {name for name in listed if not inventory.is_local(name)}
+    local = set(filter(inventory.is_local, listed))
+    listed -= local
     required = {
         name_of(requirement)
         for name in everything
@@ -118,7 +117,9 @@ def list_packages(
     def pins(names: set[str]) -> tuple[Pin, ...]:
         return tuple(Pin(n, inventory.versions[n].public) for n in sorted(names)[:PACKAGES_MAX])
 
-    return PackageList(tuple(imported), pins(listed - dependencies), pins(dependencies))
+    return PackageList(
+        tuple(imported), pins(listed - dependencies), pins(dependencies), pins(local)
+    )
 
 
 def _loaded_distributions(

@@ -83,6 +83,9 @@ class PackageList(Record, frozen=True):
     """The dependencies of all these packages. They only constrain versions, because another
     platform may need other dependencies."""
 
+    local: _Pins = ()
+    """The indirect packages that come from a path or URL, and are not sent. They are only named."""
+
 
 def read_package_list(directory: Path) -> PackageList:
     """Return the package list of an unpacked program; raises DataSetError."""
@@ -109,11 +112,9 @@ def check_installed(directory: Path) -> str:
     if lacking := missing_packages(listed.imported):
         modules = ", ".join(repr(package.module) for package in lacking)
         hints: list[str] = []
-        if local := [package.module for package in lacking if not package.is_installable]:
-            hints.append(
-                f"the submitting machine has {format_names(local)} from a path or URL, not from a "
-                "package index; install the same source there"
-            )
+        local = [package.module for package in lacking if not package.is_installable]
+        if local := local + [pin.distribution for pin in _missing_pins(listed.local)]:
+            hints.append(_local_hint(local))
         installable = (package for package in lacking if package.is_installable)
         if pins := sorted({*map(str, (*installable, *_missing_pins(listed.indirect)))}):
             hints.append(INSTALL_HINT + install_command(pins))
@@ -134,13 +135,17 @@ def naming_indirect_packages(directory: Path) -> Generator[None]:
     try:
         yield
     except DataSetError as error:
-        if not (lacking := _missing_pins(read_package_list(directory).indirect)):
+        listed, hints = read_package_list(directory), list[str]()
+        if local := _missing_pins(listed.local):
+            hints.append(_local_hint([pin.distribution for pin in local]))
+        if lacking := _missing_pins(listed.indirect):
+            names = format_names([pin.distribution for pin in lacking])
+            hints.append(
+                f"The submitting machine also has {names}, which the program may need; "
+                f"{INSTALL_HINT}{install_command(list(map(str, lacking)))}"
+            )
+        if not (hint := "\n".join(hints)):
             raise
-        names = format_names([pin.distribution for pin in lacking])
-        hint = (
-            f"The submitting machine also has {names}, which the program may need; "
-            f"{INSTALL_HINT}{install_command(list(map(str, lacking)))}"
-        )
         # The hint for a missing module guesses the distribution's name from the module's.
         other_hint = "" if isinstance(error.__cause__, ImportError) else error.hint
         raise DataSetError(str(error), hint=f"{other_hint}\n{hint}".strip()) from error
@@ -155,6 +160,13 @@ def version_mismatches(required: Iterable[Package]) -> tuple[tuple[Package, str]
     """Return the packages whose installed version differs, each with that version."""
     versions = ((one, _installed_version(one.distribution)) for one in required if one.version)
     return tuple((one, version) for one, version in versions if version not in {"", one.version})
+
+
+def _local_hint(names: list[str]) -> str:
+    return (
+        f"the submitting machine has {format_names(names)} from a path or URL, not from a package "
+        "index; install the same source there"
+    )
 
 
 def _missing_pins(pins: Iterable[Pin]) -> list[Pin]:

@@ -4,7 +4,7 @@
 - Absolute paths of the project lead to the copy. Those in arguments, variables, source and
   configuration are replaced as text, so they also work in native code. Those that the script
   computes, or finds in its data, are redirected in Python's file functions.
-- Packages that are installed in editable mode on the submitting machine come from the copy.
+- Packages that the submitting machine has installed from a path or URL come from the copy.
 """
 
 import builtins
@@ -102,7 +102,7 @@ class _Copy:
         return {_inode(path): order for path, order in self._orders.items() if _exists(path)}
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
-        """Return the spec of a module of an editable installation; see ``sys.meta_path``."""
+        """Return the spec of an installed module that was sent; see ``sys.meta_path``."""
         if name not in self.layout.modules:
             return None
         path = self.directory / os.fsdecode(self.layout.modules[name])

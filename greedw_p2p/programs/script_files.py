@@ -37,7 +37,8 @@ from greedw_p2p.programs.file_layout import (
     replace_prefix,
 )
 from greedw_p2p.programs.file_selection import PRIVATE_NOTE, FileSelection, parents_of, select_files
-from greedw_p2p.programs.own_modules import OwnModule, find_own_modules
+from greedw_p2p.programs.local_packages import LocalPackage, find_local_packages
+from greedw_p2p.programs.own_modules import find_own_modules
 from greedw_p2p.programs.project_files import (
     CONFIGURATION_BYTES_MAX,
     CONFIGURATIONS_MAX,
@@ -52,6 +53,7 @@ _LEVELS_UP_MAX: Final = 2
 """A directory is nearby if it shares a parent this close to the working directory."""
 
 _SOURCE: Final = ".source"
+_INSTALLED: Final = ".installed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +95,9 @@ class ScriptFiles:
 
     data: FileSelection
     layout: FileLayout
-    modules: Sequence[OwnModule]
+    modules: frozenset[str]
+    distributions: frozenset[str]
+    """The top-level modules and the distributions that are sent, and need no installation."""
 
 
 def select_script_files(use: ScriptUse) -> ScriptFiles:
@@ -140,12 +144,20 @@ class _ScriptSelector:
             self._with_editable_modules().with_orders(sent, listed),
             kept=self._kept_paths([*self._use.arguments, *map(os.fsdecode, files.values())], sent),
         )
+        local = list(find_local_packages(self._inventory))
+        for package in local:
+            layout = _with_package(layout, package, sizes)
+        distributions = {module.distribution for module in self._modules} - {""}
+        distributions.update(package.distribution for package in local)
         return ScriptFiles(
-            Bundle(imported.main, files | self._metadata()),
+            Bundle(imported.main, files | self._metadata(distributions)),
             imported,
             FileSelection(sizes, tuple(sorted(directories)), tuple(self._notes)),
             layout,
-            self._modules,
+            frozenset(module.name for module in self._modules).union(
+                *(one.modules for one in local)
+            ),
+            frozenset(distributions),
         )
 
     # -- directories ------------------------------------------------------------------------------
@@ -359,10 +371,10 @@ class _ScriptSelector:
             self._layout, modules=modules, import_path=tuple(sorted(import_path))
         )
 
-    def _metadata(self) -> dict[str, bytes]:
+    def _metadata(self, distributions: Iterable[str]) -> dict[str, bytes]:
         """Return the files from which ``importlib.metadata`` reads versions and entry points."""
         files: dict[str, bytes] = {}
-        for name in {module.distribution for module in self._modules} - {""}:
+        for name in distributions:
             version = self._inventory.versions[name]
             directory = f"{METADATA_DIRECTORY}/{name.replace('-', '_')}-{version}.dist-info"
             fields = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
@@ -370,6 +382,25 @@ class _ScriptSelector:
             if entry_points := self._inventory.distributions[name].read_text("entry_points.txt"):
                 files[f"{directory}/entry_points.txt"] = entry_points.encode()
         return files
+
+
+def _with_package(layout: FileLayout, package: LocalPackage, sizes: dict[str, int]) -> FileLayout:
+    """Add an installed package's files to ``sizes``, and return a layout that imports them."""
+    directories = decoded(layout.directories)
+    prefix = directories.setdefault(str(package.directory), f"{_INSTALLED}-{len(directories)}")
+    sizes |= {os.path.normpath(f"{prefix}/{name}"): size for name, size in package.sizes.items()}
+    modules = {
+        module: os.fsencode(f"{prefix}/{file}")
+        for module in package.modules
+        for file in (f"{module}.py", f"{module}/__init__.py")
+        if file in package.sizes
+    }
+    return msgspec.structs.replace(
+        layout,
+        directories=encoded(directories),
+        modules=layout.modules | modules,
+        import_path=tuple(sorted({*layout.import_path, os.fsencode(prefix)})),
+    )
 
 
 def _aliases(use: ScriptUse) -> dict[str, str]:

@@ -9,6 +9,7 @@ from packaging.requirements import Requirement
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.programs.bundle import Bundle
 from greedw_p2p.programs.declared_requirements import read_declaration
+from greedw_p2p.programs.distributions import Inventory
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.package_listing import list_packages
 from greedw_p2p.programs.packages import (
@@ -41,6 +42,32 @@ def test_list_has_imported_loaded_and_declared_packages_but_no_local_ones(tmp_pa
     assert imported == [("mine==1", False), ("trainer==2", True)]
     assert list(map(str, listed.indirect)) == ["adapters==1", "fonts==1", "plots==1", "speedup==1"]
     assert list(map(str, listed.dependencies)) == ["tokens==1"]
+    assert list(map(str, listed.local)) == ["myplugin==1"]
+
+
+@pytest.mark.parametrize(
+    ("installer", "url", "is_local"),
+    [
+        ("conda", "file:///build/tqdm_17/work", False),
+        ("pip", "file:///home/conda/feedstock_root/build_artifacts/tqdm_17/work", False),
+        ("pip", "file:///home/ada/work", True),
+        ("uv", "https://example.org/tqdm.git", True),
+    ],
+)
+def test_package_of_conda_is_not_local(tmp_path, installer, url, is_local):
+    install(tmp_path, "tqdm", "1")
+    (tmp_path / "tqdm-1.dist-info/INSTALLER").write_text(f"{installer}\n")
+    (tmp_path / "tqdm-1.dist-info/direct_url.json").write_text(f'{{"url": "{url}"}}')
+    assert Inventory([str(tmp_path)]).is_local("tqdm") == is_local
+
+
+def test_missing_indirect_package_from_a_url_is_named_without_an_install_command(tmp_path):
+    write_list(tmp_path, [], [], [], [["myplugin", "1"]])
+    assert check_installed(tmp_path) == ""
+    with pytest.raises(DataSetError) as caught, naming_indirect_packages(tmp_path):
+        raise ProgramError("it failed")
+    assert "has myplugin from a path or URL" in caught.value.hint
+    assert "myplugin==1" not in caught.value.hint
 
 
 @pytest.mark.parametrize(

@@ -191,7 +191,7 @@ class PackedProgram:
     def _shown(self, name: str) -> str:
         """Return a name, or its original path if that is outside the program's directory."""
         path = self.layout.path_of(name)
-        return name if Path(path).is_relative_to(self.origin) else path
+        return name if Path(path) == self.origin / name else path
 
     def shell_note(self, daemon_variables: Mapping[str, str] | None) -> str:
         """Return a note on shell variables that the program reads but will not inherit."""

@@ -154,9 +154,10 @@ class ScriptSubmission:
         declaration = read_declaration(
             invocation.file or invocation.working_directory / "__main__.py"
         )
+        loaded = sys.modules.keys() - files.modules
         needed = script_imports(files, invocation.packages)
         packages = list_packages(
-            files.imported, declaration.requirements, sys.modules, needed, files.modules
+            files.imported, declaration.requirements, loaded, needed, files.distributions
         )
         bundle, data = bundle_small_files(files.bundle, files.data, files.layout)
         start_file = b"" if start is None else os.fsencode(start.relative_to(root))
