@@ -1,4 +1,4 @@
-"""Connect to the local daemon and convert its responses to typed values."""
+"""Connect to the local daemon, and read its status."""
 
 import os
 from collections.abc import Mapping
@@ -7,11 +7,14 @@ from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 import typer
+from msgspec.structs import replace
 
 from greedw_cli.state_dir_option import STATE_DIR_HELP, parse_state_dir
-from greedw_cli.status_details import NodeDetails, with_losses
+from greedw_cli.status_details import NodeDetails
 from greedw_cli.waiting import WaitingClient, version_mismatch_text
 from greedw_daemon.configuration.settings import default_state_dir
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
@@ -66,13 +69,18 @@ def connect(
 
 def fetch_status(client: ControlClient) -> dict[str, Any]:
     """Return the daemon's status as plain values, each job with its smoothed loss."""
-    status = with_losses(client.call("status"))
+    return reply_json(read_status(client))
+
+
+def read_status(client: ControlClient) -> NodeDetails:
+    """Return the daemon's status, extended for display."""
+    status = NodeDetails.of(client.send(calls.GetStatus()))
     # A daemon that reports its build adds its own warning when it is outdated. For an older daemon,
     # this function adds the warning.
-    if "build" in status:
+    if status.build:
         return status
-    warning = HealthWarning("restart", version_mismatch_text(status["version"]), RESTART_HINT)
-    return status | {"concerns": [*status.get("concerns", ()), msgspec.to_builtins(warning)]}
+    warning = HealthWarning("restart", version_mismatch_text(status.version), RESTART_HINT)
+    return replace(status, concerns=(*status.concerns, warning))
 
 
 def member_status(client: ControlClient) -> NodeDetails:
@@ -81,14 +89,14 @@ def member_status(client: ControlClient) -> NodeDetails:
     Raises:
         DaemonError: the node is not in a cluster, or its daemon does not respond.
     """
-    response = fetch_status(client)
-    if not response.get("prepared", True):
+    status = read_status(client)
+    if not status.has_cluster:
         raise DaemonError(
             "this node is not in a cluster yet",
             hint="greedw init creates a cluster, greedw join TOKEN joins one",
             exit_code=Exit.INCOMPATIBLE,
         )
-    return convert(response, NodeDetails)
+    return status
 
 
 def convert(response: Mapping[str, Any], kind: type[ResponseT]) -> ResponseT:

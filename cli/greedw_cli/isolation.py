@@ -17,6 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.system.terminal_text import plain
 from greedw_daemon.worker.hosting.process import ProcessExit, worker_environment
@@ -48,10 +49,10 @@ def daemon_environment(state_dir: Path, *, as_owner: bool = False) -> dict[str, 
     try:
         if not as_owner and state_dir.stat().st_uid != os.geteuid():
             return None
-        response = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0).call("environment")
+        client = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0)
+        return client.send(calls.GetEnvironment()).variables
     except (DaemonError, OSError):
         return None
-    return dict(response["variables"])
 
 
 def run_isolated(
@@ -203,15 +204,17 @@ def serve(handler: Callable[[bytes], msgspec.Struct]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # the parent command reports Ctrl-C
     threading.Thread(target=_exit_with_parent, args=(os.dup(0),), daemon=True).start()
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # as in a worker, input() gets end of file
-    # Imported lazily: it loads numpy, which the parent command does not need.
-    from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: PLC0415
-
-    descriptor, request, PROGRAM_HOST.device = int(sys.argv[1]), sys.argv[2].encode(), sys.argv[3]
+    descriptor, request = int(sys.argv[1]), sys.argv[2].encode()
     response = handler(request)
     with open(descriptor, "wb") as response_file:
         response_file.write(msgspec.json.encode(response))
     sys.stdout.flush()
     os._exit(0)  # do not wait for threads or processes that the program left running
+
+
+def configured_device() -> str:
+    """Return the subprocess's PyTorch device. Call this before a program replaces ``sys.argv``."""
+    return sys.argv[3]
 
 
 def _exit_with_parent(pipe: int) -> None:

@@ -9,10 +9,13 @@ from importlib.metadata import version
 from typing import Any, Final
 
 from greedw_cli.console import print_stderr
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import Call
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.jobs.installations import INSTALLING
+from greedw_p2p.node.status import JobStage
 from greedw_p2p.plan.costs.snapshots import transfer_allowance_us
 
 REPORT_AFTER_S: Final = 3.0
@@ -28,37 +31,9 @@ _POLL_S: Final = 0.2
 
 _STARTING: Final = "greedwd is starting"
 _COMPILING: Final = "greedwd is starting and compiling its kernels (first start only)"
-_PREPARING: Final = (
-    "every member is loading the data and compiling its kernels, which are then cached"
-)
 _TRANSFERRING: Final = "the other machines are still receiving the result of the latest job"
-_NO_RESPONSE: Final = "greedwd has not responded yet: it or this machine is busy"
 _DATA_TRANSFER_MARKER: Final = " the data: "
 """Substring of a job's reason while its data is still being sent to some members."""
-
-_SUBMIT_CALLS: Final = frozenset({"train", "pagerank", "resume", "allreduce"})
-_REASONS: Final = {
-    "init": "greedwd is creating the cluster",
-    "join": "asking the cluster to admit this machine",
-    "leave": "the current round must finish, and the other members must agree",
-    "stop": "the current round must finish",
-    "stop_script": "the script must exit",
-    "shutdown": "finishing the current round and notifying the other members",
-    "evict": "the other members must agree",
-    "upgrade": "each machine is test-starting its installed version and compiling its kernels",
-    "recover": "collecting the state of all reachable members",
-    "train": _PREPARING,
-    "pagerank": _PREPARING,
-    "resume": _PREPARING,
-    "audit": _TRANSFERRING,
-    "trace": "the traced rounds have not finished yet",
-    "examine": "testing the links to the other members",
-    "explain": "comparing all plans",
-    "foresee": "comparing all plans",
-    "events": "",
-}
-"""The reason to print if a call is slow, by call name. The ``events`` call is expected to block, so
-its reason is empty."""
 
 
 def version_mismatch_text(daemon_version: str) -> str:
@@ -101,6 +76,7 @@ class WaitingClient(ControlClient):
     """A control client that waits for a starting daemon and explains slow calls."""
 
     _is_ready = False
+    _is_submitting = False
     _is_daemon_outdated = False
     """Whether the daemon is too old to report which build it runs."""
 
@@ -115,45 +91,41 @@ class WaitingClient(ControlClient):
         with reporting_wait(lambda: _STARTING):
             return super().is_running()
 
-    def call(self, name: str, /, **arguments: object) -> dict[str, Any]:
-        """Make a call and return its result.
-
-        Raises:
-            DaemonError: the daemon is not running, times out, or returns an error.
-        """
+    def _exchange(self, call: type[Call[Any]], arguments: dict[str, Any]) -> dict[str, Any]:
         with reporting_wait(self._reason):
-            if not self._is_ready and name != "shutdown":
+            if not self._is_ready and call is not calls.ShutDown:
                 self._wait_until_ready()
-            self._is_ready, self._wait_reason = True, _REASONS.get(name, _NO_RESPONSE)
-            if self._is_daemon_outdated and name in _SUBMIT_CALLS:
-                daemon_version = str(super().call("status")["version"])
+            self._is_ready, self._wait_reason = True, call.WAIT_REASON
+            self._is_submitting = call.SUBMITS_JOB
+            if self._is_daemon_outdated and call.SUBMITS_JOB:
+                daemon_version = self.send(calls.GetStatus()).version
                 raise DaemonError(
                     version_mismatch_text(daemon_version),
                     hint=RESTART_HINT,
                     exit_code=Exit.INCOMPATIBLE,
                 )
-            return super().call(name, **arguments)
+            return super()._exchange(call, arguments)
 
     def _reason(self) -> str:
         """Return the reason for the wait, with the progress of transfers or installations."""
-        if self._wait_reason is not _PREPARING:
+        if not self._is_submitting:
             return self._wait_reason
         try:
-            jobs = ControlClient(self._state_dir, _POLL_TIMEOUT_S).call("jobs")["jobs"]
+            jobs = ControlClient(self._state_dir, _POLL_TIMEOUT_S).send(calls.GetJobs()).jobs
         except DaemonError:
-            return _PREPARING
-        if any(job.get("handing_over") for job in jobs):
+            return self._wait_reason
+        if any(job.handing_over for job in jobs):
             return _TRANSFERRING
-        preparing = frozenset(job.get("id") for job in jobs if job["state"] == "preparing")
+        preparing = frozenset(job.id for job in jobs if job.state is JobStage.PREPARING)
         if self._preparing not in {None, preparing}:  # a daemon prepares one job at a time
             self._progress_s = time.monotonic()
         self._preparing = preparing
-        reasons = [str(job["reason"]) for job in jobs if job["state"] == "preparing"]
+        reasons = [job.reason for job in jobs if job.state is JobStage.PREPARING]
         for reason in reasons:
             if _DATA_TRANSFER_MARKER in reason or INSTALLING in reason:
                 self._progress_s = time.monotonic()
                 return reason
-        return _PREPARING
+        return self._wait_reason
 
     def _keeps_waiting(self) -> bool:
         """Return whether a submission has made progress; transfers and installations time out."""
@@ -180,7 +152,7 @@ class WaitingClient(ControlClient):
         """Return a starting daemon's activity; empty if it is ready or does not respond."""
         poller = ControlClient(self._state_dir, _POLL_TIMEOUT_S)
         try:
-            return str(poller.call("starting")["text"])
+            return poller.send(calls.GetStartupProgress()).text
         except DaemonError as error:
             if error.exit_code == Exit.NOT_RUNNING:
                 raise
@@ -188,4 +160,4 @@ class WaitingClient(ControlClient):
                 return ""  # the caller's own call reports the error
         self._is_daemon_outdated = True
         # An older daemon lacks the "starting" call. It is ready once it has recorded an event.
-        return "" if poller.call("events", last=1)["newest"] else _COMPILING
+        return "" if poller.send(calls.GetEvents(last=1)).newest else _COMPILING

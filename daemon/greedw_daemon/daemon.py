@@ -13,15 +13,22 @@ from functools import partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from greedw_daemon.cluster.setup import found_cluster, join_cluster
 from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, HISTORY, StateDir
 from greedw_daemon.configuration.settings import Settings
-from greedw_daemon.configuration.sources import RawSetting, handle_settings
+from greedw_daemon.configuration.sources import RawSetting, describe_settings
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import CallRoute, EmptyReply, routes_by_name
+from greedw_daemon.control.diagnostic_calls import (
+    AuditJob,
+    AuditReply,
+    BottleneckReply,
+    FindBottleneck,
+)
 from greedw_daemon.control.server import ControlServer
-from greedw_daemon.events.call import handle_events_call, last_event
+from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_daemon.monitoring.lazy_endpoint import Metrics
@@ -45,7 +52,9 @@ from greedw_daemon.process.tick_loop import TickLoop
 from greedw_daemon.process.unprepared import unprepared_error, unprepared_status
 from greedw_daemon.programs.permission import ProgramPermission
 from greedw_daemon.rpc.acceptor import ConnectionAcceptor
-from greedw_daemon.rpc.calls import Call, NodeCalls
+from greedw_daemon.rpc.events import handle_events_call, last_event
+from greedw_daemon.rpc.node_calls import NodeCalls
+from greedw_daemon.rpc.run_calls import RunCalls
 from greedw_daemon.security.contexts import TlsContexts
 from greedw_daemon.system.failures import FailureTracker, run_isolated
 from greedw_daemon.system.log_setup import get_logger
@@ -58,14 +67,13 @@ from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.explain.forecast import BottleneckDetector
 from greedw_p2p.ids import short
 from greedw_p2p.node.effects import Severity, Stopped
-from greedw_p2p.node.status import HealthWarning
+from greedw_p2p.node.status import HealthWarning, TopologyStatus
 
 if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime
     from greedw_daemon.worker.messages import DeviceLost
     from greedw_p2p.ids import JobId
 
-SCHEMA: Final = 1
 READY_S: Final = 60.0
 """Maximum time that a call waits for the daemon to be ready; kernels may need compiling first."""
 
@@ -74,8 +82,8 @@ PROCESS_BYTES: Final = 8
 
 _SHUTDOWN_DELAY_S: Final = 0.05
 
-_CANCEL_ON_DISCONNECT: Final = frozenset({"train", "pagerank", "resume", "allreduce", "events"})
-"""Calls that are canceled when the calling command is interrupted."""
+_SERVED_WHILE_STARTING: Final = calls.GetStartupProgress, calls.GetEvents, calls.ShutDown
+_SERVED_WHILE_STOPPING: Final = calls.GetStartupProgress, calls.GetEvents, calls.GetStatus
 
 log = get_logger()
 
@@ -95,7 +103,7 @@ class Daemon:
 
         ``raw_settings`` contains the raw values from which ``settings`` was parsed.
         """
-        self._settings = settings
+        self._settings, self._raw_settings = settings, raw_settings
         self._read_settings = read_settings
         self._directory = directory
         self._notifier = notifier
@@ -111,9 +119,6 @@ class Daemon:
             exclusions=Exclusions(directory.evicted(), directory.write_evicted),
         )
         self._listener = Listener(self._acceptor, authenticator=self._authenticator)
-        self._control = ControlServer(
-            directory.path, self._call, cancel_on_disconnect=_CANCEL_ON_DISCONNECT
-        )
         self._kernels = Kernels(directory.path)
         self._process_token = os.urandom(PROCESS_BYTES)
         self._bound_address: Address | None = None
@@ -154,24 +159,9 @@ class Daemon:
             self._state_keeper.health_warnings,
             self._installation.health_warnings,
         )
-        self._calls: dict[str, Call] = {
-            "starting": self._kernels.handle_starting,
-            "status": self._status,
-            "init": self._init,
-            "join": self._join,
-            "leave": self._leave,
-            "tie_breaker": self._tie_breaker,
-            "jobs": self._jobs,
-            "audit": self._audit,
-            "topology": self._topology,
-            "events": partial(handle_events_call, self._feed),
-            "settings": partial(handle_settings, raw_settings),
-            "consent": self._program_permission.handle_call,
-            "burden": self._bottleneck,
-            "shutdown": self._handle_shutdown,
-            **self._acceptor.by_name(),
-            **NodeCalls(self._require_runtime).by_name(),
-        }
+        routes = self._create_routes()
+        self._routes = routes_by_name(routes)
+        self._control = ControlServer(directory.path, self._call, [route.call for route in routes])
 
     @property
     def restarts(self) -> bool:
@@ -414,22 +404,42 @@ class Daemon:
 
     # -- control calls ----------------------------------------------------------------------------
 
+    def _create_routes(self) -> list[CallRoute]:
+        return [
+            calls.GetStatus.handled_by(self._status),
+            calls.LeaveCluster.handled_by(self._leave),
+            calls.ShutDown.handled_by(self._handle_shutdown),
+            calls.GetStartupProgress.handled_by(self._startup_progress),
+            calls.FoundCluster.handled_by(self._init),
+            calls.JoinCluster.handled_by(self._join),
+            calls.GetJobs.handled_by(self._jobs),
+            calls.GetTopology.handled_by(self._topology),
+            calls.GetSettings.handled_by(self._get_settings),
+            calls.GetEnvironment.handled_by(self._environment),
+            calls.UpdatePermissions.handled_by(self._permissions),
+            AuditJob.handled_by(self._audit),
+            FindBottleneck.handled_by(self._bottleneck),
+            calls.GetEvents.handled_by(partial(handle_events_call, self._feed)),
+            *self._acceptor.routes(),
+            *NodeCalls(self._require_runtime).routes(),
+            *RunCalls(self._require_runtime).routes(),
+        ]
+
     async def _call(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
-        call = self._calls.get(name)
-        if call is None:
+        route = self._routes.get(name)
+        if route is None:
             raise DaemonError(
                 f"the daemon does not support the call {name!r}",
                 hint="the command and the daemon have different versions: restart greedwd",
                 exit_code=Exit.INCOMPATIBLE,
             )
-        if self._is_stopping and name not in {"status", "events", "starting"}:
+        if self._is_stopping and route.call not in _SERVED_WHILE_STOPPING:
             raise DaemonError("the daemon is stopping", exit_code=Exit.NOT_RUNNING)
-        if name not in {"shutdown", "events", "starting"}:
+        if route.call not in _SERVED_WHILE_STARTING:
             await self._wait_ready()
-        return {"schema": SCHEMA} | await call(arguments)
+        return await route.answer(arguments)
 
-    async def _status(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        del arguments
+    async def _status(self, _call: calls.GetStatus) -> DaemonStatus:
         runtime = self._runtime
         if runtime is None:
             status = unprepared_status(self._directory.identity, str(self._address), self._history)
@@ -445,7 +455,7 @@ class Daemon:
                 "collecting health warnings",
                 partial(_collect_warnings, get_warnings, local_warnings),
             )
-        status = replace(
+        return replace(
             status,
             concerns=(*status.concerns, *local_warnings),
             pid=os.getpid(),
@@ -457,59 +467,63 @@ class Daemon:
             and is_loopback_only(status, runtime.boot.contacts),
             last_event=last_event(self._feed),
         )
-        return dict(msgspec.to_builtins(status))
 
-    async def _jobs(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        return {"jobs": (await self._status(arguments))["jobs"]}
+    async def _startup_progress(self, _call: calls.GetStartupProgress) -> calls.StartupProgress:
+        return calls.StartupProgress(**await self._kernels.handle_starting({}))
 
-    async def _audit(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        job, runtime = str(arguments.get("job") or ""), self._runtime
-        return {
-            "audit": msgspec.to_builtins(
-                await runtime.audit(job) if runtime else self._history.audit(job, (), short)
-            )
-        }
+    async def _jobs(self, _call: calls.GetJobs) -> calls.JobsReply:
+        return calls.JobsReply((await self._status(calls.GetStatus())).jobs)
 
-    async def _bottleneck(self, _arguments: dict[str, Any]) -> dict[str, Any]:
+    async def _topology(self, _call: calls.GetTopology) -> TopologyStatus:
+        return (await self._status(calls.GetStatus())).topology
+
+    async def _get_settings(self, _call: calls.GetSettings) -> calls.SettingsReply:
+        return calls.SettingsReply(describe_settings(self._raw_settings))
+
+    async def _environment(self, _call: calls.GetEnvironment) -> calls.EnvironmentReply:
+        return calls.EnvironmentReply(dict(os.environ))
+
+    async def _permissions(self, call: calls.UpdatePermissions) -> calls.Permissions:
+        permission = self._program_permission
+        permission.update({"programs": call.programs, "packages": call.packages})
+        return calls.Permissions(
+            programs=permission.programs, packages=permission.installs_packages
+        )
+
+    async def _audit(self, call: AuditJob) -> AuditReply:
+        if self._runtime is None:
+            return AuditReply(self._history.audit(call.job, (), short))
+        return AuditReply(await self._runtime.audit(call.job))
+
+    async def _bottleneck(self, _call: FindBottleneck) -> BottleneckReply:
         # Plan in a thread so that heartbeats are not delayed.
-        return {"burden": msgspec.to_builtins(await asyncio.to_thread(self._bottlenecks.find))}
+        return BottleneckReply(await asyncio.to_thread(self._bottlenecks.find))
 
-    async def _topology(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        topology: dict[str, Any] = (await self._status(arguments))["topology"]
-        return topology
-
-    async def _init(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        name = str(arguments.get("name", "greedw"))
+    async def _init(self, call: calls.FoundCluster) -> calls.MembershipReply:
         async with self._state_keeper.changing():
-            response = found_cluster(self._directory, name)
-            self._program_permission.update(arguments)
-            await self._start_first_incarnation()
-            return response | self._program_permission.fields()
+            found_cluster(self._directory, call.name)
+            return await self._enter_cluster(call)
 
-    async def _join(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        token = str(arguments.get("token") or "")
+    async def _join(self, call: calls.JoinCluster) -> calls.MembershipReply:
         async with self._state_keeper.changing():
             assert self._address is not None
             if self._runtime is not None:
                 self._runtime.removals.check_not_evicted()
-            response = await join_cluster(
-                self._directory, token, self._address, self._authenticator
-            )
-            self._program_permission.update(arguments)
-            await self._start_first_incarnation()
-            return response | self._program_permission.fields()
+            await join_cluster(self._directory, call.token, self._address, self._authenticator)
+            return await self._enter_cluster(call)
 
-    async def _tie_breaker(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        node = arguments.get("node")
-        if not isinstance(node, str) or not node:
-            raise DaemonError(
-                f"node must be a member's name or id, not {node!r}", exit_code=Exit.WRONG_USAGE
-            )
-        await self._require_runtime().removals.choose_tie_breaker(node)
-        return {"node": node}
+    async def _enter_cluster(
+        self, call: calls.FoundCluster | calls.JoinCluster
+    ) -> calls.MembershipReply:
+        identity, record = self._directory.identity, self._directory.cluster()
+        assert record is not None
+        permissions = await self._permissions(calls.UpdatePermissions(call.programs, call.packages))
+        await self._start_first_incarnation()
+        return calls.MembershipReply(
+            identity.node, identity.name, record.cluster, record.name, **asdict(permissions)
+        )
 
-    async def _leave(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        del arguments
+    async def _leave(self, _call: calls.LeaveCluster) -> calls.LeaveReply:
         self._require_runtime()
         async with self._state_keeper.changing():
             runtime = self._leaving_runtime = self._require_runtime()
@@ -529,15 +543,14 @@ class Daemon:
                 self._authenticator.exclusions.clear()
             self._acceptor.reset()
             self._feed.record(Severity.INFO, "left the cluster", cluster=runtime.record.name)
-        return {"cluster_name": runtime.record.name}
+        return calls.LeaveReply(runtime.record.name)
 
-    async def _handle_shutdown(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        del arguments
+    async def _handle_shutdown(self, _call: calls.ShutDown) -> EmptyReply:
         log.info("stopping after the round in progress", asked_by="shutdown")
         # Delay the shutdown: a daemon without a cluster exits immediately and would cut off this
         # response.
         asyncio.get_running_loop().call_later(_SHUTDOWN_DELAY_S, self._shutdown_state.requested.set)
-        return {}
+        return EmptyReply()
 
     # -- internals --------------------------------------------------------------------------------
 

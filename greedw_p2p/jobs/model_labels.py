@@ -11,24 +11,13 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.description.baseline import MajorityBaseline as MajorityBaseline
 from greedw_p2p.ids import ContentDigest
 
 PADDING_WORD: Final = "<padding>"
 UNKNOWN_WORD: Final = "<unknown>"
 """Names of an embedding's first two rows in exports. They cannot occur in a text, because each
 punctuation mark is a separate token."""
-
-
-class MajorityBaseline(msgspec.Struct, frozen=True):
-    """The baseline of a constant classifier that knows only the class frequencies.
-
-    ``share`` is the fraction of held-out samples in the most frequent of the ``classes`` classes.
-    ``loss`` is the lowest mean loss that a constant prediction can reach.
-    """
-
-    classes: int
-    share: float
-    loss: float
 
 
 class ModelLabels(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -8,9 +8,9 @@ from enum import StrEnum
 
 import msgspec
 
+from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.jobs.model_labels import MajorityBaseline
 from greedw_p2p.plan.trees.shape import TreeShape
 
 
@@ -131,14 +131,19 @@ class NewcomerStatus(msgspec.Struct, frozen=True):
     pace_ms: float
 
 
-class EventStatus(msgspec.Struct, frozen=True):
-    """The latest event in the feed. ``time`` is a human-readable UTC timestamp."""
+class ReportedEvent(msgspec.Struct, frozen=True):
+    """An event in the feed. ``time`` is a human-readable UTC timestamp."""
 
     sequence: int
     time: str
     severity: str
     event: str
     fields: dict[str, str | int | float | None]
+
+
+class EventStatus(ReportedEvent, frozen=True):
+    """The latest event in the feed."""
+
     age_ms: int
 
 

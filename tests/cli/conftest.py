@@ -3,12 +3,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-import msgspec
 import pytest
 
 from greedw_cli.app import main
 from greedw_cli.status_details import JobDetails
 from greedw_p2p.ids import JobId
+from greedw_p2p.node.status import JobStage
+from tests.support.statuses import changed
 
 
 @dataclass(frozen=True)
@@ -42,7 +43,7 @@ def make_job() -> Callable[..., JobDetails]:
     default = JobDetails(
         id=JobId("mnist-2nn-3f09ac"),
         kind="mnist-2nn",
-        state="running",
+        state=JobStage.RUNNING,
         round=1_062,
         rounds=12_500,
         epochs=400,
@@ -57,6 +58,6 @@ def make_job() -> Callable[..., JobDetails]:
     )
 
     def make(**changes: Any) -> JobDetails:
-        return msgspec.structs.replace(default, **changes)
+        return changed(default, **changes)
 
     return make

@@ -3,10 +3,12 @@
 import re
 from typing import Any
 
+import msgspec
 import pytest
 
-from greedw_cli.status_details import learning_check
+from greedw_cli.status_details import JobDetails, with_learning_check
 from greedw_p2p.jobs.model_labels import baseline_from_counts
+from tests.support.statuses import job_with
 
 DIGITS = (200, 225, 198, 206, 196, 173, 203, 214, 189, 196)
 
@@ -25,6 +27,12 @@ def a_job(held_out: tuple[int, ...], accuracy: float | None, loss: float | None,
         "guess": guess and {"classes": guess.classes, "share": guess.share, "loss": guess.loss},
     }
     return default | changes
+
+
+def learning_check(job: dict[str, Any]) -> dict[str, Any]:
+    details = msgspec.convert(msgspec.to_builtins(job_with()) | job, JobDetails)
+    checked = msgspec.to_builtins(with_learning_check(details))
+    return {key: checked[key] for key in ("learnt", "lesson")}
 
 
 def smoothed(mean: float, trend: str = "level") -> dict[str, Any]:

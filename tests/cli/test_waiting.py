@@ -8,12 +8,17 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from greedw_cli import waiting
 from greedw_cli.waiting import WaitingClient, reporting_wait
+from greedw_daemon.control import calls
+from greedw_daemon.control.job_calls import SubmitTraining
 from greedw_daemon.control.server import ControlServer
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.errors import DaemonError, Exit
+from tests.support.statuses import job_with
 
 WAIT_S = 20
 Answer = Callable[[str, dict[str, Any]], dict[str, Any]]
@@ -68,13 +73,19 @@ def test_command_waits_for_a_compiling_daemon_and_reports_it(
                 "text": "" if is_ready else "greedwd is compiling its kernels (first start only)"
             }
         if name == "events":
-            return {"newest": int(is_ready)}
+            return {
+                "feed": "",
+                "newest": int(is_ready),
+                "dropped": 0,
+                "restarted": False,
+                "events": [],
+            }
         assert is_ready, "the call was made before the daemon was ready and could time out"
         return {"called": name}
 
     with serving(tmp_path, answer):
         client = WaitingClient(tmp_path, WAIT_S)
-        assert client.call("status") == {"called": "status"}
+        assert client.send_unchecked(calls.GetStatus()) == {"called": "status"}
     assert len([line for line in messages if "compiling its kernels" in line]) == 1
 
 
@@ -85,7 +96,7 @@ def test_wait_reason_is_printed_once(messages: list[str], tmp_path: Path) -> Non
         return {"text": ""}
 
     with serving(tmp_path, answer):
-        WaitingClient(tmp_path, WAIT_S).call("leave")
+        WaitingClient(tmp_path, WAIT_S).send_unchecked(calls.LeaveCluster())
     assert [line for line in messages if "current round" in line] == [
         "Waiting: the current round must finish, and the other members must agree ..."
     ]
@@ -95,7 +106,9 @@ def test_command_that_starts_a_job_reports_data_transfer_progress(
     messages: list[str], tmp_path: Path
 ) -> None:
     lacking = "1 machine lacks the data: sending 51 MB to nas, 40 % done"
-    jobs = [{"state": "finished", "reason": ""}, {"state": "preparing", "reason": lacking}]
+    jobs = msgspec.to_builtins(
+        [job_with(state="finished"), job_with(state="preparing", reason=lacking)]
+    )
 
     def answer(name: str, _arguments: dict[str, Any]) -> dict[str, Any]:
         deadline_s = time.monotonic() + 2 * WAIT_S
@@ -104,7 +117,7 @@ def test_command_that_starts_a_job_reports_data_transfer_progress(
         return {"text": "", "jobs": jobs}
 
     with serving(tmp_path, answer):
-        WaitingClient(tmp_path, WAIT_S).call("train")
+        WaitingClient(tmp_path, WAIT_S).send_unchecked(SubmitTraining(JobRequest(kind="mnist-2nn")))
 
 
 def test_empty_wait_reason_is_not_printed(messages: list[str]) -> None:
@@ -113,7 +126,7 @@ def test_empty_wait_reason_is_not_printed(messages: list[str]) -> None:
 
     def reason() -> str:
         asked.release()
-        return waiting._REASONS["events"]
+        return calls.GetEvents.WAIT_REASON
 
     with reporting_wait(reason):
         assert all(asked.acquire(timeout=WAIT_S) for _ in range(3))
@@ -128,5 +141,5 @@ def test_nothing_is_printed_for_a_short_wait(capfd: pytest.CaptureFixture[str]) 
 
 def test_stopped_daemon_is_reported_immediately(tmp_path: Path) -> None:
     with pytest.raises(DaemonError, match="no daemon is running") as failure:
-        WaitingClient(tmp_path, WAIT_S).call("status")
+        WaitingClient(tmp_path, WAIT_S).send_unchecked(calls.GetStatus())
     assert failure.value.exit_code == Exit.NOT_RUNNING

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from greedw_daemon.control.client import ControlClient
+from greedw_daemon.harness.process import RawClient
 from tests.support.forked_process import ForkedPopen, is_fork_server
 
 WAIT_S = 20.0
@@ -43,7 +43,7 @@ class Process:
         )
 
     def call(self, name: str, /, **arguments: object) -> Any:
-        return ControlClient(self.directory, WAIT_S).call(name, **arguments)
+        return RawClient(self.directory, WAIT_S).call(name, **arguments)
 
     def started(self) -> "Process":
         wait_for(lambda: self.process.poll() is not None or self._is_running())
@@ -52,7 +52,7 @@ class Process:
         return self
 
     def _is_running(self) -> bool:
-        return ControlClient(self.directory, WAIT_S).is_running()
+        return RawClient(self.directory, WAIT_S).is_running()
 
     def end(self, number: signal.Signals = signal.SIGTERM) -> tuple[int, str]:
         if self.process.poll() is None:

@@ -12,10 +12,14 @@ import pytest
 import uvloop
 
 from greedw_daemon.cluster.state_dir import CONTROL_SOCKET, StateDir
-from greedw_daemon.control import client as control_client
+from greedw_daemon.control import calls, offline
 from greedw_daemon.control import server as control_server
-from greedw_daemon.control.client import ControlClient, prepare_init, prepare_join
+from greedw_daemon.control.call import Call
+from greedw_daemon.control.job_calls import SubmitTraining
+from greedw_daemon.control.offline import prepare_init, prepare_join
 from greedw_daemon.control.server import LINE_BYTES_MAX, ControlServer
+from greedw_daemon.harness.process import RawClient
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.errors import ConfigError, DaemonError
 
 Scenario = Callable[[ControlServer], Coroutine[Any, Any, None]]
@@ -51,7 +55,7 @@ def serve(directory: Path, scenario: Scenario) -> None:
 
 
 async def call(directory: Path, name: str, timeout_s: float = 10, **arguments: object) -> Any:
-    client = ControlClient(directory, timeout_s)
+    client = RawClient(directory, timeout_s)
     return await asyncio.to_thread(lambda: client.call(name, **arguments))
 
 
@@ -61,7 +65,7 @@ async def raises(calling: Awaitable[Any]) -> DaemonError:
     return caught.value
 
 
-def error_of_a_close_during(directory: Path, name: str) -> DaemonError:
+def error_of_a_close_during(directory: Path, request: Call[Any]) -> DaemonError:
     """Return the error of a call whose server closes while handling it."""
 
     async def main() -> DaemonError:
@@ -75,7 +79,9 @@ def error_of_a_close_during(directory: Path, name: str) -> DaemonError:
         server = ControlServer(directory, work)
         await server.open()
         async with asyncio.timeout(20):
-            calling = asyncio.ensure_future(raises(call(directory, name)))
+            calling = asyncio.ensure_future(
+                raises(asyncio.to_thread(RawClient(directory, 10).send, request))
+            )
             await started.wait()
             await server.close()
             return await calling
@@ -165,7 +171,7 @@ def test_timeout_during_startup_reports_the_daemons_progress(tmp_path: Path) -> 
 
 
 def test_closing_the_server_cancels_calls_and_fails_their_clients(tmp_path: Path) -> None:
-    error = error_of_a_close_during(tmp_path, "slow")
+    error = error_of_a_close_during(tmp_path, calls.GetStatus())
     assert (str(error), error.exit_code) == (
         "the daemon closed the connection before responding",
         3,
@@ -229,7 +235,7 @@ def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def test_train_call_warns_that_the_job_may_be_lost_when_the_daemon_exits(
     tmp_path: Path,
 ) -> None:
-    error = error_of_a_close_during(tmp_path, "train")
+    error = error_of_a_close_during(tmp_path, SubmitTraining(JobRequest(kind="mnist-2nn")))
     assert "confirm that the job had started" in str(error)
     assert "start it again" in error.hint
 
@@ -251,7 +257,7 @@ def test_connection_from_another_user_is_refused(
 def test_stale_socket_of_a_killed_daemon_is_replaced(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(tmp_path / CONTROL_SOCKET))
-    client = ControlClient(tmp_path, 1)
+    client = RawClient(tmp_path, 1)
     assert not client.is_running()
     with pytest.raises(DaemonError) as caught:
         client.call("status")
@@ -267,7 +273,7 @@ def test_stale_socket_of_a_killed_daemon_is_replaced(tmp_path: Path) -> None:
 def test_call_without_a_daemon_explains_how_to_start_one(tmp_path: Path, place: str) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(DaemonError, match=f"no daemon is running on {tmp_path / place}") as caught:
-        ControlClient(tmp_path / place, 1).call("status")
+        RawClient(tmp_path / place, 1).call("status")
     assert caught.value.exit_code == 3
     option = f"--state-dir {tmp_path / place}"
     assert (
@@ -293,8 +299,7 @@ def test_unparsable_response_is_reported_as_a_version_mismatch(tmp_path: Path) -
 
 
 def test_init_without_a_daemon_succeeds_only_once(tmp_path: Path) -> None:
-    made = prepare_init(tmp_path, "the-lab", name="a")
-    assert (made["cluster_name"], made["name"]) == ("the-lab", "a")
+    prepare_init(tmp_path, "the-lab", name="a")
     with pytest.raises(DaemonError, match="already belongs to the cluster the-lab") as caught:
         prepare_init(tmp_path, "other")
     assert caught.value.exit_code == 6
@@ -303,7 +308,7 @@ def test_init_without_a_daemon_succeeds_only_once(tmp_path: Path) -> None:
         record = directory.cluster()
         assert record is not None
         assert record.founder
-        assert record.cluster == made["cluster"]
+        assert (record.name, directory.identity.name) == ("the-lab", "a")
 
 
 @pytest.mark.parametrize("name", ["", "the lab", "lab\n", "\x1b[31mlab", "-lab", "a" * 65])
@@ -321,7 +326,7 @@ def test_invalid_cluster_name_is_rejected(tmp_path: Path, name: str) -> None:
 def test_offline_init_is_refused_while_a_process_holds_the_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control_client, "STARTING_S", 0.2)
+    monkeypatch.setattr(offline, "STARTING_S", 0.2)
     with StateDir.open(tmp_path), pytest.raises(DaemonError, match=f"by process {os.getpid()}"):
         prepare_init(tmp_path, "lab")
 
@@ -350,7 +355,7 @@ def test_client_disconnect_cancels_only_listed_calls(tmp_path: Path) -> None:
         return {}
 
     async def main() -> None:
-        server = ControlServer(tmp_path, wait, cancel_on_disconnect={"train"})
+        server = ControlServer(tmp_path, wait, [SubmitTraining, calls.Stop, calls.LeaveCluster])
         await server.open()
         async with asyncio.timeout(20):
             for name in ("train", "leave"):
@@ -377,7 +382,9 @@ def test_long_running_call_sends_keepalives(
         return {"called": name}
 
     async def main() -> None:
-        server = ControlServer(tmp_path, take_long, cancel_on_disconnect={"train"})
+        server = ControlServer(
+            tmp_path, take_long, [SubmitTraining, calls.Stop, calls.LeaveCluster]
+        )
         await server.open()
         assert await call(tmp_path, "train", timeout_s=wait_s) == {"called": "train"}
         assert await call(tmp_path, "stop", timeout_s=wait_s) == {"called": "stop"}

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Coroutine
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from greedw_daemon.control import calls
 from greedw_daemon.events import event_file
-from greedw_daemon.events.call import handle_events_call, last_event
 from greedw_daemon.events.feed import RESPONSE_EVENTS_MAX, EventFeed
+from greedw_daemon.rpc.events import handle_events_call, last_event
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.effects import Severity
 
@@ -26,8 +28,12 @@ def feed_of(count: int, *, keep: int = 100) -> EventFeed:
     return feed
 
 
+async def answer_call(feed: EventFeed, arguments: dict[str, Any]) -> dict[str, Any]:
+    return await calls.GetEvents.handled_by(partial(handle_events_call, feed)).answer(arguments)
+
+
 def query(feed: EventFeed, /, **arguments: Any) -> dict[str, Any]:
-    return asyncio.run(handle_events_call(feed, arguments))
+    return asyncio.run(answer_call(feed, arguments))
 
 
 def numbers(answer: dict[str, Any]) -> list[int]:
@@ -98,21 +104,21 @@ def test_waiting_call_returns_on_the_next_event() -> None:
     async def scenario() -> None:
         feed = feed_of(2)
         waiting = [
-            asyncio.ensure_future(handle_events_call(feed, {"since": since, "wait_s": 15}))
+            asyncio.ensure_future(answer_call(feed, {"since": since, "wait_s": 15}))
             for since in (2, 2, 50)
         ]
         await asyncio.sleep(0)
         assert not any(call.done() for call in waiting)
         feed.record(Severity.INFO, "peer left", peer="lab-9")
         assert [numbers(await call) for call in waiting] == [[3], [3], [3]]
-        assert numbers(await handle_events_call(feed, {"since": 1, "wait_s": 15})) == [2, 3]
+        assert numbers(await answer_call(feed, {"since": 1, "wait_s": 15})) == [2, 3]
 
     run_scenario(scenario)
 
 
 def test_waiting_call_returns_no_events_on_timeout() -> None:
     feed = feed_of(1)
-    assert numbers(asyncio.run(handle_events_call(feed, {"since": 1, "wait_s": 0}))) == []
+    assert numbers(asyncio.run(answer_call(feed, {"since": 1, "wait_s": 0}))) == []
 
     async def scenario() -> None:
         page = await feed.wait_after(1, 0.01)

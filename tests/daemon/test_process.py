@@ -17,7 +17,8 @@ from greedw_daemon.cluster.state_dir import (
     CONTROL_SOCKET,
     StateDir,
 )
-from greedw_daemon.control.client import ControlClient, prepare_init, prepare_join
+from greedw_daemon.control.offline import prepare_init, prepare_join
+from greedw_daemon.harness.process import RawClient
 from greedw_p2p.errors import DaemonError
 
 from .processes import WAIT_S, Process, Start, starting, wait_for
@@ -98,7 +99,7 @@ def test_daemon_exits_with_its_parent_when_configured_to(tmp_path: Path) -> None
         "time.sleep(60)\n"
     )
     parent = subprocess.Popen([sys.executable, "-c", program, str(tmp_path / "a")])
-    client = ControlClient(tmp_path / "a", WAIT_S)
+    client = RawClient(tmp_path / "a", WAIT_S)
     wait_for(client.is_running)
     pid = client.call("status")["pid"]
     parent.kill()
@@ -257,7 +258,7 @@ def test_train_without_its_data_is_a_configuration_error(
 
 def test_interrupted_train_command_leaves_no_job(single_member: Process) -> None:
     with pytest.raises(DaemonError) as caught:
-        ControlClient(single_member.directory, 0.05).call("train", kind="mnist-2nn")
+        RawClient(single_member.directory, 0.05).call("train", kind="mnist-2nn")
     assert caught.value.exit_code == 4
     wait_for(lambda: not single_member.workers() and single_member.call("jobs")["jobs"] == [])
 
@@ -288,7 +289,7 @@ def test_commands_right_after_the_start_find_the_daemon(
 ) -> None:
     daemon = start(tmp_path / "a")
     time.sleep(delay_s)  # reach the daemon at different stages of its startup
-    client = ControlClient(tmp_path / "a", WAIT_S)
+    client = RawClient(tmp_path / "a", WAIT_S)
     if client.is_running():
         client.call("init", name="lab")
     else:

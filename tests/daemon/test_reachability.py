@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.control.client import prepare_join
+from greedw_daemon.control.offline import prepare_join
 from greedw_daemon.network.reachability import check_dialable, is_loopback_only
 from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import DaemonError

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.control.client import ControlClient
+from greedw_daemon.harness.process import RawClient
 from tests.compiled import keep_most_kernels, kernels_are_kept
 
 SANDBOX = Path(__file__).with_name("sandbox.py")
@@ -95,7 +95,7 @@ def test_sandbox_enforces_its_restrictions(tmp_path: Path) -> None:
 def test_daemon_trains_under_the_restrictions_of_the_unit(tmp_path: Path) -> None:
     daemon = start(tmp_path, "-m", "greedw_daemon")
     try:
-        client = ControlClient(tmp_path / "state", WAIT_S)
+        client = RawClient(tmp_path / "state", WAIT_S)
         wait_for(client.is_running, daemon)
         client.call("init", name="lab")
         assert client.call("status")["address"] == "198.18.0.5:7946"

@@ -23,7 +23,7 @@ from greedw_daemon.cluster.state_dir import (
     clean_name,
 )
 from greedw_daemon.cluster.state_files import RESERVE, RESERVE_BYTES
-from greedw_daemon.control.client import prepare_init
+from greedw_daemon.control.offline import prepare_init
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.errors import StateDirError, StateDirInUseError
 from greedw_p2p.ids import (

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.control.client import prepare_init
+from greedw_daemon.control.offline import prepare_init
 from greedw_p2p.errors import DaemonError, Exit
 
 from .processes import starting, wait_for
@@ -18,7 +18,7 @@ def test_choice_is_committed_and_survives_a_restart_of_the_daemon(tmp_path: Path
         wait_for(lambda: daemon.members() == ["desk"])
         status = daemon.call("status")
         assert (status["tie_breaker"], status["is_tie_breaker_chosen"]) == ("desk", False)
-        with pytest.raises(DaemonError, match="a member's name or id") as refusal:
+        with pytest.raises(DaemonError, match=r"tie_breaker: Expected `str`.*node") as refusal:
             daemon.call("tie_breaker", node=3)
         assert refusal.value.exit_code == Exit.WRONG_USAGE
         daemon.call("tie_breaker", node="desk")

@@ -3,14 +3,18 @@
 import asyncio
 import itertools
 
+import msgspec
 import pytest
 
 from greedw_cli import waiting
+from greedw_daemon.control.job_calls import SubmitTraining
 from greedw_daemon.control.server import ControlServer
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.pending_requests import Requests
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.events import InstallProgress, Leave
 from tests.node.jobs.test_slow_loading import SECOND_US, formed
+from tests.support.statuses import job_with
 
 
 def test_job_waits_minutes_for_an_installing_member_and_all_members_show_it():
@@ -46,19 +50,22 @@ def test_commands_timeout_is_suspended_only_by_progress(tmp_path, monkeypatch, r
 
     async def respond(name, _arguments):
         await asyncio.sleep(1.2 if name == "train" else 0)
-        job = {"id": next(ids), "state": "preparing", "reason": reason}
+        job = msgspec.to_builtins(job_with(id=next(ids), state="preparing", reason=reason))
         return {"text": "", "jobs": [job], "job": "j"}
 
     async def main():
         server = ControlServer(tmp_path, respond)
         await server.open()
         try:
-            return await asyncio.to_thread(waiting.WaitingClient(tmp_path, 0.5).call, "train")
+            return await asyncio.to_thread(
+                waiting.WaitingClient(tmp_path, 0.5).send,
+                SubmitTraining(JobRequest(kind="mnist-2nn")),
+            )
         finally:
             await server.close()
 
     if reason != "waiting for b":
-        assert asyncio.run(main())["job"] == "j"
+        assert asyncio.run(main()).job == "j"
     else:
         with pytest.raises(DaemonError, match="did not answer"):
             asyncio.run(main())

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from greedw_cli.jobs.job_choice import JobList
 from greedw_cli.jobs.run_text import run_lines
+from greedw_cli.status_details import NodeDetails
 from greedw_daemon.runs.status import run_statuses
 from greedw_p2p.log.history import RunState
 from tests.runs.test_shared_history import NODE, RUN
-from tests.support.statuses import job_with
+from tests.support.statuses import job_with, status_with
 
 
 def status_of(script, followed, *states, me=NODE):
@@ -46,6 +46,9 @@ def test_other_member_says_that_the_scripts_machine_is_away():
 
 def test_script_moves_on_to_a_later_job_but_never_back_to_an_earlier_one():
     first, second = (SimpleNamespace(id=job, run="a") for job in "ab")
-    resumed = JobList((first, second), (status_of("running", "a", "stopped", "running"),))
-    restarted = JobList((first,), (status_of("stopped", "a", "stopped"),))
+    empty = NodeDetails.of(status_with())
+    resumed = replace(
+        empty, jobs=(first, second), runs=(status_of("running", "a", "stopped", "running"),)
+    )
+    restarted = replace(empty, jobs=(first,), runs=(status_of("stopped", "a", "stopped"),))
     assert (resumed.continuation_of("a"), restarted.continuation_of("b")) == (second, None)

@@ -14,8 +14,8 @@ from typing import Any
 import psutil
 import pytest
 
-from greedw_daemon.control.client import ControlClient
 from greedw_daemon.harness.namespace_network import NamespaceNetwork
+from greedw_daemon.harness.process import RawClient
 from greedw_p2p.config import Address
 from greedw_p2p.errors import Exit
 from greedw_p2p.ids import ClusterId
@@ -78,11 +78,11 @@ def run(*command: object, **options: Any) -> subprocess.CompletedProcess[str]:
 
 
 def status_of(directory: Path) -> dict[str, Any]:
-    return ControlClient(directory, WAIT_S).call("status")
+    return RawClient(directory, WAIT_S).call("status")
 
 
 def is_running(directory: Path) -> bool:
-    return ControlClient(directory, WAIT_S).is_running()
+    return RawClient(directory, WAIT_S).is_running()
 
 
 @pytest.fixture(autouse=True)

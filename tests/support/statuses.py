@@ -3,9 +3,11 @@
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
+from greedw_cli.status_details import JobDetails
 from greedw_daemon.control.status import DaemonStatus
-from greedw_p2p.node.status import JobStatus, MemberStatus
+from greedw_p2p.node.status import JobStage, JobStatus, MemberStatus
 
 _JOB = {
     **dict.fromkeys(("round", "rounds", "epochs", "batch", "samples", "held_out"), 0),
@@ -30,6 +32,11 @@ _STATUS = {
 
 def job_with(**keys: Any) -> JobStatus:
     return msgspec.convert(_JOB | keys, JobStatus)
+
+
+def changed(job: JobDetails, **fields: Any) -> JobDetails:
+    """Return a job with other fields; its state may be given as a string."""
+    return replace(job, **fields | {"state": JobStage(fields.get("state", job.state))})
 
 
 def member_with(**keys: Any) -> MemberStatus:

@@ -3,7 +3,8 @@
 import pytest
 
 from greedw_cli.cluster.upgrade import lines_of, summary_of
-from greedw_daemon.upgrading.command import Readiness, check_readiness, check_trials, compare_builds
+from greedw_daemon.upgrading.command import check_readiness, compare_builds
+from greedw_daemon.upgrading.readiness import Readiness, check_trials
 from greedw_daemon.upgrading.upgrader import Trial
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.errors import DaemonError

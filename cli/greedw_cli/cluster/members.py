@@ -3,14 +3,14 @@
 import re
 import time
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import typer
 
 from greedw_cli import formatting
 from greedw_cli.cluster.questions import can_ask, confirm
 from greedw_cli.console import print_json, print_line, print_stderr
-from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect, convert
+from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect, member_status
 from greedw_cli.diagnosis.links import dials_only_line
 from greedw_cli.files.token_files import read_token
 from greedw_cli.waiting import WaitingClient, reporting_wait
@@ -19,13 +19,13 @@ from greedw_daemon.cluster.state_dir import read_cluster
 from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
 from greedw_daemon.configuration.settings import collect_raw_settings
 from greedw_daemon.configuration.sources import DEFAULT
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.client import (
     ControlClient,
-    prepare_init,
-    prepare_join,
-    prepare_program_permission,
     start_hint,
 )
+from greedw_daemon.control.offline import prepare_init, prepare_join, prepare_program_permission
 from greedw_daemon.network.addresses import is_loopback
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.invitation import extract_token, parse_token
@@ -79,7 +79,7 @@ def init(
     directory = chosen_state_dir(context, state_dir)
     client = WaitingClient(directory, JOIN_S)
     if client.is_running():
-        response = client.call("init", name=name, programs=programs)
+        response = client.send(calls.FoundCluster(name, programs))
         print_line(f'Created the cluster "{name}"; this daemon is its first member.')
         print_stderr(
             "Next: greedw invite, and greedw join TOKEN on another machine; or greedw train."
@@ -104,16 +104,16 @@ def invite(
     state_dir: StateDir = None,
 ) -> None:
     """Print a token with which another machine can join."""
-    response = connect(context, state_dir).call("invite", ttl_s=_parse_ttl(ttl), uses=uses)
+    response = connect(context, state_dir).send(calls.CreateInvite(_parse_ttl(ttl), uses))
     if as_json:
-        print_json(response)
+        print_json(reply_json(response))
         return
     machines = "one machine" if uses == 1 else f"{uses} machines"
     print_stderr(
         f"Valid for {machines}, for {ttl}. Anyone with the token can join: share it carefully."
     )
     print_stderr("On the other machine: greedw up TOKEN, or greedw join TOKEN")
-    token = str(response["token"])
+    token = response.token
     if all(is_loopback(address.host) for address in parse_token(token).addresses):
         print_stderr(LOOPBACK_WARNING)
     print_line(token)
@@ -150,9 +150,8 @@ def join(
     if client.is_running():
         if can_ask():
             leave_unused_cluster(directory, text, assume_yes=False)
-        response = client.call("join", token=text, programs=programs)
-        cluster = str(response.get("cluster_name", ""))
-        status_line, next_step = admission_lines(cluster, wait_admitted(client))
+        response = client.send(calls.JoinCluster(text, programs))
+        status_line, next_step = admission_lines(response.cluster_name, wait_admitted(client))
         print_line(status_line)
         if extra_line := dials_only_line(client):
             print_line(extra_line)
@@ -168,9 +167,9 @@ def join(
 def leave(context: typer.Context, *, state_dir: StateDir = None) -> None:
     """Remove this machine from its cluster after the current round."""
     client = connect(context, state_dir, LEAVE_S)
-    prior_status = client.call("status")
-    client.call("leave")
-    if prior_status["state"] == NodeState.MEMBER and len(prior_status["members"]) == 1:
+    prior_status = client.send(calls.GetStatus())
+    client.send(calls.LeaveCluster())
+    if prior_status.state is NodeState.MEMBER and len(prior_status.members) == 1:
         print_line("This machine was the last member: the cluster no longer exists.")
     else:
         print_line("This machine left the cluster; the other members continue.")
@@ -191,8 +190,8 @@ def evict(
     This also works for a former member or one that is not yet admitted: use the name or id that it
     was known by. To remove a machine that should be able to return, run greedw leave on it instead.
     """
-    response = connect(context, state_dir, EVICT_S).call("evict", node=node)
-    if response["was_member"]:
+    response = connect(context, state_dir, EVICT_S).send(calls.Evict(node))
+    if response.was_member:
         print_line(f"{node} is no longer a member; the other members continue without it.")
     else:
         print_line(f"{node} was not a member, and is now blocked from joining.")
@@ -223,7 +222,7 @@ def wait_admitted(client: ControlClient) -> NodeStatus:
     deadline_s = time.monotonic() + ADMISSION_WAIT_S
     with reporting_wait(lambda: "the members must admit this machine"):
         while True:
-            node = convert(client.call("status"), NodeStatus)
+            node = member_status(client)
             if node.state is not NodeState.JOINING or time.monotonic() > deadline_s:
                 return node
             time.sleep(_POLL_S)
@@ -271,14 +270,14 @@ def leave_unused_cluster(directory: Path, token: str, *, assume_yes: bool) -> No
     if record is None or record.cluster == join_protocol.read_token(token).cluster:
         return
     client = WaitingClient(directory, LEAVE_S)
-    node = convert(client.call("status"), NodeStatus)
+    node = member_status(client)
     if node.state is NodeState.MEMBER and len(node.members) == 1 and not node.jobs:
         confirm(
             f'this machine is the only member of another cluster, "{record.name}", without jobs',
             "Leave it and join the token's cluster?",
             assume_yes=assume_yes,
         )
-        client.call("leave")
+        client.send(calls.LeaveCluster())
 
 
 def prompt_program_permission(directory: Path, programs: bool | None) -> bool | None:
@@ -300,17 +299,17 @@ def set_program_permission(directory: Path, *, programs: bool, timeout_s: float)
     """Store a node's program permission and print the effective value."""
     client = WaitingClient(directory, timeout_s)
     if client.is_running():
-        response = client.call("consent", programs=programs)
+        response = client.send(calls.UpdatePermissions(programs))
     else:
         response = prepare_program_permission(directory, programs=programs)
-    source = "all members" if response["programs"] == ProgramPolicy.MEMBERS else "this machine only"
+    source = "all members" if response.programs == ProgramPolicy.MEMBERS else "this machine only"
     print_line(f"This machine now runs programs from {source}.")
     warn_if_overridden(response, programs)
 
 
-def warn_if_overridden(response: dict[str, Any], programs: bool | None) -> None:
+def warn_if_overridden(response: calls.Permissions, programs: bool | None) -> None:
     """Warn if a setting overrides the program permission that the user just gave."""
-    effective_policy = response.get("programs")
+    effective_policy = response.programs
     if (
         programs is None
         or effective_policy is None
@@ -318,7 +317,7 @@ def warn_if_overridden(response: dict[str, Any], programs: bool | None) -> None:
     ):
         return
     print_stderr(
-        f"warning: the setting programs = {effective_policy!r} takes precedence; greedw config "
+        f"warning: the setting programs = '{effective_policy}' takes precedence; greedw config "
         "show --origin "
         "shows where it is set"
     )
@@ -326,16 +325,16 @@ def warn_if_overridden(response: dict[str, Any], programs: bool | None) -> None:
 
 def invites(context: typer.Context, *, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """List this machine's unexpired invitations and how often each was used."""
-    response = connect(context, state_dir).call("invites")
+    response = connect(context, state_dir).send(calls.GetInvites())
     if as_json:
-        print_json(response)
+        print_json(reply_json(response))
         return
-    for invite in response["invites"]:
-        left = formatting.duration(max(0.0, invite["expires"] - time.time()))
-        used = formatting.plural(len(invite["redeemed_by"]), "machine")
-        uses = formatting.plural(invite["uses_left"], "use")
-        print_line(f"{invite['id']}  {uses} left, valid for another {left}; {used} joined with it")
-    if not response["invites"]:
+    for invite in response.invites:
+        left = formatting.duration(max(0.0, invite.expires - time.time()))
+        used = formatting.plural(len(invite.redeemed_by), "machine")
+        uses = formatting.plural(invite.uses_left, "use")
+        print_line(f"{invite.id}  {uses} left, valid for another {left}; {used} joined with it")
+    if not response.invites:
         print_line("This machine has no valid invitations. Next: greedw invite")
 
 
@@ -349,9 +348,9 @@ def revoke(
     state_dir: StateDir = None,
 ) -> None:
     """Cancel an invitation of this machine. Machines that have joined with it stay members."""
-    response = connect(context, state_dir).call("revoke", id=invitation)
+    response = connect(context, state_dir).send(calls.RevokeInvite(invitation))
     print_line(f"The invitation {invitation} is revoked.")
-    if response["redeemed_by"]:
+    if response.redeemed_by:
         print_line("It has already been used. To block a machine that used it, admitted or not:")
-    for node in response["redeemed_by"]:
+    for node in response.redeemed_by:
         print_line(f"  greedw evict {node}")

@@ -7,6 +7,7 @@ import typer
 
 from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, connect
+from greedw_daemon.control import calls
 from greedw_p2p.errors import DaemonError, Exit
 
 RECOVER_S: Final = 75.0
@@ -48,12 +49,12 @@ def recover(
             exit_code=Exit.WRONG_USAGE,
         )
     client = connect(context, state_dir, RECOVER_S)
-    text = str(client.call("recover", confirmed=False).get("text", ""))
+    text = client.send(calls.ForceRecovery(confirmed=False)).text
     if force:
         print_stderr(f"{_WARNING}\n{_indented(text)}")
         if not yes:
             _confirm()
-        text = str(client.call("recover", confirmed=True).get("text", ""))
+        text = client.send(calls.ForceRecovery(confirmed=True)).text
     if as_json:
         print_json({"schema": 1, "done": force, "text": text})
     elif force:

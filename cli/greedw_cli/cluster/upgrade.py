@@ -6,7 +6,6 @@ from collections.abc import Set as AbstractSet
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-import msgspec
 import typer
 
 from greedw_cli import formatting
@@ -17,19 +16,19 @@ from greedw_cli.daemon import (
     AsJson,
     StateDir,
     chosen_state_dir,
-    convert,
-    fetch_status,
+    read_status,
 )
 from greedw_cli.setup.remote_hosts import HostResult, raise_failures, upgrade_hosts
 from greedw_cli.status_details import NodeDetails, newest_job
-from greedw_cli.waiting import WaitingClient, transfer_allowance_s
+from greedw_cli.waiting import WaitingClient
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.upgrading.command import MemberBuild, Readiness, UpgradeStatus, check_trials
+from greedw_daemon.upgrading.readiness import MemberBuild, Readiness, UpgradeStatus, check_trials
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NodeId
-from greedw_p2p.node.status import NodeState
+from greedw_p2p.node.status import JobStage, NodeState
 
-SCHEMA: Final = 1
 TEST_START_TIMEOUT_S: Final = 300.0
 """Timeout for test-starting the installed version on every machine.
 
@@ -50,18 +49,6 @@ _READINESS_LABELS: Final = {
     Readiness.BROKEN: "does not start",
     Readiness.SILENT: "does not answer",
 }
-
-
-class _UpgradeResponse(msgspec.Struct, frozen=True):
-    """The daemon's response to the ``upgrade`` call.
-
-    ``after`` is the index of the log entry after which the daemons restart, or None if they do not
-    restart.
-    """
-
-    target: str
-    machines: tuple[MemberBuild, ...]
-    after: int | None
 
 
 def upgrade(
@@ -110,10 +97,10 @@ def upgrade(
         raise typer.BadParameter("it installs nothing, so it takes no hosts", param_hint="--check")
     directory = chosen_state_dir(context, state_dir)
     client = WaitingClient(directory, TEST_START_TIMEOUT_S)
-    prior_status = client.call("status")
-    if "build" not in prior_status:
+    prior_status = client.send(calls.GetStatus())
+    if not prior_status.build:
         raise DaemonError(
-            f"the local daemon runs greedw {prior_status['version']}, which does not support a "
+            f"the local daemon runs greedw {prior_status.version}, which does not support a "
             "coordinated restart",
             hint=(
                 "restart greedwd on one machine at a time: each waits for the rest, and the job "
@@ -126,32 +113,31 @@ def upgrade(
         results = upgrade_hosts(hosts, assume_yes=assume_yes)
         if not leave_out:
             raise_failures(results)
-        prior_status = client.call("status")  # an installation can take minutes
-    response = convert(client.call("upgrade", check=check, leave_out=leave_out), _UpgradeResponse)
+        prior_status = client.send(calls.GetStatus())  # an installation can take minutes
+    response = client.send(calls.Upgrade(check, leave_out))
     if not as_json:
         for line in lines_of(response.machines):
             print_line(line)
     if response.after is None:
         if as_json:
             print_json(_as_json(response, None, results))
-        status = UpgradeStatus(response.target, response.machines)
         if check:
-            check_trials(status, leave_out=leave_out)
+            check_trials(response, leave_out=leave_out)
         if not as_json:
-            print_line(summary_of(status, leave_out=leave_out))
+            print_line(summary_of(response, leave_out=leave_out))
         return
     if not as_json:
         print_stderr(f"All machines restart after entry {response.after:,} ...")
     started_s = time.monotonic()
     ready = {m.node for m in response.machines if m.readiness is Readiness.READY}
-    allowance_s = transfer_allowance_s(prior_status)
-    node = _wait_for_rejoin(directory, int(prior_status["incarnation"]), ready, allowance_s)
+    allowance_s = prior_status.transfer_allowance_s
+    node = _wait_for_rejoin(directory, prior_status.incarnation, ready, allowance_s)
     elapsed_s = time.monotonic() - started_s
     if as_json:
         print_json(_as_json(response, elapsed_s, results))
         return
     job = newest_job(node)
-    job_suffix = "" if job is None or job.state != "running" else f"; {job.id} continues"
+    job_suffix = "" if job is None or job.state is not JobStage.RUNNING else f"; {job.id} continues"
     print_line(
         f"greedw {response.target} runs on {formatting.plural(len(node.members), 'machine')} after "
         f"{elapsed_s:.1f} s{job_suffix}."
@@ -196,9 +182,9 @@ def _state_of(machine: MemberBuild) -> str:
 
 
 def _as_json(
-    response: _UpgradeResponse, elapsed_s: float | None, hosts: Sequence[HostResult]
+    response: calls.UpgradeReply, elapsed_s: float | None, hosts: Sequence[HostResult]
 ) -> dict[str, Any]:
-    return {"schema": SCHEMA, **msgspec.to_builtins(response), "seconds": elapsed_s, "hosts": hosts}
+    return reply_json(response) | {"seconds": elapsed_s, "hosts": hosts}
 
 
 def _wait_for_rejoin(
@@ -219,17 +205,16 @@ def _wait_for_rejoin(
     while time.monotonic() < deadline_s:
         time.sleep(_POLL_S)
         try:
-            response = fetch_status(client)
+            node = read_status(client)
         except DaemonError:  # the daemon is restarting
             continue
-        if not response.get("prepared"):
+        if not node.has_cluster:
             continue
-        if response["incarnation"] <= old_incarnation:  # still finishing the current round
+        if node.incarnation <= old_incarnation:  # still finishing the current round
             deadline_s = min(time.monotonic() + rejoin_s, latest_s)
             continue
-        node = convert(response, NodeDetails)
         job = newest_job(node)
-        is_working = job is None or job.state != "waiting"
+        is_working = job is None or job.state is not JobStage.WAITING
         is_active_member = (
             node.state is NodeState.MEMBER and node.hears_quorum and not node.catching_up
         )

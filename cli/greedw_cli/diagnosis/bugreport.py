@@ -21,18 +21,21 @@ from greedw_cli.diagnosis.machine import versions
 from greedw_daemon.cluster.state_dir import AUTHORITY_KEY, CLUSTER, INVITES, NODE_KEY
 from greedw_daemon.configuration.settings import collect_raw_settings
 from greedw_daemon.configuration.sources import describe_settings
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import Call
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.diagnostic_calls import ExplainPlan
 from greedw_p2p.errors import ConfigError, DaemonError
 
 SCHEMA: Final = 1
 
-_CALLS: Final = {
-    "status": "status.json",
-    "events": "events.json",
-    "topology": "topology.json",
-    "explain": "plan.json",
+_CALLS: Final[Mapping[str, Call[Any]]] = {
+    "status.json": calls.GetStatus(),
+    "events.json": calls.GetEvents(),
+    "topology.json": calls.GetTopology(),
+    "plan.json": ExplainPlan(),
 }
-"""Control calls, and the archive file for each response."""
+"""Files of the archive, and the calls whose replies they hold."""
 
 
 def bugreport(
@@ -73,7 +76,7 @@ def bugreport(
 def collect(state_dir: Path) -> dict[str, str]:
     """Return the redacted contents of a report's files, by file name."""
     client = ControlClient(state_dir, CALL_TIMEOUT_S)
-    responses = {file: _try_call(client, call) for call, file in _CALLS.items()}
+    responses = {file: _try_call(client, call) for file, call in _CALLS.items()}
     pid = responses["status.json"].get("pid")
     now = datetime.now(UTC).isoformat(timespec="seconds")
     files: dict[str, Mapping[str, Any]] = {
@@ -81,7 +84,9 @@ def collect(state_dir: Path) -> dict[str, str]:
         **responses,
         "doctor.json": findings_json(list(run_checks(state_dir))),
         "daemon.json": launch_info(pid),
-        "settings.json": _local_settings() if pid is None else _try_call(client, "settings"),
+        "settings.json": _local_settings()
+        if pid is None
+        else _try_call(client, calls.GetSettings()),
     }
     texts = {name: _as_text(content) for name, content in files.items()}
     texts["daemon.log"] = log_of(pid)
@@ -89,10 +94,10 @@ def collect(state_dir: Path) -> dict[str, str]:
     return {name: redact(text) for name, text in texts.items()}
 
 
-def _try_call(client: ControlClient, call: str) -> dict[str, Any]:
+def _try_call(client: ControlClient, call: Call[Any]) -> dict[str, Any]:
     """Return the daemon's response to a call, or the error under the key "missing"."""
     try:
-        return client.call(call)
+        return client.send_unchecked(call)
     except DaemonError as error:
         return {"missing": str(error)}
 

@@ -110,16 +110,16 @@ def _report(device: str) -> DeviceReport:
     """Select a device as a worker does."""
     if importlib.util.find_spec("torch") is None:
         return DeviceReport()
-    from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: PLC0415 - only in the probe
+    from greedw_p2p.programs.machine import ProgramHost  # noqa: PLC0415 - only in the probe
     from greedw_p2p.programs.pytorch.devices import select_device  # noqa: PLC0415
 
     warnings: list[str] = []
-    PROGRAM_HOST.device, PROGRAM_HOST.warn = device, warnings.append
+    host = ProgramHost(device, warn=warnings.append)
     try:
-        select_device()
+        select_device(host)
     except ConfigError as error:
         return DeviceReport(error=str(error), hint=error.hint)
-    return DeviceReport(PROGRAM_HOST.device_description, has_unusable_gpu=bool(warnings))
+    return DeviceReport(host.device_description, has_unusable_gpu=bool(warnings))
 
 
 if __name__ == "__main__":

@@ -6,17 +6,17 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, Final
-
-import msgspec
+from typing import Final
 
 from greedw_cli import formatting
-from greedw_cli.daemon import CALL_TIMEOUT_S, convert, member_status
+from greedw_cli.daemon import CALL_TIMEOUT_S, member_status
 from greedw_cli.diagnosis.findings import Finding, Verdict, fail, failure, ok, warn
-from greedw_cli.observation.status import HEALTHY, health_of, health_warnings_of
+from greedw_cli.observation.status import HEALTHY, health_of
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.diagnostic_calls import ExamineLinks
 from greedw_daemon.network.addresses import is_loopback, parse_listen
 from greedw_daemon.network.link_check import PADDING, PeerLink
 from greedw_daemon.network.listener import check_port
@@ -37,17 +37,11 @@ _REACHABLE_STATES: Final = "alive", "leaving"
 """States of members that are currently reachable."""
 
 
-class _ExamineResponse(msgspec.Struct, frozen=True):
-    """The daemon's response to the call ``examine``."""
-
-    peers: tuple[PeerLink, ...]
-
-
 def daemon_findings(state_dir: Path) -> Iterator[Finding]:
     """Check the daemon, its port, its cluster and the links to all peers."""
     client = WaitingClient(state_dir, CALL_TIMEOUT_S)
     try:
-        status = client.call("status")
+        status = client.send(calls.GetStatus())
     except DaemonError as error:
         if error.exit_code != Exit.NOT_RUNNING:
             yield failure("daemon", error)
@@ -55,24 +49,24 @@ def daemon_findings(state_dir: Path) -> Iterator[Finding]:
         yield warn("daemon", str(error), error.hint)
         yield free_port_finding(state_dir)
         return
-    yield version_finding(str(status["version"]))
-    for warning in health_warnings_of(status):
+    yield version_finding(status.version)
+    for warning in status.concerns:
         yield warn(warning.subject, warning.text, warning.advice)
-    if not status["prepared"]:
-        yield warn("cluster", "this machine is not in a cluster yet", str(status["pause"]))
-        yield port_finding(str(status["listening"]), ())
+    if not status.has_cluster:
+        yield warn("cluster", "this machine is not in a cluster yet", status.pause)
+        yield port_finding(status.listening, ())
         return
     yield cluster_finding(status)
     try:
-        links = convert(client.call("examine"), _ExamineResponse).peers
+        links = client.send(ExamineLinks()).peers
     except DaemonError as error:
         yield failure("links", error)
         return
-    members = convert(status, NodeStatus).members
+    members = status.members
     yield port_finding(
-        str(status["address"]),
+        status.address,
         links,
-        is_cut_off=bool(status.get("cut_off")),
+        is_cut_off=status.is_loopback_only,
         has_open_member=not members or any(not member.dials_only for member in members),
     )
     yield from link_findings(links, unreachable_members(members))
@@ -98,9 +92,8 @@ def version_finding(running: str) -> Finding:
     )
 
 
-def cluster_finding(status: dict[str, Any]) -> Finding:
+def cluster_finding(node: NodeStatus) -> Finding:
     """Summarize the cluster's health in one finding."""
-    node = convert(status, NodeStatus)
     verdict = health_of(node)
     text = f"{verdict}, {formatting.plural(len(node.members), 'member')}"
     if verdict == HEALTHY:
@@ -188,7 +181,7 @@ def dials_only_line(client: ControlClient) -> str:
     Raises:
         DaemonError: the daemon does not respond.
     """
-    answers = [link.answer for link in convert(client.call("examine"), _ExamineResponse).peers]
+    answers = [link.answer for link in client.send(ExamineLinks()).peers]
     refusals = [answer.refusal for answer in answers if answer.refusal is not None]
     if not refusals or not all(refusals):
         return ""
@@ -291,7 +284,7 @@ def peer_findings(state_dir: Path, peer: str) -> Iterator[Finding]:
             exit_code=Exit.WRONG_USAGE,
         )
     yield dial_finding(Address(*parse_listen(matches[0].address, "the address")))
-    links = convert(client.call("examine", node=peer), _ExamineResponse).peers
+    links = client.send(ExamineLinks(peer)).peers
     if links:
         yield port_finding(node.address, links)
         yield from link_findings(links, unreachable_members(node.members))

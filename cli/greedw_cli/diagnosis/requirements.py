@@ -13,6 +13,7 @@ import uvloop
 
 from greedw_cli import formatting
 from greedw_cli.diagnosis.findings import Finding, fail, ok, warn
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.server import ControlServer
 from greedw_daemon.jobs.job_request import JobRequest
@@ -95,7 +96,7 @@ async def _serve_once(directory: Path) -> None:
     await server.open()
     try:
         await asyncio.to_thread(
-            ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).call, "doctor"
+            ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).send, calls.RefreshRuns()
         )
     finally:
         await server.close()

@@ -12,7 +12,7 @@ import typer
 
 from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json
-from greedw_cli.daemon import AsJson, convert
+from greedw_cli.daemon import AsJson
 from greedw_cli.experiments.demo_machines import OutageInjector, SpeedEmulator, speeds_of
 from greedw_cli.experiments.demo_screen import (
     DemoOutcome,
@@ -22,17 +22,18 @@ from greedw_cli.experiments.demo_screen import (
 )
 from greedw_cli.experiments.local_cluster import node_status, with_local_cluster
 from greedw_cli.jobs import jobs
-from greedw_cli.jobs.audit import AuditResponse
-from greedw_cli.jobs.job_choice import ENDED
 from greedw_cli.jobs.progress import POLL_S, record_progress
 from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.status_details import JobDetails, NodeDetails
+from greedw_daemon.control.diagnostic_calls import AuditJob
+from greedw_daemon.control.job_calls import SubmitTraining
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import CALL_TIMEOUT_S, DaemonProcess
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.description.kinds import DEFAULTS, MNIST_2NN
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.log.audit_report import AuditReport
-from greedw_p2p.node.status import ModeStatus
+from greedw_p2p.node.status import JobStage, ModeStatus
 
 _MODEL_DEFAULTS: Final = DEFAULTS[MNIST_2NN]
 BATCH: Final = 800
@@ -123,20 +124,16 @@ def _train(cluster: LocalCluster, options: _DemoOptions, screen: DemoScreen) -> 
 
 
 def _submit(cluster: LocalCluster, options: _DemoOptions) -> str:
-    response = cluster.call(
-        cluster.first,
-        "train",
-        "training to start",
-        timeout_s=jobs.PREPARE_TIMEOUT_S,
+    request = JobRequest(
         kind=MNIST_2NN,
-        data_dir="",
         epochs=options.epochs,
         batch=options.batch,
         learning_rate=_MODEL_DEFAULTS.learning_rate,
         momentum=_MODEL_DEFAULTS.momentum,
         seed=options.seed,
     )
-    return str(response["job"])
+    call = SubmitTraining(request)
+    return cluster.send(cluster.first, call, "training to start", jobs.PREPARE_TIMEOUT_S).job
 
 
 def _wait_for_links(cluster: LocalCluster) -> str:
@@ -171,7 +168,7 @@ def _job_of(node: NodeDetails, job_id: str) -> JobDetails | None:
 
 def _started_job(daemon: DaemonProcess, job_id: str) -> JobDetails | None:
     job = _job_of(node_status(daemon), job_id)
-    return None if job is None or job.state == "preparing" else job
+    return None if job is None or job.state is JobStage.PREPARING else job
 
 
 def _watch(
@@ -197,7 +194,7 @@ def _watch(
                 )
             record_progress(meter, job, now_s)
             screen.show(node, job, meter, now_s)
-            if job.state in ENDED and not job.handing_over:
+            if job.state.has_ended and not job.handing_over:
                 break
             running_status = node
             if job.ways is not None:
@@ -209,7 +206,7 @@ def _watch(
                 last_round, last_progress_s = job.round, now_s
             _check_progress(cluster, job, now_s - last_progress_s)
             cluster.pause(POLL_S)
-    if job.state != "finished":
+    if job.state is not JobStage.FINISHED:
         raise DaemonError(f"training {job.state}: {job.reason}", hint=cluster.first.log_tail())
     return DemoOutcome(
         job=job,
@@ -249,13 +246,14 @@ def _replica_digests(cluster: LocalCluster, job_id: str, absent: str | None) -> 
 
 
 def _audit(cluster: LocalCluster, job_id: str) -> AuditReport:
-    response = cluster.call(cluster.first, "audit", "the audit", job=job_id)
-    return convert(response, AuditResponse).audit
+    return cluster.send(cluster.first, AuditJob(job_id), "the audit").audit
 
 
 def _final_digest(daemon: DaemonProcess, job_id: str) -> str | None:
     job = _job_of(node_status(daemon), job_id)
-    return job.digests.get(daemon.name) if job is not None and job.state == "finished" else None
+    return (
+        job.digests.get(daemon.name) if job is not None and job.state is JobStage.FINISHED else None
+    )
 
 
 def _check_outcome(outcome: DemoOutcome) -> None:

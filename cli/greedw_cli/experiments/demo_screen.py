@@ -22,6 +22,7 @@ from greedw_cli.observation.topology import parents_of
 from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_cli.waiting import REPORT_AFTER_S
 from greedw_p2p.log.audit_report import AuditReport
+from greedw_p2p.node.status import JobStage
 
 _STAGE_COLUMNS_MAX: Final = 80
 """Maximum width of a stage line, so that right-aligned times stay close to their text."""
@@ -128,7 +129,7 @@ class DemoScreen:
         self, node: NodeDetails, job: JobDetails, meter: ThroughputMeter, now_s: float
     ) -> None:
         """Display the latest status."""
-        if job.state == "running" or self._node is None:
+        if job.state is JobStage.RUNNING or self._node is None:
             self._node = node
         self._reporter.show(job, meter, now_s)
 

@@ -8,7 +8,7 @@ from rich.table import Table
 
 from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
-from greedw_cli.daemon import AsJson, convert
+from greedw_cli.daemon import AsJson, member_status
 from greedw_cli.experiments.lab_host import Lab, LabSpec, default_lab_directory, start_lab
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control.client import ControlClient
@@ -17,7 +17,7 @@ from greedw_daemon.harness.lab import common_slowdown
 from greedw_daemon.harness.lab_profile import PROFILES, load_profile, validate_conditions
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.limits import MEMBERS_MAX
-from greedw_p2p.node.status import MemberStatus, NodeStatus
+from greedw_p2p.node.status import MemberStatus
 
 SCHEMA: Final = 1
 _STATUS_TIMEOUT_S: Final = 2.0
@@ -213,7 +213,7 @@ def _members(lab: Lab) -> dict[str, MemberStatus]:
     for name in lab.spec.names:
         client = ControlClient(lab.directory / name, _STATUS_TIMEOUT_S, starting_s=0)
         try:
-            node = convert(client.call("status"), NodeStatus)
+            node = member_status(client)
         except DaemonError:
             continue
         return {member.name: member for member in node.members}

@@ -7,11 +7,11 @@ from typing import Final, TypeVar
 import typer
 
 from greedw_cli.console import print_stderr
-from greedw_cli.daemon import convert
 from greedw_cli.experiments.interruptions import Interrupted, InterruptHandler
-from greedw_cli.status_details import NodeDetails, with_losses
+from greedw_cli.status_details import NodeDetails
 from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
 from greedw_daemon.configuration.sources import variable_of
+from greedw_daemon.control import calls
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.network import DaemonNetwork
 from greedw_daemon.harness.process import DaemonExitedError, DaemonProcess
@@ -76,7 +76,7 @@ def with_local_cluster(
 
 def node_status(daemon: DaemonProcess) -> NodeDetails:
     """Return the status that a daemon reports."""
-    return convert(with_losses(daemon.status()), NodeDetails)
+    return NodeDetails.of(daemon.send(calls.GetStatus()))
 
 
 def _with_log_hint(error: DaemonError, cluster: LocalCluster, logs_hint: str) -> DaemonError:

@@ -9,6 +9,9 @@ from collections.abc import Callable, Iterable, Iterator
 from types import TracebackType
 from typing import Self, TypeVar
 
+from greedw_daemon.process.kernels import planner_loops
+from greedw_p2p.plan.compiled_loops import LOOPS
+
 ArgumentT = TypeVar("ArgumentT")
 ItemT = TypeVar("ItemT")
 ResultT = TypeVar("ResultT")
@@ -25,6 +28,7 @@ class SimulationPool:
     """
 
     def __init__(self, jobs: int) -> None:
+        LOOPS.provide = planner_loops
         self._jobs = jobs
         self._executor: concurrent.futures.ProcessPoolExecutor | None = None
 
@@ -83,6 +87,7 @@ def _initialize_process() -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     threading.Thread(target=_exit_with_parent, daemon=True).start()
+    LOOPS.provide = planner_loops
 
 
 def _exit_with_parent() -> None:

@@ -3,26 +3,22 @@
 from collections.abc import Iterator, Sequence
 from typing import Annotated
 
-import msgspec
 import typer
 
 from greedw_cli import formatting
 from greedw_cli.console import print_json, print_line
-from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, connect, convert
+from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, connect
 from greedw_cli.jobs.job_choice import choose_job, known_jobs
 from greedw_cli.jobs.job_text import TRAINING, JobTerms, terms_of
 from greedw_cli.status_details import JobDetails
+from greedw_daemon.control.call import reply_json
+from greedw_daemon.control.diagnostic_calls import AuditJob
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.limits import STATE_TRANSFER_TIMEOUT_S
 from greedw_p2p.log.audit_report import AuditReport, EpochSamples, RoundSpan
+from greedw_p2p.node.status import JobStage
 
 _INDENT = " " * 12
-
-
-class AuditResponse(msgspec.Struct, frozen=True):
-    """The daemon's response to the call ``audit``."""
-
-    audit: AuditReport
 
 
 def audit(
@@ -44,14 +40,13 @@ def audit(
     jobs = known_jobs(client)
     selected = _select_job(jobs, job)
     job_id = selected.id
-    response = client.call("audit", job=job_id)
-    report = convert(response, AuditResponse).audit
+    report = client.send(AuditJob(job_id)).audit
     if as_json:
-        print_json({"schema": response["schema"]} | response["audit"])
+        print_json(reply_json(report))
     else:
         for line in audit_lines(report, terms_of(selected.kind)):
             print_line(line)
-        if selected.state == "interrupted":
+        if selected.state is JobStage.INTERRUPTED:
             print_line(f"unknown     rounds after {report.round:,}: {_other_member_hint(job_id)}")
     if not report.complete:
         raise typer.Exit(Exit.FAILED)

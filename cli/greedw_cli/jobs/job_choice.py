@@ -3,64 +3,33 @@
 from collections.abc import Sequence
 from typing import Final
 
-import msgspec
-
-from greedw_cli.daemon import convert, fetch_status
-from greedw_cli.status_details import JobDetails
+from greedw_cli.daemon import read_status
+from greedw_cli.status_details import JobDetails, NodeDetails
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.node.status import JobStage
 
 ENDED: Final = frozenset({"finished", "paused", "stopped", "failed", "interrupted"})
 _LIST_HINT: Final = "greedw jobs lists them"
 
 
-class JobList(msgspec.Struct, frozen=True):
-    """The jobs and runs in a daemon's response, newest last."""
-
-    jobs: tuple[JobDetails, ...]
-    runs: tuple[RunStatus, ...] = ()
-    prepared: bool = True
-    """Whether the node is in a cluster."""
-
-    def run_named(self, given: str) -> RunStatus | None:
-        """Return the run that an id or a prefix names, also through one of its jobs.
-
-        The result is None unless all matching ids belong to that run.
-        """
-        owners = {job.id: job.run or job.id for job in self.jobs} | {r.id: r.id for r in self.runs}
-        named = {run for name, run in owners.items() if name == given} or {
-            run for name, run in owners.items() if given and name.startswith(given)
-        }
-        return next((run for run in self.runs if named == {run.id}), None)
-
-    def continuation_of(self, given: str) -> JobDetails | None:
-        """Return the newest job of a job's run; None if the daemon does not know the given job.
-
-        A daemon that has just restarted may know only earlier jobs of the run.
-        """
-        job = next((job for job in self.jobs if job.id == given), None)
-        run = None if job is None else self.run_named(given)
-        return (None if run is None else self.job_of(run)) or job
-
-    def job_of(self, run: RunStatus) -> JobDetails | None:
-        """Return a run's newest job."""
-        return next((job for job in self.jobs if job.id == run.job), None)
+JobList = NodeDetails
 
 
-def current_runs(client: ControlClient) -> JobList:
+def current_runs(client: ControlClient) -> NodeDetails:
     """Return the jobs and runs, after the daemon has read the local runs again."""
     try:
-        client.call("refresh_runs")
+        client.send(calls.RefreshRuns())
     except DaemonError as error:
         if error.exit_code != Exit.INCOMPATIBLE:  # an older daemon, or one without a cluster
             raise
-    return convert(fetch_status(client), JobList)
+    return read_status(client)
 
 
 def known_jobs(client: ControlClient) -> tuple[JobDetails, ...]:
     """Return the jobs that the daemon knows, newest last."""
-    return convert(fetch_status(client), JobList).jobs
+    return read_status(client).jobs
 
 
 def choose_job(jobs: Sequence[JobDetails], given: str | None) -> JobDetails:
@@ -72,11 +41,11 @@ def choose_job(jobs: Sequence[JobDetails], given: str | None) -> JobDetails:
         DaemonError: no job matches, or several do (exit code 2).
     """
     if given is None:
-        active = [job for job in jobs if job.state not in ENDED]
+        active = [job for job in jobs if not job.state.has_ended]
         if not active:
             raise DaemonError("no job is running", hint=_LIST_HINT)
-        started = [job for job in active if job.state not in {"queued", "preparing"}]
-        starting = [job for job in active if job.state == "preparing"]
+        started = [job for job in active if job.state.is_in_progress]
+        starting = [job for job in active if job.state is JobStage.PREPARING]
         return _single_match(started or starting or active, "more than one job is running")
     exact = [job for job in jobs if job.id == given]
     matches = exact or [job for job in jobs if given and job.id.startswith(given)]

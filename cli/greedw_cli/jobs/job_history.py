@@ -19,7 +19,7 @@ from greedw_daemon.history.curves import (
     Curve,
     JobCurves,
 )
-from greedw_p2p.node.status import JobStatus
+from greedw_p2p.node.status import JobStage, JobStatus
 
 WINDOW_S_MIN: Final = 60.0
 WINDOW_FRACTION: Final = 0.1
@@ -133,7 +133,7 @@ def seconds_left(
 
     Only a few lines of the log are read, by binary search, regardless of its length.
     """
-    if job is None or job.state != "running" or terms_of(job.kind).ends_on_convergence:
+    if job is None or job.state is not JobStage.RUNNING or terms_of(job.kind).ends_on_convergence:
         return None
     now_s = time.time() if now_s is None else now_s
     log = state_dir / DIRECTORY / f"{job.id}{SUFFIX}"

@@ -48,7 +48,7 @@ def job_lines(jobs: Sequence[JobDetails], runs: Sequence[RunStatus] = ()) -> lis
             lines.append(f"  {', '.join(metrics)}")
         lines += [f"  {line}" for line in (*job.data_description[:1], *job.reason.splitlines())]
         lines += [f"  warning: {text}".replace("\n", "\n  ") for text in warnings_of(job)]
-        lines += [f"  {line}" for line in job.lesson.splitlines()]
+        lines += [f"  {line}" for line in job.learning_warning.splitlines()]
     for run, cells in starting.items():
         lines += [_format(cells, widths), *_run_lines(run)]
     return lines

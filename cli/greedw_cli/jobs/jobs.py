@@ -1,6 +1,5 @@
 """The ``jobs`` command, and submitting and following a job."""
 
-import contextlib
 import sys
 import time
 from collections.abc import Callable
@@ -9,11 +8,12 @@ from typing import Annotated, Any, Final
 
 import msgspec
 import typer
+from msgspec.structs import replace
 
 from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
-from greedw_cli.daemon import AsJson, StateDir, connect, convert, fetch_status
-from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job
+from greedw_cli.daemon import AsJson, StateDir, connect, read_status
+from greedw_cli.jobs.job_choice import choose_job
 from greedw_cli.jobs.job_table import job_lines
 from greedw_cli.jobs.job_text import (
     RANKING,
@@ -23,14 +23,18 @@ from greedw_cli.jobs.job_text import (
     scores_text,
     terms_of,
 )
-from greedw_cli.jobs.mode_text import mode_lines
+from greedw_cli.jobs.mode_text import choice_lines
 from greedw_cli.jobs.progress import Reporter, follow
 from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.lazy_commands import LazyCommand, LazyGroup
 from greedw_cli.status_details import JobDetails
+from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.job_calls import SubmitPageRank, SubmitResume, SubmitTraining
+from greedw_daemon.jobs.replies import ResumeReply, SubmissionReply
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.node.status import JobStage
 
 PREPARE_TIMEOUT_S: Final = 300.0
 """Timeout of a submission: every member first loads the data and may compile kernels."""
@@ -50,6 +54,7 @@ _SEED: Final = typer.Option(
 Epochs = Annotated[int, _EPOCHS]
 Batch = Annotated[int, _BATCH]
 Seed = Annotated[int, _SEED]
+_JobCall = SubmitTraining | SubmitPageRank | SubmitResume
 ExtraResults = Callable[[JobDetails], tuple[dict[str, Any], list[str]]]
 """Callback that returns extra output for a finished job: ``--json`` fields and text lines."""
 
@@ -116,8 +121,7 @@ def jobs(
     if context.invoked_subcommand is not None:
         return
     client = connect(context, state_dir)
-    response = fetch_status(client)
-    known = convert(response, JobList)
+    known = read_status(client)
     listed, runs = known.jobs, known.runs
     if job is not None:
         runs = tuple(filter(None, [known.run_named(job)]))
@@ -130,16 +134,12 @@ def jobs(
     elif job is not None:
         chosen = choose_job(listed, job)
         follows_by_default = follow_it is None and not as_json and sys.stdout.isatty()
-        if follows_by_default and chosen.state not in ENDED:
+        if follows_by_default and not chosen.state.has_ended:
             reattach(client, chosen, as_json=False)
             return
         listed = (chosen,)
     if as_json:
-        ids = {entry.id for entry in listed}
-        entries = [entry for entry in response["jobs"] if entry["id"] in ids]
-        print_json(
-            {"schema": response["schema"], "jobs": entries, "runs": msgspec.to_builtins(runs)}
-        )
+        print_json({"schema": SCHEMA, "jobs": listed, "runs": runs})
     elif listed or runs:
         for line in job_lines(listed, runs):
             print_line(line)
@@ -157,94 +157,117 @@ def reattach(client: ControlClient, job: JobDetails, *, as_json: bool) -> None:
 
 
 class Submission:
-    """Submits a job to the daemon and follows it until it ends."""
+    """A submission by name. New code uses ``submit`` or ``submit_and_follow``."""
 
     def __init__(
         self, client: ControlClient, call: str, request: dict[str, Any], *, may_queue: bool = True
     ) -> None:
-        """Store the control call. ``may_queue`` lets the job wait behind other jobs."""
-        self._client = client
-        self._call = call
-        self._request = request if may_queue else request | {"queue": False}
-        self._job = ""
+        kind = SubmitTraining if call == "train" else SubmitResume
+        self._client, self._call = client, kind.parse({"queue": may_queue} | request)
 
-    def run(
-        self,
-        *,
-        detach: bool,
-        as_json: bool,
-        embedded: bool,
-        extra_results: ExtraResults | None = None,
-    ) -> None:
-        """Submit the job and, unless ``detach``, follow it until it ends."""
-        start_s = time.monotonic()  # some rounds may run before the daemon responds
-        try:
-            response = self.send()
-            if detach:
-                print_detached(response, as_json=as_json)
-            else:
-                _follow_and_report(
-                    self._client,
-                    self._job,
-                    start_s,
-                    as_json=as_json,
-                    embedded=embedded,
-                    extra_results=extra_results,
-                )
-        except KeyboardInterrupt:
-            self._report_interruption()
-            raise typer.Exit(Exit.INTERRUPTED) from None
+    def run(self, *, detach: bool, as_json: bool, embedded: bool) -> None:
+        """See ``submit_and_follow``."""
+        submit_and_follow(
+            self._client, self._call, detach=detach, as_json=as_json, embedded=embedded
+        )
 
     def send(self, can_use_fastest: Callable[[], bool] = lambda: True) -> dict[str, Any]:
-        """Submit the job, print the daemon's notes and warnings, and return its response.
+        """See ``submit``."""
+        return reply_json(submit(self._client, self._call, can_use_fastest))
 
-        ``can_use_fastest`` returns whether ``--fastest`` may be recommended.
-        """
-        response = self._client.call(self._call, **self._request)
-        self._job = str(response["job"])
-        for line in response.pop("about", ()):
-            print_stderr(line)
-        if "resumed_from" in response:
-            age_s = max(0, int(time.time() - response["checkpoint_written"]))
-            print_stderr(
-                f"{self._job} resumes {response['resumed_from']} after round "
-                f"{response['round']:,} of "
-                f"{response['rounds']:,}, from a checkpoint written "
-                f"{formatting.ago(age_s * 1000)}."
-            )
-        for warning in response.get("warnings", ()):
-            print_stderr(f"warning: {warning}")
-        if response.get("local_times") and not can_use_fastest():
-            del response["local_times"]
-        for line in mode_lines(response):
-            print_stderr(line)
-        response.pop("local_times", None)
-        with contextlib.suppress(DaemonError):  # the job is running even if this call fails
-            known = convert(fetch_status(self._client), JobList)
-            for job in (job for job in known.jobs if job.id == self._job):
-                if job.position is not None:
-                    response["position"] = job.position
-                    print_stderr(
-                        f"The job {job.id} is queued at position {job.position}. It starts when "
-                        "the jobs before it have ended."
-                    )
-                    if (run := known.run_named(job.id)) is not None and run.waits_for:
-                        print_stderr(f"It waits for {run.waits_for}.")
-                if note := steps_note(job, self._request.get("steps")):
-                    print_stderr(f"note: {note}")
-                skip_warnings = {
-                    skip.text for skip in job.skips
-                }  # printed while the job is followed
-                for warning in (text for text in job.warnings if text not in skip_warnings):
-                    print_stderr(f"warning: {warning}")
-        return response
 
-    def _report_interruption(self) -> None:
-        """Print the state of the job after Ctrl-C has interrupted this command."""
-        if self._job:
-            _print_still_running(self._job)
+def submit(
+    client: ControlClient, call: _JobCall, can_use_fastest: Callable[[], bool] = lambda: True
+) -> SubmissionReply:
+    """Submit a job, print the daemon's notes and warnings, and return its reply.
+
+    ``can_use_fastest`` returns whether ``--fastest`` may be recommended.
+    """
+    reply = client.send(call)
+    if reply.fastest_speedup and not can_use_fastest():
+        reply = replace(reply, fastest_speedup=None)
+    return _report_submission(client, call, reply)
+
+
+def submit_and_follow(
+    client: ControlClient,
+    call: _JobCall,
+    *,
+    detach: bool,
+    as_json: bool,
+    embedded: bool = False,
+    extra_results: ExtraResults | None = None,
+) -> None:
+    """Submit a job and, unless ``detach``, follow it until it ends."""
+    start_s = time.monotonic()  # some rounds may run before the daemon responds
+    reply = None
+    try:
+        reply = client.send(call)
+        reply = _report_submission(client, call, reply)
+        if detach:
+            print_detached(reply, as_json=as_json)
         else:
+            _follow_and_report(
+                client,
+                reply.job,
+                start_s,
+                as_json=as_json,
+                embedded=embedded,
+                extra_results=extra_results,
+            )
+    except KeyboardInterrupt:
+        if reply is None:
             print_stderr("The job is canceled, unless it had just started: see greedw jobs.")
+        else:
+            _print_still_running(reply.job)
+        raise typer.Exit(Exit.INTERRUPTED) from None
+
+
+def reply_lines(reply: SubmissionReply) -> list[str]:
+    """Describe a new job's data, its checkpoint, and the chosen or recommended mode."""
+    lines = list(reply.data_description)
+    if isinstance(reply, ResumeReply):
+        age_s = max(0, int(time.time() - reply.checkpoint_written_s))
+        lines.append(
+            f"{reply.job} resumes {reply.resumed_from} after round {reply.round:,} of "
+            f"{reply.rounds:,}, from a checkpoint written {formatting.ago(age_s * 1000)}."
+        )
+        lines += [f"warning: {warning}" for warning in reply.warnings]
+    if reply.mode_choice is not None:
+        lines += choice_lines(reply.mode_choice)
+    elif speedup := reply.fastest_speedup:
+        lines.append(
+            f"With --fastest, this job would reach the same loss about {speedup:.1f} times as fast."
+        )
+    return lines
+
+
+def _report_submission(
+    client: ControlClient, call: _JobCall, reply: SubmissionReply
+) -> SubmissionReply:
+    """Print the notes and warnings about a new job, and add its queue position to the reply."""
+    for line in reply_lines(reply):
+        print_stderr(line)
+    try:
+        known = read_status(client)
+    except DaemonError:  # the job is running even if this call fails
+        return reply
+    job = next((job for job in known.jobs if job.id == reply.job), None)
+    if job is None:
+        return reply
+    if job.position is not None:
+        print_stderr(
+            f"The job {job.id} is queued at position {job.position}. It starts when the jobs "
+            "before it have ended."
+        )
+        if (run := known.run_named(job.id)) is not None and run.waits_for:
+            print_stderr(f"It waits for {run.waits_for}.")
+    if not isinstance(call, SubmitPageRank) and (note := steps_note(job, call.request.steps)):
+        print_stderr(f"note: {note}")
+    skip_warnings = {skip.text for skip in job.skips}  # printed while the job is followed
+    for warning in (text for text in job.warnings if text not in skip_warnings):
+        print_stderr(f"warning: {warning}")
+    return replace(reply, position=job.position)
 
 
 def _print_still_running(job_id: str) -> None:
@@ -253,14 +276,16 @@ def _print_still_running(job_id: str) -> None:
     print_stderr(f"To stop it: greedw stop {job_id}")
 
 
-def print_detached(response: dict[str, Any], *, as_json: bool) -> None:
+def print_detached(reply: SubmissionReply | dict[str, Any], *, as_json: bool) -> None:
     """Print the id of a job that the command does not follow."""
+    if isinstance(reply, dict):
+        reply = msgspec.convert(reply, ResumeReply if "round" in reply else SubmissionReply)
     if as_json:
-        print_json(response)
+        print_json(reply_json(replace(reply, data_description=(), fastest_speedup=None)))
         return
-    state = "queued" if "position" in response else "running"
-    print_stderr(f"The job is {state}; greedw jobs {response['job']} shows its progress.")
-    print_line(str(response["job"]))
+    state = JobStage.RUNNING if reply.position is None else JobStage.QUEUED
+    print_stderr(f"The job is {state}; greedw jobs {reply.job} shows its progress.")
+    print_line(reply.job)
 
 
 def _follow_and_report(
@@ -277,13 +302,15 @@ def _follow_and_report(
         job = follow(client, job_id, reporter, ThroughputMeter())
     elapsed_s = time.monotonic() - max(start_s, reporter.queued_until_s)
     fields, lines = (
-        extra_results(job) if extra_results is not None and job.state == "finished" else ({}, [])
+        extra_results(job)
+        if extra_results is not None and job.state is JobStage.FINISHED
+        else ({}, [])
     )
     if as_json:
         print_json({"schema": SCHEMA, "job": msgspec.to_builtins(job)} | fields)
-    elif job.state == "finished":
+    elif job.state is JobStage.FINISHED:
         console.print(result_sentence(job, elapsed_s, embedded=embedded))
-        for text in filter(None, (efficiency_text(job), job.lesson)):
+        for text in filter(None, (efficiency_text(job), job.learning_warning)):
             console.print(text, soft_wrap=True)
         for line in lines:
             print_line(line)
@@ -293,20 +320,20 @@ def _follow_and_report(
         print_stderr(
             "The result is on this machine. The others are still receiving it: see greedw jobs."
         )
-    if job.state == "failed":
+    if job.state is JobStage.FAILED:
         raise DaemonError(
             f"the job {job_id} failed: {job.reason or 'no reason was given'}",
             hint=_failure_hint(job),
         )
-    if job.state == "paused":
+    if job.state is JobStage.PAUSED:
         raise DaemonError(f"the job {job_id} is paused after round {job.round:,}: {job.reason}")
-    if job.state == "interrupted":
+    if job.state is JobStage.INTERRUPTED:
         raise DaemonError(
             f"the job {job_id} was interrupted after round {job.round:,}; no member is continuing "
             "it",
             hint=f"resume from the last checkpoint: greedw resume {job_id}",
         )
-    if job.state == "stopped":
+    if job.state is JobStage.STOPPED:
         reason = f": {job.reason}" if job.reason else ""
         raise DaemonError(f"the job {job_id} was stopped after round {job.round:,}{reason}")
 

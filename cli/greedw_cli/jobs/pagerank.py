@@ -8,13 +8,15 @@ import typer
 
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
-from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, NoQueue, Submission
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, NoQueue, submit_and_follow
 from greedw_cli.models.export import Names, check_output, names_of
 from greedw_cli.status_details import JobDetails
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.checkpoints.export import export
 from greedw_daemon.checkpoints.ranks import ranking_of
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
+from greedw_daemon.control.job_calls import SubmitPageRank
+from greedw_daemon.jobs.job_request import PageRankRequest
 from greedw_daemon.system.terminal_text import single_line
 from greedw_p2p.data.graphs.node_names import read_names
 from greedw_p2p.data.paths import absolute_text, path_text
@@ -118,25 +120,24 @@ def pagerank(
         read_names(str(names), notes)
         for note in notes:
             print_stderr(note)
-    request = {
-        "data_dir": "" if file is None else absolute_text(file),
-        "damping": damping,
-        "tolerance": tolerance,
-        "rounds": rounds,
-        "weighted": weighted,
-        "undirected": undirected,
-        "stealing": stealing,
-        "together": together,
-    }
+    request = PageRankRequest(
+        data_dir="" if file is None else absolute_text(file),
+        damping=damping,
+        tolerance=tolerance,
+        rounds=rounds,
+        weighted=weighted,
+        undirected=undirected,
+        stealing=stealing,
+        together=together,
+    )
     store = CheckpointStore(chosen_state_dir(context, state_dir).expanduser())
 
     def extra_results(job: JobDetails) -> tuple[dict[str, Any], list[str]]:
         return _results(store, job, top, names, output)
 
-    submission = Submission(
-        connect(context, state_dir, PREPARE_TIMEOUT_S), "pagerank", request, may_queue=not no_queue
-    )
-    submission.run(detach=detach, as_json=as_json, embedded=False, extra_results=extra_results)
+    client = connect(context, state_dir, PREPARE_TIMEOUT_S)
+    call = SubmitPageRank(request, may_queue=not no_queue)
+    submit_and_follow(client, call, detach=detach, as_json=as_json, extra_results=extra_results)
 
 
 def _results(

@@ -3,10 +3,8 @@
 import time
 from typing import Final
 
-import msgspec
-
 from greedw_cli import formatting
-from greedw_cli.daemon import convert
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.system.terminal_text import plain
 from greedw_p2p.errors import DaemonError, Exit
@@ -15,15 +13,6 @@ _DRAIN_TIMEOUT_S: Final = 2.0
 """Time to wait for the last lines of a program that has ended."""
 
 _POLL_S: Final = 0.05
-
-
-class _Page(msgspec.Struct, frozen=True):
-    """The daemon's response to the call ``printed``."""
-
-    newest: int
-    dropped: int
-    lines: tuple[str, ...]
-    ended: bool
 
 
 class ProgramOutput:
@@ -54,13 +43,12 @@ class ProgramOutput:
         if not self._is_supported:
             return [], True
         try:
-            response = self._client.call("printed", job=self._job_id, after=self._last_line_number)
+            page = self._client.send(calls.GetOutput(self._job_id, self._last_line_number))
         except DaemonError as error:
             # A daemon started before an upgrade may lack this call. Any other error is reported by
             # the next status call.
             self._is_supported = error.exit_code != Exit.INCOMPATIBLE
             return [], True
-        page = convert(response, _Page)
         self._last_line_number = page.newest
         gap = [f"({formatting.plural(page.dropped, 'older line')} omitted)"] if page.dropped else []
         return [*gap, *map(plain, page.lines)], page.ended

@@ -3,9 +3,8 @@
 import re
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Self
+from typing import Final, Self
 
-import msgspec
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.progress_bar import ProgressBar
@@ -14,8 +13,7 @@ from rich.text import Text
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
-from greedw_cli.daemon import convert, fetch_status
-from greedw_cli.jobs.job_choice import ENDED, JobList
+from greedw_cli.daemon import read_status
 from greedw_cli.jobs.job_text import (
     are_devices_known,
     device_texts,
@@ -32,12 +30,12 @@ from greedw_cli.jobs.job_text import (
 from greedw_cli.jobs.member_notices import MemberNotices
 from greedw_cli.jobs.program_output import ProgramOutput
 from greedw_cli.jobs.throughput import ThroughputMeter
-from greedw_cli.status_details import JobDetails, unavailable_members
+from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_members
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.jobs.installations import INSTALLING
-from greedw_p2p.node.status import MemberStatus, NodeState
+from greedw_p2p.node.status import JobStage, MemberStatus, NodeState
 
 LINE_INTERVAL_S: Final = 10.0
 POLL_S: Final = 0.25
@@ -62,12 +60,6 @@ _INTERRUPTED_S_MAX: Final = 60.0
 """Grace period for an interrupted job to continue after this node recovers or catches up."""
 
 
-class _Members(msgspec.Struct, frozen=True):
-    """The members in the ``status`` response; empty if the node is not in a cluster."""
-
-    members: tuple[MemberStatus, ...] = ()
-
-
 class SkipWarnings:
     """Selects the warnings about a job's skipped work so that each cause is printed once."""
 
@@ -81,7 +73,7 @@ class SkipWarnings:
             if skip.cause not in self._printed:
                 due_s, _ = self._pending.get(skip.cause, (now_s + WARNING_DELAY_S, ""))
                 self._pending[skip.cause] = due_s, skip.text
-        error = job.reason if has_ended and job.state != "finished" else ""
+        error = job.reason if has_ended and job.state is not JobStage.FINISHED else ""
         warnings: list[str] = []
         for cause, (due_s, text) in tuple(self._pending.items()):
             if has_ended or now_s >= due_s:
@@ -138,7 +130,7 @@ class Reporter:
 
     def show(self, job: JobDetails, meter: ThroughputMeter, now_s: float) -> None:
         """Display the job's current state."""
-        if job.state == "queued":
+        if job.state is JobStage.QUEUED:
             self.queued_until_s = now_s
         remaining_s = meter.seconds_left(job.rounds - job.newest_round)
         if job.saving or terms_of(job.kind).ends_on_convergence:
@@ -155,7 +147,9 @@ class Reporter:
         # Ignore digits, so that "7 s ago" changing to "8 s ago" does not print a new line.
         shown = job.state, _DIGITS.sub("", _progress_reason(job))
         is_due = now_s >= self._next_line_s
-        if job.state == "queued":  # a job may wait for days, so only a new position is printed
+        if (
+            job.state is JobStage.QUEUED
+        ):  # a job may wait for days, so only a new position is printed
             shown, is_due = (job.state, job.reason), False
         if shown != self._last_shown or is_due:
             self._console.print(Text(round_text(job, remaining_s)), soft_wrap=True)
@@ -165,13 +159,13 @@ class Reporter:
 
 def round_text(job: JobDetails, remaining_s: float | None) -> str:
     """Return a job's progress as one line of plain text."""
-    if job.state == "preparing":
+    if job.state is JobStage.PREPARING:
         return (
             job.reason
             if INSTALLING in job.reason
             else "loading data and compiling kernels on every member"
         )
-    if job.state == "queued":
+    if job.state is JobStage.QUEUED:
         return f"queued: {job.reason}"
     parts = [f"round {job.newest_round:,} of {job.rounds:,}"]
     if job.loss is not None or live_loss_text(job):
@@ -179,7 +173,7 @@ def round_text(job: JobDetails, remaining_s: float | None) -> str:
     if job.accuracy is not None:
         parts.append(scores_text(job))
     reason = _progress_reason(job)
-    if job.state == "running":
+    if job.state is JobStage.RUNNING:
         if remaining_s is not None:
             parts.append(f"{formatting.duration(remaining_s)} left")
         if reason:
@@ -191,9 +185,9 @@ def round_text(job: JobDetails, remaining_s: float | None) -> str:
 
 def round_bar(job: JobDetails, remaining_s: float | None, width: int) -> RenderableType:
     """Return the progress line; the bar takes the columns that the text leaves free."""
-    if job.state == "preparing":
+    if job.state is JobStage.PREPARING:
         return Text("  loading data and compiling kernels on every member ...", no_wrap=True)
-    if job.state == "queued":
+    if job.state is JobStage.QUEUED:
         return Text("  waiting for the jobs before it ...", no_wrap=True)
     prefix = f"  round {job.newest_round:,}/{job.rounds:,}"
     parts = [f"{terms_of(job.kind).loss} {short_loss(job)}"]
@@ -201,7 +195,7 @@ def round_bar(job: JobDetails, remaining_s: float | None, width: int) -> Rendera
         parts = [newest] if job.loss is None else [*parts, newest]
     if job.held_out:
         parts.append(score_text(job))
-    if remaining_s is not None and job.state not in ENDED:
+    if remaining_s is not None and not job.state.has_ended:
         parts.insert(0, f"{formatting.duration(remaining_s)} left")
     # On a narrow terminal, drop whole metrics instead of truncating them.
     while (
@@ -239,7 +233,7 @@ def follow(
     output, warnings = ProgramOutput(client, job_id), SkipWarnings()
     while True:
         try:
-            response = fetch_status(client)
+            status = read_status(client)
         except DaemonError as error:
             if error.exit_code != Exit.NOT_RUNNING or not has_live_peers:
                 raise
@@ -248,11 +242,11 @@ def follow(
                 hint="greedw status on one of them shows it; start greedwd here to rejoin",
                 exit_code=Exit.NOT_RUNNING,
             ) from error
-        members = convert(response, _Members).members
+        members = status.members
         has_live_peers = any(member.state == "alive" and not member.is_self for member in members)
-        job = _job_of(response, job_id)
+        job = _job_of(status, job_id)
         now_s = time.monotonic()
-        if job is None or job.state != "interrupted":
+        if job is None or job.state is not JobStage.INTERRUPTED:
             interrupted_until_s = now_s + _INTERRUPTED_S_MAX
         if job is None:
             if now_s > missing_until_s:
@@ -268,12 +262,12 @@ def follow(
                 if mode != shown_mode:
                     shown_mode = mode
                     reporter.print_lines([f"{work_text(job.ways, members)}."])
-            has_ended = job.state in ENDED and (
-                job.state != "interrupted" or now_s > interrupted_until_s
+            has_ended = job.state.has_ended and (
+                job.state is not JobStage.INTERRUPTED or now_s > interrupted_until_s
             )
             if job.kind == PROGRAM:
                 notices.print_warnings(job)
-                if job.state != "preparing" and job.id == response["jobs"][-1]["id"]:
+                if job.state is not JobStage.PREPARING and job.id == status.jobs[-1].id:
                     has_trained = job.newest_round > job.first_round
                     reporter.print_lines(devices.due(members, has_trained=has_trained))
                 reporter.print_lines(output.drain() if has_ended else output.read_new())
@@ -286,22 +280,22 @@ def follow(
         time.sleep(POLL_S)
 
 
-def _job_of(response: dict[str, Any], job_id: str) -> JobDetails | None:
-    """Return the job from a status response; None if the daemon does not list it.
+def _job_of(status: NodeDetails, job_id: str) -> JobDetails | None:
+    """Return the job from a status; None if the daemon does not list it.
 
     Raises:
         DaemonError: this machine has left the cluster.
     """
-    job = next((job for job in convert(response, JobList).jobs if job.id == job_id), None)
-    has_left = not response.get("prepared", True) or response.get("state") == NodeState.LEFT
-    if has_left and (job is None or job.state not in ENDED or job.state == "interrupted"):
+    job = next((job for job in status.jobs if job.id == job_id), None)
+    has_left = not status.has_cluster or status.state is NodeState.LEFT
+    if has_left and (job is None or not job.state.has_ended or job.state is JobStage.INTERRUPTED):
         raise DaemonError("this machine has left the cluster; the job continues without it")
     return job
 
 
 def record_progress(meter: ThroughputMeter, job: JobDetails, now_s: float) -> None:
     """Record a running job's progress in ``meter``; pauses are excluded."""
-    if job.state == "running" or (job.state in ENDED and job.round > 0):
+    if job.state is JobStage.RUNNING or (job.state.has_ended and job.round > 0):
         meter.record(job.newest_round, now_s)
     else:
         meter.pause()
@@ -309,7 +303,7 @@ def record_progress(meter: ThroughputMeter, job: JobDetails, now_s: float) -> No
 
 def _progress_reason(job: JobDetails) -> str:
     """Return ``job.reason``, or "" if a warning or the command's final message prints it."""
-    is_error = job.state in {"failed", "paused"}
+    is_error = job.state in {JobStage.FAILED, JobStage.PAUSED}
     is_skip = any(skip.cause in job.reason for skip in job.skips)
     return "" if job.handing_over or is_error or is_skip else job.reason
 
@@ -324,5 +318,5 @@ def _reason(job: JobDetails) -> list[RenderableType]:
     reason = _progress_reason(job)
     if not reason:
         return []
-    text = reason if job.state == "running" else f"{job.state}: {reason}"
+    text = reason if job.state is JobStage.RUNNING else f"{job.state}: {reason}"
     return [Text(f"  {text}", style="yellow")]

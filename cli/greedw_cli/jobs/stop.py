@@ -7,14 +7,16 @@ import typer
 
 from greedw_cli.console import print_line, print_stderr
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect
-from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, current_runs, known_jobs
+from greedw_cli.jobs.job_choice import choose_job, current_runs, known_jobs
 from greedw_cli.jobs.jobs import STOP_TIMEOUT_S
-from greedw_cli.status_details import JobDetails
+from greedw_cli.status_details import JobDetails, NodeDetails
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.log.history import RunState
+from greedw_p2p.node.status import JobStage
 
 
 def stop(
@@ -44,13 +46,13 @@ def stop(
     run = _default_run(known) if job is None else known.run_named(job)
     if run is not None and not run.has_ended:
         _stop_run(client, directory, run)
-    elif known.prepared or not _stop_script_only(directory, job):
+    elif known.has_cluster or not _stop_script_only(directory, job):
         _stop_job(client, choose_job(known.jobs, job))
 
 
-def _default_run(known: JobList) -> RunStatus | None:
+def _default_run(known: NodeDetails) -> RunStatus | None:
     """Return the run of the running job, or without one the only run that has not ended."""
-    if any(job.state not in ENDED for job in known.jobs):
+    if any(not job.state.has_ended for job in known.jobs):
         return known.run_named(choose_job(known.jobs, None).id)
     runs = [run for run in known.runs if not run.has_ended]
     runs = [run for run in runs if run.state is not RunState.INTERRUPTED] or runs
@@ -64,10 +66,10 @@ def _default_run(known: JobList) -> RunStatus | None:
 
 
 def _stop_job(client: ControlClient, job: JobDetails) -> None:
-    client.call("stop", job=job.id)
-    if any(known.id == job.id and known.state == "finished" for known in known_jobs(client)):
+    client.send(calls.Stop(job.id))
+    if any(known.id == job.id and known.state is JobStage.FINISHED for known in known_jobs(client)):
         print_line(f"The job {job.id} finished before it could be stopped.")
-    elif job.state == "queued":
+    elif job.state is JobStage.QUEUED:
         print_line(f"The job {job.id} is removed from the queue.")
     else:
         print_line(f"The job {job.id} is stopped.")
@@ -83,7 +85,7 @@ def _stop_run(client: ControlClient, state_dir: Path, run: RunStatus) -> None:
         if local is not None:
             local.stop()  # the daemon may belong to another user, or have no quorum
     try:
-        client.call("stop_script", run=run.id)
+        client.send(calls.StopRun(run.id))
     except DaemonError as error:
         if not had_job:
             raise
@@ -105,7 +107,7 @@ def _stop_active_job(client: ControlClient, run: RunStatus) -> bool:
 
     def active_job() -> JobDetails | None:
         jobs = (job for job in known_jobs(client) if (job.run or job.id) == run.id)
-        return next((job for job in jobs if job.state not in ENDED), None)
+        return next((job for job in jobs if not job.state.has_ended), None)
 
     if (job := active_job()) is not None:
         try:

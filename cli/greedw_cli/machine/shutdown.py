@@ -4,16 +4,18 @@ import contextlib
 import os
 import time
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import typer
 
 from greedw_cli.console import print_line, print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
 from greedw_cli.machine.service import up_unit_path
-from greedw_cli.waiting import WaitingClient, reporting_wait, transfer_allowance_s
+from greedw_cli.waiting import WaitingClient, reporting_wait
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient, start_hint
 from greedw_daemon.control.starting import is_starting
+from greedw_daemon.control.status import DaemonStatus
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import NodeState
 
@@ -45,38 +47,37 @@ def shutdown(context: typer.Context, *, state_dir: StateDir = None) -> None:
         print_stderr(f"To {start_hint(directory)}; or as a service: systemctl start greedwd")
 
 
-def shut_down(directory: Path) -> dict[str, Any]:
+def shut_down(directory: Path) -> DaemonStatus | None:
     """Stop a directory's daemon, wait for its exit, and return its prior status, if available.
 
     Raises:
         DaemonError: no daemon is running, or it does not stop in time.
     """
     prior_status = _request_shutdown(directory)
+    allowance_s = 0.0 if prior_status is None else prior_status.transfer_allowance_s
     try:
         with reporting_wait(lambda: _WAIT_REASON):
-            _wait_for_exit(directory, SHUTDOWN_S + 2 * transfer_allowance_s(prior_status))
+            _wait_for_exit(directory, SHUTDOWN_S + 2 * allowance_s)
     except KeyboardInterrupt:
         print_stderr("greedwd continues to shut down; greedw status shows when it has stopped.")
         raise typer.Exit(Exit.INTERRUPTED) from None
     return prior_status
 
 
-def consequences(prior_status: dict[str, Any]) -> list[str]:
+def consequences(prior_status: DaemonStatus | None) -> list[str]:
     """Describe the effects of a shutdown, given the daemon's prior status."""
-    if prior_status.get("state") not in {NodeState.MEMBER, NodeState.FROZEN}:
+    if prior_status is None or prior_status.state not in {NodeState.MEMBER, NodeState.FROZEN}:
         return []
     others = [
-        member["name"]
-        for member in prior_status["members"]
-        if member["state"] == "alive" and not member["is_self"]
+        member.name
+        for member in prior_status.members
+        if member.state == "alive" and not member.is_self
     ]
-    active_jobs = [
-        job["id"] for job in prior_status["jobs"] if job["state"] in {"running", "waiting"}
-    ]
-    if others and prior_status["state"] == NodeState.FROZEN:
+    active_jobs = [job.id for job in prior_status.jobs if job.state.is_in_progress]
+    if others and prior_status.state is NodeState.FROZEN:
         return [
             (
-                f'"{prior_status["cluster"]}" is still waiting for more members; this one is now '
+                f'"{prior_status.cluster}" is still waiting for more members; this one is now '
                 "missing too."
             )
         ]
@@ -85,10 +86,10 @@ def consequences(prior_status: dict[str, Any]) -> list[str]:
             f"{'The job continues' if active_jobs else 'The other members continue'} without this "
             "machine"
         )
-        return [f'{summary}. It rejoins "{prior_status["cluster"]}" when greedwd is started again.']
+        return [f'{summary}. It rejoins "{prior_status.cluster}" when greedwd is started again.']
     lines = [
         (
-            f'No member of "{prior_status["cluster"]}" is still running; the cluster waits until '
+            f'No member of "{prior_status.cluster}" is still running; the cluster waits until '
             "greedwd is started again."
         )
     ]
@@ -97,18 +98,18 @@ def consequences(prior_status: dict[str, Any]) -> list[str]:
     ]
 
 
-def _request_shutdown(directory: Path) -> dict[str, Any]:
-    """Request a shutdown and return the daemon's prior status; empty if unavailable.
+def _request_shutdown(directory: Path) -> DaemonStatus | None:
+    """Request a shutdown and return the daemon's prior status; None if unavailable.
 
     Raises:
         DaemonError: no daemon is running, or it does not respond.
     """
-    prior_status: dict[str, Any] = {}
+    prior_status = None
     # A daemon that is compiling its kernels has no status yet, but can still be stopped.
     with contextlib.suppress(DaemonError):
-        prior_status = ControlClient(directory, _STATUS_S).call("status")
+        prior_status = ControlClient(directory, _STATUS_S).send(calls.GetStatus())
     try:
-        WaitingClient(directory, CALL_TIMEOUT_S).call("shutdown")
+        WaitingClient(directory, CALL_TIMEOUT_S).send(calls.ShutDown())
     except DaemonError as error:
         is_stopping = error.exit_code == Exit.NOT_RUNNING and is_starting(directory)
         if not is_stopping:

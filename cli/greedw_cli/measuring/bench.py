@@ -4,16 +4,18 @@ import time
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import typer
 
 from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
-from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, chosen_state_dir, connect
+from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
 from greedw_cli.experiments.local_cluster import node_status, with_local_cluster
 from greedw_cli.measuring.bench_results import SizeResult, as_json_object, result_lines
 from greedw_cli.measuring.bench_runs import AllReduceBench, BenchProgress
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import Call, ReplyT
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import CALL_TIMEOUT_S as CALL_S
@@ -88,7 +90,9 @@ def allreduce(
     plans = list(dict.fromkeys(plan))
     with BenchProgress(make_console(stderr=True)) as progress:
         if local is None:
-            connect(context, state_dir).call("status")  # waits if the daemon is still starting
+            connect(context, state_dir).send(
+                calls.GetStatus()
+            )  # waits if the daemon is still starting
             client = partial(_call_daemon, chosen_state_dir(context, state_dir))
             results = _run_on_cluster(
                 AllReduceBench(client, progress), payload_sizes, plans, rounds
@@ -137,8 +141,8 @@ def _run_locally(
         cluster.form("bench")
         wait_until_measured(cluster)
 
-        def call(name: str, /, *, timeout_s: float, **arguments: object) -> dict[str, Any]:
-            return cluster.call(cluster.first, name, name, timeout_s=timeout_s, **arguments)
+        def call(request: Call[ReplyT], timeout_s: float) -> ReplyT:
+            return cluster.send(cluster.first, request, request.NAME, timeout_s)
 
         return AllReduceBench(call, progress, pause=cluster.pause).run(payload_sizes, plans, rounds)
 
@@ -162,10 +166,8 @@ def wait_until_measured(cluster: LocalCluster) -> None:
         cluster.pause(SETTLE_S / 10)
 
 
-def _call_daemon(
-    state_dir: Path, name: str, /, *, timeout_s: float = CALL_TIMEOUT_S, **arguments: object
-) -> dict[str, Any]:
-    return ControlClient(state_dir, timeout_s).call(name, **arguments)
+def _call_daemon(state_dir: Path, call: Call[ReplyT], timeout_s: float) -> ReplyT:
+    return ControlClient(state_dir, timeout_s).send(call)
 
 
 def _parse_sizes(given: Sequence[str]) -> list[int]:

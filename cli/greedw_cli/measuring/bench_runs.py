@@ -2,15 +2,13 @@
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol, Self
+from typing import Final, Protocol, Self
 
-import msgspec
 from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from greedw_cli.daemon import CALL_TIMEOUT_S, convert
-from greedw_cli.jobs.job_choice import ENDED, JobList
+from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, STOP_TIMEOUT_S
 from greedw_cli.jobs.progress import LINE_INTERVAL_S
 from greedw_cli.measuring.bench_results import (
@@ -20,11 +18,16 @@ from greedw_cli.measuring.bench_results import (
     check_rounds,
     job_error,
 )
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import Call, ReplyT
+from greedw_daemon.control.diagnostic_calls import GetMeasurements
+from greedw_daemon.control.job_calls import SubmitAllReduce
+from greedw_daemon.jobs.job_request import AllReduceRequest
 from greedw_p2p.description.kinds import ALLREDUCE
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.stats.measurements import RoundMeasurement
-from greedw_p2p.node.status import JobStatus
+from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.sizes import format_size
 
 POLL_S: Final = 0.5
@@ -37,22 +40,9 @@ STALL_TIMEOUT_S: Final = 120.0
 class DaemonCaller(Protocol):
     """Function that makes a control-socket call and raises DaemonError on failure."""
 
-    def __call__(self, name: str, /, *, timeout_s: float, **arguments: object) -> dict[str, Any]:
+    def __call__(self, call: Call[ReplyT], timeout_s: float, /) -> ReplyT:
         """Return the daemon's response."""
         ...
-
-
-class _AllReduceResponse(msgspec.Struct, frozen=True):
-    """The daemon's response to the ``allreduce`` call."""
-
-    job: str
-    nodes: tuple[str, ...]
-
-
-class _MeasurementsResponse(msgspec.Struct, frozen=True):
-    """The daemon's response to the ``measurements`` call."""
-
-    rounds: tuple[RoundMeasurement, ...]
 
 
 class BenchProgress:
@@ -120,10 +110,10 @@ class AllReduceBench:
     def stop(self) -> None:
         """Stop the job that is running, or was being submitted when the command was interrupted."""
         if not self.job and self._is_submitting:
-            running = [job for job in self._jobs() if job.state not in ENDED]
+            running = [job for job in self._jobs() if not job.state.has_ended]
             self.job = next((job.id for job in running if job.kind == ALLREDUCE), "")
         if self.job:
-            self._call("stop", timeout_s=STOP_TIMEOUT_S, job=self.job)
+            self._call(calls.Stop(self.job), STOP_TIMEOUT_S)
 
     def _measure(self, nbytes: int, plan: PlanStyle, rounds: int) -> tuple[PlanResult, int]:
         """Run one job to completion and return its result and the number of participants."""
@@ -131,14 +121,8 @@ class AllReduceBench:
         total_rounds = WARM_UP_ROUNDS + rounds
         self._progress.show(f"{label}: members are preparing")
         self._is_submitting = True
-        response = self._call(
-            "allreduce",
-            timeout_s=PREPARE_TIMEOUT_S,
-            payload_bytes=nbytes,
-            rounds=total_rounds,
-            plan=plan.value,
-        )
-        started = convert(response, _AllReduceResponse)
+        request = AllReduceRequest(payload_bytes=nbytes, rounds=total_rounds, plan=plan)
+        started = self._call(SubmitAllReduce(request), PREPARE_TIMEOUT_S)
         self.job, self._is_submitting = started.job, False
         measured = self._collect_rounds(started.job, label, total_rounds)
         check_rounds(started.job, started.nodes, measured, total_rounds)
@@ -152,10 +136,8 @@ class AllReduceBench:
         last_progress_s = time.monotonic()
         while True:
             last_round = rounds[-1].number if rounds else -1
-            response = self._call(
-                "measurements", timeout_s=CALL_TIMEOUT_S, job=job, after=last_round
-            )
-            new_rounds = convert(response, _MeasurementsResponse).rounds
+            response = self._call(GetMeasurements(job, last_round), CALL_TIMEOUT_S)
+            new_rounds = response.rounds
             rounds += new_rounds
             if new_rounds:
                 last_progress_s = time.monotonic()
@@ -164,10 +146,8 @@ class AllReduceBench:
                 return rounds
             if not new_rounds and self._has_finished(job):
                 # Fetch the rounds that completed between the last poll and the job's end.
-                response = self._call(
-                    "measurements", timeout_s=CALL_TIMEOUT_S, job=job, after=last_round
-                )
-                return rounds + list(convert(response, _MeasurementsResponse).rounds)
+                response = self._call(GetMeasurements(job, last_round), CALL_TIMEOUT_S)
+                return rounds + list(response.rounds)
             if time.monotonic() - last_progress_s > STALL_TIMEOUT_S:
                 raise DaemonError(
                     f"no round of job {job} completed for {STALL_TIMEOUT_S:.0f} s",
@@ -184,11 +164,11 @@ class AllReduceBench:
         state = next((known for known in self._jobs() if known.id == job), None)
         if state is None:
             raise DaemonError(f"job {job} is missing from the daemon's job list")
-        if state.state in ENDED and state.state != "finished":
+        if state.state.has_ended and state.state is not JobStage.FINISHED:
             raise job_error(job, state.state, state.reason, state.round)
-        if state.state == "waiting":
+        if state.state is JobStage.WAITING:
             self._progress.show(f"{job} is waiting: {state.reason}")
-        return state.state == "finished"
+        return state.state is JobStage.FINISHED
 
     def _jobs(self) -> tuple[JobStatus, ...]:
-        return convert(self._call("jobs", timeout_s=CALL_TIMEOUT_S), JobList).jobs
+        return self._call(calls.GetJobs(), CALL_TIMEOUT_S).jobs

@@ -2,12 +2,11 @@
 
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
-from greedw_cli.daemon import convert
-from greedw_cli.jobs.job_choice import ENDED, JobList
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, STOP_TIMEOUT_S
 from greedw_cli.measuring.bench_results import job_error
 from greedw_cli.measuring.bench_runs import POLL_S, STALL_TIMEOUT_S
@@ -18,6 +17,10 @@ from greedw_cli.measuring.train_results import (
     Variant,
     idle_fractions,
 )
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import Call, ReplyT
+from greedw_daemon.control.diagnostic_calls import GetMeasurements
+from greedw_daemon.control.job_calls import SubmitPageRank, SubmitTraining
 from greedw_daemon.emulation.conditions import Conditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import LinkChanges
@@ -30,12 +33,13 @@ from greedw_daemon.history.metrics_log import (
     RankingMetrics,
     RoundMetrics,
 )
+from greedw_daemon.jobs.job_request import JobRequest, PageRankRequest
 from greedw_p2p.data.paths import absolute_text
 from greedw_p2p.description.kinds import PAGERANK
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.stats.measurements import RoundMeasurement
-from greedw_p2p.node.status import JobStatus
+from greedw_p2p.node.status import JobStage, JobStatus
 
 GREEDW: Final = "greedw"
 SOLO: Final = "alone"
@@ -64,12 +68,6 @@ _TRAINING: Final[msgspec.json.Decoder[RoundMetrics | EvaluationMetrics]] = msgsp
     RoundMetrics | EvaluationMetrics
 )
 _RANKING: Final = msgspec.json.Decoder(RankingMetrics)
-
-
-class _MeasurementsResponse(msgspec.Struct, frozen=True):
-    """The daemon's response to the ``measurements`` call."""
-
-    rounds: tuple[RoundMeasurement, ...]
 
 
 class TrainBench:
@@ -102,30 +100,32 @@ class TrainBench:
     def _start(self, variant: Variant) -> str:
         settings = self._settings
         kind, _, data = variant.model.partition(":")
-        request: dict[str, Any] = {
-            "plan": PLANS[variant.plan].value,
-            "shares": variant.shares.value,
-            "stealing": variant.stealing,
-            "divides": variant.division,
-            "together": True,
-            "data_dir": data and absolute_text(data),
-        }
+        request: JobRequest | PageRankRequest
         if kind == PAGERANK:
-            request |= {"rounds": settings.rounds, "tolerance": settings.target or 0.0}
+            request = PageRankRequest(rounds=settings.rounds, tolerance=settings.target or 0.0)
         else:
-            request |= {"kind": kind, "epochs": EPOCHS, "seed": settings.seed}
-            request |= {"batch": settings.batch} if settings.batch else {}
+            request = JobRequest(
+                kind=kind, epochs=EPOCHS, seed=settings.seed, batch=settings.batch or None
+            )
             if settings.target:
-                target = {"target_accuracy": settings.target}
-                request |= target | {"evaluate_rounds": EVALUATE_ROUNDS}
+                request = replace(
+                    request, target_accuracy=settings.target, evaluate_rounds=EVALUATE_ROUNDS
+                )
             else:
-                request["evaluate_every"] = EPOCHS
-        call = "pagerank" if kind == PAGERANK else "train"
-        first = self._cluster.first
-        response = self._cluster.call(
-            first, call, str(variant), timeout_s=PREPARE_TIMEOUT_S, **request
+                request = replace(request, evaluate_every=EPOCHS)
+        request = replace(
+            request,
+            plan=PLANS[variant.plan],
+            shares=variant.shares,
+            stealing=variant.stealing,
+            divides=variant.division,
+            together=True,
+            data_dir=data and absolute_text(data),
         )
-        return str(response["job"])
+        call = (
+            SubmitTraining(request) if isinstance(request, JobRequest) else SubmitPageRank(request)
+        )
+        return self._cluster.send(self._cluster.first, call, str(variant), PREPARE_TIMEOUT_S).job
 
     def _collect_rounds(
         self, job: str, on_progress: Callable[[int], None]
@@ -138,19 +138,18 @@ class TrainBench:
         while True:
             state = self._state_of(job)
             last_round = rounds[-1].number if rounds else -1
-            response = self._call("measurements", job=job, after=last_round)
-            new_rounds = convert(response, _MeasurementsResponse).rounds
+            new_rounds = self._call(GetMeasurements(job, last_round)).rounds
             rounds += new_rounds
             now_s = time.monotonic()
             if new_rounds:
                 last_progress_s = now_s
                 on_progress(len(rounds))
-            if state.state in ENDED and not state.handing_over:
-                if state.state != "finished" or not rounds:
+            if state.state.has_ended and not state.handing_over:
+                if state.state is not JobStage.FINISHED or not rounds:
                     raise job_error(job, state.state, state.reason, state.round)
                 return rounds[: self._settings.rounds]
             if len(rounds) >= self._settings.rounds:
-                self._call("stop", STOP_TIMEOUT_S, job=job)
+                self._call(calls.Stop(job), STOP_TIMEOUT_S)
                 return rounds[: self._settings.rounds]
             if now_s - last_progress_s > STALL_TIMEOUT_S:
                 raise DaemonError(f"no round of job {job} completed for {STALL_TIMEOUT_S:.0f} s")
@@ -158,14 +157,11 @@ class TrainBench:
             self._cluster.pause(POLL_S)
 
     def _state_of(self, job: str) -> JobStatus:
-        known = convert(self._call("jobs"), JobList).jobs
+        known = self._call(calls.GetJobs()).jobs
         return next(state for state in known if state.id == job)
 
-    def _call(
-        self, name: str, timeout_s: float = CALL_TIMEOUT_S, **arguments: object
-    ) -> dict[str, Any]:
-        first = self._cluster.first
-        return self._cluster.call(first, name, name, timeout_s=timeout_s, **arguments)
+    def _call(self, call: Call[ReplyT], timeout_s: float = CALL_TIMEOUT_S) -> ReplyT:
+        return self._cluster.send(self._cluster.first, call, call.NAME, timeout_s)
 
     def _metrics(self, job: str, rounds: int) -> list[_Metrics]:
         """Wait until the first daemon's metrics file covers ``rounds`` rounds; return its records.

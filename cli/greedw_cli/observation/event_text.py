@@ -6,9 +6,8 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Final
 
-import msgspec
-
 from greedw_cli import formatting
+from greedw_p2p.node.status import ReportedEvent
 
 Field = str | int | float | None
 
@@ -162,16 +161,6 @@ DETAIL_EVENTS: Final = frozenset(
 """Low-level events, which brief listings and the dashboard omit."""
 
 
-class Event(msgspec.Struct, frozen=True):
-    """An event as the daemon reports it."""
-
-    sequence: int
-    time: str
-    severity: str
-    event: str
-    fields: dict[str, Field]
-
-
 def full_text(event: str, fields: Mapping[str, Field]) -> str:
     """Return an event's full text, or its name and fields if it has no format string."""
     template = _FORMATS.get(event)
@@ -226,7 +215,7 @@ def brief_text(event: str, fields: Mapping[str, Field]) -> str:
 
 
 def format_line(
-    event: Event, to_text: Callable[[str, Mapping[str, Field]], str] = full_text
+    event: ReportedEvent, to_text: Callable[[str, Mapping[str, Field]], str] = full_text
 ) -> str:
     """Format an event with its local time and number, indenting continuation lines."""
     when = datetime.fromisoformat(event.time).astimezone()

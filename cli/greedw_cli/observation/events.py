@@ -8,10 +8,12 @@ import typer
 
 from greedw_cli import formatting
 from greedw_cli.console import discard_stdout, print_json, print_line, print_stderr
-from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, connect, convert
+from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, connect
 from greedw_cli.observation import event_text
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.node.status import ReportedEvent
 
 SCHEMA: Final = 1
 WAIT_S: Final = 20
@@ -20,16 +22,6 @@ WAIT_S: Final = 20
 SHOWN_BEFORE_FOLLOWING: Final = 10
 RETRY_S: Final = 0.3
 """Interval between reconnection attempts while the daemon is down."""
-
-
-class _EventBatch(msgspec.Struct, frozen=True):
-    """The daemon's reply to the ``events`` call."""
-
-    feed: str
-    newest: int
-    dropped: int
-    restarted: bool
-    events: tuple[event_text.Event, ...]
 
 
 def events(
@@ -95,7 +87,7 @@ def events(
 class _TextPrinter:
     """Prints events as text on standard output, and notices of gaps on standard error."""
 
-    def event(self, event: event_text.Event) -> None:
+    def event(self, event: ReportedEvent) -> None:
         """Print an event."""
         print_line(event_text.format_line(event))
 
@@ -114,7 +106,7 @@ class _BriefPrinter(_TextPrinter):
     def __init__(self) -> None:
         self._omitted = 0
 
-    def event(self, event: event_text.Event) -> None:
+    def event(self, event: ReportedEvent) -> None:
         """Print an event unless it is low-level."""
         if event.event in event_text.DETAIL_EVENTS:
             self._omitted += 1
@@ -131,7 +123,7 @@ class _BriefPrinter(_TextPrinter):
 class _JsonPrinter:
     """Prints events, gaps and interruptions as one JSON object per line."""
 
-    def event(self, event: event_text.Event) -> None:
+    def event(self, event: ReportedEvent) -> None:
         """Print an event."""
         self._write(msgspec.to_builtins(event))
 
@@ -164,19 +156,16 @@ class _FeedReader:
         Raises:
             DaemonError: the daemon is not running or has an incompatible version.
         """
-        arguments: dict[str, int] = {} if since is None else {"since": since}
-        if since is None and last is not None:
-            arguments["last"] = last
-        self._feed = self._fetch_and_print(arguments).feed
+        self._feed = self._fetch_and_print(calls.GetEvents(since=since, last=last)).feed
 
     def print_next_batch(self) -> bool:
         """Print the next batch of retained events, and return whether there were any."""
-        return bool(self._fetch_and_print({"since": self._last_sequence}).events)
+        return bool(self._fetch_and_print(calls.GetEvents(self._feed, self._last_sequence)).events)
 
     def wait(self) -> None:
         """Wait for new events and print them. Report a daemon stop once and keep retrying."""
         try:
-            self._fetch_and_print({"since": self._last_sequence, "wait_s": WAIT_S})
+            self._fetch_and_print(calls.GetEvents(self._feed, self._last_sequence, wait_s=WAIT_S))
         except DaemonError as error:
             if error.exit_code != Exit.NOT_RUNNING:
                 raise
@@ -185,8 +174,8 @@ class _FeedReader:
                 self._printer.interruption("the daemon stopped; waiting for it to restart")
             time.sleep(RETRY_S)
 
-    def _fetch_and_print(self, arguments: dict[str, int]) -> _EventBatch:
-        batch = convert(self._client.call("events", feed=self._feed, **arguments), _EventBatch)
+    def _fetch_and_print(self, call: calls.GetEvents) -> calls.EventBatch:
+        batch = self._client.send(call)
         if batch.restarted:
             self._feed = batch.feed
             self._printer.interruption("the daemon restarted; event numbers restart at 1")

@@ -8,9 +8,11 @@ from rich.table import Table
 
 from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line
-from greedw_cli.daemon import AsJson, StateDir, connect, convert
+from greedw_cli.daemon import AsJson, StateDir, connect
 from greedw_cli.observation.plan_text import bottleneck_cell, draw_plan
 from greedw_cli.observation.topology import PLANNING_TIMEOUT_S
+from greedw_daemon.control.call import reply_json
+from greedw_daemon.control.diagnostic_calls import ForecastPlan
 from greedw_p2p.explain.responses import ForecastStatus
 from greedw_p2p.plan.stripe_selection import GAIN_PERCENT
 from greedw_p2p.plan.trees.shape import describe_shape
@@ -54,11 +56,11 @@ def plan(
     """
     options = (("drop", without), ("add", add), ("rate", rate))
     changes = [f"{what}={value}" for what, values in options for value in values or ()]
-    response = connect(context, state_dir, PLANNING_TIMEOUT_S).call("foresee", changes=changes)
+    response = connect(context, state_dir, PLANNING_TIMEOUT_S).send(ForecastPlan(tuple(changes)))
     if as_json:
-        print_json(response)
+        print_json(reply_json(response))
     else:
-        print_forecast(convert(response, ForecastStatus))
+        print_forecast(response)
 
 
 def print_forecast(forecast: ForecastStatus) -> None:

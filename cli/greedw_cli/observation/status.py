@@ -4,14 +4,19 @@ import sys
 import textwrap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
-import msgspec
 import typer
 
 from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line
-from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect, convert, fetch_status
+from greedw_cli.daemon import (
+    AsJson,
+    StateDir,
+    chosen_state_dir,
+    connect,
+    read_status,
+)
 from greedw_cli.dashboard_address import display_url
 from greedw_cli.jobs.job_history import seconds_left
 from greedw_cli.jobs.job_text import (
@@ -36,6 +41,8 @@ from greedw_cli.status_details import (
     newest_job,
     unavailable_members,
 )
+from greedw_daemon.control.call import reply_json
+from greedw_daemon.control.diagnostic_calls import BottleneckReply, FindBottleneck
 from greedw_daemon.network.reachability import LISTEN_HINT, LOOPBACK_ONLY
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.mode import Reduction
@@ -43,6 +50,7 @@ from greedw_p2p.errors import Exit
 from greedw_p2p.explain.responses import BottleneckStatus
 from greedw_p2p.node.status import (
     HealthWarning,
+    JobStage,
     MemberStatus,
     NewcomerStatus,
     NodeState,
@@ -51,7 +59,7 @@ from greedw_p2p.node.status import (
 )
 
 HEALTHY: Final = "healthy"
-NEEDS_ATTENTION: Final = frozenset({"failed", "paused"})
+NEEDS_ATTENTION: Final = frozenset({JobStage.FAILED, JobStage.PAUSED})
 """Job states that need the user's attention even if the cluster is healthy."""
 
 _TREE_NODES_MAX: Final = 16
@@ -93,32 +101,36 @@ def status(
 ) -> None:
     """Show the state of the cluster as this machine sees it."""
     client = connect(context, state_dir)
-    response = fetch_status(client)
-    if response.get("prepared", True):
-        response["burden"] = client.call("burden")["burden"]
+    node = read_status(client)
+    bottleneck = client.send(FindBottleneck()).bottleneck if node.has_cluster else None
     directory = chosen_state_dir(context, state_dir)
-    health = _print_status(directory, response, as_json=as_json, verbose=verbose)
+    health = _print_status(directory, node, bottleneck, as_json=as_json, verbose=verbose)
     if check and health != HEALTHY:
         raise typer.Exit(Exit.DEGRADED)
 
 
 def _print_status(
-    state_dir: Path, response: dict[str, Any], *, as_json: bool, verbose: bool
+    state_dir: Path,
+    node: NodeDetails,
+    bottleneck: BottleneckStatus | None,
+    *,
+    as_json: bool,
+    verbose: bool,
 ) -> str:
-    if response.get("insecure") and not as_json:
+    if node.insecure and not as_json:
         print_line(labelled("INSECURE", _INSECURE))
-    if response.get("cut_off") and not as_json:
+    if node.is_loopback_only and not as_json:
         print_line(labelled("UNREACHABLE", _CUT_OFF))
-    if not response.get("prepared", True):
+    if not node.has_cluster:
         if as_json:
-            print_json(response)
+            print_json(reply_json(node))
         else:
             print_line(
                 labelled(
                     "unprepared", "the daemon is running, but this node is not in a cluster yet"
                 )
             )
-            warnings = health_warnings_of(response)
+            warnings = node.concerns
             for label, text in _warning_lines(warnings):
                 print_line(labelled(label, text))
             next_steps = [
@@ -127,11 +139,9 @@ def _print_status(
             ]
             print_line(labelled("next", "\n".join(next_steps)))
         return "unprepared"
-    node = convert(response, NodeDetails)
-    bottleneck = msgspec.convert(response["burden"], BottleneckStatus | None)
     health = health_of(node)
     if as_json:
-        print_json(response)
+        print_json(reply_json(node) | reply_json(BottleneckReply(bottleneck)))
     else:
         for label, text in status_lines(
             node, seconds_left(state_dir, newest_job(node)), bottleneck
@@ -151,19 +161,14 @@ def labelled(label: str, text: str) -> str:
     return "\n".join([f"{label:<11} {first}", *(f"{'':<11} {line}" for line in rest)])
 
 
-def health_warnings_of(response: dict[str, Any]) -> tuple[HealthWarning, ...]:
-    """Return the health warnings in a status reply, with or without a cluster."""
-    return msgspec.convert(response.get("concerns", ()), tuple[HealthWarning, ...])
-
-
 def health_of(node: NodeStatus) -> str:
     """Return the one-word summary of the cluster's health."""
     if node.state is not NodeState.MEMBER and node.state is not NodeState.FROZEN:
         return node.state.value
     if node.state is NodeState.FROZEN or not node.hears_quorum:
         return "frozen"
-    state = node.jobs[-1].state if node.jobs else ""
-    if node.pause or state == "waiting":
+    state = node.jobs[-1].state if node.jobs else None
+    if node.pause or state is JobStage.WAITING:
         return "waiting"
     is_checkpoint_failing = node.checkpoint is not None and bool(node.checkpoint.error)
     is_healthy = not (
@@ -203,9 +208,9 @@ def status_lines(
     if job is not None:
         lines.append(("job", _job_text(job)))
         lines += [("warning", "\n".join(_wrapped(text))) for text in warnings_of(job)]
-        if job.state != "preparing" and (devices := device_texts(node.members)):
+        if job.state is not JobStage.PREPARING and (devices := device_texts(node.members)):
             lines.append(("devices", "\n".join(_wrapped("\n".join(devices)))))
-        if job.state == "running":
+        if job.state is JobStage.RUNNING:
             if job.ways is not None:
                 lines.append(("work", work_text(job.ways, node.members)))
             if job.ways is None or not job.ways.alone:
@@ -254,7 +259,7 @@ def _headline(node: NodeDetails, health: str, remaining_s: float | None) -> str:
     if 2 * node.quorum == total:  # exactly half is a quorum only with the tie-breaker
         text += f" including {node.members[0].name}"
     job = newest_job(node)
-    if job is not None and job.state in {"running", "waiting"}:
+    if job is not None and job.state.is_in_progress:
         text += f", round {job.newest_round:,} of {job.rounds:,}"
         has_fixed_length = not terms_of(job.kind).ends_on_convergence
         if has_fixed_length:
@@ -262,11 +267,11 @@ def _headline(node: NodeDetails, health: str, remaining_s: float | None) -> str:
         if (
             has_fixed_length
             and remaining_s is not None
-            and job.state == "running"
+            and job.state is JobStage.RUNNING
             and not job.saving
         ):
             text += f", {formatting.duration(remaining_s)} left"
-    reason = node.pause or (job.reason if job is not None and job.state == "waiting" else "")
+    reason = node.pause or (job.reason if job is not None and job.state is JobStage.WAITING else "")
     return f"{text}\n{reason}" if reason else text
 
 
@@ -440,7 +445,7 @@ def _last_seen_text(member: MemberStatus) -> str:
 
 
 def _queue_lines(jobs: Sequence[JobDetails]) -> list[Line]:
-    queued = [f"{job.position}. {job.id}" for job in jobs if job.state == "queued"]
+    queued = [f"{job.position}. {job.id}" for job in jobs if job.state is JobStage.QUEUED]
     return [("queue", "\n".join(queued))] if queued else []
 
 
@@ -452,7 +457,7 @@ def _job_text(job: JobDetails) -> str:
         text += f", {score_text(job)} (round {job.accuracy_round:,})"
     if metrics := metric_texts(job):
         text += f"\n{', '.join(metrics)}"
-    return f"{text}\n{job.reason}" if job.reason and job.state != "waiting" else text
+    return f"{text}\n{job.reason}" if job.reason and job.state is not JobStage.WAITING else text
 
 
 def _balance_lines(node: NodeDetails, job: JobDetails) -> list[Line]:

@@ -10,7 +10,7 @@ from greedw_cli.status_details import NodeDetails, newest_job, unavailable_membe
 from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.limits import EVICT_AFTER_US
 from greedw_p2p.log.history import RunState
-from greedw_p2p.node.status import HealthWarning, MemberStatus
+from greedw_p2p.node.status import HealthWarning, JobStage, MemberStatus
 
 NAMED_MAX: Final = 8
 """Maximum number of members listed by name. The rest are counted."""
@@ -39,11 +39,11 @@ def _run_advice(run: RunStatus) -> str:
 
 def _job_advice(node: NodeDetails) -> str:
     job = newest_job(node)
-    if job is not None and job.state in {"running", "preparing"}:
+    if job is not None and job.state in {JobStage.RUNNING, JobStage.PREPARING}:
         return f"greedw jobs {job.id} or greedw web shows progress, greedw stop stops the job"
-    if job is not None and job.state == "paused":
+    if job is not None and job.state is JobStage.PAUSED:
         return f"see above for how to resume {job.id}; greedw train starts another job"
-    if job is not None and job.state in {"stopped", "failed", "interrupted"}:
+    if job is not None and job.state in {JobStage.STOPPED, JobStage.FAILED, JobStage.INTERRUPTED}:
         start_new = "greedw train starts a new job"
         # A job that completed no round has nothing to resume from.
         return f"greedw resume {job.id} continues the job, {start_new}" if job.round else start_new

@@ -9,17 +9,18 @@ from rich.table import Table
 
 from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
-from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, connect, convert
+from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, connect, member_status
 from greedw_cli.observation.explanation import print_explanation
 from greedw_cli.observation.plan_text import draw_trees, other_stripes_text
-from greedw_p2p.explain.responses import ExplanationStatus
-from greedw_p2p.node.status import EdgeStatus, JobStatus, NodeStatus, TopologyStatus
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import reply_json
+from greedw_daemon.control.diagnostic_calls import ExplainPlan
+from greedw_p2p.node.status import EdgeStatus, JobStatus, TopologyStatus
 from greedw_p2p.plan.stripe_selection import IDLE_BYTES
 
 PLANNING_TIMEOUT_S: Final = 60.0
 """Timeout for calls in which the daemon computes many plans."""
 
-_ACTIVE_STATES: Final = "running", "waiting"
 """States of an active job, whether it is stalled or not."""
 
 
@@ -47,15 +48,15 @@ def topology(
         raise typer.BadParameter("requires --explain", param_hint="NODE")
     client = connect(context, state_dir, PLANNING_TIMEOUT_S if explain else CALL_TIMEOUT_S)
     if explain:
-        response = client.call("explain", node=node)
+        response = client.send(ExplainPlan(node))
         if as_json:
-            print_json(response)
+            print_json(reply_json(response))
         else:
-            print_explanation(convert(response, ExplanationStatus))
+            print_explanation(response)
     elif as_json:
-        print_json(client.call("topology"))
+        print_json(reply_json(client.send(calls.GetTopology())))
     else:
-        status = convert(client.call("status"), NodeStatus)
+        status = member_status(client)
         _print_topology(mark_unreachable(status.topology), is_idle=is_idle(status.jobs))
 
 
@@ -123,7 +124,7 @@ def _parents(root: str, edges: tuple[EdgeStatus, ...]) -> dict[str, str | None]:
 
 def is_idle(jobs: Iterable[JobStatus]) -> bool:
     """Return whether no job is active, in which case plans assume a default payload size."""
-    return not any(job.state in _ACTIVE_STATES for job in jobs)
+    return not any(job.state.is_in_progress for job in jobs)
 
 
 def prediction_text(tree: TopologyStatus, *, is_idle: bool = False) -> str:

@@ -12,12 +12,12 @@ from pathlib import Path
 from statistics import median
 from typing import Annotated, Any, Final
 
-import msgspec
 import typer
 
 from greedw_cli import formatting
 from greedw_cli.console import print_json, print_line
 from greedw_cli.daemon import AsJson, StateDir, connect
+from greedw_daemon.control.diagnostic_calls import TraceRounds
 from greedw_daemon.events.spans import SpanKind
 from greedw_daemon.network.tracing import ROUNDS_MAX, NodeTrace
 
@@ -66,8 +66,7 @@ def trace(
     state_dir: StateDir = None,
 ) -> None:
     """Record a timeline of all nodes for https://ui.perfetto.dev or chrome://tracing."""
-    response = connect(context, state_dir, _TRACE_TIMEOUT_S).call("trace", rounds=rounds)
-    nodes = msgspec.convert(response["nodes"], tuple[NodeTrace, ...])
+    nodes = connect(context, state_dir, _TRACE_TIMEOUT_S).send(TraceRounds(rounds)).nodes
     output.write_text(json.dumps(chrome_trace(nodes)), encoding="utf-8")
     stats = summary(nodes)
     if as_json:

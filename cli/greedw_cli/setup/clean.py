@@ -14,16 +14,17 @@ from rich.table import Table
 from greedw_cli import formatting
 from greedw_cli.cluster.questions import AssumeYes, can_ask, confirm
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
-from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, convert
+from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.cleaning.inventory import (
     CACHES,
     SHARED,
     StorageInventory,
-    StoredItem,
     refusal_error,
 )
+from greedw_daemon.cleaning.stored_item import StoredItem
 from greedw_daemon.cluster.lock import LOCK, LockHolder
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.store.local import LocalStore
 from greedw_p2p.errors import DaemonError, Exit
@@ -88,9 +89,8 @@ def _remove_and_list(directory: Path, names: Sequence[str]) -> list[StoredItem]:
         ExitStack() as stack,
     ):
         if client.is_running():
-            if client.call("status").get("prepared", True):
-                items = client.call("clean", names=names)["items"]
-                return [convert(item, StoredItem) for item in items]
+            if client.send(calls.GetStatus()).has_cluster:
+                return client.send(calls.Clean(tuple(names))).items
         elif os.path.exists(directory / LOCK):
             # The lock keeps a daemon from starting. Recording its holder would need disk space.
             lock = stack.enter_context((directory / LOCK).open("rb"))

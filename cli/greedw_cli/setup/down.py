@@ -16,6 +16,7 @@ from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, take_down
 from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster import state_dir as node_files
+from greedw_daemon.control import calls
 from greedw_p2p.node.status import NodeState
 
 
@@ -84,11 +85,11 @@ def _warn_of_unread_states(directory: Path) -> None:
 
 def _leave(directory: Path, *, assume_yes: bool) -> None:
     """Leave by consensus. Without a quorum, only ask whether to discard the membership."""
-    status = WaitingClient(directory, CALL_TIMEOUT_S).call("status")
-    if status["state"] != NodeState.MEMBER or not status["hears_quorum"]:
-        _confirm_without_quorum(f'cannot reach a quorum of "{status["cluster"]}"', assume_yes)
+    status = WaitingClient(directory, CALL_TIMEOUT_S).send(calls.GetStatus())
+    if status.state is not NodeState.MEMBER or not status.hears_quorum:
+        _confirm_without_quorum(f'cannot reach a quorum of "{status.cluster}"', assume_yes)
         return
-    if len(status["members"]) == 1 and (jobs := unfinished_jobs(status)):
+    if len(status.members) == 1 and (jobs := unfinished_jobs(status)):
         confirm(
             f"this machine is the last member, so leaving ends the job {', '.join(jobs)}",
             "Leave anyway?",

@@ -16,6 +16,7 @@ from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import START_TIMEOUT_S, WaitingClient
 from greedw_daemon.cluster.state_dir import DAEMON_LOG, StateDir
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, JOIN_VARIABLE, variable_of
+from greedw_daemon.control import calls
 from greedw_daemon.system.proc_files import stderr_of
 from greedw_p2p.errors import DaemonError, Exit, StateDirInUseError
 from greedw_p2p.node.status import NodeStatus
@@ -135,21 +136,21 @@ def found_or_join(
     """
     client = WaitingClient(directory, JOIN_S)
     if token is None:
-        client.call("init", programs=programs, packages=packages)
+        client.send(calls.FoundCluster(programs=programs, packages=packages))
     else:
-        client.call("join", token=token, programs=programs, packages=packages)
+        client.send(calls.JoinCluster(token, programs, packages))
     return wait_admitted(client)
 
 
 def leave_cluster(directory: Path) -> None:
     """Remove the running daemon's node from its cluster; raises DaemonError without a quorum."""
-    WaitingClient(directory, LEAVE_S).call("leave")
+    WaitingClient(directory, LEAVE_S).send(calls.LeaveCluster())
 
 
 def create_token(directory: Path, *, uses: int, ttl_s: int = TOKEN_TTL_S) -> str:
     """Return a new invitation token of the running daemon."""
     client = WaitingClient(directory, CALL_TIMEOUT_S)
-    return str(client.call("invite", ttl_s=ttl_s, uses=uses)["token"])
+    return client.send(calls.CreateInvite(ttl_s, uses)).token
 
 
 def _prepare(directory: Path, options: Mapping[str, str]) -> list[str]:
@@ -191,7 +192,7 @@ def _wait_until_ready(
     while True:
         exit_code = poll()
         try:
-            WaitingClient(directory, CALL_TIMEOUT_S).call("status")
+            WaitingClient(directory, CALL_TIMEOUT_S).send(calls.GetStatus())
         except DaemonError as error:
             if error.exit_code != Exit.NOT_RUNNING or time.monotonic() > deadline_s:
                 raise

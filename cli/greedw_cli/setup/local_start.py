@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from greedw_cli.cluster.questions import confirm
 from greedw_cli.console import print_stderr
@@ -27,14 +27,14 @@ from greedw_daemon.cluster.state_dir import read_cluster
 from greedw_daemon.configuration.last_start import ADDRESS
 from greedw_daemon.configuration.settings import Settings, collect_raw_settings, read_settings
 from greedw_daemon.configuration.sources import DEFAULT
+from greedw_daemon.control import calls
+from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.network.addresses import address_for_peers, missing_address, parse_listen
 from greedw_daemon.system.proc_files import arguments_of, environment_of
 from greedw_daemon.upgrading.installation import installed_build
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import NodeState
-
-_UNFINISHED: Final = frozenset({"queued", "preparing", "running", "waiting", "paused"})
 
 _SIGNAL_EXIT: Final = 128
 """Base of the exit code for a process that a signal ended, as in a shell."""
@@ -76,8 +76,8 @@ def ensure_daemon(
     settings = read_settings(collect_raw_settings({"state-dir": str(directory), **options, **host}))
     must_stop = is_running(directory)
     if must_stop:
-        status = WaitingClient(directory, CALL_TIMEOUT_S).call("status")
-        is_ours = is_detached(directory, status["pid"])
+        status = WaitingClient(directory, CALL_TIMEOUT_S).send(calls.GetStatus())
+        is_ours = is_detached(directory, status.pid)
         # A daemon that the user started in another way keeps the address that it was given.
         changes = _changes(status, settings, [*options, *(host if is_ours else ())])
         if not changes and not foreground:
@@ -114,9 +114,9 @@ def _start(directory: Path, options: Mapping[str, str], *, foreground: bool) -> 
     return RunningDaemon(is_started=True, service=service.unit.name)
 
 
-def _keep(directory: Path, status: Mapping[str, Any]) -> RunningDaemon:
+def _keep(directory: Path, status: DaemonStatus) -> RunningDaemon:
     """Keep the daemon of an earlier ``greedw up``, and make it a service if possible."""
-    service, pid = UserService(directory), status["pid"]
+    service, pid = UserService(directory), status.pid
     try:
         if service.runs(pid):
             service.check()
@@ -125,8 +125,8 @@ def _keep(directory: Path, status: Mapping[str, Any]) -> RunningDaemon:
     except DaemonError as error:
         return RunningDaemon(is_started=False, no_service=error)
     # A restart must neither interrupt a job nor upgrade one member alone.
-    is_busy = unfinished_jobs(status) or status["state"] != NodeState.MEMBER
-    if is_busy or status.get("build") != str(installed_build()):
+    is_busy = unfinished_jobs(status) or status.state is not NodeState.MEMBER
+    if is_busy or status.build != str(installed_build()):
         print_stderr(
             "warning: the daemon becomes a service at the next boot, and a logout may stop it "
             "until then. To avoid that, repeat greedw up when the cluster is idle and upgraded."
@@ -169,9 +169,9 @@ def supervise(daemon: subprocess.Popen[bytes]) -> int:
     return daemon.returncode if daemon.returncode >= 0 else _SIGNAL_EXIT - daemon.returncode
 
 
-def unfinished_jobs(status: Mapping[str, Any]) -> list[str]:
+def unfinished_jobs(status: DaemonStatus) -> list[str]:
     """Return the ids of a status's jobs that have not ended."""
-    return [job["id"] for job in status["jobs"] if job["state"] in _UNFINISHED]
+    return [job.id for job in status.jobs if not job.state.has_ended]
 
 
 def _needs_address(directory: Path) -> bool:
@@ -182,14 +182,14 @@ def _needs_address(directory: Path) -> bool:
     return raw.origin == DEFAULT or (is_previous and read_cluster(directory) is None)
 
 
-def _changes(status: Mapping[str, Any], settings: Settings, names: Sequence[str]) -> list[str]:
+def _changes(status: DaemonStatus, settings: Settings, names: Sequence[str]) -> list[str]:
     """Return the named settings whose values differ from those of the running daemon."""
-    host, port = parse_listen(status["listening"], "the address")
+    host, port = parse_listen(status.listening, "the address")
     is_equal = {
         "listen": settings.listen in {(host, port), (host, 0)},
-        "name": settings.name == status["name"],
+        "name": settings.name == status.name,
         "advertise": settings.advertise is None
-        or str(address_for_peers(Address(host, port), settings.advertise)) == status["address"],
+        or str(address_for_peers(Address(host, port), settings.advertise)) == status.address,
     }
     return [name for name in names if not is_equal[name]]
 

@@ -15,6 +15,7 @@ from greedw_cli.console import print_stderr
 from greedw_cli.setup.remote_hosts import JoinedNode
 from greedw_cli.setup.ssh_connection import check_hosts, host_addresses
 from greedw_cli.waiting import WaitingClient
+from greedw_daemon.control import calls
 from greedw_daemon.network.addresses import parse_listen
 from greedw_daemon.system.battery import has_battery
 from greedw_p2p.errors import DaemonError
@@ -35,10 +36,10 @@ def assign_vote(
     """
     client = WaitingClient(directory, LEAVE_S)  # like a departure, it waits for the current round
     if requested is not None:
-        client.call("tie_breaker", node=member_for(requested, status, hosts))
+        client.send(calls.SetTieBreaker(member_for(requested, status, hosts)))
     elif has_battery() and (holder := default_holder(status, hosts)):
         try:
-            client.call("tie_breaker", node=holder.node)
+            client.send(calls.SetTieBreaker(holder.node))
         except DaemonError as error:
             print_stderr(f"warning: {holder.name} did not get the tie-breaking vote: {error}")
         else:

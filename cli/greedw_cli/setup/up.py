@@ -20,7 +20,13 @@ from greedw_cli.cluster.members import (
 )
 from greedw_cli.cluster.questions import AssumeYes
 from greedw_cli.console import print_json, print_line, print_stderr
-from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, chosen_state_dir, convert
+from greedw_cli.daemon import (
+    CALL_TIMEOUT_S,
+    AsJson,
+    StateDir,
+    chosen_state_dir,
+    member_status,
+)
 from greedw_cli.diagnosis.links import dials_only_line
 from greedw_cli.diagnosis.wsl import wsl_findings
 from greedw_cli.files.token_files import STANDARD_INPUT, read_token
@@ -46,6 +52,8 @@ from greedw_daemon.cluster import join as join_protocol
 from greedw_daemon.cluster.state_dir import read_cluster
 from greedw_daemon.configuration.program_permission import ProgramPolicy
 from greedw_daemon.configuration.sources import JOIN_VARIABLE
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import reply_json
 from greedw_daemon.network.addresses import is_loopback, parse_listen
 from greedw_daemon.system.battery import has_battery
 from greedw_daemon.system.interfaces import vpn_addresses
@@ -150,7 +158,7 @@ def up(
     new_token = (
         _founder_token(directory) if is_inviting and node.state is NodeState.MEMBER else None
     )
-    report = _apply_permissions(directory, programs, packages) | {
+    report = reply_json(_apply_permissions(directory, programs, packages)) | {
         "node": node.node,
         "name": node.name,
         "address": node.address,
@@ -194,7 +202,7 @@ def up(
 
 
 def _status(directory: Path) -> NodeStatus:
-    return convert(WaitingClient(directory, CALL_TIMEOUT_S).call("status"), NodeStatus)
+    return member_status(WaitingClient(directory, CALL_TIMEOUT_S))
 
 
 def _split_targets(targets: Sequence[str]) -> tuple[str | None, Sequence[str]]:
@@ -279,12 +287,12 @@ def _is_in_cluster(directory: Path, token: str | None) -> bool:
 
 def _apply_permissions(
     directory: Path, programs: bool | None, packages: bool | None
-) -> dict[str, Any]:
+) -> calls.Permissions:
     """Store the given permissions, and return the effective ones."""
     client = WaitingClient(directory, CALL_TIMEOUT_S)
-    response = client.call("consent", programs=programs, packages=packages)
+    response = client.send(calls.UpdatePermissions(programs, packages))
     warn_if_overridden(response, programs)
-    if packages is not None and response.get("packages", packages) != packages:
+    if packages is not None and response.packages not in {None, packages}:
         print_stderr(
             "warning: the setting install-packages takes precedence; greedw config show --origin "
             "shows where it is set"

@@ -13,8 +13,7 @@ from greedw_p2p.description.kinds import PROGRAM, is_pagerank
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.explain.responses import BottleneckStatus
 from greedw_p2p.log.history import RunState
-
-ENDED: Final = frozenset({"finished", "stopped", "failed", "paused", "interrupted"})
+from greedw_p2p.node.status import JobStage
 
 _TONES: Final = {
     "healthy": "good", "ready": "good", "finished": "good", "finishing": "good",
@@ -82,9 +81,9 @@ def headline_of(node: NodeDetails) -> Headline:
         ready = f"{members - unavailable} of {machines}" if unavailable else machines
         ready += " is ready" if members == 1 else " are ready"
         return headline("ready" if health == HEALTHY else health, f"{ready}. No job is running.")
-    if job.state in ENDED:
+    if job.state.has_ended:
         return _ended_headline(node, job, health)
-    if job.state in {"preparing", "queued"}:
+    if job.state in {JobStage.PREPARING, JobStage.QUEUED}:
         activity = "the machines are loading data and compiling kernels"
         return headline("preparing", f"{display_name(job)} is starting: {activity}.")
     return headline(health, _running_text(node, job, members - unavailable, machines))
@@ -98,7 +97,7 @@ def _ended_headline(node: NodeDetails, job: JobDetails, health: str) -> Headline
     # The cluster is also healthy after a job was stopped, so prefer the job's state.
     word = job.state if health in {HEALTHY, job.state} else health
     ended = headline(word, _ended_text(job))
-    has_warnings = bool(job.lesson or job.skips)
+    has_warnings = bool(job.learning_warning or job.skips)
     return ended._replace(tone="warn") if has_warnings and ended.tone == "good" else ended
 
 
@@ -138,7 +137,7 @@ def _split_reason(job: JobDetails) -> tuple[str, NextStep]:
     """
     before, found, after = job.reason.rpartition("greedw resume ")
     # A failed job's reason may be a program's error text, so never suggest a command from it.
-    if not found or job.state == "failed":
+    if not found or job.state is JobStage.FAILED:
         return job.reason, NextStep("Resume from the latest checkpoint", f"greedw resume {job.id}")
     clauses = _LAST_CLAUSE.fullmatch(before.rstrip(": "))
     assert clauses is not None, "the pattern matches any text"
@@ -147,12 +146,12 @@ def _split_reason(job: JobDetails) -> tuple[str, NextStep]:
 
 
 def _ended_text(job: JobDetails) -> str:
-    if job.state == "finished":
+    if job.state is JobStage.FINISHED:
         score = loss_text(job) if job.accuracy is None else scores_text(job)
-        caveat = ", but the model did not learn" if job.lesson else ""
+        caveat = ", but the model did not learn" if job.learning_warning else ""
         return f"{display_name(job)} finished{caveat}: {score}."
-    outcome = f"{display_name(job)} {'is' if job.state == 'paused' else 'was'} {job.state}"
-    outcome = f"{display_name(job)} failed" if job.state == "failed" else outcome
+    outcome = f"{display_name(job)} {'is' if job.state is JobStage.PAUSED else 'was'} {job.state}"
+    outcome = f"{display_name(job)} failed" if job.state is JobStage.FAILED else outcome
     reason, _ = _split_reason(job)
     reason = f": {reason}" if reason and not _is_multiline(reason) else "."
     return f"{outcome} after round {job.round:,}{reason}"
@@ -169,13 +168,13 @@ def problems_of(node: NodeDetails, bottleneck: BottleneckStatus | None) -> list[
     lines = status_lines(node, None, bottleneck)
     problems = [(word, text) for word, text in lines[1:] if word not in _ROUTINE_LABELS]
     job = newest_job(node)
-    if job is not None and job.state in ENDED:
+    if job is not None and job.state.has_ended:
         reason, _ = _split_reason(job)
         problems += [("reason", reason)] if _is_multiline(reason) else []
-        problems += [("result", job.lesson)] if job.lesson else []
+        problems += [("result", job.learning_warning)] if job.learning_warning else []
     if job is not None:
         # The dashboard shows a job's reason only after the job has ended.
-        shown = job.reason if job.state in ENDED else ""
+        shown = job.reason if job.state.has_ended else ""
         causes = [skip.text for skip in job.skips if skip.cause not in shown]
         problems += [("warning", text) for text in (*causes, skipped_text(job)) if text]
     if node.checkpoint is not None and node.checkpoint.error:
@@ -200,26 +199,28 @@ def next_steps(node: NodeDetails, *, has_checkpoint: bool = True) -> list[NextSt
             NextStep("Invite a machine", "greedw invite"),
             NextStep("Then, on that machine", "greedw join TOKEN"),
         ]
-    if (run := run_of_newest_job(node)) is not None and job.state in ENDED:
+    if (run := run_of_newest_job(node)) is not None and job.state.has_ended:
         return _run_steps(run)
-    if job.state not in ENDED:
+    if not job.state.has_ended:
         return []
     is_ranking = is_pagerank(job.kind)
     file = "ranks.tsv" if is_ranking else "model.safetensors"
     what = "Save the ranks" if is_ranking else "Save the model"
     save = NextStep(what, f"greedw export {job.id} -o {file}")
-    if job.state == "finished":
+    if job.state is JobStage.FINISHED:
         predict = "greedw predict" if job.kind == PROGRAM else "greedw predict FILE"
         return [save] if is_ranking else [save, NextStep("Predict on new samples", predict)]
-    steps = [NextStep("Read this machine's log", "greedw logs")] if job.state == "failed" else []
-    if not has_checkpoint or (job.state == "failed" and job.kind == PROGRAM):
+    steps = (
+        [NextStep("Read this machine's log", "greedw logs")] if job.state is JobStage.FAILED else []
+    )
+    if not has_checkpoint or (job.state is JobStage.FAILED and job.kind == PROGRAM):
         # A resumed job runs its original program, so a fix needs a new job.
         what = "Fix the program and train again" if job.kind == PROGRAM else "Start the job again"
         command = "greedw pagerank FILE" if is_ranking else f"greedw train {job.kind}"
         steps.append(NextStep(what, "greedw train FILE" if job.kind == PROGRAM else command))
     if has_checkpoint:
         _, resume = _split_reason(job)
-        steps += [resume] if job.state == "failed" else [resume, save]
+        steps += [resume] if job.state is JobStage.FAILED else [resume, save]
     return steps
 
 

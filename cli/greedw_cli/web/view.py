@@ -3,16 +3,14 @@
 import contextlib
 import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from textwrap import shorten
 from typing import Any, Final
 
-import msgspec
-
 from greedw_cli import formatting
-from greedw_cli.daemon import convert, fetch_status
+from greedw_cli.daemon import read_status
 from greedw_cli.jobs.job_history import CurveHistory, seconds_left
 from greedw_cli.jobs.job_text import terms_of
 from greedw_cli.jobs.run_text import notable_runs, run_note
@@ -23,11 +21,14 @@ from greedw_cli.web import charts, network, status_text
 from greedw_cli.web.axis import Axis, TimelineEvent
 from greedw_cli.web.status_text import NextStep, headline
 from greedw_daemon.checkpoints.store import DIRECTORY
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.diagnostic_calls import AuditJob, ExplainPlan, FindBottleneck
 from greedw_daemon.history.curves import JobCurves
 from greedw_p2p.errors import DaemonError, Exit, GreedwError
 from greedw_p2p.explain.responses import BottleneckStatus, ExplanationStatus
 from greedw_p2p.log.audit_report import AuditReport
+from greedw_p2p.node.status import JobStage, ReportedEvent
 
 _DISRUPTION_EVENTS: Final = frozenset(
     {"frozen", "job waits", "member removed", "peer left", "peer lost"}
@@ -51,8 +52,6 @@ EXPENSIVE_REFRESH_S: Final = 30.0
 SLOW_ROUND_S: Final = 20.0
 """Round times above this are displayed, because the page would otherwise look stalled."""
 
-Call = Callable[..., dict[str, Any]]
-
 
 class DashboardView:
     """Queries the daemon for the dashboard, and caches events and expensive results."""
@@ -61,8 +60,8 @@ class DashboardView:
         """Start with empty caches, without contacting the daemon."""
         self._state_dir, self._client = state_dir, client
         self._history = CurveHistory(state_dir, "")
-        self._events: list[event_text.Event] = []
-        self._feed: dict[str, Any] = {"last": EVENTS_KEPT}
+        self._events: list[ReportedEvent] = []
+        self._events_call = calls.GetEvents(last=EVENTS_KEPT)
         self._plan: ExplanationStatus | None = None
         self._audit: AuditReport | None = None
         self._bottleneck: BottleneckStatus | None = None
@@ -100,15 +99,14 @@ class DashboardView:
         )
 
     def _build_context(self) -> dict[str, Any]:
-        response = fetch_status(self._client)
-        if not response.get("prepared", True):
+        node = read_status(self._client)
+        if not node.has_cluster:
             steps = [
                 NextStep("Create a cluster", "greedw init"),
                 NextStep("Or join one, with a token from greedw invite", "greedw join TOKEN"),
             ]
             no_cluster = headline("new", "This node is not in a cluster yet.")
-            return {"headline": no_cluster, "steps": steps, "version": response["version"]}
-        node = convert(response, NodeDetails)
+            return {"headline": no_cluster, "steps": steps, "version": node.version}
         job = newest_job(node)
         self._read_events()
         if time.monotonic() - self._refreshed_at_s >= EXPENSIVE_REFRESH_S:
@@ -124,7 +122,7 @@ class DashboardView:
             "members": self._members(node, job),
             "network": self._network(node, job),
             "events": [_event_row(event, node.name) for event in shown[: -EVENTS_SHOWN - 1 : -1]],
-            "version": response["version"],
+            "version": node.version,
         } | ({} if job is None else self._progress(node, job))
 
     def _has_checkpoint(self, job: JobDetails | None) -> bool:
@@ -145,7 +143,7 @@ class DashboardView:
         }
         if not jobs:
             return context
-        is_stalled = job.state == "waiting" or not node.hears_quorum
+        is_stalled = job.state is JobStage.WAITING or not node.hears_quorum
         pieces = [(each.rounds.points[0].begin_s, each.end_s) for each in jobs]
         last_s = pieces[-1][1]
         if is_stalled:
@@ -214,14 +212,13 @@ class DashboardView:
 
     def _refresh_expensive(self, job: JobDetails | None) -> None:
         self._refreshed_at_s = time.monotonic()
-        bottleneck = self._client.call("burden")["burden"]
-        self._bottleneck = msgspec.convert(bottleneck, BottleneckStatus | None)
+        self._bottleneck = self._client.send(FindBottleneck()).bottleneck
         self._plan = self._audit = None
         with contextlib.suppress(DaemonError):  # a node that is not a member has no plan
-            self._plan = convert(self._client.call("explain"), ExplanationStatus)
-        if job is not None and job.state != "preparing":
+            self._plan = self._client.send(ExplainPlan())
+        if job is not None and job.state is not JobStage.PREPARING:
             with contextlib.suppress(DaemonError):
-                self._audit = convert(self._client.call("audit", job=job.id)["audit"], AuditReport)
+                self._audit = self._client.send(AuditJob(job.id)).audit
 
     def _read_events(self) -> None:
         """Fetch new events, starting over if the daemon has restarted.
@@ -229,21 +226,21 @@ class DashboardView:
         Events from just before a restart are missed unless the dashboard was open at the time.
         """
         while True:
-            page = self._client.call("events", **self._feed)
-            if page["restarted"]:
-                self._events, self._feed = [], {"last": EVENTS_KEPT}
+            page = self._client.send(self._events_call)
+            if page.restarted:
+                self._events, self._events_call = [], calls.GetEvents(last=EVENTS_KEPT)
                 continue
-            new = msgspec.convert(page["events"], list[event_text.Event])
+            new = page.events
             self._events = [*self._events, *new][-EVENTS_KEPT:]
-            since = new[-1].sequence if new else page["newest"]
-            self._feed = {"feed": page["feed"], "since": since}
-            if since >= page["newest"]:
+            since = new[-1].sequence if new else page.newest
+            self._events_call = calls.GetEvents(page.feed, since)
+            if since >= page.newest:
                 return
 
 
 def _shares(node: NodeDetails, job: JobDetails | None) -> Mapping[str, float]:
     """Return each member's current share of a round, from 0 to 1; all 0 without a job."""
-    if job is None or job.state in status_text.ENDED:
+    if job is None or job.state.has_ended:
         return {member.name: 0.0 for member in node.members}
     if job.ways is not None and job.ways.alone:
         return {member.name: float(member.name == job.ways.alone) for member in node.members}
@@ -302,15 +299,15 @@ def _slow_round_s(curves: JobCurves) -> float | None:
     return took_s / rounds if rounds and took_s / rounds > SLOW_ROUND_S else None
 
 
-def _event_row(event: event_text.Event, machine: str) -> tuple[float, str, str]:
+def _event_row(event: ReportedEvent, machine: str) -> tuple[float, str, str]:
     return _time_of(event), event.severity, _event_text(event, machine)
 
 
-def _time_of(event: event_text.Event) -> float:
+def _time_of(event: ReportedEvent) -> float:
     return datetime.fromisoformat(event.time).timestamp()
 
 
-def _event_text(event: event_text.Event, machine: str) -> str:
+def _event_text(event: ReportedEvent, machine: str) -> str:
     """Return an event's text with "this machine" replaced by its name, for remote viewers."""
     text = event_text.brief_text(event.event, event.fields)
     # Field values stay unchanged: in a reason from a peer, "this machine" means that peer.

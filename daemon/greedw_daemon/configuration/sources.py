@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import platformdirs
 
@@ -62,14 +62,6 @@ def describe_settings(
         else {"value": raw.text, "origin": raw.origin}
         for name, raw in raw_settings.items()
     }
-
-
-async def handle_settings(
-    raw_settings: Mapping[str, RawSetting | None], arguments: dict[str, Any]
-) -> dict[str, Any]:
-    """Handle the ``settings`` call: return the daemon's raw settings and their origins."""
-    del arguments
-    return {"settings": describe_settings(raw_settings)}
 
 
 def user_directory(find: Callable[..., str]) -> Path:

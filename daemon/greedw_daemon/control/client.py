@@ -1,6 +1,5 @@
-"""Control socket client for commands, and the operations that work without a daemon."""
+"""The control socket client of commands and scripts."""
 
-import asyncio
 import contextlib
 import json
 import os
@@ -11,36 +10,23 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any, Final, cast
 
-from greedw_daemon.cluster.join import UNKNOWN_ADDRESS
+import msgspec
+
 from greedw_daemon.cluster.lock import remote_holder_error
-from greedw_daemon.cluster.setup import found_cluster, join_cluster
-from greedw_daemon.cluster.state_dir import CONTROL_SOCKET, StateDir
-from greedw_daemon.configuration.program_permission import write_program_permission
+from greedw_daemon.cluster.state_dir import CONTROL_SOCKET
 from greedw_daemon.configuration.settings import (
-    collect_raw_settings,
     default_state_dir,
-    host_to_advertise,
-    read_settings,
 )
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import Call, ReplyT
 from greedw_daemon.control.server import BODY_PREFIX
 from greedw_daemon.control.starting import is_starting
-from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_daemon.system.proc_files import descriptor_path
-from greedw_p2p.errors import ConfigError, DaemonError, Exit, StateDirError, StateDirInUseError
+from greedw_p2p.errors import ConfigError, DaemonError, Exit
 
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 STARTING_S: Final = 20.0
 """Maximum wait for a daemon that has been started but is not listening yet."""
-
-DELEGATE_TIMEOUT_S: Final = 60.0
-"""Response timeout of a call that is forwarded to a daemon that took the directory's lock first."""
-
-_SUBMISSION_CALLS: Final = frozenset({"train", "pagerank", "resume", "allreduce"})
-"""Calls that submit a job. Each returns once its job is in the replicated log; until then, only the
-local daemon knows the job."""
-
-STARTING: Final = "starting"
-"""The call that reports startup progress; it is served before the daemon is ready."""
 
 _PROGRESS_TIMEOUT_S: Final = 1.0
 _POLL_S: Final = 0.05
@@ -68,33 +54,42 @@ class ControlClient:
             raise
 
     def call(self, name: str, /, **arguments: object) -> dict[str, Any]:
-        """Make a call and return its result. The argument ``body`` holds binary data, if any.
+        """Make a call by name. New code uses ``send``."""
+        kind = msgspec.defstruct(name, (), bases=(Call,), namespace={"NAME": name})
+        return self._exchange(cast("type[Call[Any]]", kind), arguments)
+
+    def send(self, call: Call[ReplyT]) -> ReplyT:
+        """Make a call and return its reply.
 
         Raises:
             DaemonError: the daemon is not running, does not respond in time, or reports an error.
         """
+        return call.parse_reply(self.send_unchecked(call))
+
+    def send_unchecked(self, call: Call[Any]) -> dict[str, Any]:
+        """Like ``send``, but return the reply's JSON, even if this version cannot interpret it."""
+        return self._exchange(type(call), call.arguments())
+
+    def _exchange(self, call: type[Call[Any]], arguments: dict[str, Any]) -> dict[str, Any]:
         body = cast("bytes", arguments.pop("body", b""))
-        request = json.dumps({"call": name, "args": arguments}).encode() + b"\n"
+        request = json.dumps({"call": call.NAME, "args": arguments}).encode() + b"\n"
         if body:
             request = b"%b%d\n%b%b" % (BODY_PREFIX, len(body), request, body)
         with self._connect() as connection:
             try:
                 connection.sendall(request)
-                response = _read_line(connection, name, self._keeps_waiting)
+                response = _read_line(connection, call, self._keeps_waiting)
             except TimeoutError:
-                raise self._timeout_error(name) from None
+                raise self._timeout_error(call.NAME) from None
             except OSError as error:
-                raise _disconnect_error(name) from error
+                raise _disconnect_error(call) from error
         return _result_of(response)
 
     def startup_progress(self) -> str:
         """Return the daemon's startup progress; empty if it is ready or does not respond."""
         try:
-            return str(
-                ControlClient(self._state_dir, _PROGRESS_TIMEOUT_S, starting_s=0).call(STARTING)[
-                    "text"
-                ]
-            )
+            client = ControlClient(self._state_dir, _PROGRESS_TIMEOUT_S, starting_s=0)
+            return client.send(calls.GetStartupProgress()).text
         except DaemonError:
             return ""
 
@@ -103,7 +98,7 @@ class ControlClient:
         return False
 
     def _timeout_error(self, name: str) -> DaemonError:
-        progress = "" if name == STARTING else self.startup_progress()
+        progress = "" if name == calls.GetStartupProgress.NAME else self.startup_progress()
         text = f"the daemon did not answer {name!r} within {self._timeout_s:g} s"
         if progress:
             return DaemonError(
@@ -186,99 +181,9 @@ def start_hint(state_dir: Path) -> str:
     return f"start it: greedw up{option}; or in the foreground: greedwd{option}"
 
 
-def prepare_init(
-    state_dir: Path, cluster_name: str, *, name: str | None = None, programs: bool | None = None
-) -> dict[str, Any]:
-    """Found a cluster without a daemon, or delegate to a daemon that has just started.
-
-    ``programs`` sets whether other members' programs may run here; None leaves it unchanged.
-
-    Raises:
-        DaemonError: the directory is unusable or already belongs to a cluster.
-    """
-    try:
-        with _open_state_dir(state_dir, name) as directory:
-            response = found_cluster(directory, cluster_name)
-            _store_program_permission(directory, programs)
-            return response
-    except StateDirInUseError as error:
-        return _delegate_to_daemon(state_dir, error, "init", name=cluster_name, programs=programs)
-
-
-def prepare_join(
-    state_dir: Path, token: str, *, name: str | None = None, programs: bool | None = None
-) -> dict[str, Any]:
-    """Join a cluster without a daemon, or delegate to a daemon that has just started.
-
-    ``programs`` sets whether other members' programs may run here; None leaves it unchanged.
-
-    Raises:
-        DaemonError: the directory is unusable or already belongs to a cluster; the invitation is
-            mistyped, refused or cannot be redeemed; or peers could not connect to a daemon with
-            these settings.
-    """
-    try:
-        with _open_state_dir(state_dir, name) as directory:
-            settings = read_settings(collect_raw_settings({"state-dir": str(state_dir)}))
-            # Use the same transport security as the daemon would.
-            authenticator = TlsAuthenticator(insecure=settings.insecure)
-            host = host_to_advertise(settings)
-            joining = join_cluster(
-                directory, token, UNKNOWN_ADDRESS, authenticator, planned_host=host
-            )
-            response = asyncio.run(joining)
-            _store_program_permission(directory, programs)
-            return response
-    except StateDirInUseError as error:
-        return _delegate_to_daemon(state_dir, error, "join", token=token, programs=programs)
-
-
-def prepare_program_permission(state_dir: Path, *, programs: bool) -> dict[str, Any]:
-    """Store the permission for other members' programs while no daemon is running.
-
-    Raises:
-        DaemonError: the directory is unusable.
-    """
-    try:
-        with _open_state_dir(state_dir, None) as directory:
-            _store_program_permission(directory, programs)
-        return {
-            "programs": read_settings(collect_raw_settings({"state-dir": str(state_dir)})).programs
-        }
-    except StateDirInUseError as error:
-        return _delegate_to_daemon(state_dir, error, "consent", programs=programs)
-
-
-def _store_program_permission(directory: StateDir, programs: bool | None) -> None:  # noqa: FBT001 - an option
-    if programs is not None:
-        write_program_permission(directory.path, allowed=programs)
-
-
-def _delegate_to_daemon(
-    state_dir: Path, error: StateDirInUseError, call: str, /, **arguments: object
-) -> dict[str, Any]:
-    """Forward the call to the daemon that holds the lock; fail if another process holds it."""
-    try:
-        client = ControlClient(state_dir, DELEGATE_TIMEOUT_S, starting_s=STARTING_S)
-        return client.call(call, **arguments)
-    except DaemonError as failure:
-        if failure.exit_code != Exit.NOT_RUNNING:
-            raise
-        raise DaemonError(str(error), hint=error.hint) from error
-
-
-@contextlib.contextmanager
-def _open_state_dir(state_dir: Path, name: str | None) -> Generator[StateDir]:
-    try:
-        with StateDir.open(state_dir, name=name) as directory:
-            yield directory
-    except StateDirInUseError:
-        raise
-    except StateDirError as error:
-        raise DaemonError(str(error), hint=error.hint) from error
-
-
-def _read_line(connection: socket.socket, call: str, keeps_waiting: Callable[[], bool]) -> bytes:
+def _read_line(
+    connection: socket.socket, call: type[Call[Any]], keeps_waiting: Callable[[], bool]
+) -> bytes:
     data = bytearray()
     while not data.endswith(b"\n"):
         try:
@@ -297,13 +202,13 @@ def _read_line(connection: socket.socket, call: str, keeps_waiting: Callable[[],
 
 def _timeout_hint(call: str) -> str:
     """Return the hint for a timed-out call, without suggesting the command that just failed."""
-    if call in {"status", "topology", "events"}:
+    if call in {calls.GetStatus.NAME, calls.GetTopology.NAME, calls.GetEvents.NAME}:
         return "the daemon or this machine is overloaded or stopped: check the log (greedw logs)"
     return "check the daemon's log; greedw status shows what it is waiting for"
 
 
-def _disconnect_error(call: str) -> DaemonError:
-    if call in _SUBMISSION_CALLS:
+def _disconnect_error(call: type[Call[Any]]) -> DaemonError:
+    if call.SUBMITS_JOB:
         return DaemonError(
             "the local daemon exited before it could confirm that the job had started",
             hint=(

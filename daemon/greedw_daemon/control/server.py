@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from greedw_daemon.cluster.state_dir import CONTROL_SOCKET
+from greedw_daemon.control.call import Call
 from greedw_daemon.system import proc_files
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.system_calls import peer_uid
@@ -39,11 +40,6 @@ Until the response is ready, the server sends a space character at this interval
 timeout must be longer.
 """
 
-_TRANSFER_CALLS: Final = frozenset({"stop", "leave", "evict", "audit"})
-"""Calls that get keepalives although a disconnect does not cancel them. They may wait for a state
-transfer, and the daemon derives their timeout from the state's size."""
-
-
 Handler = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
 log = get_logger()
@@ -53,15 +49,16 @@ class ControlServer:
     """Serves the control socket in a state directory."""
 
     def __init__(
-        self, directory: Path, handler: Handler, *, cancel_on_disconnect: Collection[str] = ()
+        self, directory: Path, handler: Handler, calls: Collection[type[Call[Any]]] = ()
     ) -> None:
         """Dispatch calls to ``handler``.
 
-        Calls named in ``cancel_on_disconnect`` are canceled when their client disconnects.
+        The declarations in ``calls`` determine the keepalives, and the effect of a disconnect.
         """
         self._path = directory / CONTROL_SOCKET
         self._handler = handler
-        self._cancel_on_disconnect = cancel_on_disconnect
+        self._cancel_on_disconnect = {call.NAME for call in calls if call.CANCELS_ON_DISCONNECT}
+        self._with_keepalives = {call.NAME for call in calls if call.SENDS_KEEPALIVES}
         self._server: asyncio.Server | None = None
         self._tasks = TaskSet()
         self._file: tuple[int, int] | None = None
@@ -159,7 +156,7 @@ class ControlServer:
         next_line: "asyncio.Future[bytes]",
         writer: asyncio.StreamWriter,
     ) -> dict[str, Any]:
-        """Run the call, canceling it on disconnection if it is in ``cancel_on_disconnect``."""
+        """Run the call, canceling it on disconnection if its declaration says so."""
         call = asyncio.ensure_future(self._handler(name, arguments))
         try:
             if name in self._cancel_on_disconnect:
@@ -169,7 +166,7 @@ class ControlServer:
                 if not call.done() and _is_closed(next_line):
                     log.info("call abandoned", call=name)
                     raise ConnectionAbortedError
-            elif name in _TRANSFER_CALLS:
+            elif name in self._with_keepalives:
                 while not (await asyncio.wait((call,), timeout=KEEPALIVE_S))[0]:
                     if not writer.is_closing():
                         writer.write(b" ")

@@ -5,6 +5,7 @@ import msgspec
 from greedw_daemon.history.totals import RoundTotals
 from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.node.status import NodeStatus
+from greedw_p2p.plan.costs.snapshots import transfer_allowance_us
 
 
 class DaemonStatus(NodeStatus, frozen=True, kw_only=True):
@@ -30,3 +31,8 @@ class DaemonStatus(NodeStatus, frozen=True, kw_only=True):
     """Whether this node advertises a loopback address to members on other machines."""
 
     has_cluster: bool = msgspec.field(default=True, name="prepared")
+
+    @property
+    def transfer_allowance_s(self) -> float:
+        """The time to add to a timeout for the state of the newest job."""
+        return transfer_allowance_us(self.state_bytes) / 1e6

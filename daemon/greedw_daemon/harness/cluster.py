@@ -18,6 +18,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import Call, ReplyT
+from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.harness.network import DaemonNetwork
 from greedw_daemon.harness.process import (
     CALL_TIMEOUT_S,
@@ -141,12 +144,12 @@ class LocalCluster:
                 log_source=daemon,
             )
             if self._network is not None:
-                self._network.after_start(daemon.name, _address(status["listening"]))
+                self._network.after_start(daemon.name, _address(status.listening))
 
     def form(self, cluster: str = "local", names: Iterable[str] = ()) -> None:
         """Create a cluster on the first named daemon (default: all) and join the others to it."""
         founder, *others = [self.daemons[name] for name in names or self.daemons]
-        self.call(founder, "init", f"{founder.name} to create the cluster", name=cluster)
+        self.send(founder, calls.FoundCluster(cluster), f"{founder.name} to create the cluster")
         for daemon in others:
             self.join(daemon.name, by=founder.name)
         self.wait_for_members([daemon.name for daemon in (founder, *others)])
@@ -154,8 +157,8 @@ class LocalCluster:
     def join(self, name: str, *, by: str) -> None:
         """Join a daemon to the cluster with an invitation from ``by``, as a user would."""
         description = f"{name} to join"
-        token = self.call(self.daemons[by], "invite", description, ttl_s=600, uses=1)["token"]
-        self.call(self.daemons[name], "join", description, timeout_s=MEMBERS_TIMEOUT_S, token=token)
+        token = self.send(self.daemons[by], calls.CreateInvite(ttl_s=600), description).token
+        self.send(self.daemons[name], calls.JoinCluster(token), description, MEMBERS_TIMEOUT_S)
 
     def wait_for_members(self, names: Iterable[str], timeout_s: float = MEMBERS_TIMEOUT_S) -> None:
         """Wait until each named daemon reports exactly the named daemons as alive."""
@@ -169,6 +172,21 @@ class LocalCluster:
                 log_source=daemon,
             )
 
+    def send(
+        self,
+        daemon: DaemonProcess,
+        call: Call[ReplyT],
+        description: str,
+        timeout_s: float = CALL_TIMEOUT_S,
+    ) -> ReplyT:
+        """Make a possibly slow control call while watching all daemons for unexpected exits.
+
+        Raises:
+            DaemonError: the call failed or a daemon exited. ``description`` names the awaited
+                event.
+        """
+        return self._watch(daemon, partial(daemon.send, call, timeout_s), description, timeout_s)
+
     def call(
         self,
         daemon: DaemonProcess,
@@ -179,22 +197,27 @@ class LocalCluster:
         timeout_s: float = CALL_TIMEOUT_S,
         **arguments: object,
     ) -> dict[str, Any]:
-        """Make a possibly slow control call while watching all daemons for unexpected exits.
+        """Like ``send``, but through a ``RawClient``."""
+        request = partial(daemon.call, name, timeout_s=timeout_s, **arguments)
+        return self._watch(daemon, request, description, timeout_s)
 
-        Raises:
-            DaemonError: the call failed or a daemon exited. ``description`` names the awaited
-                event.
-        """
-        response: Future[dict[str, Any]] = Future()
+    def _watch(
+        self,
+        daemon: DaemonProcess,
+        request: Callable[[], ResultT],
+        description: str,
+        timeout_s: float,
+    ) -> ResultT:
+        response: Future[ResultT] = Future()
 
         def make_call() -> None:
             try:
-                response.set_result(daemon.call(name, timeout_s=timeout_s, **arguments))
+                response.set_result(request())
             except DaemonError as error:
                 response.set_exception(error)
 
         # With daemon=True, the thread does not delay the exit if a signal interrupts the wait.
-        threading.Thread(target=make_call, name=f"call {name}", daemon=True).start()
+        threading.Thread(target=make_call, name="control call", daemon=True).start()
         return self.wait_for(
             lambda: response.result() if response.done() else None,
             timeout_s + EXIT_TIMEOUT_S,
@@ -322,9 +345,9 @@ def _address(text: str) -> Address:
     return Address(host.strip("[]"), int(port))
 
 
-def _try_status(daemon: DaemonProcess) -> dict[str, Any] | None:
+def _try_status(daemon: DaemonProcess) -> DaemonStatus | None:
     try:
-        return daemon.status()
+        return daemon.send(calls.GetStatus())
     except DaemonError:
         # Not listening yet. The caller detects a process that has exited.
         return None

@@ -7,11 +7,16 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from signal import Signals
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
+
+import msgspec
 
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, variable_of
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import Call, ReplyT
 from greedw_daemon.control.client import STARTING_S, ControlClient
 from greedw_daemon.system import proc_files
 from greedw_p2p.errors import DaemonError, Exit
@@ -40,6 +45,18 @@ Popen = Callable[..., subprocess.Popen[bytes]]
 _WORKER_MODULE: Final = "greedw_daemon.worker.main"
 
 _NOT_INHERITED: Final = frozenset({"NOTIFY_SOCKET", "WATCHDOG_USEC", "GREEDW_STATE_DIR"})
+
+
+_ResultT = TypeVar("_ResultT")
+
+
+class RawClient(ControlClient):
+    """A client for tests, which spell out names and JSON keys and thereby pin the wire format."""
+
+    def call(self, name: str, /, **arguments: object) -> dict[str, Any]:
+        """Make a call by name, and return its reply as JSON values; raises DaemonError."""
+        kind = msgspec.defstruct(name, (), bases=(Call,), namespace={"NAME": name})
+        return self._exchange(cast("type[Call[Any]]", kind), arguments)
 
 
 class DaemonExitedError(DaemonError):
@@ -157,15 +174,23 @@ class DaemonProcess:
         """Kill the workers with SIGKILL and leave the daemon running."""
         self._signal_processes(signal.SIGKILL, daemon=False, worker=True)
 
+    def send(self, call: Call[ReplyT], timeout_s: float = CALL_TIMEOUT_S) -> ReplyT:
+        """Make a control call, retrying while a started process is not yet listening."""
+        client = ControlClient(self.state_dir, timeout_s, starting_s=0)
+        return self._once_listening(partial(client.send, call))
+
     def call(
         self, name: str, /, *, timeout_s: float = CALL_TIMEOUT_S, **arguments: object
     ) -> dict[str, Any]:
-        """Make a control-socket call, retrying while a started process is not yet listening."""
-        client = ControlClient(self.state_dir, timeout_s, starting_s=0)
+        """Like ``send``, but through a ``RawClient``."""
+        client = RawClient(self.state_dir, timeout_s, starting_s=0)
+        return self._once_listening(partial(client.call, name, **arguments))
+
+    def _once_listening(self, request: Callable[[], _ResultT]) -> _ResultT:
         deadline_s = time.monotonic() + STARTING_S
         while True:
             try:
-                return client.call(name, **arguments)
+                return request()
             except DaemonError as error:
                 may_be_starting = self.is_running() and time.monotonic() < deadline_s
                 if error.exit_code != Exit.NOT_RUNNING or not may_be_starting:
@@ -173,12 +198,12 @@ class DaemonProcess:
             time.sleep(_POLL_S)
 
     def status(self) -> dict[str, Any]:
-        """Return the status that the daemon reports."""
-        return self.call("status")
+        """Return the daemon's status as JSON values."""
+        return self.call(calls.GetStatus.NAME)
 
     def newest_job(self) -> dict[str, Any] | None:
         """Return the daemon's status of the most recently started job, or None."""
-        jobs: list[dict[str, Any]] = self.call("jobs")["jobs"]
+        jobs: list[dict[str, Any]] = self.call(calls.GetJobs.NAME)["jobs"]
         return jobs[-1] if jobs else None
 
     def children(self) -> list[int]:

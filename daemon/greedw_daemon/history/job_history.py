@@ -20,7 +20,6 @@ from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, StateDirError
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.jobs.goodput import ASSUMED_NOISE_BATCHES
 from greedw_p2p.log.audit_report import AuditReport, audit
 from greedw_p2p.log.history import (
     JOB_HISTORY_MAX,
@@ -32,6 +31,7 @@ from greedw_p2p.log.history import (
 )
 from greedw_p2p.node.reporting.report import job_status
 from greedw_p2p.node.status import JobStage, JobStatus
+from greedw_p2p.plan.goodput import ASSUMED_NOISE_BATCHES
 from greedw_p2p.wire.messages import GetHistory, HistoryUpdate
 
 _LENGTH_RATIO_MAX: Final = 2

@@ -17,7 +17,10 @@ from msgspec.structs import replace
 
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.configuration.settings import Settings
-from greedw_daemon.configuration.sources import RawSetting, handle_settings
+from greedw_daemon.configuration.sources import RawSetting, describe_settings
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import EmptyReply, reply_json
+from greedw_daemon.control.diagnostic_calls import BottleneckReply, FindBottleneck
 from greedw_daemon.control.server import ControlServer
 from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.history.job_history import JobHistoryStore
@@ -36,7 +39,6 @@ from greedw_p2p.node.status import HealthWarning, NodeState, NodeStatus
 
 POLL_INTERVAL_S: Final = 0.5
 _REPLY_DELAY_S: Final = 0.1
-_SCHEMA: Final = 1
 
 
 log = get_logger()
@@ -142,20 +144,21 @@ class AddressWaiter:
         name = self._directory.identity.name
         self.settings = reload(self.settings, self._read_settings, name)
 
-    async def _call(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    async def _call(self, name: str, _arguments: dict[str, Any]) -> dict[str, Any]:
+        reply: msgspec.Struct
         match name:
-            case "status":
-                answer: dict[str, Any] = msgspec.to_builtins(self._status())
-            case "jobs":
-                answer = {"jobs": msgspec.to_builtins(self._status().jobs)}
-            case "burden":
-                answer = {"burden": None}
-            case "settings":
-                answer = await handle_settings(self._origins, arguments)
-            case "shutdown":
+            case calls.GetStatus.NAME:
+                reply = self._status()
+            case calls.GetJobs.NAME:
+                reply = calls.JobsReply(self._status().jobs)
+            case FindBottleneck.NAME:
+                reply = BottleneckReply(None)
+            case calls.GetSettings.NAME:
+                reply = calls.SettingsReply(describe_settings(self._origins))
+            case calls.ShutDown.NAME:
                 # Delay the shutdown, because it closes the connection that carries the reply.
                 asyncio.get_running_loop().call_later(_REPLY_DELAY_S, self._shutdown.requested.set)
-                answer = {}
+                reply = EmptyReply()
             case _:
                 warning = address_warning(self.settings)
                 missing = "it has just become available" if warning is None else warning.text
@@ -164,7 +167,7 @@ class AddressWaiter:
                     hint="try again in a moment" if warning is None else warning.advice,
                     exit_code=Exit.UNREACHABLE,
                 )
-        return {"schema": _SCHEMA} | answer
+        return reply_json(reply)
 
     def _status(self) -> DaemonStatus:
         """Return the status of a node that is currently not a member or is in no cluster."""

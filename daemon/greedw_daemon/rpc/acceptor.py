@@ -2,16 +2,19 @@
 
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
+import msgspec
+
+from greedw_daemon.cluster.invite_status import InviteStatus, IssuedInvite
 from greedw_daemon.cluster.invites import InviteStore, steady_clock
 from greedw_daemon.cluster.registrar import Registrar
 from greedw_daemon.cluster.state_dir import StateDir
-from greedw_daemon.control.arguments import integer_argument
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import CallRoute
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.network.handshake import HandshakeStream
 from greedw_daemon.process.unprepared import unprepared_error
-from greedw_daemon.rpc.calls import Call
 from greedw_p2p.wire.messages import (
     Channel,
     Credentials,
@@ -41,9 +44,13 @@ class ConnectionAcceptor:
         self._clock = steady_clock()
         self._invites = InviteStore(directory, random_bytes=os.urandom, clock=self._clock)
 
-    def by_name(self) -> dict[str, Call]:
-        """Return the handlers of the invitation calls, by name."""
-        return {"invite": self._invite, "invites": self._list, "revoke": self._revoke}
+    def routes(self) -> list[CallRoute]:
+        """Return the calls with their handlers."""
+        return [
+            calls.CreateInvite.handled_by(self._invite),
+            calls.GetInvites.handled_by(self._list),
+            calls.RevokeInvite.handled_by(self._revoke),
+        ]
 
     def has_open_invitation(self) -> bool:
         """Return whether a new node can currently redeem an invitation."""
@@ -89,20 +96,16 @@ class ConnectionAcceptor:
 
     # -- control calls ----------------------------------------------------------------------------
 
-    async def _invite(self, arguments: dict[str, Any]) -> dict[str, Any]:
+    async def _invite(self, call: calls.CreateInvite) -> IssuedInvite:
         runtime = self._runtime()
         if runtime is None:
             raise unprepared_error()
-        return self._invites.issue(
-            runtime.record.cluster,
-            runtime.member.address,
-            ttl_s=integer_argument(arguments, "ttl_s", 3600),
-            uses=integer_argument(arguments, "uses", 1),
-        )
+        cluster, address = runtime.record.cluster, runtime.member.address
+        issued = self._invites.issue(cluster, address, ttl_s=call.ttl_s, uses=call.uses)
+        return msgspec.convert(issued, IssuedInvite)
 
-    async def _list(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        del arguments
-        return {"invites": self._invites.list_valid()}
+    async def _list(self, _call: calls.GetInvites) -> calls.InvitesReply:
+        return calls.InvitesReply(msgspec.convert(self._invites.list_valid(), list[InviteStatus]))
 
-    async def _revoke(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        return {"redeemed_by": self._invites.revoke(str(arguments.get("id") or ""))}
+    async def _revoke(self, call: calls.RevokeInvite) -> calls.RevokeReply:
+        return calls.RevokeReply(self._invites.revoke(call.id))

@@ -5,7 +5,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from greedw_daemon.cleaning.inventory import StorageInventory, StoredItem
+from greedw_daemon.cleaning.inventory import StorageInventory
+from greedw_daemon.cleaning.stored_item import StoredItem
 from greedw_daemon.store.entries import ALL_STEPS
 from greedw_p2p.config import Member
 from greedw_p2p.ids import JobId

@@ -1,13 +1,12 @@
 """Control calls from scripts, and from the commands that manage their runs."""
 
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-import msgspec
-
-from greedw_p2p.description.spec import STEPS_MAX
-from greedw_p2p.errors import DaemonError, DataSetError, Exit, PeerError
-from greedw_p2p.ids import JobId
+from greedw_daemon.control import calls
+from greedw_daemon.control.call import CallRoute, EmptyReply
+from greedw_daemon.control.calls import StepResult
+from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.wire.messages import StatesReleased
 
 if TYPE_CHECKING:
@@ -20,53 +19,42 @@ class RunCalls:
     def __init__(self, require_runtime: "Callable[[], NodeRuntime]") -> None:
         self._require_runtime = require_runtime
 
-    def by_name(self) -> dict[str, Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]]:
-        """Return the handlers by call name."""
-        return {
-            "refresh_runs": self._refresh_runs,
-            "script_fetch": self._script_fetch,
-            "script_release": self._script_release,
-            "stop_script": self._stop_script,
-        }
+    def routes(self) -> list[CallRoute]:
+        """Return the calls with their handlers."""
+        return [
+            calls.RefreshRuns.handled_by(self._refresh_runs),
+            calls.FetchStepResult.handled_by(self._script_fetch),
+            calls.ReleaseStates.handled_by(self._script_release),
+            calls.StopRun.handled_by(self._stop_script),
+        ]
 
-    async def _refresh_runs(self, _arguments: dict[str, Any]) -> dict[str, Any]:
+    async def _refresh_runs(self, _call: calls.RefreshRuns) -> EmptyReply:
         await self._require_runtime().runs.refresh()
-        return {}
+        return EmptyReply()
 
-    async def _script_fetch(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Fetch a step's loss or state, or the model file, from another member."""
-        runtime, given = self._require_runtime(), _script_step(arguments)
-        run, step, results, waits_for = given.job, given.step, runtime.script_results, ""
-        if not 1 <= step <= STEPS_MAX:
-            raise DaemonError(f"step must be from 1 to {STEPS_MAX}", exit_code=Exit.WRONG_USAGE)
+    async def _script_fetch(self, call: calls.FetchStepResult) -> calls.FetchReply:
+        runtime = self._require_runtime()
+        run, step, results, waits_for = call.run, call.step, runtime.script_results, ""
         try:
-            match arguments.get("subject"):
-                case "state" if runtime.is_saving(run, step) or results.has_failed_writes:
+            match call.subject:
+                case StepResult.STATE if runtime.is_saving(run, step) or results.has_failed_writes:
                     waits_for = f"the state of step {step:,} to be written to {runtime.state_dir}"
-                case "state":
+                case StepResult.STATE:
                     await results.fetch_state(run, step)
-                case "model file":
+                case StepResult.MODEL_FILE:
                     await results.fetch_model_file([job.spec for job in runtime.runs.jobs_of(run)])
-                case _:
+                case StepResult.LOSS:
                     await results.fetch_loss(run, step)
         except PeerError as error:
-            return {"failures": [str(error)]}
+            return calls.FetchReply((str(error),))
         except DataSetError as error:
             waits_for = f"disk space: {error}; {error.hint}"
-        return {"failures": [], "waits_for": waits_for}
+        return calls.FetchReply((), waits_for)
 
-    async def _script_release(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        self._require_runtime().release_states(_script_step(arguments))
-        return {}
+    async def _script_release(self, call: calls.ReleaseStates) -> EmptyReply:
+        self._require_runtime().release_states(StatesReleased(call.run, call.step))
+        return EmptyReply()
 
-    async def _stop_script(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        await self._require_runtime().runs.stop_script(JobId(str(arguments.get("run") or "")))
-        return {}
-
-
-def _script_step(arguments: dict[str, Any]) -> StatesReleased:
-    """Return the validated arguments ``job`` and ``step``; raises DaemonError (exit 2)."""
-    try:
-        return msgspec.convert([arguments.get("job"), arguments.get("step")], StatesReleased)
-    except msgspec.ValidationError as error:
-        raise DaemonError(f"invalid job or step: {error}", exit_code=Exit.WRONG_USAGE) from error
+    async def _stop_script(self, call: calls.StopRun) -> EmptyReply:
+        await self._require_runtime().runs.stop_script(call.run)
+        return EmptyReply()

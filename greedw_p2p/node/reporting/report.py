@@ -9,7 +9,6 @@ from greedw_p2p.description.local_progress import DECISION_PROBES
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
-from greedw_p2p.jobs.goodput import samples_factor
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.peers import Condition, Peer
 from greedw_p2p.node.consensus.participants import STAR_FROM_ATTEMPT
@@ -33,6 +32,7 @@ from greedw_p2p.node.status import (
     NodeStatus,
     SkipStatus,
 )
+from greedw_p2p.plan.goodput import samples_permille
 from greedw_p2p.plan.mode import estimate_modes, trains_solo
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
@@ -388,7 +388,8 @@ def _efficiency(job: JobState) -> EfficiencyStatus | None:
     if progress.largest_shares:
         speedup = parallel_samples / progress.largest_shares
         local_steps = steps / (job.next_round - spec.first_round) / speedup
-        factor = samples_factor(noise_scale / spec.batch, speedup, local_steps)
+        noise = progress.noise.fractions // progress.noise.probes
+        factor = samples_permille(noise, round(1_000 * speedup), round(local_steps)) / 1_000
         is_wasteful = factor >= speedup and progress.noise.probes >= DECISION_PROBES
     return EfficiencyStatus(
         noise_scale=noise_scale,

@@ -7,6 +7,7 @@ import pytest
 
 from greedw_cli.cluster.members import prompt_program_permission, warn_if_overridden
 from greedw_daemon.configuration.program_permission import write_program_permission
+from greedw_daemon.control import calls
 
 
 class Terminal(io.StringIO):
@@ -40,9 +41,10 @@ def test_owner_is_warned_when_a_setting_overrides_the_permission(
 ) -> None:
     stderr = Terminal()
     monkeypatch.setattr("sys.stderr", stderr)
-    warn_if_overridden({"programs": "members"}, programs=True)
-    warn_if_overridden({"programs": "members"}, None)
-    warn_if_overridden({}, programs=True)  # a daemon of an earlier version
+    reply = calls.UpdatePermissions.parse_reply
+    warn_if_overridden(reply({"programs": "members"}), programs=True)
+    warn_if_overridden(reply({"programs": "members"}), None)
+    warn_if_overridden(reply({}), programs=True)  # a daemon of an earlier version
     assert stderr.getvalue() == ""
-    warn_if_overridden({"programs": "own"}, programs=True)
+    warn_if_overridden(reply({"programs": "own"}), programs=True)
     assert "the setting programs = 'own' takes precedence" in stderr.getvalue()

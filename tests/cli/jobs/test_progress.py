@@ -1,6 +1,6 @@
 import io
 from collections.abc import Callable
-from typing import Any, cast
+from typing import cast
 
 import msgspec
 import pytest
@@ -9,11 +9,14 @@ from rich.console import Console
 from greedw_cli.jobs.progress import Reporter, follow, round_bar
 from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.status_details import JobDetails
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.history.totals import SmoothedLoss
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import ModeStatus
 from tests.cli.web.test_web import member
+from tests.support.statuses import status_with
 
 Make = Callable[..., JobDetails]
 
@@ -71,13 +74,13 @@ class DyingDaemon:
         self._job = msgspec.to_builtins(job)
         self._states = list(states)
 
-    def call(self, name: str) -> dict[str, Any]:
-        assert name == "status"
+    def send(self, call: object) -> DaemonStatus:
+        assert call == calls.GetStatus()
         if not self._states:
             raise DaemonError("no daemon is running on /var/lib/greedw", exit_code=Exit.NOT_RUNNING)
         states = enumerate(self._states.pop(0))
         members = [member(f"m{n}", state=state, is_self=n == 0) for n, state in states]
-        return {"jobs": [self._job], "members": msgspec.to_builtins(members), "build": ""}
+        return status_with(jobs=[self._job], members=msgspec.to_builtins(members))
 
 
 def test_follow_prints_the_execution_mode_again_when_a_member_fails(make_job: Make) -> None:

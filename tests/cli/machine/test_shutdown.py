@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from greedw_cli.machine.shutdown import consequences
+from tests.support.statuses import status_with
 
 
 def status(state: str = "member", *others: str, job: str = "running") -> dict[str, Any]:
@@ -33,6 +34,6 @@ def status(state: str = "member", *others: str, job: str = "running") -> dict[st
     ],
 )
 def test_shutdown_reports_its_consequences(before: dict[str, Any], words: list[str]) -> None:
-    lines = consequences(before)
+    lines = consequences(status_with(**before) if before else None)
     assert len(lines) == len(words)
     assert all(word in line for word, line in zip(words, lines, strict=True))

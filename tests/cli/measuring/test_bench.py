@@ -18,10 +18,12 @@ from greedw_cli.measuring.bench_results import (
     result_lines,
 )
 from greedw_cli.measuring.bench_runs import AllReduceBench, BenchProgress
+from greedw_daemon.control.call import Call
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.stats.measurements import NodeMeasurement, RoundMeasurement
 from greedw_p2p.node.status import JobStatus
+from tests.support.statuses import status_with
 
 Run = Callable[..., Any]
 NODES = ("lab-0", "lab-1")
@@ -60,8 +62,11 @@ class FakeDaemon:
         self.stops_after = WARM_UP_ROUNDS + ROUNDS
         self.polls = 0
 
-    def __call__(self, name: str, /, *, timeout_s: float, **arguments: Any) -> dict[str, Any]:
+    def __call__(self, call: Call[Any], timeout_s: float) -> Any:
         assert timeout_s > 0
+        return call.parse_reply(self._answer(call.NAME, call.arguments()))
+
+    def _answer(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
         self.calls.append((name, arguments))
         match name:
             case "allreduce":
@@ -83,8 +88,10 @@ class FakeDaemon:
                     reason=self.reason,
                 )
                 return {"jobs": [msgspec.to_builtins(job)]}
+            case "status":
+                return msgspec.to_builtins(status_with())
             case _:
-                return {}
+                return {"job": arguments["job"]}
 
     @property
     def job(self) -> str:
@@ -226,9 +233,9 @@ def test_interruption_stops_the_running_job(daemon: FakeDaemon) -> None:
 
 
 def test_interruption_during_job_start_finds_and_stops_the_job(daemon: FakeDaemon) -> None:
-    def ask(name: str, /, *, timeout_s: float, **arguments: Any) -> dict[str, Any]:
-        answer = daemon(name, timeout_s=timeout_s, **arguments)
-        if name == "allreduce":
+    def ask(call: Call[Any], timeout_s: float) -> Any:
+        answer = daemon(call, timeout_s)
+        if call.NAME == "allreduce":
             raise KeyboardInterrupt
         return answer
 
@@ -277,11 +284,11 @@ def test_local_daemons_are_not_started_without_enough_memory(
 def test_equal_sizes_are_measured_once(
     greedw: Run, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def ask(_: object, name: str, /, **arguments: Any) -> dict[str, Any]:
-        return daemon(name, **arguments)
+    def ask(_: object, call: Call[Any], timeout_s: float) -> Any:
+        return daemon(call, timeout_s)
 
     class Client:
-        call = partial(daemon, timeout_s=1.0)
+        send = partial(daemon, timeout_s=1.0)
 
     monkeypatch.setattr(bench, "connect", lambda *_: Client)
     monkeypatch.setattr(bench, "_call_daemon", ask)

@@ -15,9 +15,10 @@ import structlog.testing
 from greedw_cli.observation import event_text
 from greedw_cli.observation import events as events_command
 from greedw_cli.observation.event_text import full_text
+from greedw_daemon.control import calls
 from greedw_daemon.control.server import ControlServer
-from greedw_daemon.events.call import handle_events_call
 from greedw_daemon.events.feed import EventFeed
+from greedw_daemon.rpc.events import handle_events_call
 from greedw_p2p.errors import Exit
 from greedw_p2p.node.effects import Severity
 
@@ -48,9 +49,11 @@ class Daemon:
             if name == "starting":
                 return {"text": ""}
             assert name == "events"
-            return {"schema": 1} | await handle_events_call(self.feed, arguments)
+            return await calls.GetEvents.handled_by(partial(handle_events_call, self.feed)).answer(
+                arguments
+            )
 
-        server = ControlServer(self._directory, answer, cancel_on_disconnect={"events"})
+        server = ControlServer(self._directory, answer, [calls.GetEvents])
         await server.open()
         self._is_open.set()
         await self._stop.wait()

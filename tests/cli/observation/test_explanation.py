@@ -10,8 +10,9 @@ from typing import Any, cast
 
 import pytest
 
+from greedw_daemon.control.call import routes_by_name
 from greedw_daemon.control.server import ControlServer
-from greedw_daemon.rpc.calls import NodeCalls
+from greedw_daemon.rpc.node_calls import NodeCalls
 from greedw_daemon.runtime import NodeRuntime
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import Exit
@@ -45,13 +46,13 @@ class FakeRuntime:
 def serving(directory: Path, view: View) -> Generator[None]:
     """Serve the plan-related calls on a control socket, in a separate thread."""
     runtime = cast("NodeRuntime", FakeRuntime(snapshot_of(view)))
-    calls = NodeCalls(lambda: runtime).by_name()
+    routes = routes_by_name(NodeCalls(lambda: runtime).routes())
     loop, stop, is_open = asyncio.new_event_loop(), asyncio.Event(), threading.Event()
 
     async def answer(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
         if name == "starting":
             return {"schema": 1, "text": ""}
-        return {"schema": 1} | await calls[name](arguments)
+        return await routes[name].answer(arguments)
 
     async def run() -> None:
         server = ControlServer(directory, answer)

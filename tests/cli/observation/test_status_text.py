@@ -8,8 +8,8 @@ from rich.console import Console
 from greedw_cli.cluster.members import admission_lines
 from greedw_cli.observation.node_table import node_table
 from greedw_cli.observation.status import health_of, status_lines
-from greedw_cli.status_details import JobDetails, NodeDetails, Totals
-from greedw_daemon.history.totals import SmoothedLoss, TimeBreakdown
+from greedw_cli.status_details import JobDetails, NodeDetails
+from greedw_daemon.history.totals import RoundTotals, SmoothedLoss, TimeBreakdown
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.node.status import (
@@ -17,6 +17,7 @@ from greedw_p2p.node.status import (
     EdgeStatus,
     EventStatus,
     HealthWarning,
+    JobStage,
     MemberStatus,
     ModeStatus,
     NewcomerStatus,
@@ -24,6 +25,7 @@ from greedw_p2p.node.status import (
     SkipStatus,
     TopologyStatus,
 )
+from tests.support.statuses import changed
 
 
 def member(name: str, **changes: Any) -> MemberStatus:
@@ -50,7 +52,7 @@ def job(**changes: Any) -> JobDetails:
     default = JobDetails(
         id="job-1",  # type: ignore[arg-type]
         kind="mnist-2nn",
-        state="running",
+        state=JobStage.RUNNING,
         round=62,
         rounds=124,
         epochs=4,
@@ -63,7 +65,7 @@ def job(**changes: Any) -> JobDetails:
         digests={},
         reason="",
     )
-    return msgspec.structs.replace(default, **changes)
+    return changed(default, **changes)
 
 
 def node(**changes: Any) -> NodeDetails:
@@ -125,7 +127,7 @@ def test_loss_is_smoothed_and_shows_its_trend() -> None:
 
 
 def test_balance_separates_computing_communicating_and_waiting() -> None:
-    totals = Totals(TimeBreakdown(computing=0.21, transferring=0.69, waiting=0.1))
+    totals = RoundTotals(work=TimeBreakdown(computing=0.21, transferring=0.69, waiting=0.1))
     lines = text_of(node(jobs=(job(),), totals=totals))
     assert lines["balance"].splitlines()[0] == (
         "21 % computing, 69 % communicating, 10 % waiting for stragglers"

@@ -5,6 +5,7 @@ import re
 import threading
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,14 +19,22 @@ from greedw_cli.web.axis import Axis, TimelineEvent
 from greedw_cli.web.charts import format_accuracy, line_chart, throughput_chart
 from greedw_cli.web.command import DashboardPage
 from greedw_cli.web.view import DashboardView
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.server import ControlServer
-from greedw_daemon.events.call import handle_events_call
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.curves import JobCurves
+from greedw_daemon.rpc.events import handle_events_call
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.effects import Severity
-from greedw_p2p.node.status import MemberStatus, ModeStatus, NodeState, SkipStatus, TopologyStatus
+from greedw_p2p.node.status import (
+    JobStage,
+    MemberStatus,
+    ModeStatus,
+    NodeState,
+    SkipStatus,
+    TopologyStatus,
+)
 
 LIMIT_S = 20.0
 MakeJob = Callable[..., JobDetails]
@@ -98,7 +107,7 @@ def test_headline_is_a_verdict_and_one_sentence(make_job: MakeJob) -> None:
     )
     own = make_job(id="cifar-3f09ac", kind="program", accuracy=0.0, held_out_loss=1.5)
     assert headline(own)[2] == "cifar is training on 3 machines."
-    done = msgspec.structs.replace(own, state="finished")
+    done = msgspec.structs.replace(own, state=JobStage.FINISHED)
     assert headline(done) == ("finished", "good", "cifar finished: held-out loss 1.50.")
     ranks = make_job(id="pagerank-3f09ac", kind="pagerank", accuracy=None)
     assert headline(ranks)[2] == "pagerank is running on 3 machines."
@@ -186,7 +195,9 @@ def test_error_is_quoted_exactly_and_supplies_no_command(make_job: MakeJob) -> N
 
 
 def test_job_that_learned_nothing_is_shown_as_a_warning(make_job: MakeJob) -> None:
-    seen = node(make_job(state="finished", accuracy=0.098, lesson="The model learned nothing"))
+    seen = node(
+        make_job(state="finished", accuracy=0.098, learning_warning="The model learned nothing")
+    )
     assert status_text.headline_of(seen) == (
         "finished",
         "warn",
@@ -340,7 +351,9 @@ def daemon(directory: Path, answers: Mapping[str, Any], feed: EventFeed) -> Gene
 
     async def answer(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
         if name == "events":
-            return await handle_events_call(feed, arguments)
+            return await calls.GetEvents.handled_by(partial(handle_events_call, feed)).answer(
+                arguments
+            )
         if name not in answers:
             raise DaemonError("no plan")
         return dict(answers[name])
@@ -374,7 +387,7 @@ def hostile_daemon(directory: Path) -> Generator[None]:
     """Serve a status in which every peer-supplied string contains HTML markup."""
     job = JobDetails(
         id=f"{HOSTILE}-1",  # type: ignore[arg-type]
-        kind="program", state="failed", round=1, rounds=2, epochs=1, batch=1, samples=1,
+        kind="program", state=JobStage.FAILED, round=1, rounds=2, epochs=1, batch=1, samples=1,
         held_out=1, loss=1.0, accuracy=None, accuracy_round=0, digests={}, reason=HOSTILE,
     )  # fmt: skip
     members = (member("desk"), member(HOSTILE, state="failed"))

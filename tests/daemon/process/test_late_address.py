@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from greedw_daemon.control.client import ControlClient
+from greedw_daemon.harness.process import RawClient
 from greedw_p2p.errors import DaemonError
 
 WAIT_S = 60.0
@@ -85,7 +85,7 @@ class Machine:
             daemon.wait()
 
     def call(self, name: str, /, **arguments: Any) -> dict[str, Any]:
-        return ControlClient(self.state_dir, WAIT_S).call(name, **arguments)
+        return RawClient(self.state_dir, WAIT_S).call(name, **arguments)
 
     def expect(self, line: str) -> float:
         """Wait for a notification; return the longest gap between watchdog keepalives."""

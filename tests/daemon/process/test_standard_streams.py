@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from greedw_daemon.cluster.state_dir import CONTROL_SOCKET
-from greedw_daemon.control.client import ControlClient
+from greedw_daemon.harness.process import RawClient
 
 WAIT_S = 20.0
 
@@ -19,5 +19,5 @@ def test_daemon_runs_with_closed_standard_streams(tmp_path: Path) -> None:
         assert daemon.poll() is None
         assert time.monotonic() < started_s + WAIT_S
         time.sleep(0.02)
-    ControlClient(tmp_path / "a", WAIT_S).call("shutdown")
+    RawClient(tmp_path / "a", WAIT_S).call("shutdown")
     assert daemon.wait(WAIT_S) == 0

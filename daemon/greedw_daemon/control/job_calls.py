@@ -1,0 +1,105 @@
+"""The control calls that submit a job."""
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Generic, Self, TypeVar, get_args
+
+import msgspec
+
+from greedw_daemon.control.call import Call, ReplyT_co
+from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
+from greedw_daemon.jobs.replies import ResumeReply, SubmissionReply
+from greedw_daemon.jobs.resumption import ResumeRequest
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.ids import JobId
+from greedw_p2p.programs.bundle import PACKED_BYTES_MAX
+
+_RequestT_co = TypeVar("_RequestT_co", bound=msgspec.Struct, covariant=True)
+
+
+class SubmissionCall(Call[ReplyT_co], Generic[_RequestT_co, ReplyT_co], frozen=True):
+    """A submission. On the socket, the request's fields and ``queue`` form one object."""
+
+    WAIT_REASON = (
+        "every member is loading the data and compiling its kernels, which are then cached"
+    )
+    SUBMITS_JOB = True
+    CANCELS_ON_DISCONNECT = True
+
+    request: _RequestT_co
+    may_queue: bool = True
+
+    def arguments(self) -> dict[str, Any]:
+        """Omit the default values, because an older daemon rejects options that it lacks."""
+        given = {
+            field.encode_name: msgspec.to_builtins(value)
+            for field in msgspec.structs.fields(self.request)
+            if (value := getattr(self.request, field.name)) != field.default
+        }
+        return given if self.may_queue else given | {"queue": False}
+
+    @classmethod
+    def parse(cls, arguments: dict[str, Any]) -> Self:
+        """Validate the arguments with the request's own rules; raises DaemonError (exit 2)."""
+        options = dict(arguments)
+        may_queue = options.pop("queue", True)
+        if not isinstance(may_queue, bool):
+            raise DaemonError(
+                f"queue must be a boolean, not {may_queue!r}", exit_code=Exit.WRONG_USAGE
+            )
+        request_type = get_args(vars(cls)["__orig_bases__"][0])[0]
+        return cls(request_type.parse(options), may_queue)
+
+
+class SubmitTraining(SubmissionCall[JobRequest, SubmissionReply], frozen=True):
+    """Start or queue a training job."""
+
+    NAME = "train"
+
+
+class SubmitPageRank(SubmissionCall[PageRankRequest, SubmissionReply], frozen=True):
+    """Start or queue a PageRank job."""
+
+    NAME = "pagerank"
+
+
+class SubmitResume(SubmissionCall[ResumeRequest, ResumeReply], frozen=True):
+    """Start or queue a job that continues from a checkpoint."""
+
+    NAME = "resume"
+
+
+class AllReduceReply(msgspec.Struct, frozen=True):
+    """A benchmark job and the names of its participants."""
+
+    job: JobId
+    nodes: list[str]
+
+
+class SubmitAllReduce(SubmissionCall[AllReduceRequest, AllReduceReply], frozen=True):
+    """Start an all-reduce benchmark, which is never queued."""
+
+    NAME = "allreduce"
+
+
+class UploadReply(msgspec.Struct, frozen=True):
+    """The ranges of a program's data that the store lacks, as offsets and sizes."""
+
+    missing: Sequence[tuple[int, int]]
+
+
+class Upload(Call[UploadReply], frozen=True, forbid_unknown_fields=True):
+    """Send a part of an upload, which follows ``position`` bytes of earlier parts.
+
+    An upload is the packed program, of ``nbytes`` bytes, followed by the data that the store lacks.
+    """
+
+    NAME = "upload"
+
+    digest: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
+    nbytes: Annotated[int, msgspec.Meta(ge=1, le=PACKED_BYTES_MAX)]
+    position: Annotated[int, msgspec.Meta(ge=0)]
+    body: bytes
+
+    def arguments(self) -> dict[str, Any]:
+        """Keep ``body`` binary; it follows the line of JSON."""
+        return msgspec.structs.asdict(self)
