@@ -4,7 +4,7 @@ from typing import Annotated, Final, Self
 
 import msgspec
 
-from greedw_p2p.description.kinds import is_benchmark
+from greedw_p2p.description.kinds import TEXT_CNN, is_benchmark
 from greedw_p2p.description.mode import ExecutionMode, PlanStyle, Reduction, Shares
 from greedw_p2p.description.optimizer_settings import ScheduleSettings
 from greedw_p2p.description.program_settings import LossKind, ProgramSettings, ScriptSettings
@@ -382,3 +382,10 @@ class JobSpec(Record, frozen=True):
         """The names of the values that a program's ``metrics()`` returns."""
         findings = None if self.program is None else self.program.findings
         return () if findings is None else findings.metric_names
+
+    @property
+    def averaging_obstacle(self) -> str:
+        """Why greedw does not choose local SGD for the job's model; empty if it may."""
+        if findings := self.program and self.program.findings:
+            return findings.averaging_obstacle
+        return f"{TEXT_CNN} does not support it" if self.kind == TEXT_CNN else ""

@@ -156,7 +156,7 @@ def test_parameter_deltas_are_weighted_by_samples_and_mean_is_applied() -> None:
         run_trajectory(open_local_sgd(spec), state, 0, run) / run[1]
         for run in ((0, STEP), (STEP, 7 * STEP))
     ]
-    mean = total / spec.batch
+    mean = total / spec.round_size
     assert_near(mean, (deltas[0] + 7 * deltas[1]) / 8)
     near.apply(state, 0, mean, after)
     assert_near(state.view(np.float32) - after.view(np.float32), mean)
@@ -165,7 +165,7 @@ def test_parameter_deltas_are_weighted_by_samples_and_mean_is_applied() -> None:
 def test_learning_rate_warms_up_within_round_with_share_progress() -> None:
     """Four steps in a one-round warm-up use 1/4, 2/4, 3/4 and 4/4 of the learning rate."""
     usual = spec_of(optimizer="sgd", learning_rate=1e-4)  # tiny, so steps are independent
-    warming = changed_spec(usual, schedule=ScheduleSettings(warmup_rounds=1))
+    warming = spec_of(optimizer="sgd", learning_rate=1e-4, warmup_rounds=1)
     state = initial_state(open_local_sgd(usual))
     runs = [(step * STEP, STEP) for step in range(4)]
     steps = [run_trajectory(open_local_sgd(usual), state, 0, run) / STEP for run in runs]

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from greedw_p2p.jobs.wrappers import noise_probe
 from greedw_p2p.jobs.wrappers.local_sgd import Trajectory
@@ -45,6 +46,11 @@ def test_probe_of_a_built_in_model_leaves_its_parameter_delta_unchanged(
 
 
 def test_steps_are_not_scaled_if_a_fallback_gives_one_node_the_whole_round() -> None:
-    forced, chosen = spec_of(members=4), spec_of(members=4, fallback_noise=500)
-    trajectories = (forced, forced.batch), (chosen, chosen.batch // 2), (chosen, chosen.batch)
+    forced = spec_of(members=4)
+    chosen = forced.with_mode(local=replace(forced.mode.local, fallback_noise=500))
+    trajectories = (
+        (forced, forced.round_size),
+        (chosen, chosen.round_size // 2),
+        (chosen, chosen.round_size),
+    )
     assert [Trajectory(*each).step_factor(0) for each in trajectories] == [2, 2, 1]

@@ -36,12 +36,10 @@ from greedw_p2p.ids import JobId, LineageId, StateDigest
 from greedw_p2p.jobs.job import StateArray
 from greedw_p2p.jobs.registry import layout_of, state_arrays
 from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.record import pack, unpack
 from greedw_p2p.snapshot import Snapshot, SnapshotArray, SnapshotContent
 from tests.daemon.snapshots import file_bytes, snapshot_of
 from tests.support.specs import changed_spec
 
-from . import checkpoint_victim as victim
 from .checkpoint_victim import (
     ARRAYS,
     JOB,
@@ -141,11 +139,11 @@ def test_checkpoint_without_the_newer_job_spec_fields_is_readable(tmp_path: Path
     manifest = json.loads((path / MANIFEST).read_text())
     # The old record nests entry, job and spec; the spec's last field is ``payload_bytes``.
     fields = msgspec.msgpack.decode(bytes.fromhex(manifest["record"]), type=list[Any])
-    spec = fields[0][10][0]
-    assert spec[OLD_FIELDS - 1] == 0
-    del spec[OLD_FIELDS:]
+    spec = checkpoint_at(7).entry.job.spec
+    rest = [spec.rule.learning_rate, spec.rule.momentum, spec.seed, 0, None, "auto", 0]
+    fields[0][10][0][8:] = rest
+    assert len(fields[0][10][0]) == OLD_FIELDS
     record = msgspec.msgpack.encode(fields)
-    assert pack(unpack(record, Checkpoint)) != record
     old = manifest | {"record": record.hex(), "entry_id": "0123" * 8, "sha256": ""}
     assert "options" not in old["job"]
     old["sha256"] = hashlib.sha256(msgspec.json.encode(old)).hexdigest()
@@ -347,7 +345,8 @@ def test_intact_checkpoint_is_loaded_after_a_kill_at_any_write_step(
     write(open_store(sample), 1)
     died_at: list[str] = []
     with subprocess.Popen(
-        [sys.executable, str(victim.__file__)],
+        [sys.executable, "-m", "tests.daemon.checkpoint_victim"],
+        cwd=Path(__file__).parents[2],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

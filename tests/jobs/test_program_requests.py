@@ -99,6 +99,11 @@ def test_manifest_claims_no_optimizer_or_learning_rate(options: dict[str, int]) 
     assert "sgd" not in str(job.options)
 
 
+def test_manifest_keeps_the_key_order_that_stored_checksums_cover() -> None:
+    job = stored_after(spec_of(request_of(reduction="int8", evaluate_rounds=2)), 3).manifest.job
+    assert list(job.options) == ["optimizer", "evaluation", "reduction"]
+
+
 @pytest.mark.parametrize(
     ("options", "is_free"),
     [({}, True), ({"micro_batch": 4}, False), ({"reduction": "exact"}, False)],

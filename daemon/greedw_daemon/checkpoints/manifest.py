@@ -213,7 +213,9 @@ def _job(checkpoint: Checkpoint) -> JobDescription | None:
 
 def _options(spec: JobSpec) -> dict[str, dict[str, str | int | float]] | None:
     optimizer = spec.rule.optimizer if spec.has_rule else OptimizerSettings()
-    if spec.mode.local is not None:  # a round applies the mean parameter delta
+    # With local SGD, a round applies the mean parameter delta. The group of a program's optimizer
+    # is replaced below, and must stay first because the checksum depends on the order.
+    if spec.mode.local is not None or spec.has_optimizer:
         optimizer = OptimizerSettings(OptimizerKind.SGD)
     groups = {"optimizer": optimizer, "schedule": spec.schedule}
     options = {
