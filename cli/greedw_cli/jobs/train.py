@@ -11,7 +11,7 @@ from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
 from greedw_cli.dashboard_address import display_url
 from greedw_cli.isolation import daemon_environment
 from greedw_cli.jobs.job_options import PROGRAM_SUFFIX, build_request
-from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, NoQueue, Submission
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, NoQueue, submit_and_follow
 from greedw_cli.jobs.option_flags import Value, with_job_options
 from greedw_cli.jobs.program_start import (
     Arguments,
@@ -21,6 +21,8 @@ from greedw_cli.jobs.program_start import (
     reject_program_options,
     upload_program,
 )
+from greedw_daemon.control.job_calls import SubmitTraining
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.description.kinds import TEXT_CNN, training_kinds
 
 
@@ -85,5 +87,5 @@ def train(
         )
     if url := display_url(directory, is_private=sys.stderr.isatty()):
         print_stderr(f"Dashboard: {url}")
-    submission = Submission(client, "train", request, may_queue=not no_queue)
-    submission.run(detach=detach, as_json=as_json, embedded=uses_embedded_digits)
+    call = SubmitTraining(JobRequest.parse(request), may_queue=not no_queue)
+    submit_and_follow(client, call, detach=detach, as_json=as_json, embedded=uses_embedded_digits)
