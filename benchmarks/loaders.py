@@ -25,9 +25,10 @@ from greedw_p2p.description.mode import ExecutionMode
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import TrainingTask, UpdateRule
 from greedw_p2p.ids import JobId
+from greedw_p2p.jobs.programs.program_loader import ProgramLoader
 from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.reading import Read
 from report import spread, table
 
@@ -121,8 +122,7 @@ def _times(spec: JobSpec, rounds: int, count: int) -> list[float]:
         made.append(LoaderPool(read, count))
         return made[-1]
 
-    PROGRAM_HOST.make_reader = make
-    replica = open_replica(spec)
+    replica = open_replica(spec, ProgramLoader(ProgramHost(make_reader=make)))
     replica.initialize()
     gradient = aligned_floats(replica.layout.gradient.elements)
     compute = partial(replica.compute, count=spec.batch, gradient=gradient, ready=lambda _: None)

@@ -6,7 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from greedw_p2p.config import Config
-from greedw_p2p.description.kinds import TEXT_CNN, is_benchmark, is_pagerank
+from greedw_p2p.description.kinds import is_benchmark, is_pagerank
 from greedw_p2p.description.mode import LOCAL_STEPS_MAX, LocalSgd, OpenChoice, Reduction
 from greedw_p2p.description.mode_change import with_chosen_mode, with_whole_batches
 from greedw_p2p.description.progress import JobState
@@ -54,7 +54,7 @@ def choose_job_mode(
         steps=spec.rounds - spec.first_round,
         state_bytes=spec.state_bytes,
         int8_bytes=spec.sizes.int8_bytes if choice.may_quantize else 0,
-        round_steps_max=0 if model_obstacle(spec) else round_steps_max,
+        round_steps_max=0 if spec.averaging_obstacle else round_steps_max,
         may_overlap=spec.allows_overlap,
         may_use_whole_batches=with_whole_batches(spec) is not None,
         noise=NOISE_UNIT * noise_scale // (noise_scale + spec.batch) if noise_scale else None,
@@ -75,13 +75,6 @@ def with_mode(spec: JobSpec, chosen: ChosenMode) -> JobSpec:
         LocalSgd(chosen.local_steps * members, members, mode.overlap_steps, mode.fallback_noise),
         is_local=mode.name is ModeName.LOCAL_SGD,
     )
-
-
-def model_obstacle(spec: JobSpec) -> str:
-    """Return why a job's model cannot use local SGD; empty if it can."""
-    if findings := spec.program and spec.program.findings:
-        return findings.averaging_obstacle
-    return f"{TEXT_CNN} does not support it" if spec.kind == TEXT_CNN else ""
 
 
 def _could_use_fastest(spec: JobSpec) -> bool:

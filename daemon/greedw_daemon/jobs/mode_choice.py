@@ -18,7 +18,6 @@ from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NodeId
 from greedw_p2p.jobs.goodput import ASSUMED_NOISE_BATCHES, samples_factor
-from greedw_p2p.log.job_mode import model_obstacle
 from greedw_p2p.plan.mode import Mode, select
 from greedw_p2p.plan.mode_records import ChosenMode
 from greedw_p2p.plan.mode_records import ModeName as ModeName
@@ -98,7 +97,7 @@ def describe_choice(chosen: ChosenMode, spec: JobSpec, names: Mapping[NodeId, st
         reduction=Reduction.INT8 if mode.is_int8 else spec.mode.reduction,
         overlap_steps=mode.overlap_steps,
         speedup=_speedup(chosen),
-        obstacle=model_obstacle(spec) or _cluster_obstacle(spec, chosen),
+        obstacle=spec.averaging_obstacle or _cluster_obstacle(spec, chosen),
         fallback_noise=mode.fallback_noise,
     )
 

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from greedw_p2p.description.mode import LocalSgd
-from greedw_p2p.jobs.goodput import samples_factor
 from greedw_p2p.reduction.parts import MetricSums, NoiseSums
 from greedw_p2p.testing.cluster import SimCluster
 
@@ -49,8 +48,9 @@ def test_all_members_report_the_same_estimate() -> None:
     (found,) = {cluster.jobs(host)[-1].efficiency for host in HOSTS}
     assert found is not None
     assert (found.noise_scale, found.batch, found.steps) == (36, 4, 1_440)
-    # Twice the fastest member's speed at a noise scale of 9 batches, with 12 local steps.
-    assert abs(found.one_machine_steps - 1_440 / samples_factor(9, 2, 12)) < 20
+    # Twice the fastest member's speed at a noise scale of 9 batches, with 12 local steps, needs
+    # 11 / 10 * 12 ** 0.0825 = 1.35 times the samples.
+    assert abs(found.one_machine_steps - 1_440 / 1.35) < 20
     assert not found.wasteful
     assert not found.fallen_back
 
