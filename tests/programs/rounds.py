@@ -16,6 +16,7 @@ from greedw_p2p.description.program_settings import ProgramOptions, ProgramSetti
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import StateBytes
+from greedw_p2p.jobs.programs.program_loader import ProgramLoader
 from greedw_p2p.jobs.programs.runner import ProgramRunner
 from greedw_p2p.jobs.programs.stored_model import model_file_of
 from greedw_p2p.jobs.registry import open_data, open_replica, state_arrays
@@ -31,11 +32,13 @@ Split = Sequence[tuple[int, int]]
 """Each node's (first micro-batch, count), in the order in which the shares are summed."""
 
 
-def examine_program(path: Path, **options: object) -> tuple[JobSpec, str]:
+def examine_program(
+    path: Path, programs: ProgramLoader | None = None, **options: object
+) -> tuple[JobSpec, str]:
     """Return the job that ``greedw train`` would start, and its notes."""
     length = {} if "steps" in options else {"epochs": 3}
     request = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32} | length | options)
-    facts = open_data(PROGRAM, str(path), request.data_use())
+    facts = (programs or ProgramLoader()).inspect(str(path), request.data_use())
     spec = msgspec.structs.replace(request.spec(JobId("plain-1"), facts), data_dir=str(path))
     return spec, "\n".join(facts.description)
 
@@ -104,11 +107,13 @@ def flat_state(spec: JobSpec, snapshot: Snapshot) -> StateBytes:
 class Rounds:
     """The replicas of a job, whose rounds are split among any number of simulated nodes."""
 
-    def __init__(self, spec: JobSpec, nodes: int = 1) -> None:
+    def __init__(
+        self, spec: JobSpec, nodes: int = 1, programs: ProgramLoader | None = None
+    ) -> None:
         self.spec = spec
         self.replicas: list[Any] = []
         for _ in range(nodes):
-            replica = open_replica(spec)
+            replica = open_replica(spec, programs)
             replica.warm()
             replica.initialize()
             self.replicas.append(replica)

@@ -5,10 +5,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from greedw_p2p.jobs.programs.program_loader import ProgramLoader
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.loading import load
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import ProgramHost
 from tests.support.device_runs import run_on_device
 
 from .conftest import MakeProgram
@@ -26,8 +27,8 @@ SCALARS_BYTES_MAX = 16
 
 
 def on(device: str, path: Path, **options: object) -> Rounds:
-    PROGRAM_HOST.device = device
-    rounds = Rounds(examine_program(path, **options)[0])
+    programs = ProgramLoader(ProgramHost(device))
+    rounds = Rounds(examine_program(path, programs, **options)[0], programs=programs)
     assert rounds.replica.trainer.state.device.type == ("cpu" if device == "cpu" else "strict")
     return rounds
 

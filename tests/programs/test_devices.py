@@ -13,7 +13,7 @@ torch = pytest.importorskip("torch")
 from greedw_p2p.errors import DataSetError  # noqa: E402
 from greedw_p2p.programs.errors import ProgramError, is_out_of_memory  # noqa: E402
 from greedw_p2p.programs.loading import open_program  # noqa: E402
-from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: E402
+from greedw_p2p.programs.machine import ProgramHost  # noqa: E402
 from greedw_p2p.programs.pytorch import devices  # noqa: E402
 from greedw_p2p.programs.seeding import seed_global_generators  # noqa: E402
 from tests.support.device_runs import ON_DEVICE, run_on_device  # noqa: E402
@@ -27,65 +27,64 @@ without_gpu = pytest.mark.skipif(torch.accelerator.is_available(), reason="this 
 @pytest.fixture
 def warned(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[str]:
     """Return the warnings of a machine that has NVIDIA's driver if ``tmp_path`` has ``nvidia``."""
-    messages: list[str] = []
-    monkeypatch.setattr(PROGRAM_HOST, "warn", messages.append)
-    monkeypatch.setattr(PROGRAM_HOST, "device_description", "")
     monkeypatch.setattr(devices, "_NVIDIA_DRIVER", tmp_path / "nvidia")
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    return messages
+    return []
+
+
+@pytest.fixture
+def host(warned: list[str]) -> ProgramHost:
+    return ProgramHost(warn=warned.append)
 
 
 @without_gpu
 def test_auto_warns_about_the_cpu_only_if_the_machine_has_a_gpu(
-    warned: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    host: ProgramHost, warned: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch.backends.cuda, "is_built", lambda: False)
-    assert (devices.select_device(), warned) == (torch.device("cpu"), [])
-    assert PROGRAM_HOST.device_description == "cpu (PyTorch has no CUDA support)"
+    assert (devices.select_device(host), warned) == (torch.device("cpu"), [])
+    assert host.device_description == "cpu (PyTorch has no CUDA support)"
     (tmp_path / "nvidia").mkdir()
-    devices.select_device()
+    devices.select_device(host)
     (warning,) = warned
     assert "has a GPU: PyTorch has no CUDA support" in warning
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    devices.select_device()
+    devices.select_device(host)
     assert warned == [warning]
 
 
 @without_gpu
 def test_auto_falls_back_to_the_cpu_if_the_gpu_runs_no_kernel(
-    warned: list[str], monkeypatch: pytest.MonkeyPatch
+    host: ProgramHost, warned: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    assert devices.select_device() == torch.device("cpu")
-    assert PROGRAM_HOST.device_description.startswith("cpu (cuda failed: ")
+    assert devices.select_device(host) == torch.device("cpu")
+    assert host.device_description.startswith("cpu (cuda failed: ")
     assert "cuda failed: " in warned[0]
 
 
 @without_gpu
 def test_auto_names_a_driver_that_is_too_old(
-    warned: list[str], monkeypatch: pytest.MonkeyPatch
+    host: ProgramHost, warned: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def is_available() -> bool:
         warnings.warn("CUDA initialization: The NVIDIA driver is too old", stacklevel=1)
         return False
 
     monkeypatch.setattr(torch.cuda, "is_available", is_available)
-    devices.select_device()
-    assert "driver is too old" in PROGRAM_HOST.device_description
+    devices.select_device(host)
+    assert "driver is too old" in host.device_description
     assert "driver is too old" in warned[0]
 
 
 @pytest.mark.parametrize("name", ["cuda:77", "cuda:256", "xpu:77", "meta"])
-def test_configured_device_that_does_not_work_is_an_error(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(PROGRAM_HOST, "device", name)
+def test_configured_device_that_does_not_work_is_an_error(name: str) -> None:
+    host = ProgramHost(name)
     with pytest.raises(DataSetError, match=f"cannot compute on '{name}'") as error:
-        devices.select_device()
+        devices.select_device(host)
     assert error.value.hint == "set the device to auto, or to cpu"
 
 
-@pytest.mark.usefixtures("warned")
 def test_configured_gpu_becomes_current_before_its_first_kernel(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -99,9 +98,9 @@ def test_configured_gpu_becomes_current_before_its_first_kernel(
     monkeypatch.setattr(torch, "ones", ones)
     monkeypatch.setattr(torch.cuda, "set_device", current.append)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
-    monkeypatch.setattr(PROGRAM_HOST, "device", "cuda:1")
-    assert devices.select_device() == torch.device("cuda:1")
-    assert PROGRAM_HOST.device_description == "cuda:1 (NVIDIA L4, 24 GB)"
+    host = ProgramHost("cuda:1")
+    assert devices.select_device(host) == torch.device("cuda:1")
+    assert host.device_description == "cuda:1 (NVIDIA L4, 24 GB)"
 
 
 def test_model_with_a_device_map_stays_and_other_failures_to_move_are_program_errors(
@@ -119,9 +118,9 @@ def test_model_with_a_device_map_stays_and_other_failures_to_move_are_program_er
 def use_the_device(path: Path) -> None:
     from tests.support.strict_device import DEVICE, STATE  # noqa: PLC0415
 
-    device = devices.select_device()
+    device = devices.select_device(host := ProgramHost())
     assert device == DEVICE
-    assert PROGRAM_HOST.device_description == "strict:0 (test device, 17.2 GB)"
+    assert host.device_description == "strict:0 (test device, 17.2 GB)"
 
     for seed in (5, 6):
         seed_global_generators(seed)

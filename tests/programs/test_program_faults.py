@@ -11,9 +11,10 @@ from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.program_settings import DIGEST_LAYOUT
 from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.ids import ContentDigest
+from greedw_p2p.jobs.programs.program_loader import ProgramLoader
 from greedw_p2p.jobs.registry import open_data, open_replica
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import ProgramHost
 from tests.support.specs import changed_spec
 
 from .conftest import MakeProgram
@@ -351,12 +352,9 @@ def test_mismatch_with_the_node_that_started_the_job_is_rejected_by_name(
     assert error.value.hint
 
 
-def test_missing_device_is_rejected(
-    make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(PROGRAM_HOST, "device", "cuda:77")
+def test_missing_device_is_rejected(make_program: MakeProgram) -> None:
     with pytest.raises(DataSetError, match="cannot compute on 'cuda:77'") as error:
-        open_data(PROGRAM, str(make_program(LINEAR)))
+        ProgramLoader(ProgramHost("cuda:77")).inspect(str(make_program(LINEAR)), None)
     assert "cpu" in error.value.hint
 
 

@@ -8,11 +8,13 @@ import numpy as np
 import pytest
 
 from greedw_p2p.data.permutation import epoch_permutation
+from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.errors import DataSetError
+from greedw_p2p.jobs.programs.program_loader import ProgramLoader
 from greedw_p2p.jobs.registry import open_replica
 from greedw_p2p.programs import fingerprint
 from greedw_p2p.programs.loading import load
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.reading import MicroBatch
 from tests.support.specs import changed_spec
 
@@ -91,16 +93,17 @@ STORED = TINY + "def data(): return [(row, row[0] > 0) for row in np.load('rows.
 
 
 def test_different_floats_are_rejected_and_slightly_different_floats_cause_a_warning(
-    make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
+    make_program: MakeProgram,
 ) -> None:
     path, rows, warnings = make_program(STORED), DRAWS.normal(size=(300, 6)), list[str]()
-    monkeypatch.setattr(PROGRAM_HOST, "warn", warnings.append)
     np.save(path.with_name("rows.npy"), rows)
     spec = spec_of(path)
     open_replica(spec)
     np.save(path.with_name("rows.npy"), rows * 1.002)
     unload_program()
-    open_replica(spec)
+    programs = ProgramLoader(ProgramHost(warn=warnings.append))
+    programs.prepare(str(path), ProgramOptions(spec.seed, spec.batch))
+    open_replica(spec, programs)
     assert "has slightly different samples" in warnings.pop()
     np.save(path.with_name("rows.npy"), rows * [1, 1, 1, -1, 1, 1])
     unload_program()

@@ -13,13 +13,15 @@ from typing import Final
 import msgspec
 
 from greedw_cli.files.check_program import RoundTrial, TrialResult
-from greedw_cli.isolation import serve
+from greedw_cli.isolation import configured_device, serve
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.worker.programs.program_memory import check_micro_batch, memory_headroom
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import ConfigError, DaemonError, GreedwError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.registry import open_data, open_replica
+from greedw_p2p.jobs.programs.program_loader import ProgramLoader
+from greedw_p2p.jobs.registry import open_replica
+from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.limits import KIB
 from greedw_p2p.programs.machine import PROGRAM_HOST
 
@@ -37,8 +39,10 @@ def main(request: bytes) -> TrialResult:
 
 
 def _run_trial(trial: RoundTrial) -> TrialResult:
-    PROGRAM_HOST.measure_headroom, options = memory_headroom, trial.use
-    data_info = open_data(PROGRAM, trial.path, options)
+    host = PROGRAM_HOST
+    host.device, host.measure_headroom = configured_device(), memory_headroom
+    programs, options = ProgramLoader(host), trial.use
+    data_info = programs.inspect(trial.path, options)
     request = JobRequest(
         PROGRAM,
         data_dir=trial.path,
@@ -51,10 +55,7 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
         precision=options.precision,
     )
     spec = request.spec(JobId("check-1"), data_info)
-    # Imported lazily: it loads numpy, which would delay reporting a program's import error.
-    from greedw_p2p.kernels.arrays import aligned_floats  # noqa: PLC0415
-
-    replica = open_replica(spec)
+    replica = open_replica(spec, programs)
     gradient = aligned_floats(replica.layout.gradient.elements)
     replica.warm()
     replica.initialize()
@@ -86,7 +87,7 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
         round_bytes=replica.layout.gradient.nbytes,
         memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KIB,
         batch_ms=round(1000 * batch_s, 3),
-        device=PROGRAM_HOST.device_description,
+        device=host.device_description,
         notes=tuple(line.removeprefix("note: ") for line in data_info.description),
     )
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 import msgspec
 import typer
 
-from greedw_cli.isolation import daemon_environment, run_isolated
+from greedw_cli.isolation import configured_device, daemon_environment, run_isolated
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, running_jobs
 from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
 from greedw_daemon.configuration.settings import collect_raw_settings, parse_device
@@ -194,9 +194,9 @@ def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
     import numpy as np  # noqa: PLC0415
 
     from greedw_p2p.jobs.programs.trained import TrainedProgram  # noqa: PLC0415
-    from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: PLC0415
+    from greedw_p2p.programs.machine import ProgramHost  # noqa: PLC0415
 
-    PROGRAM_HOST.device = request.device or PROGRAM_HOST.device
+    host = ProgramHost(request.device or configured_device())
     content = mmap.mmap(request.checkpoint, 0, access=mmap.ACCESS_COPY)
     job = msgspec.msgpack.decode(content[request.state_bytes :], type=JobState)
     files = ProgramFiles(Path(request.state_dir), "this machine", lambda: request.allowed)
@@ -210,7 +210,7 @@ def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
                 store = LocalStore(Path(request.state_dir))
                 data = ProgramData(digest, program.manifest, program.directory)
                 if not restore_stored_files(store, data):
-                    PROGRAM_HOST.warn(_DATA_IS_GONE)
+                    host.warn(_DATA_IS_GONE)
         except DataSetError:
             if not request.program:
                 raise
@@ -225,5 +225,5 @@ def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
         state,
         job.next_round,
         prepare,
-        PROGRAM_HOST,
+        host,
     )

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.programs.errors import ProgramError, is_out_of_memory
-from greedw_p2p.programs.machine import PROGRAM_HOST, ProgramHost
+from greedw_p2p.programs.machine import ProgramHost
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.tensors import Tensor, torch
 from greedw_p2p.programs.seeding import add_device_generator
@@ -45,7 +45,7 @@ _DEVICE_MISTAKES: Final = (
 """Patterns of PyTorch's messages for code that works only on a CPU, each with its remedy."""
 
 
-def select_device(host: ProgramHost = PROGRAM_HOST) -> Device:
+def select_device(host: ProgramHost) -> Device:
     """Return the configured device, and make it PyTorch's current device of its type.
 
     ``auto`` selects the first GPU that can run a kernel, or else the CPU. It warns if the machine

@@ -1,0 +1,64 @@
+"""A worker runs a script once, and opens its job in one mode after another."""
+
+import importlib
+import multiprocessing
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from greedw_p2p.description.program_settings import SCRIPT_FILE
+from greedw_p2p.jobs.programs.program_loader import ProgramLoader
+from greedw_p2p.programs.launch import LAUNCH_FILE, LaunchSettings
+from greedw_p2p.record import pack
+from tests.programs.reopening import modes_of, result_of
+from tests.programs.rounds import examine_program
+from tests.scripts.conftest import WAIT_S
+
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+
+from greedw_p2p.programs.scripts.member import _ScriptThread
+from greedw_p2p.programs.scripts.outline import Outline, ScriptLaunch
+
+pytestmark = pytest.mark.slow
+
+
+def submit(path, script, options):
+    """Write the files that describe a script, and return the options of its job."""
+    settings = LaunchSettings(tuple(map(str.encode, ["out", *options])))
+    path.with_name(LAUNCH_FILE).write_bytes(pack(settings))
+    settings.enter(path)
+    launch = ScriptLaunch(script.encode(), b".", 1, None)
+    recipe = _ScriptThread(launch, path.parent).start()
+    path.write_bytes(pack(msgspec.structs.replace(launch, outline=Outline.of(recipe))))
+    batch = recipe.orders.batch_size * recipe.settings.accumulate
+    return {"steps": recipe.settings.steps, "batch": batch, "micro_batch": 8}
+
+
+def reopen(path, request):
+    programs = ProgramLoader()
+    programs.load(str(path))
+    spec, _ = examine_program(path, programs, **request)
+    results = {index: result_of(one, programs) for index, one in enumerate(modes_of(spec))}
+    assert examine_program(path, programs, **request)[0].program == spec.program
+    return spec, results
+
+
+def compare_with_fresh_workers(directory, script, *options):
+    def in_new_process(function, *arguments):
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            return pool.apply_async(function, arguments).get(WAIT_S)
+
+    importlib.import_module("torch._dynamo")  # each process's optimizer would import it
+    path = Path(directory, SCRIPT_FILE)
+    spec, results = in_new_process(reopen, path, in_new_process(submit, path, script, options))
+    for index, one in enumerate(modes_of(spec)):
+        assert in_new_process(result_of, one, None) == results[index], one.mode
+
+
+def test_reopened_script_trains_like_a_fresh_worker_in_every_mode(project):
+    code = f"from {__name__} import *; compare_with_fresh_workers(*sys.argv[1:])"
+    command = [sys.executable, "-c", code, project, "own_loop.py", "--norm"]
+    subprocess.run(command, cwd=Path(__file__).parents[2], timeout=WAIT_S, check=True)
