@@ -7,10 +7,9 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from greedw_cli.console import print_stderr
 from greedw_daemon.checkpoints.store import READ_ATTEMPTS, STATE, CheckpointStore, StoredCheckpoint
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.history.job_history import stored_status_entries
 from greedw_daemon.jobs.resumption import ResumeRequest, choose_checkpoint
@@ -108,13 +107,10 @@ def outdated_warnings(
         yield f"using the older job {job}: {trained[-1].id} has no checkpoint here; {elsewhere}"
 
 
-def _known_jobs(directory: Path) -> list[JobStatus]:
+def _known_jobs(directory: Path) -> Sequence[JobStatus]:
     """Return the daemon's jobs, or without a daemon those of the stored history."""
     try:
-        return msgspec.convert(
-            ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).call("jobs")["jobs"],
-            list[JobStatus],
-        )
+        return ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).send(calls.GetJobs()).jobs
     except DaemonError:
         return stored_status_entries(directory)
 
@@ -150,10 +146,7 @@ def _open_snapshot(path: Path) -> Snapshot:
 def running_jobs(directory: Path) -> dict[str, str]:
     """Return the active jobs' kinds by id, or an empty dict if no daemon responds."""
     try:
-        jobs = msgspec.convert(
-            ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).call("jobs")["jobs"],
-            list[JobStatus],
-        )
+        jobs = ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).send(calls.GetJobs()).jobs
     except DaemonError:
         return {}
     return {job.id: job.kind for job in jobs if job.state.is_busy}

@@ -17,6 +17,7 @@ from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, running_jobs
 from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
 from greedw_daemon.configuration.settings import collect_raw_settings, parse_device
 from greedw_daemon.configuration.sources import RawSetting
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.datasets.program_data import ProgramData, restore_stored_files
 from greedw_daemon.programs.files import DIRECTORY, ENVIRONMENT_LINK, ProgramFiles
@@ -98,8 +99,8 @@ def request_fields(
     with contextlib.suppress(
         DaemonError
     ):  # ask the daemon, whose command line may override the settings
-        response = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0).call("consent")
-        allowed = response["programs"] == ProgramPolicy.MEMBERS
+        client = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0)
+        allowed = client.send(calls.UpdatePermissions()).programs is ProgramPolicy.MEMBERS
     program = loaded.job.spec.program
     with contextlib.ExitStack() as stack:
         try:
