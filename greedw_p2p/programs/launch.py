@@ -34,6 +34,19 @@ _MACHINE_SPECIFIC: Final = re.compile(
 )
 """Variables that are expected to differ between machines."""
 
+_LAUNCHER_SPECIFIC: Final = re.compile(
+    r"SHLVL|OLDPWD|PS1|COLUMNS|LINES|(_|KMP_|CONDA_|VIRTUAL_ENV|UV_|MAKE|MFLAGS|SLURM_|QT_)\w*"
+    r"|\w+_(HOME|CACHE|CACHE_DIR|PROXY|VISIBLE_DEVICES)",
+    re.IGNORECASE,
+)
+"""Variables with which shells, launchers and their libraries describe their own machine."""
+
+_SECRET: Final = re.compile(
+    r"\w*(SECRET|PASSW|CREDENTIAL|WEBHOOK|(TOKEN|KEY|PASS|PWD|AUTH|DSN|_PAT)[_=])|.*://[^/]*@",
+    re.IGNORECASE,
+)
+"""Matches the start of a ``NAME=VALUE`` that probably holds a credential."""
+
 
 class LaunchSettings(Record, frozen=True):
     """A program's arguments and variables, as bytes because they need not be valid UTF-8.
@@ -112,6 +125,18 @@ class Argv(list[str]):
     def __contains__(self, word: object) -> bool:
         self.is_read = True
         return super().__contains__(word)
+
+
+def portable_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return those of a launcher's variables that the members get without ``--env``."""
+    local = _READ_AT_START, _MACHINE_SPECIFIC, _LAUNCHER_SPECIFIC
+    return {
+        name: value
+        for name, value in variables.items()
+        if _NAME.fullmatch(name)
+        and not any(pattern.fullmatch(name) for pattern in local)
+        and not _SECRET.match(f"{name}={value}")
+    }
 
 
 def _parse_variable(given: str) -> tuple[str, bytes]:

@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import sys
 from pathlib import Path
 
 import psutil
@@ -122,6 +123,49 @@ def test_script_that_cannot_run_says_why(run, source, message):
     Path("script.py").write_text(source)
     done = run("script.py")
     assert (done.code, message in done.err, "runpy" in done.err) == (1, True, False), done
+
+
+LAUNCHER = """#!/usr/bin/env python3
+import os, sys
+command = "cd work; PYTHONPATH=../lib RATE=0.1 python -m pkg.train; echo status $?"
+os.execvp("sh", ["sh", "-c", command])
+"""
+
+LAUNCHED = """
+import os, random, time, rich.console, greedw, torch
+from . import WIDTH
+samples = torch.rand(8, WIDTH) + random.random()
+model, loader = torch.nn.Linear(WIDTH, 1), torch.utils.data.DataLoader(samples, 4)
+model(samples).sum().backward()
+optimizer = torch.optim.SGD(model.parameters(), float(os.environ["RATE"]))
+for step in greedw.train(model, loader, optimizer, lambda m, b: m(b).square().mean(), epochs=2):
+    print("step", step.number, os.getpid())
+    time.sleep(200 * (step.number == 3 and not os.path.exists("restarted")))
+"""
+
+
+def test_unseeded_module_behind_a_launcher_trains_and_restarts(
+    run, start_greedw, pair, monkeypatch
+):
+    monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)
+    for directory in ("work", "lib/pkg"):
+        Path(directory).mkdir(parents=True)
+    Path("launch").write_text(LAUNCHER)
+    Path("lib/pkg/__init__.py").write_text("WIDTH = 3")
+    Path("lib/pkg/train.py").write_text(LAUNCHED)
+    viewer = start_greedw("run", "--state-dir", pair.first.state_dir, "--together", "launch")
+    line = next((line for line in viewer.stdout if line.startswith("step 3")), "")
+    assert line, viewer.stderr.read()
+    os.kill(int(line.split()[2]), signal.SIGKILL)
+    err = viewer.communicate(timeout=WAIT_S)[1]
+    assert (viewer.returncode, "before the script was complete" in err) == (1, True), err
+    assert "pkg.train runs a backward pass on this machine only" in err
+
+    Path("work/restarted").touch()
+    Path("lib/pkg/train.py").write_text("edited")
+    done = run("--attach", newest_job(pair.first)["id"])
+    assert (done.code, re.findall(r"step (\d)", done.out)) == (0, ["3", "4"]), done
+    assert done.out.endswith("status 0\n")
 
 
 def script_process(daemon):

@@ -61,7 +61,7 @@ class Attachment:
                     is_alive = directory.is_running() if process is None else process.poll() is None
                     output.copy_to(targets)
                     if is_alive:
-                        forward_input(directory)
+                        forward_input(directory.path)
                         time.sleep(POLL_S)
         except KeyboardInterrupt:
             return self._detach()
@@ -82,7 +82,8 @@ class Attachment:
         if self._directory.is_stopped:
             hint = f"to continue it: greedw resume {record.id}" if can_continue else ""
             raise DaemonError(f"the run {record.id} is stopped", hint=hint)
-        cause = "" if self._process is None else f" with status {self._process.returncode}"
+        status = self._process and self._process.returncode  # a launcher may have ignored it
+        cause = f" with status {status}" if status else ""
         raise DaemonError(
             f"the script's process has ended{cause} before the script was complete",
             hint=f"its job and its results are unaffected. greedw run --attach {record.id} "

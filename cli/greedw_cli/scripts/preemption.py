@@ -92,6 +92,7 @@ class PreemptibleJob(RemoteJob):
         if self._exit_step is None and (self._directory.path / PREEMPTED_FILE).exists():
             self._exit_step = self._stop(step)
         if self._exit_step is not None and step > self._exit_step:
+            self.is_abandoned = True  # a launcher may ignore the exit code
             raise SystemExit(PREEMPTED_EXIT)
         return super()._read_loss(step)
 

@@ -27,10 +27,11 @@ from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.description.program_settings import MODELS_DIRECTORY, ScriptSettings
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.programs.trained import read_model_file
+from greedw_p2p.jobs.programs.stored_model import read_model_file
 from greedw_p2p.node.status import NodeState
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.scripts.outline import Outline
+from greedw_p2p.record import unpack
 from greedw_p2p.snapshot import Snapshot
 
 _POLL_S: Final = 0.05
@@ -68,7 +69,7 @@ class RemoteJob:
     def __init__(self, directory: RunDirectory, job: str, outline: Outline) -> None:
         record = directory.read()
         self.outline: Final = outline
-        self.allows_local_sgd: Final = record.fastest
+        self.allows_local_sgd: Final = bool(record.job_options.get("fastest"))
         self._directory, self._run, self._job = directory, record.id, job
         self._client = ControlClient(directory.state_dir, _CALL_TIMEOUT_S, starting_s=0)
         self._files = ScriptFiles(directory.state_dir, self._run)
@@ -83,6 +84,14 @@ class RemoteJob:
         self.has_failed = False
         self.is_abandoned = False
         """Whether the script has given up waiting, although it has not failed itself."""
+
+    @staticmethod
+    def of_restart(directory: RunDirectory) -> "RemoteJob":
+        """Return the job that a run has submitted earlier."""
+        record = directory.read()
+        job = RemoteJob(directory, record.job, unpack(record.outline, Outline))
+        job.keeps_job = True
+        return job
 
     @property
     def is_trained(self) -> bool:

@@ -1,6 +1,7 @@
 """``greedw run``: start a script in the background, and show its output."""
 
 import contextlib
+import json
 import os
 import secrets
 import time
@@ -12,15 +13,17 @@ import typer
 from greedw_cli import formatting
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
 from greedw_cli.jobs.job_choice import current_runs
-from greedw_cli.jobs.jobs import Fastest, Without
+from greedw_cli.jobs.option_flags import FLAGS, Value, with_job_options
 from greedw_cli.jobs.program_start import Extra, Variables
 from greedw_cli.observation.status import health_of
 from greedw_cli.scripts.attachment import Attachment
 from greedw_cli.scripts.script_process import POLL_S, start_script
+from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.setup.local_daemon import is_running
 from greedw_cli.slurm.allocation import JOB_VARIABLE, Task, run_with_srun
 from greedw_cli.slurm.tasks import run_task
 from greedw_cli.status_details import unavailable_members
+from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
@@ -31,17 +34,24 @@ _QUORUM_WAIT_S: Final = 5.0
 """Time that a machine gets to reach the other members after it has started or woken up."""
 
 
+@with_job_options(after="keep_every", for_script=True)
 def run(
     context: typer.Context,
     command: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="SCRIPT [ARGUMENTS]...",
+            metavar="COMMAND [ARGUMENTS]...",
             show_default=False,
-            help="The script and its own arguments, as after python. greedw's options come first.",
+            help=(
+                "A Python file, -m MODULE, or a command that starts Python, with its own "
+                "arguments. greedw's options come first."
+            ),
         ),
     ] = None,
     *,
+    is_module: Annotated[
+        bool, typer.Option("-m", help="The command names a module, as with python -m.")
+    ] = False,
     attach: Annotated[
         str | None,
         typer.Option(
@@ -69,33 +79,14 @@ def run(
             help="Also load the weights at this interval, for a callback that uses them.",
         ),
     ] = 0,
-    micro_batch: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            show_default=False,
-            help=(
-                "Split each batch into parts of this size, even if that changes the result, as it "
-                "does with batch normalization."
-            ),
-        ),
-    ] = None,
-    fastest: Fastest = False,
     local_steps: Annotated[
         int | None,
         typer.Option(min=1, hidden=True, help="For tests: --fastest with this many local steps."),
     ] = None,
-    together: Annotated[
-        bool,
-        typer.Option(
-            "--together",
-            help="Always train data-parallel, even if single-node mode would be faster.",
-        ),
-    ] = False,
-    without: Without = None,
     extra: Extra = None,
     variables: Variables = None,
     state_dir: StateDir = None,
+    **options: Value | None,
 ) -> None:
     """Run a training script as python would, with the cluster computing its steps.
 
@@ -104,29 +95,28 @@ def run(
     form a temporary cluster.
     """
     directory = chosen_state_dir(context, state_dir)
-    fastest = fastest or local_steps is not None
+    given = ((FLAGS[name.replace("_", "-")], value) for name, value in options.items())
+    checked = {f.field: f.checked(v, f"--{f.name}") for f, v in given if v is not None and v != []}
+    if local_steps is not None:
+        checked |= {"fastest": True, "local_steps": local_steps}
     if attach is not None:
-        options = resume, keep_every, micro_batch, fastest, together, without, extra, variables
-        if command or any(options):
+        if any((command, is_module, resume, keep_every, extra, variables, checked)):
             raise typer.BadParameter("takes no script and no other option", param_hint="--attach")
         raise typer.Exit(_attach(connect(context, state_dir), directory, attach))
-    if not command or not Path(command[0]).is_file():
-        problem = f"{command[0]} is not a file" if command else "name a Python file"
-        raise typer.BadParameter(problem, param_hint="SCRIPT")
+    resolved = _resolve(["-m"] * is_module + (command or []), directory)
     record = RunRecord(
         os.getcwdb(),
-        tuple(map(os.fsencode, command)),
+        tuple(map(os.fsencode, resolved.words)),
         secrets.randbits(31),
         tuple(os.fsencode(path.absolute()) for path in extra or ()),
         tuple(map(os.fsencode, variables or ())),
         keep_every,
-        micro_batch,
-        together,
-        tuple(without or ()),
-        fastest=fastest,
-        local_steps=local_steps,
-        name=new_job_id(Path(command[0]).stem),
+        **checked,  # type: ignore[arg-type]
+        options=json.dumps(checked).encode(),
+        name=new_job_id(resolved.name.removesuffix(".py")),
         started_s=int(time.time()),
+        python_arguments=tuple(map(os.fsencode, resolved.python_arguments)),
+        search_paths={n: os.environb[n] for n in (b"PATH", b"PYTHONPATH") if n in os.environb},
     )
     if JOB_VARIABLE in os.environ and state_dir is None and not isinstance(context.obj, Path):
         task = Task.from_environment()
@@ -142,6 +132,19 @@ def run(
 run.context_settings = {"allow_interspersed_args": False}  # type: ignore[attr-defined]
 
 
+def _resolve(words: list[str], state_dir: Path) -> UserCommand:
+    settings = read_settings(collect_raw_settings({"state-dir": str(state_dir)}))
+    try:
+        return UserCommand.resolve(words, settings.worker_resources.interpreter)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="COMMAND") from error
+
+
+def _local_command(record: RunRecord) -> str:
+    prefix = "python " if record.python_arguments == record.command else ""
+    return prefix + record.command_line
+
+
 def _require_quorum(client: ControlClient, record: RunRecord) -> None:
     """Raise DaemonError if the cluster cannot start a job, before the script spends time."""
     deadline_s = time.monotonic() + _QUORUM_WAIT_S
@@ -152,7 +155,7 @@ def _require_quorum(client: ControlClient, record: RunRecord) -> None:
             raise DaemonError(
                 f"the cluster has no quorum without {names}, so it cannot start a job",
                 hint="Start or reconnect the other machines; greedw status has the details.\n"
-                f"To train on this machine alone: python {record.command_line}",
+                f"To train on this machine alone: {_local_command(record)}",
             )
         time.sleep(POLL_S)
 

@@ -9,9 +9,8 @@ import io
 import os
 import select
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
-
-from greedw_daemon.runs.directory import RunDirectory
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -20,14 +19,14 @@ _PIPE: Final = "input"
 _REPORT_AFTER_MS: Final = 1000
 
 
-def use_attached_input(directory: RunDirectory) -> None:
+def use_attached_input(directory: Path) -> None:
     """Replace ``sys.stdin`` in the script's process."""
     sys.stdin = io.TextIOWrapper(io.BufferedReader(_AttachedInput(directory)), encoding="locale")
 
 
-def forward_input(directory: RunDirectory) -> None:
+def forward_input(directory: Path) -> None:
     """Pass this command's input or its end to the script, if both sides are ready."""
-    path = directory.path / _PIPE
+    path = directory / _PIPE
     with contextlib.suppress(OSError):  # another command was faster, or the script has ended
         if not path.exists() or _is_in_background() or not select.select([0], [], [], 0)[0]:
             return
@@ -50,7 +49,7 @@ def _is_in_background() -> bool:
 class _AttachedInput(io.RawIOBase):
     name = "<stdin>"
 
-    def __init__(self, directory: RunDirectory) -> None:
+    def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._received = b""
 
@@ -67,7 +66,9 @@ class _AttachedInput(io.RawIOBase):
         return count
 
     def _receive(self) -> bytes:
-        directory, path = self._directory, self._directory.path / _PIPE
+        from greedw_daemon.runs.directory import RunDirectory  # noqa: PLC0415 - imports libraries
+
+        directory, path = RunDirectory(self._directory), self._directory / _PIPE
         path.unlink(missing_ok=True)
         os.mkfifo(path, 0o600)
         pipe, poll = os.open(path, os.O_RDONLY | os.O_NONBLOCK), select.poll()

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self
 
 from greedw_cli.jobs.program_environment import interpreter_for
+from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.setup.user_session import outliving_logout
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
 from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
@@ -17,7 +18,7 @@ from greedw_p2p.errors import DaemonError
 POLL_S: Final = 0.05
 """Interval at which a script's output is copied."""
 
-_MODULE: Final = "greedw_cli.scripts.user_process"
+_MODULE: Final = "greedw_cli.scripts.supervisor"
 _READ_BYTES: Final = 2**20
 
 
@@ -32,7 +33,7 @@ def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[byt
         directory.record_process(os.getpid())  # installing the packages may take minutes
         record = directory.read()
         interpreter = _interpreter(directory, record)
-        command = [interpreter, "-P", "-m", _MODULE, str(directory.path), str(lock)]
+        command = [interpreter, "-P", "-m", _MODULE, str(directory.path)]
         directory.update(
             name=record.id,
             job=job,
@@ -67,12 +68,13 @@ def _interpreter(directory: RunDirectory, record: RunRecord) -> str:
     is_own = directory.state_dir.stat().st_uid == os.geteuid()
     if record.job and is_own and os.path.exists(record.interpreter):
         return os.fsdecode(record.interpreter)
-    script = Path(os.fsdecode(os.path.join(record.directory, record.command[0])))
+    script = Path(os.fsdecode(record.directory), UserCommand.of(record).file or "__main__.py")
     return interpreter_for(script, directory.state_dir)
 
 
 def _environment(record: RunRecord) -> dict[str, str]:
     given = dict(one.split(b"=", 1) for one in record.variables if b"=" in one) | record.environment
+    given |= record.search_paths
     decoded = {os.fsdecode(name): os.fsdecode(value) for name, value in given.items()}
     environment = os.environ | decoded | PYTHON_VARIABLES
     if sys.stderr.isatty():  # for progress bars, which write to a file

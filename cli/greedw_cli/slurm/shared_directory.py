@@ -129,6 +129,7 @@ class SharedDirectory(RunDirectory):
         return msgspec.structs.replace(
             record,
             seed=saved.seed,
+            entry=saved.entry,
             outline=saved.outline,
             resume_step=saved.resume_step,
             resume_path=os.path.join(record.shared, name) if has_moved else saved.resume_path,

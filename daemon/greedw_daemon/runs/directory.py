@@ -1,12 +1,13 @@
 """The record and the output of one ``greedw run``, in ``runs/`` in the state directory.
 
 The script writes its output to files, not to the terminal, so it continues when the terminal is
-closed. Its process holds a lock on the directory for as long as it runs, and only the holder of
-that lock writes the record.
+closed. Its supervisor process holds a lock on the directory for as long as the script runs. Only
+the holder of that lock and its script write the record.
 """
 
 import contextlib
 import fcntl
+import json
 import os
 import secrets
 import shlex
@@ -15,7 +16,7 @@ import signal
 import tempfile
 import time
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import msgspec
 
@@ -66,6 +67,10 @@ class RunRecord(Record, frozen=True):
     ``job`` is the job that the script last followed. ``request`` is its submission as JSON, and
     ``program`` the digest of the submitted files. A script that ``has_failed`` has ended with an
     error, and can be resumed. ``waits_for`` and ``lost_after`` are as in ``RunSummary``.
+
+    ``python_arguments`` is ``command`` as arguments of the interpreter, and is empty for another
+    program. Version 0.3 ran only files, and recorded none. ``search_paths`` has ``PATH`` and
+    ``PYTHONPATH``. ``entry`` names the script or module that has made the training call.
     """
 
     directory: bytes
@@ -94,6 +99,16 @@ class RunRecord(Record, frozen=True):
     has_failed: bool = False
     waits_for: str = ""
     lost_after: int | None = None
+    python_arguments: tuple[bytes, ...] | None = None
+    search_paths: dict[bytes, bytes] = msgspec.field(default_factory=dict[bytes, bytes])
+    entry: bytes = b""
+    options: bytes = b""
+
+    @property
+    def job_options(self) -> dict[str, Any]:
+        """The given fields of ``JobOptions``. Version 0.3 stored each in a field of this record."""
+        names = "micro_batch", "together", "without", "fastest", "local_steps"
+        return json.loads(self.options) if self.options else {n: getattr(self, n) for n in names}
 
     @property
     def id(self) -> JobId:
@@ -188,7 +203,7 @@ class RunDirectory:
         write_file(self.path / "record", pack(record))
 
     def update(self, **fields: object) -> None:
-        """Change fields of the record. Only the holder of the lock may call this."""
+        """Change fields of the record. This needs the lock."""
         self.write(msgspec.structs.replace(self.read(), **fields))
 
     def program_directory(self) -> Path | None:

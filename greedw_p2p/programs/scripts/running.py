@@ -1,71 +1,115 @@
-"""Runs a script as ``python`` would, with an adapter for each framework that it imports."""
+"""Prepares a process for a script, with an adapter for each framework that the script imports.
 
-import gc
+Nothing here imports a library before the script does.
+"""
+
 import os
+import random
 import runpy
 import sys
 from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
-from greedw_p2p.programs.errors import CONVERSION_HINT, ProgramError
-from greedw_p2p.programs.import_hooks import after_import
-from greedw_p2p.programs.pytorch.tensors import torch
-from greedw_p2p.programs.scripts import hugging_face, lightning_fit
-from greedw_p2p.programs.scripts.outline import ScriptLaunch
-from greedw_p2p.programs.scripts.recipe import adversarial_error, reinforcement_error
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.import_hooks import after_import, before_import
+from greedw_p2p.programs.scripts.invocation import EntryKind
 from greedw_p2p.programs.scripts.session import SESSIONS, ScriptSession
 from greedw_p2p.programs.seeding import seed_future_generators, seed_global_generators
 
+if TYPE_CHECKING:
+    from greedw_p2p.programs.scripts.outline import ScriptLaunch
+
 _ADAPTERS: Final = {
-    "transformers.training_args": hugging_face.install_arguments,
-    "transformers.trainer": hugging_face.install,
-    "lightning.pytorch": lightning_fit.install,
-    "pytorch_lightning": lightning_fit.install,
+    "transformers.training_args": ("greedw_p2p.programs.scripts.hugging_face", "install_arguments"),
+    "transformers.trainer": ("greedw_p2p.programs.scripts.hugging_face", "install"),
+    "lightning.pytorch": ("greedw_p2p.programs.scripts.lightning_fit", "install"),
+    "pytorch_lightning": ("greedw_p2p.programs.scripts.lightning_fit", "install"),
 }
-_ENVIRONMENT_PACKAGES: Final = ("gym", "gymnasium", "torchrl", "stable_baselines3", "pettingzoo")
-"""Packages of reinforcement learning."""
+
+TRAINING_CALLS: Final = {
+    "greedw": "train",
+    "transformers.trainer": "Trainer.train",
+    "lightning.pytorch": "Trainer.fit",
+    "pytorch_lightning": "Trainer.fit",
+}
+"""The functions that start a job, by module."""
+
+_DRAWING_MODULE: Final = "rich.style"
+"""A module whose import draws a random number. A worker imports it before it runs the script."""
 
 
-def run_on_member(session: ScriptSession, launch: ScriptLaunch, directory: Path) -> None:
-    """Repeat the user's process, with the job's files in ``directory``."""
-    run_script(session, directory / os.fsdecode(launch.path), launch.seed)
+def install_adapters(session: ScriptSession) -> None:
+    """Direct this process's training calls to a session."""
 
+    def install(adapter: str, function: str, module: ModuleType) -> None:
+        getattr(import_module(adapter), function)(session, module)
 
-def run_script(session: ScriptSession, path: Path, seed: int, source: bytes | None = None) -> None:
-    """Run a script as the main module. ``sys.argv`` must hold its arguments.
-
-    ``source`` replaces the content of the file.
-    """
     SESSIONS[:] = [session]
-    for name, install in _ADAPTERS.items():
-        after_import(name, partial(install, session))
-    optimizers = import_module("torch.optim.optimizer")
-    optimizers.register_optimizer_step_pre_hook(partial(_refuse_own_loop, session, path.name))
-    sys.path.insert(0, str(path.resolve().parent))
+    for name, adapter in _ADAPTERS.items():
+        after_import(name, partial(install, *adapter))
+
+
+def seed_script(seed: int) -> None:
+    """Make a script's set-up draw the same numbers in the user's process and on the members."""
     seed_future_generators()
     seed_global_generators(seed)
-    if source is None:
-        runpy.run_path(str(path), run_name="__main__")
-        return
+    if _DRAWING_MODULE not in sys.modules:
+        states: list[Any] = []
+        before_import(_DRAWING_MODULE, lambda: states.append(random.getstate()))
+        after_import(_DRAWING_MODULE, lambda _: random.setstate(states.pop()))
+
+
+def run_on_member(session: ScriptSession, launch: "ScriptLaunch", directory: Path) -> None:
+    """Repeat the user's process, with the job's files in ``directory``.
+
+    ``sys.argv`` must hold the arguments.
+    """
+    from greedw_p2p.programs import relocation  # noqa: PLC0415 - imports libraries
+
+    path, target = directory / os.fsdecode(launch.path), os.fsdecode(launch.target)
+    if launch.search_path is None:
+        sys.path.insert(0, str(path.resolve().parent))
+    else:
+        own = (relocation.copy_of(os.fsdecode(entry)) for entry in launch.search_path)
+        if sys.path[0] == str(directory):  # a program's entry, which could hide a package
+            del sys.path[0]
+        sys.path[:0] = own
+    if launch.python_path:  # for the script's subprocesses
+        given = os.fsdecode(launch.python_path).split(os.pathsep)
+        entries = (relocation.copy_of(one) if os.path.isabs(one) else one for one in given)
+        inherited = filter(None, [os.environ.get("PYTHONPATH")])
+        os.environ["PYTHONPATH"] = os.pathsep.join([*entries, *inherited])
+    install_adapters(session)
+    seed_script(launch.seed)
+    match launch.kind:
+        case EntryKind.FILE:
+            runpy.run_path(str(path), run_name="__main__")
+        case EntryKind.INSTALLED:
+            path = _installed_file(target)
+            sys.path.insert(0, str(path.parent))
+            runpy.run_path(str(path), run_name="__main__")
+        case EntryKind.MODULE:
+            runpy.run_module(target, run_name="__main__", alter_sys=True)
+        case EntryKind.CODE:
+            sys.argv[0] = launch.name
+            run_source(os.fsencode(relocation.translate(target)), launch.name)
+
+
+def run_source(source: bytes, path: str) -> None:
+    """Run source code as the main module, as if it were the content of a file."""
     main = sys.modules["__main__"] = ModuleType("__main__")
-    main.__file__ = sys.argv[0] = str(path)
+    main.__file__ = path
     exec(compile(source, path, "exec", dont_inherit=True), vars(main))  # noqa: S102
 
 
-def _refuse_own_loop(session: ScriptSession, name: str, *_: object) -> None:
-    """Raise ProgramError if the script steps an optimizer outside a supported training call."""
-    if session.is_claimed:
-        return
-    if package := next((one for one in _ENVIRONMENT_PACKAGES if one in sys.modules), ""):
-        raise reinforcement_error(f"{name} uses {package}")
-    kinds = map(type, gc.get_objects())
-    optimizers = (kind for kind in kinds if issubclass(kind, torch.optim.Optimizer))
-    if (count := sum(not kind.__module__.startswith("accelerate.") for kind in optimizers)) > 1:
-        raise adversarial_error(f"{name} has {count} optimizers")
+def _installed_file(name: str) -> Path:
+    for entry in sys.path:
+        if (path := Path(entry, name)).exists():
+            return path
     raise ProgramError(
-        f"{name} has its own training loop, which would run on this machine only",
-        hint=CONVERSION_HINT,
+        f"no installed package has the file {name}",
+        hint="install the same version of its package as on the submitting machine",
     )

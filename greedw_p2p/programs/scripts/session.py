@@ -1,15 +1,18 @@
 """The interface between an adapter and the process that runs a script."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.program import Batch
-from greedw_p2p.programs.scripts.debugging import without_breakpoints
-from greedw_p2p.programs.scripts.following import Following
-from greedw_p2p.programs.scripts.recipe import Optimizer, Recipe
-from greedw_p2p.programs.scripts.restart import RestartCheckpoint
+
+if TYPE_CHECKING:  # these import PyTorch, which a launcher may not need
+    from greedw_p2p.programs.program import Batch
+    from greedw_p2p.programs.scripts.following import Following
+    from greedw_p2p.programs.scripts.recipe import Optimizer, Recipe
+    from greedw_p2p.programs.scripts.restart import RestartCheckpoint
 
 
 class ResumePoint(NamedTuple):
@@ -40,15 +43,22 @@ class ScriptSession:
     resume_point: ResumePoint | None = None
     """Set if the script is run again for a job that has already started."""
 
+    on_claim: Callable[[str], None] = lambda _: None
+    """Is called with the name of the training call. It may refuse it with a ProgramError."""
+
     is_claimed: bool = False
 
     @property
     def restart_checkpoint(self) -> RestartCheckpoint | None:
         """The checkpoint of the resume point, unless it is a full one."""
+        from greedw_p2p.programs.scripts.restart import RestartCheckpoint  # noqa: PLC0415
+
         return None if self.resume_point is None else RestartCheckpoint.at(self.resume_point.path)
 
     def follow(self, recipe: Recipe) -> Following | None:
         """Call ``begin``, whose checks must not stop at the script's breakpoints."""
+        from greedw_p2p.programs.scripts.debugging import without_breakpoints  # noqa: PLC0415
+
         with without_breakpoints():
             return self.begin(recipe)
 
@@ -59,11 +69,17 @@ class ScriptSession:
             ProgramError: the script has trained before.
         """
         if self.is_claimed:
-            raise ProgramError(
-                f"the script calls {call} a second time, but a job has one training run",
-                hint="train all epochs in one call, and give each further run its own greedw run",
-            )
+            raise second_call_error(call)
+        self.on_claim(call)
         self.is_claimed = True
+
+
+def second_call_error(call: str) -> ProgramError:
+    """Return the refusal of a training call that follows another."""
+    return ProgramError(
+        f"the script calls {call} a second time, but a job has one training run",
+        hint="train all epochs in one call, and give each further run its own greedw run",
+    )
 
 
 SESSIONS: Final[list[ScriptSession]] = []

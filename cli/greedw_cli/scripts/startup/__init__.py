@@ -1,0 +1,1 @@
+"""The directory that ``greedw run`` adds to ``PYTHONPATH``. It must have no other modules."""

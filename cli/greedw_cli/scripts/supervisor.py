@@ -1,0 +1,222 @@
+"""The process that holds a run's lock, starts its command, and records how the command has ended.
+
+The command's own processes cannot do that, because any of them may exit early or replace itself.
+"""
+
+import contextlib
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from greedw_cli.console import print_stderr, report_error
+from greedw_cli.scripts.execution import (
+    CommandExecution,
+    ExecutionSettings,
+    TrainingOutcome,
+    checksum_of,
+    stdin_identity,
+)
+from greedw_cli.scripts.hook_variables import STARTUP_DIRECTORY, with_hook
+from greedw_cli.scripts.submitted_files import changed_files
+from greedw_cli.scripts.user_command import UserCommand, is_beside
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
+from greedw_daemon.store.entries import PACKED
+from greedw_daemon.system.parent_death import die_with_parent
+from greedw_p2p.errors import Exit, GreedwError, MalformedMessageError
+from greedw_p2p.programs.bundle import unpack as unpack_bundle
+from greedw_p2p.programs.errors import format_names
+from greedw_p2p.programs.library_imports import MODULES_MAX
+
+_POLL_S: Final = 0.05
+_SCAN_INTERVAL_S: Final = 1.0
+_EXPECT_TIMEOUT_S: Final = 2.0
+
+
+class _Supervisor:
+    """One execution of a run's command: the first, or a restart for a job that exists."""
+
+    def __init__(self, directory: RunDirectory) -> None:
+        """Start the command; raises OSError."""
+        self._directory = directory
+        record = self._record = directory.read()
+        self._command, self._imports = UserCommand.of(record), tuple[str, ...]()
+        self._is_terminated = False
+        changed = self._changed_files() if record.job else {}
+        settings = ExecutionSettings(
+            supervisor=os.getpid(),
+            seed=record.seed,
+            entry=os.fsdecode(record.entry),
+            resume_step=record.resume_step,
+            resume_path=os.fsdecode(record.resume_path),
+            is_restart=bool(record.job),
+            stdin="" if record.shared else stdin_identity(),
+            stderr=str(directory.outputs[0 if os.path.sameopenfile(1, 2) else 1]),
+            variables={name: checksum_of(value) for name, value in os.environ.items()},
+            submitted=list(changed),
+        )
+        self._execution = CommandExecution.create(directory.path, settings, list(changed.values()))
+        self._process = subprocess.Popen(  # noqa: S603 - the user's own command
+            self._command.argv(sys.executable),
+            env=with_hook(os.environ | {"PATH": self._program_path()}, self._execution.path),
+            preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - takes no lock
+        )
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+
+    def run(self) -> int:
+        """Wait for the command, and return its exit code. If that ends the run, record it."""
+        if self._record.shared:  # the training process saves a checkpoint first
+            for number in PREEMPTION_SIGNALS:
+                signal.signal(number, signal.SIG_IGN)
+        else:
+            signal.signal(signal.SIGTERM, self._terminate)
+        self._watch_setup()
+        status = self._process.wait()
+        while self._execution.training_process() is not None:
+            time.sleep(_POLL_S)
+        code = 128 - status if status < 0 else status
+        if code == 0 and self._execution.is_marked("failed"):
+            code = int(Exit.FAILED)
+        outcome = self._execution.outcome()
+        is_killed = outcome == 0 or (status < 0 and outcome is None) or status == -signal.SIGKILL
+        if not (is_killed or self._is_terminated or self._directory.is_stopped):
+            self._end_run(code, outcome or TrainingOutcome(0))
+        return code
+
+    def _end_run(self, code: int, outcome: TrainingOutcome) -> None:
+        """Record the run's end, unless the run and its job are to stay as they are."""
+        if TrainingOutcome.INTERRUPTED in outcome:
+            return
+        is_trained, has_job = TrainingOutcome.TRAINED in outcome, TrainingOutcome.HAS_JOB in outcome
+        # Many scripts turn an exception into code 1. Another code after the training is a result.
+        has_failed = code == 1 or (code != 0 and not is_trained)
+        if self._record.job and TrainingOutcome.JOB_FAILED not in outcome:
+            if has_failed or not has_job:
+                return
+            if not is_trained:
+                self._stop_job()
+        elif code == 0 and not has_job and not self._record.resume_step:
+            print_stderr(f"warning: {self._command.name} has ended without starting a job")
+        self._directory.update(exit_code=code, has_failed=has_failed)
+        if not has_failed:
+            self._directory.remove_restart_files()
+
+    def _stop_job(self) -> None:
+        """End the job of a restarted script that has left its training early on purpose."""
+        from greedw_cli.scripts.remote_job import RemoteJob  # noqa: PLC0415 - imports PyTorch
+
+        RemoteJob.of_restart(self._directory).close()
+
+    def _terminate(self, number: int, _frame: object) -> None:
+        """End the command without ending the job: the machine may be shutting down."""
+        self._is_terminated = True
+        self._execution.mark("terminated")
+        training = self._execution.training_process()
+        # The training process ends its own children. A loader reports a killed worker as an error.
+        processes = {one.pid for one in _descendants(os.getpid())}
+        if training is not None:
+            processes = (processes | {training}) - {one.pid for one in _descendants(training)}
+        for process in sorted(processes, key=lambda one: one != self._process.pid):
+            with contextlib.suppress(OSError):
+                os.kill(process, number)
+
+    def _watch_setup(self) -> None:
+        """Pass imports to the workers and look for unhooked processes, until the training call."""
+        next_scan_s = time.monotonic() + _SCAN_INTERVAL_S
+        while self._process.poll() is None and not self._execution.is_claimed():
+            if (imports := self._execution.imports()[:MODULES_MAX]) != self._imports:
+                self._imports = imports
+                self._expect_job()
+            if time.monotonic() > next_scan_s:
+                self._report_unhooked()
+                next_scan_s = time.monotonic() + _SCAN_INTERVAL_S
+            time.sleep(_POLL_S)
+
+    def _expect_job(self) -> None:
+        record = self._record
+        names = (variable.partition(b"=")[0] for variable in record.variables)
+        variables = {os.fsdecode(n): os.environb[n] for n in names if n in os.environb}
+        client = ControlClient(self._directory.state_dir, _EXPECT_TIMEOUT_S, starting_s=0)
+        with contextlib.suppress(GreedwError, OSError, UnicodeError):  # the job only starts later
+            client.call("expect_job", run=record.id, modules=self._imports)
+
+    def _report_unhooked(self) -> None:
+        """Warn of a process that has loaded PyTorch without the hook, and could train unnoticed."""
+        settings = str(self._execution.settings_path)
+        for process in _descendants(os.getpid()):
+            with contextlib.suppress(psutil.Error, OSError):
+                if (
+                    not any(file.path == settings for file in process.open_files())
+                    and any("libtorch_python" in one.path for one in process.memory_maps())
+                    and (words := process.cmdline()) != psutil.Process(process.ppid()).cmdline()
+                    and self._execution.mark("unhooked")
+                ):
+                    print_stderr(
+                        f"warning: `{shlex.join(words[:3])}` uses PyTorch without greedw, so it "
+                        f"would train on this machine only. To use the cluster, start it with "
+                        f"{sys.executable}, without -E, -I and -S, and keep the entries of "
+                        "PYTHONPATH: PYTHONPATH=$PYTHONPATH:DIRECTORY"
+                    )
+
+    def _program_path(self) -> str:
+        """Return a ``PATH`` whose ``python`` has the hook even after ``PYTHONPATH=. python``."""
+        wrappers = self._execution.path / "bin"
+        wrappers.mkdir()
+        for name in ("python", "python3"):
+            if is_beside(shutil.which(name) or sys.executable, sys.executable):
+                search_path = shlex.quote(STARTUP_DIRECTORY) + "${PYTHONPATH:+:$PYTHONPATH}"
+                (wrappers / name).write_text(
+                    f"#!/bin/sh\nPYTHONPATH={search_path}\nexport PYTHONPATH\n"
+                    f'exec {shlex.quote(sys.executable)} "$@"\n',
+                    errors="surrogateescape",
+                )
+                (wrappers / name).chmod(0o700)
+        added = [] if os.pathsep in str(wrappers) else [str(wrappers)]
+        return os.pathsep.join([*added, *os.get_exec_path()])
+
+    def _changed_files(self) -> dict[str, bytes]:
+        program = self._directory.program_directory()
+        try:
+            bundle = unpack_bundle(b"" if program is None else (program / PACKED).read_bytes())
+        except (OSError, MalformedMessageError):
+            print_stderr("warning: the submitted source is not stored, so the current files run")
+            return {}
+        if changed := changed_files(bundle, Path(os.path.abspath(self._command.file))):
+            names = format_names(sorted(map(os.path.relpath, changed)))
+            print_stderr(f"note: the script uses the submitted version of {names}")
+        return changed
+
+
+def _descendants(process: int) -> list[psutil.Process]:
+    try:
+        return psutil.Process(process).children(recursive=True)
+    except psutil.Error:
+        return []
+
+
+def _supervise(directory: RunDirectory) -> int:
+    record = directory.read()
+    if record.shared:
+        die_with_parent(os.getppid())
+    try:
+        supervisor = _Supervisor(directory)
+    except OSError as error:
+        name = f": {os.fsdecode(error.filename)}" if error.filename else ""
+        report_error(f"the command cannot be started: {error.strerror}{name}")
+        if not record.job:
+            directory.update(exit_code=int(Exit.FAILED), has_failed=True)
+        return Exit.FAILED
+    return supervisor.run()
+
+
+if __name__ == "__main__":
+    sys.exit(_supervise(RunDirectory(Path(sys.argv[1]))))

@@ -1,0 +1,133 @@
+"""The command of ``greedw run``: arguments for Python, or another program that starts Python."""
+
+import getopt
+import os
+import re
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self
+
+from greedw_cli.console import print_stderr
+from greedw_daemon.runs.directory import RunRecord
+
+_PYTHON: Final = re.compile(r"python(3(\.\d+)?)?")
+_PYTHON_OPTIONS: Final = "bBdEIOPqRsSuvxc:m:W:X:"
+_ISOLATING_OPTIONS: Final = ("-E", "-I", "-S")
+
+_PYTHON_SHEBANG: Final = re.compile(rb"#!(?:/bin/sh\n'''exec')?.*?([^\s'\"]*python[\d.]*)['\"]?\s")
+"""Installers write the form with ``sh`` if the interpreter's path is long or has spaces."""
+
+_HEAD_BYTES: Final = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class UserCommand:
+    """A command as it was typed. ``python_arguments`` is empty if it names another program."""
+
+    words: tuple[str, ...]
+    python_arguments: tuple[str, ...]
+
+    @classmethod
+    def resolve(cls, words: Sequence[str], interpreter: str) -> Self:
+        """Interpret a command line. Python code always runs with ``interpreter``.
+
+        Raises:
+            ValueError: the command cannot be run.
+        """
+        if not words:
+            raise ValueError("name a Python file, -m MODULE or a command")
+        first, *rest = words
+        if _PYTHON.fullmatch(os.path.basename(first)):
+            if os.sep in first and not is_beside(first, interpreter):
+                raise ValueError(
+                    f"scripts run with {interpreter}, not with {first}. Omit it, or make it the "
+                    "daemon's python setting"
+                )
+            arguments = rest
+        elif first.startswith("-"):
+            arguments = list(words)
+        elif script := _python_script(first, interpreter):
+            arguments = [script, *rest]
+        else:
+            return cls(tuple(words), ())
+        option, target = _entry_of(arguments)
+        if not option and not os.path.isfile(target):
+            raise ValueError(f"{target} is not a file")
+        return cls(tuple(words), tuple(arguments))
+
+    @classmethod
+    def of(cls, record: RunRecord) -> Self:
+        """Return a run's command."""
+        arguments = record.command if record.python_arguments is None else record.python_arguments
+        return cls(tuple(map(os.fsdecode, record.command)), tuple(map(os.fsdecode, arguments)))
+
+    @property
+    def name(self) -> str:
+        """The name of the file, the module or the program."""
+        option, target = _entry_of(self.python_arguments or self.words)
+        return "python" if option == "-c" else os.path.basename(target)
+
+    @property
+    def file(self) -> str:
+        """The Python file that the user has named; empty if there is none."""
+        option, target = _entry_of(self.python_arguments or self.words)
+        return target if self.python_arguments and not option and target in self.words else ""
+
+    def argv(self, interpreter: str) -> list[str]:
+        """Return the program to start, with its arguments."""
+        if self.python_arguments:
+            return [interpreter, *self.python_arguments]
+        first, *rest = self.words
+        return [os.path.abspath(first) if os.path.isfile(first) else first, *rest]
+
+
+def is_beside(program: str, interpreter: str) -> bool:
+    """Return whether a program is in the ``bin`` directory of an interpreter's environment."""
+    return Path(program).parent.resolve() == Path(interpreter).parent.resolve()
+
+
+def _python_script(name: str, interpreter: str) -> str:
+    """Return the path of a Python file or a console script, or "" for another program."""
+    search_path = os.pathsep.join([os.path.dirname(interpreter), *os.get_exec_path()])
+    if (path := name if os.path.isfile(name) else shutil.which(name, path=search_path)) is None:
+        raise ValueError(f"{name} is not a file, and not a command on PATH")
+    try:
+        with open(path, "rb") as file:
+            head = file.read(_HEAD_BYTES)
+    except OSError as error:
+        raise ValueError(f"{path} cannot be read: {error.strerror}") from error
+    if shebang := _PYTHON_SHEBANG.match(head):
+        own = os.fsdecode(shebang[1])
+        if path != name and os.path.isabs(own) and not is_beside(own, interpreter):
+            print_stderr(
+                f"note: {name} is installed for {own}, but runs with {interpreter}, the daemon's "
+                "python setting. That environment needs its package too"
+            )
+        return path
+    is_program = head.startswith(b"#!") or b"\0" in head or path.endswith(".sh")
+    if path.endswith(".py") or not is_program:
+        return path
+    if not os.access(path, os.X_OK):
+        raise ValueError(f"{name} is not executable. For a shell script: greedw run bash {name}")
+    return ""
+
+
+def _entry_of(arguments: Sequence[str]) -> tuple[str, str]:
+    """Return ``-m`` and the module, ``-c`` and the code, or "" and the file; raises ValueError."""
+    problem = "name a Python file or -m MODULE"
+    for count in range(1, len(arguments) + 1):  # the script's own options follow the entry
+        try:
+            options, rest = getopt.getopt(list(arguments[:count]), _PYTHON_OPTIONS)
+        except getopt.GetoptError as error:
+            problem = error.msg
+            continue
+        for option, value in options:
+            if option in _ISOLATING_OPTIONS:
+                raise ValueError(f"Python's option {option} would keep greedw out of the process")
+            if option in {"-m", "-c"}:
+                return option, value
+        if rest:
+            return "", rest[0]
+    raise ValueError(problem)

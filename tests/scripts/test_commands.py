@@ -1,0 +1,222 @@
+"""The commands of ``greedw run`` and their processes, up to the training call, without a daemon."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+from greedw_cli.scripts.script_process import start_script
+from greedw_cli.scripts.user_command import UserCommand
+from greedw_daemon.runs.directory import RunDirectory, RunRecord
+from greedw_p2p.programs.launch import portable_variables
+from greedw_p2p.programs.scripts.invocation import EntryKind, Invocation
+from tests.scripts.conftest import WAIT_S
+
+
+@pytest.fixture(autouse=True)
+def _project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    search_path = [str(tmp_path / "bin"), os.path.dirname(sys.executable), os.environ["PATH"]]
+    monkeypatch.setenv("PATH", os.pathsep.join(search_path))
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    write("train.py", "")
+    write("train", "print()")
+    write("train.sh", "#!/bin/sh\npython train.py")
+    write("bin/tool", "#!/usr/bin/env python3\n")
+    write("bin/long", f"#!/bin/sh\n'''exec' \"{sys.executable}\" \"$0\" \"$@\"\n' '''\n")
+
+
+def write(name, text):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_text(text)
+    Path(name).chmod(0o755)
+
+
+@pytest.mark.parametrize(
+    ("typed", "started", "name"),
+    [
+        ("train.py -m x", "PYTHON train.py -m x", "train.py"),
+        ("train --lr", "PYTHON train --lr", "train"),
+        ("-m a.b -I --lr", "PYTHON -m a.b -I --lr", "a.b"),
+        ("python3 -u -W ignore train.py", "PYTHON -u -W ignore train.py", "train.py"),
+        ("python -um a.b", "PYTHON -um a.b", "a.b"),
+        ("tool x.yaml", "PYTHON HERE/bin/tool x.yaml", "tool"),
+        ("long", "PYTHON HERE/bin/long", "long"),
+        ("train.sh -c", "HERE/train.sh -c", "train.sh"),
+        ("sh train.sh", "sh train.sh", "sh"),
+    ],
+)
+def test_python_code_runs_with_the_interpreter_for_programs(typed, started, name):
+    command = UserCommand.resolve(typed.split(), sys.executable)
+    assert " ".join(command.argv("PYTHON")) == started.replace("HERE", os.getcwd())
+    assert command.name == name
+
+
+@pytest.mark.parametrize(
+    ("typed", "message"),
+    [
+        ("", "name a Python file"),
+        ("python", "name a Python file"),
+        ("-m", "requires argument"),
+        ("missing.py", "missing.py is not a file"),
+        ("python missing.py", "missing.py is not a file"),
+        ("python -I train.py", "option -I"),
+        ("other/bin/python train.py", "python setting"),
+    ],
+)
+def test_command_that_cannot_run_is_refused(typed, message):
+    with pytest.raises(ValueError, match=message):
+        UserCommand.resolve(typed.split(), sys.executable)
+
+
+def test_record_of_version_0_3_runs_its_file():
+    assert UserCommand.of(RunRecord(b"/", (b"a.py", b"b"), 1)).argv("p") == ["p", "a.py", "b"]
+
+
+def test_installed_entries_do_not_depend_on_their_directory():
+    script = Path(sys.executable).with_name("greedw")
+    console = Invocation(EntryKind.FILE, str(script), (), Path.cwd())
+    assert console.portable_entry() == (EntryKind.CODE, script.read_text())
+    assert (console.file, console.packages) == (None, ("greedw_cli",))
+    installed = Invocation(EntryKind.FILE, psutil.__file__, (), Path.cwd())
+    assert installed.portable_entry() == (EntryKind.INSTALLED, "psutil/__init__.py")
+    assert (installed.file, installed.packages) == (None, ("psutil",))
+
+
+def test_launcher_passes_on_neither_credentials_nor_its_machines_settings():
+    sent = {"RATE": "0.1", "MAX_TOKENS": "9", "TOKENIZERS_PARALLELISM": "false"}
+    names = "HF_TOKEN WANDB_API_KEY DB_PASSWORD CUDA_VISIBLE_DEVICES HF_HOME SHLVL PYTHONPATH"
+    kept = dict.fromkeys(names.split(), "x") | {"DATABASE": "postgres://me:word@host"}
+    assert portable_variables(sent | kept) == sent
+
+
+def start(*words):
+    arguments = tuple(map(os.fsencode, UserCommand.resolve(words, sys.executable).python_arguments))
+    command = tuple(map(os.fsencode, words))
+    Path("state").mkdir(exist_ok=True)
+    record = RunRecord(os.getcwdb(), command, 1, name="run-1", python_arguments=arguments)
+    directory = RunDirectory.create(Path("state").absolute(), record)
+    return directory, start_script(directory)
+
+
+def output_of(directory):
+    return "".join(path.read_text() for path in directory.outputs)
+
+
+def run(*words):
+    directory, process = start(*words)
+    try:
+        process.wait(WAIT_S)
+    finally:
+        directory.stop()
+    return directory.read().exit_code, output_of(directory)
+
+
+def wait_until(condition):
+    deadline_s = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.02)
+
+
+DESCRIBE = """
+import json, os, random, sys, sitecustomize
+libraries = {name.partition(".")[0] for name in sys.modules} - sys.stdlib_module_names
+libraries = sorted(name for name in libraries if not name.startswith("greedw"))
+facts = sys.argv, sys.path, os.environ["PYTHONPATH"], sitecustomize.OWN, libraries
+print(json.dumps([facts, random.random()]))
+"""
+
+
+def test_unrelated_subprocesses_and_the_users_sitecustomize_are_undisturbed(monkeypatch):
+    write("own/sitecustomize.py", "OWN = 1")
+    write("train.py", DESCRIBE)
+    monkeypatch.setenv("PYTHONPATH", "own")
+    expected, _ = json.loads(subprocess.check_output([sys.executable, "train.py", "a"]))
+    code, output = run("sh", "-c", "python train.py a; python train.py a; exit 3")
+    first, second = map(json.loads, output.splitlines())
+    assert (code, first[0], second[0]) == (3, expected, expected)
+    assert first[1] != second[1]
+
+
+LAUNCHER = """
+import os, subprocess, sys
+command = [sys.executable, "train.py"]
+subprocess.run(command)
+subprocess.run(command, env={"PYTHONPATH": "."})
+os.system("PYTHONPATH=. python train.py")
+os.environ["PYTHONPATH"] = "."
+subprocess.run(command)
+os.execvpe(command[0], command, os.environ.copy())
+"""
+
+
+def test_every_way_to_start_python_keeps_the_hook():
+    write("launch.py", LAUNCHER)
+    write("train.py", "import sys; print('greedw_cli' in sys.modules)")
+    warning = "warning: launch.py has ended without starting a job\n"
+    assert run("launch.py") == (0, 5 * "True\n" + warning)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "python -m torch.distributed.run train.py",
+        "export WORLD_SIZE=2; python train.py 2>&1 | true; python train.py; true",
+    ],
+)
+def test_launcher_of_several_ranks_is_refused_once(command):
+    code, output = run("sh", "-c", command)
+    assert (code, output.count("starts a process for each device")) == (1, 1), output
+    assert "Traceback" not in output
+
+
+@pytest.mark.parametrize("is_stopped", [True, False])
+def test_stop_and_shutdown_end_a_subprocess_in_another_session(is_stopped):
+    write("train.py", "import os, time; os.setsid(); print(os.getpid()); time.sleep(200)")
+    directory, process = start("sh", "-c", "python train.py; touch continued")
+    wait_until(lambda: output_of(directory))
+    child = psutil.Process(int(output_of(directory)))
+    directory.stop() if is_stopped else process.send_signal(signal.SIGTERM)
+    process.wait(WAIT_S)
+    wait_until(lambda: has_ended(child))
+    assert directory.state() == ("stopped" if is_stopped else "interrupted")
+    assert not Path("continued").exists()
+
+
+def has_ended(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+HYDRA_RESULT = """
+from greedw_p2p.programs.errors import ProgramError
+class JobReturn:
+    @property
+    def return_value(self):
+        raise ProgramError("refused", hint="the hint")
+"""
+
+CATCHING = """
+import traceback
+from hydra.core.utils import JobReturn
+try:
+    JobReturn().return_value
+except Exception:
+    traceback.print_exc()
+"""
+
+
+def test_error_that_hydra_would_print_is_short_and_has_its_hint():
+    write("hydra/__init__.py", "")
+    write("hydra/core/utils.py", HYDRA_RESULT)
+    write("train.py", CATCHING)
+    assert run("train.py") == (1, "error: refused\nthe hint\n")
