@@ -10,6 +10,7 @@ from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.scripts.script_input import forward_input
 from greedw_cli.scripts.script_process import POLL_S, ScriptOutput, start_script
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.errors import DaemonError, Exit
@@ -66,7 +67,8 @@ class Attachment:
         except KeyboardInterrupt:
             return self._detach()
         with contextlib.suppress(DaemonError):  # the next command then sees the run's end
-            ControlClient(directory.state_dir, CALL_TIMEOUT_S, starting_s=0).call("refresh_runs")
+            client = ControlClient(directory.state_dir, CALL_TIMEOUT_S, starting_s=0)
+            client.send(calls.RefreshRuns())
         return self._exit_code()
 
     def _exit_code(self) -> int:

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli.console import print_stderr
-from greedw_cli.jobs.job_choice import ENDED
 from greedw_cli.scripts.remote_job import RemoteJob
 from greedw_daemon.checkpoints.store import StoredCheckpoint
+from greedw_daemon.control import calls
 from greedw_daemon.runs.directory import (
     CHECKPOINT_PREFIX,
     PREEMPTED_EXIT,
@@ -60,7 +60,7 @@ class PreemptibleJob(RemoteJob):
         """Return a kept state, and release the earlier ones: a restart submits a new job."""
         state = super().state_after(step)
         with contextlib.suppress(DaemonError):  # the next release includes this one
-            self._client.call("script_release", job=self._run, step=step)
+            self._client.send(calls.ReleaseStates(self._run, step))
         return state
 
     def restart_path(self, step: int) -> str:
@@ -99,8 +99,8 @@ class PreemptibleJob(RemoteJob):
     def _stop(self, step: int) -> int | None:
         """Stop the job. Return the first step from ``step`` on with a state; None if it is open."""
         with contextlib.suppress(DaemonError):  # the job may have ended by itself
-            self._client.call("stop", job=self._job)
-        if (job := self._status()) is None or job.state not in ENDED:
+            self._client.send(calls.Stop(self._job))
+        if (job := self._status()) is None or not job.state.has_ended:
             return None
         return next(filter(self.settings.keeps, range(step, job.steps_done)), job.steps_done)
 

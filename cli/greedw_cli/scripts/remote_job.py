@@ -13,13 +13,14 @@ from typing import Final, NamedTuple, NoReturn, TypeVar
 
 from greedw_cli import formatting
 from greedw_cli.console import print_stderr
-from greedw_cli.daemon import convert, fetch_status
-from greedw_cli.jobs.job_choice import ENDED, JobList
+from greedw_cli.daemon import read_status
 from greedw_cli.jobs.job_text import efficiency_text
 from greedw_cli.jobs.member_notices import MemberNotices
 from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_members
-from greedw_cli.waiting import reporting_wait, transfer_allowance_s
+from greedw_cli.waiting import reporting_wait
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
+from greedw_daemon.control import calls
+from greedw_daemon.control.calls import StepResult
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.script_files import ScriptFiles, open_state
@@ -28,7 +29,7 @@ from greedw_p2p.description.program_settings import MODELS_DIRECTORY, ScriptSett
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.programs.stored_model import read_model_file
-from greedw_p2p.node.status import NodeState
+from greedw_p2p.node.status import JobStage, NodeState
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.scripts.outline import Outline
 from greedw_p2p.record import unpack
@@ -109,7 +110,7 @@ class RemoteJob:
         Raises:
             DaemonError: the job has ended before the step, or has skipped it.
         """
-        loss = self._wait_for("loss", step, lambda: self._read_loss(step))
+        loss = self._wait_for(StepResult.LOSS, step, lambda: self._read_loss(step))
         if not math.isfinite(loss):  # from version 0.3.0; later ones fail the job before the step
             job = self._status()
             causes = "" if job is None else "; ".join(skip.text for skip in job.skips)
@@ -119,9 +120,9 @@ class RemoteJob:
 
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
         """Return the state after a kept step; raises DaemonError."""
-        snapshot = self._wait_for("state", step, lambda: self._open_state(step))
+        snapshot = self._wait_for(StepResult.STATE, step, lambda: self._open_state(step))
         if self._model_file is None:
-            self._model_file = self._wait_for("model file", step, self._read_model_file)
+            self._model_file = self._wait_for(StepResult.MODEL_FILE, step, self._read_model_file)
         return snapshot, self._model_file
 
     def restart_path(self, step: int) -> str:
@@ -136,7 +137,7 @@ class RemoteJob:
             self._notify(f"warning: the job's earlier states stay on disk: {error}")
             return
         with contextlib.suppress(DaemonError):  # the next release includes this one
-            self._client.call("script_release", job=self._run, step=step)
+            self._client.send(calls.ReleaseStates(self._run, step))
 
     def requested_checkpoint(self, step: int) -> str:
         """Return "", because this job continues if its script is interrupted."""
@@ -151,10 +152,10 @@ class RemoteJob:
                 contextlib.suppress(DaemonError),  # the job may have ended by itself
                 reporting_wait(lambda: "the job must finish its current round"),
             ):
-                self._client.call("stop", job=self._job)
+                self._client.send(calls.Stop(self._job))
                 return
             with contextlib.suppress(DaemonError):
-                if (job := self._status()) is None or job.state in ENDED:
+                if (job := self._status()) is None or job.state.has_ended:
                     return
             print_stderr(
                 f"warning: the job may still be running. To end it: greedw stop {self._job}"
@@ -204,7 +205,9 @@ class RemoteJob:
         """Return whether a checkpoint is the final state, which a quorum still lacks."""
         return stored.is_provisional and step == self.settings.steps
 
-    def _wait_for(self, subject: str, step: int, read: Callable[[], ResultT | None]) -> ResultT:
+    def _wait_for(
+        self, subject: StepResult, step: int, read: Callable[[], ResultT | None]
+    ) -> ResultT:
         """Wait until ``read`` returns a result of a step, and explain a long wait."""
         started_s, self._missing_since_s = time.monotonic(), math.inf
         next_status_s = started_s + (_STATUS_INTERVAL_S if step > self._steps_done else 0)
@@ -225,7 +228,7 @@ class RemoteJob:
         self._notices &= {f"Waiting for {text} ..." for text in _ROUTINE_WAITS}
         return found
 
-    def _obtain(self, subject: str, step: int) -> _Wait:
+    def _obtain(self, subject: StepResult, step: int) -> _Wait:
         """Fetch a result that the job has passed, or else return what it waits for.
 
         Raises:
@@ -233,18 +236,17 @@ class RemoteJob:
         """
         missing_since_s, self._missing_since_s = self._missing_since_s, math.inf
         try:
-            status = fetch_status(self._client)
+            node = read_status(self._client)
         except DaemonError as error:
             is_down = error.exit_code == Exit.NOT_RUNNING
             return _Wait(_NO_DAEMON if is_down else f"the daemon on this machine: {error}")
-        if not status.get("prepared", True):
+        if not node.has_cluster:
             self.is_abandoned = True
             raise DaemonError(
                 "this machine has left the cluster", hint="greedw join TOKEN joins it again"
             )
-        known, node = convert(status, JobList), convert(status, NodeDetails)
-        job, run = self._job_in(known), known.run_named(self._run)
-        if job is not None and job.state != "interrupted" and job.steps_done < step:
+        job, run = self._job_in(node), node.run_named(self._run)
+        if job is not None and job.state is not JobStage.INTERRUPTED and job.steps_done < step:
             return self._wait_of_job(job, run, step)
         if (wait := self._fetch(subject, step)) is not None:
             return wait
@@ -256,34 +258,34 @@ class RemoteJob:
                 is_local=True,
             )
         self._missing_since_s = min(missing_since_s, time.monotonic())
-        if time.monotonic() - self._missing_since_s > _LOST_AFTER_S + transfer_allowance_s(status):
+        if time.monotonic() - self._missing_since_s > _LOST_AFTER_S + node.transfer_allowance_s:
             self._give_up(result)
         return _Wait(f"{result}, which no member has stored yet", is_local=True)
 
     def _wait_of_job(self, job: JobDetails, run: RunStatus | None, step: int) -> _Wait:
-        if job.state in ENDED:
-            if job.state == "stopped":
+        if job.state.has_ended:
+            if job.state is JobStage.STOPPED:
                 self._directory.set_stopped(is_stopped=True)
             reason = f": {job.reason}" if job.reason else ""
-            self.has_failed = job.state != "stopped"
-            if job.state == "failed":  # the reason names the step
+            self.has_failed = job.state is not JobStage.STOPPED
+            if job.state is JobStage.FAILED:  # the reason names the step
                 raise DaemonError(f"the job {job.id} has failed{reason}")
             raise DaemonError(f"the job {job.id} is {job.state} before step {step:,}{reason}")
         if run is not None and run.waits_for:
             return _Wait(run.waits_for)
         return _Wait(_ROUTINE_WAITS[job.ways is not None and bool(job.ways.alone)])
 
-    def _fetch(self, subject: str, step: int) -> _Wait | None:
+    def _fetch(self, subject: StepResult, step: int) -> _Wait | None:
         """Let the daemon fetch a result. Return None if no connected member has it."""
         client = ControlClient(self._directory.state_dir, _FETCH_TIMEOUT_S, starting_s=0)
         try:
             with reporting_wait(lambda: f"this machine is fetching the {subject} of step {step:,}"):
-                response = client.call("script_fetch", job=self._run, step=step, subject=subject)
+                response = client.send(calls.FetchStepResult(self._run, step, subject))
         except DaemonError as error:
             return _Wait(f"the daemon on this machine: {error}")
-        if response["failures"]:
+        if response.failures:
             return None
-        return _Wait(response.get("waits_for") or f"an intact copy of the {subject}", is_local=True)
+        return _Wait(response.waits_for or f"an intact copy of the {subject}", is_local=True)
 
     def _give_up(self, result: str) -> NoReturn:
         self.is_abandoned, step = True, self._directory.read().resume_step
@@ -296,9 +298,9 @@ class RemoteJob:
 
     def _status(self) -> JobDetails | None:
         """Return the job's status, or None if the daemon does not know it; raises DaemonError."""
-        return self._job_in(convert(fetch_status(self._client), JobList))
+        return self._job_in(read_status(self._client))
 
-    def _job_in(self, known: JobList) -> JobDetails | None:
+    def _job_in(self, known: NodeDetails) -> JobDetails | None:
         """Return the run's newest job. Another machine may have resumed the run."""
         job = known.continuation_of(self._job)
         self._job = self._job if job is None else job.id

@@ -2,25 +2,33 @@
 
 import json
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
-from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, current_runs, known_jobs
+from greedw_cli.jobs.job_choice import choose_job, current_runs, known_jobs
 from greedw_cli.jobs.job_options import checked_learning_rate, parse_resumed_steps
 from greedw_cli.jobs.jobs import (
     PREPARE_TIMEOUT_S,
     Detach,
     NoQueue,
-    Submission,
     Without,
     print_detached,
     reattach,
+    submit,
+    submit_and_follow,
 )
 from greedw_cli.scripts.attachment import Attachment
+from greedw_cli.status_details import NodeDetails
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.job_calls import SubmitResume, SubmitTraining
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.replies import SubmissionReply
+from greedw_daemon.jobs.resumption import ResumeRequest
 from greedw_daemon.runs.continuation import NO_STATE_TEXT
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.status import RunStatus
@@ -104,16 +112,16 @@ def resume(
 
     A run of greedw run continues with its script, unless an option changes the training.
     """
-    request = {
-        "job": job or "",
-        "checkpoint": "" if checkpoint is None else str(checkpoint.absolute()),
-        "epochs": epochs,
-        "steps": steps,
-        "learning_rate": lr,
-        "local_steps": local_steps,
-        "without": without or [],
-        "all_members": all_members,
-    }
+    request = ResumeRequest(
+        job=job or "",
+        checkpoint="" if checkpoint is None else str(checkpoint.absolute()),
+        epochs=epochs,
+        steps=steps,
+        learning_rate=lr,
+        local_steps=local_steps,
+        without=tuple(without or ()),
+        all_members=all_members,
+    )
     client = connect(context, state_dir, PREPARE_TIMEOUT_S)
     known = current_runs(client)
     run = known.run_named(job or (known.jobs[-1].id if known.jobs else ""))
@@ -121,15 +129,15 @@ def resume(
         if run is not None and not run.is_closed:
             print_stderr("note: the script does not follow this job; greedw export has its weights")
         if run is not None and job and run.id.startswith(job) and checkpoint is None:
-            request["job"] = run.job or job
-        submission = Submission(client, "resume", request, may_queue=not no_queue)
-        submission.run(detach=detach, as_json=as_json, embedded=False)
+            request = replace(request, job=run.job or job)
+        call = SubmitResume(request, may_queue=not no_queue)
+        submit_and_follow(client, call, detach=detach, as_json=as_json)
         return
     directory = (
         RunDirectory.named(chosen_state_dir(context, state_dir), run.id) if run.is_local else None
     )
-    response = _continue_training(client, known, run, directory, request | {"queue": not no_queue})
-    attachment = None if directory is None else Attachment.restart(directory, response["job"])
+    response = _continue_training(client, known, run, directory, request, may_queue=not no_queue)
+    attachment = None if directory is None else Attachment.restart(directory, response.job)
     if attachment is None:
         print_stderr(f"To complete the script, run on {run.machine}: greedw run --attach {run.id}")
     if detach:
@@ -137,36 +145,39 @@ def resume(
         return
     code = 0 if attachment is None else attachment.follow(uses_stdout=not as_json)
     if attachment is None or (as_json and code != Exit.INTERRUPTED):
-        reattach(client, choose_job(known_jobs(client), response["job"]), as_json=as_json)
+        reattach(client, choose_job(known_jobs(client), response.job), as_json=as_json)
     raise typer.Exit(code)
 
 
 def _continue_training(
     client: ControlClient,
-    known: JobList,
+    known: NodeDetails,
     run: RunStatus,
     directory: RunDirectory | None,
-    request: dict[str, Any],
-) -> dict[str, Any]:
+    request: ResumeRequest,
+    *,
+    may_queue: bool,
+) -> SubmissionReply:
     """Start a job for the steps that a run lacks, if any. Return the response that names it."""
     job = known.job_of(run)
     if not run.needs_job or run.state is RunState.STARTING:
         if run.has_ended or run.state is RunState.INTERRUPTED:
-            return {"job": run.job}
+            return SubmissionReply(run.job or run.id)
         raise DaemonError(
             f"the run {run.id} is {run.state} already",
             hint=f"to see its output on {run.machine}: greedw run --attach {run.id}",
             exit_code=Exit.REFUSED,
         )
-    if job is not None and job.state not in ENDED:  # it has passed results that are lost
-        client.call("stop", job=job.id)
+    if job is not None and not job.state.has_ended:  # it has passed results that are lost
+        client.send(calls.Stop(job.id))
     try:
-        return Submission(client, "resume", request | {"run": run.id}).send()
+        return submit(client, SubmitResume(replace(request, run=run.id), may_queue))
     except DaemonError as error:
         submitted = b"" if directory is None else directory.read().request
         if NO_STATE_TEXT not in str(error) or not submitted:
             raise
     print_stderr(f"The run {run.id} has no stored state, so its job starts from the beginning.")
-    again = json.loads(submitted) | {"queue": request["queue"], "is_repeated": True}
-    again["without"] = [*([] if request["all_members"] else again["without"]), *request["without"]]
-    return Submission(client, "train", again).send(can_use_fastest=lambda: False)
+    again = JobRequest.parse(json.loads(submitted))
+    without = *(() if request.all_members else again.without), *request.without
+    call = SubmitTraining(replace(again, without=without, is_repeated=True), may_queue)
+    return submit(client, call, can_use_fastest=lambda: False)

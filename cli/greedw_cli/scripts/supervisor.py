@@ -28,6 +28,7 @@ from greedw_cli.scripts.execution import (
 from greedw_cli.scripts.hook_variables import STARTUP_DIRECTORY, with_hook
 from greedw_cli.scripts.submitted_files import changed_files
 from greedw_cli.scripts.user_command import UserCommand, is_beside
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.store.entries import PACKED
@@ -145,9 +146,10 @@ class _Supervisor:
         record = self._record
         names = (variable.partition(b"=")[0] for variable in record.variables)
         variables = {os.fsdecode(n): os.environb[n] for n in names if n in os.environb}
+        without = tuple(record.job_options.get("without", ()))
         client = ControlClient(self._directory.state_dir, _EXPECT_TIMEOUT_S, starting_s=0)
         with contextlib.suppress(GreedwError, OSError, UnicodeError):  # the job only starts later
-            client.call("expect_job", run=record.id, modules=self._imports)
+            client.send(calls.ExpectJob(record.id, self._imports, variables, without))
 
     def _report_unhooked(self) -> None:
         """Warn of a process that has loaded PyTorch without the hook, and could train unnoticed."""

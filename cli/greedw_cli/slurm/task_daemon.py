@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Final
 
-from greedw_cli.daemon import CALL_TIMEOUT_S, convert
+from greedw_cli.daemon import CALL_TIMEOUT_S, member_status
 from greedw_cli.setup.local_address import choose_host
 from greedw_cli.setup.local_daemon import start_daemon
 from greedw_cli.slurm.allocation import Task
@@ -48,7 +48,7 @@ class TaskDaemon:
     def status(self) -> NodeStatus:
         """Return the node's status; raises DaemonError."""
         client = ControlClient(self.state_dir, CALL_TIMEOUT_S, starting_s=0)
-        return convert(client.call("status"), NodeStatus)
+        return member_status(client)
 
     def check(self, is_healthy: Callable[[NodeStatus], bool], problem: str) -> None:
         """Raise DaemonError if the daemon has exited, or has been unhealthy for ``LOST_S``."""
