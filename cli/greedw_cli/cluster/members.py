@@ -190,7 +190,7 @@ def evict(
     This also works for a former member or one that is not yet admitted: use the name or id that it
     was known by. To remove a machine that should be able to return, run greedw leave on it instead.
     """
-    response = connect(context, state_dir, EVICT_S).send(calls.Evict(node))
+    response = connect(context, state_dir, EVICT_S).send(calls.EvictNode(node))
     if response.was_member:
         print_line(f"{node} is no longer a member; the other members continue without it.")
     else:

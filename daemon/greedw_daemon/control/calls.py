@@ -227,7 +227,7 @@ class EvictReply(msgspec.Struct, frozen=True):
     was_member: bool
 
 
-class Evict(Call[EvictReply], frozen=True):
+class EvictNode(Call[EvictReply], frozen=True):
     """Remove a node permanently, given its name or id."""
 
     NAME = "evict"

@@ -64,7 +64,7 @@ class NodeCalls:
             TraceRounds.handled_by(self._trace),
             calls.Stop.handled_by(self._stop),
             calls.Clean.handled_by(self._clean),
-            calls.Evict.handled_by(self._evict),
+            calls.EvictNode.handled_by(self._evict),
             calls.SetTieBreaker.handled_by(self._tie_breaker),
             calls.Upgrade.handled_by(self._upgrade),
             calls.ForceRecovery.handled_by(self._recover),
@@ -152,7 +152,7 @@ class NodeCalls:
     async def _clean(self, call: calls.Clean) -> calls.CleanReply:
         return calls.CleanReply(await clean(self._require_runtime(), call.names))
 
-    async def _evict(self, call: calls.Evict) -> calls.EvictReply:
+    async def _evict(self, call: calls.EvictNode) -> calls.EvictReply:
         return calls.EvictReply(call.node, await self._require_runtime().removals.evict(call.node))
 
     async def _tie_breaker(self, call: calls.SetTieBreaker) -> calls.TieBreakerReply:
