@@ -485,7 +485,7 @@ class Daemon:
 
     async def _permissions(self, call: calls.UpdatePermissions) -> calls.Permissions:
         permission = self._program_permission
-        permission.update({"programs": call.programs, "packages": call.packages})
+        permission.update(programs=call.programs, packages=call.packages)
         return calls.Permissions(
             programs=permission.programs, packages=permission.installs_packages
         )
