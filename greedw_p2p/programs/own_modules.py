@@ -5,6 +5,7 @@ import sys
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
+from itertools import takewhile
 from pathlib import Path
 from types import ModuleType
 
@@ -33,7 +34,7 @@ def find_own_modules(
     """Return the user's modules among the loaded ones.
 
     An editable installation with compiled modules counts as installed, because its build may not
-    suit other machines.
+    suit other machines, unless the script imports it directly from its directory.
 
     Args:
         loaded: names in ``sys.modules``.
@@ -53,15 +54,23 @@ def find_own_modules(
     for (name, path), paths in sorted(files.items()):
         distribution = next((one for source, one in sources if path.is_relative_to(source)), "")
         if distribution:
-            is_own = all(file.endswith(".py") for file in paths)
+            is_own = path.parent in leading_import_path() or all(f.endswith(".py") for f in paths)
         else:
             # Libraries import downloaded code from hidden directories, such as ~/.cache.
             is_cached = not _is_visible(path, [*known, Path(os.sep)])
-            is_named = path.name.partition(".")[0] == name or _is_visible(path, known)
+            is_named = path.name.partition(".")[0] == name or (
+                path.is_file() and _is_visible(path, known)
+            )
             is_own = is_named and not is_cached and not is_installation(path.parent)
         if is_own:
             found.append(OwnModule(name, path, tuple(sorted(set(paths))), distribution))
     return found
+
+
+def leading_import_path() -> list[Path]:
+    """Return the entries of ``sys.path`` before the libraries. Those of ``.pth`` files follow."""
+    entries = takewhile(lambda entry: not is_library_path(f"{entry}/"), sys.path)
+    return [Path(os.path.abspath(entry)) for entry in entries]
 
 
 def _module_files(loaded: Iterable[str]) -> Iterator[tuple[str, str]]:

@@ -39,7 +39,9 @@ _PERSONAL: Final = ("Desktop", "Documents", "Downloads")
 _TOOL_DIRECTORY: Final = re.compile(
     r"(site|dist)-packages|node_modules|lightning_logs|mlruns|wandb|checkpoint-\d+"
 )
-_OUTPUT_FILE: Final = re.compile(r".*\.(ckpt|pt|pth|safetensors)|events\.out\.tfevents.*|\.hydra")
+_OUTPUT: Final = re.compile(
+    r".*\.(ckpt|pt|pth)|checkpoint(s|-\d+)|events\.out\.tfevents.*|lightning_logs|\.hydra"
+)
 _DIRECTORY_ENTRIES_MAX: Final = 5_000
 _ENTRIES_MAX: Final = 200_000
 """Bounds of the search, which must not read through a large data set."""
@@ -66,6 +68,11 @@ def marked_project(directory: Path) -> Path | None:
         if _has_any(parent, (*REPOSITORIES, *_ROOT_MARKERS)):
             return parent
     return None
+
+
+def outputs_in(directory: Path) -> list[str]:
+    """Return the entries of a directory that look like the outputs of a training run."""
+    return list(filter(_OUTPUT.fullmatch, _entries(str(directory))))
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +103,7 @@ def project_files(
         holds_outputs = not is_source and (
             directory.holds_outputs
             or directory.path in outputs
-            or any(map(_OUTPUT_FILE.fullmatch, entries))
+            or any(_OUTPUT.fullmatch(name) or name.endswith(".safetensors") for name in entries)
         )
         others = {n for n in entries if n.endswith((*CONFIGURATION_SUFFIXES, *_OTHER_SOURCE))}
         if holds_outputs or len(others) > CONFIGURATIONS_MAX:

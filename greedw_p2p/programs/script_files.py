@@ -38,7 +38,7 @@ from greedw_p2p.programs.file_layout import (
 )
 from greedw_p2p.programs.file_selection import PRIVATE_NOTE, FileSelection, parents_of, select_files
 from greedw_p2p.programs.local_packages import LocalPackage, find_local_packages
-from greedw_p2p.programs.own_modules import find_own_modules
+from greedw_p2p.programs.own_modules import find_own_modules, leading_import_path
 from greedw_p2p.programs.project_files import (
     CONFIGURATION_BYTES_MAX,
     CONFIGURATIONS_MAX,
@@ -46,6 +46,7 @@ from greedw_p2p.programs.project_files import (
     PROJECT_FILES_MAX,
     is_general_directory,
     marked_project,
+    outputs_in,
     project_files,
 )
 
@@ -204,7 +205,17 @@ class _ScriptSelector:
             if os.path.exists(path):
                 named = directories if os.path.isdir(path) else files
                 named.add(path if os.path.isabs(spelled) else path[1:])
-        found = replace(found, listed=found.listed | directories, tested=found.tested | files)
+        # A directory of checkpoints that the script has not opened is its output directory.
+        used = {os.path.dirname(path.lstrip(os.sep)) for path in found.read | found.tested}
+        used.update(path.lstrip(os.sep) for path in found.listed)
+        unused = (d for d in directories if not any(is_within(u, d.lstrip(os.sep)) for u in used))
+        outputs = {os.path.join(d, name) for d in unused for name in outputs_in(Path(os.sep, d))}
+        found = replace(
+            found,
+            listed=found.listed | directories,
+            written=found.written | outputs,
+            tested=found.tested | files,
+        )
         return _mapped(found, lambda path: replace_prefix(path, self._aliases) or path)
 
     def _lay_out(self, sources: Sequence[Path]) -> FileLayout:
@@ -358,14 +369,13 @@ class _ScriptSelector:
 
     def _with_editable_modules(self) -> FileLayout:
         """Return the layout with the modules that the environment makes importable."""
-        # The entries of .pth files follow the libraries.
-        first = next((n for n, one in enumerate(sys.path) if is_library_path(f"{one}/")), 0)
+        trailing = sys.path[len(leading_import_path()) :]
         modules, import_path = dict[str, bytes](), set[bytes]()
         for module in self._modules:
             file = module.path / "__init__.py" if module.path.is_dir() else module.path
             if module.distribution and file.is_file():
                 modules[module.name] = os.fsencode(self._name(file))
-            if module.distribution or str(module.path.parent) in sys.path[first:]:
+            if module.distribution or str(module.path.parent) in trailing:
                 import_path.add(os.fsencode(self._name(module.path.parent)))
         return msgspec.structs.replace(
             self._layout, modules=modules, import_path=tuple(sorted(import_path))

@@ -14,12 +14,16 @@ from pathlib import Path
 
 import pytest
 
+from greedw_cli.scripts.submitted_files import changed_files
+from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.programs import relocation, script_files
-from greedw_p2p.programs.bundle import Bundle, write
+from greedw_p2p.programs.bundle import Bundle, digest_of, write
+from greedw_p2p.programs.bundle import pack as pack_bundle
 from greedw_p2p.programs.distributions import Inventory
 from greedw_p2p.programs.file_access import start_recording
-from greedw_p2p.programs.file_layout import LAYOUT_FILE, FileLayout, translate_bundle
+from greedw_p2p.programs.file_layout import LAYOUT_FILE, FileLayout
 from greedw_p2p.programs.fingerprint import fingerprint_of
+from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.package_listing import script_imports
 from greedw_p2p.programs.script_files import ScriptUse, select_script_files
 from greedw_p2p.record import pack
@@ -92,9 +96,10 @@ def as_member(copy, working, main, arguments):
     os.listdir = lambda path=None: listdir(path)[::-1]
     os.scandir = lambda path=None: relocation._Entries(list(scandir(path))[::-1])
     relocation._wrap_listings.cache_clear()
-    relocation.install(copy)
+    argv = LaunchSettings(tuple(map(os.fsencode, arguments))).enter(copy / "main")
+    sys.path.remove(str(copy))
     working, main = (Path(relocation.copy_of(str(path))) for path in (working, main))
-    return results(run(working, main, map(relocation.translate, arguments)))
+    return results(run(working, main, argv[1:]))
 
 
 def select(working, main="train.py", *arguments):
@@ -105,9 +110,11 @@ def send(working, main="train.py", *arguments, copy_name="copy"):
     """Check that a member without the original files gets the submitter's results."""
     files, expected = forked(as_submitter, working, working / main, arguments)
     machine = Path.home().parents[1]
-    copy = machine.with_name(copy_name)
     bundle = Bundle(files.bundle.main, {**files.bundle.files, LAYOUT_FILE: pack(files.layout)})
-    write(translate_bundle(bundle, copy), copy)
+    machine.with_name(copy_name).mkdir()
+    stored, packed = ProgramFiles(machine.with_name(copy_name), "b", bool), pack_bundle(bundle)
+    stored.write_packed(digest_of(packed), packed, is_local=False)
+    copy = stored.extract(digest_of(packed)).directory
     data = {name: Path(files.layout.path_of(name)).read_bytes() for name in files.data.sizes}
     write(Bundle("", data), copy)
     for name in (*files.data.directories, files.layout.name_of(working)):
@@ -179,7 +186,7 @@ def test_environments_outputs_and_other_repositories_are_not_sent(home):
     project = create(home / "p", dict.fromkeys(others.split(), ""))
     source = "os.makedirs('out/2'); Path('new.json').write_text('1')"
     create(project, {"train.py": source, "large.json": " " * 300_000})
-    assert names_of(select(project)) == {"train.py"}
+    assert names_of(select(project, "train.py", f"--output={project}/x")) == {"train.py"}
 
 
 @pytest.mark.parametrize("place", [".", "Downloads"])
@@ -282,6 +289,15 @@ def late(): return importlib.import_module("mine." + "late").X
     origin = json.dumps({"url": library.as_uri(), "dir_info": {"editable": True}})
     create(packages, {"mine.pth": f"{library}/src", "mine-7.dist-info/direct_url.json": origin})
     assert send(create(home / "p", {"train.py": source})).distributions == {"mine"}
+
+
+def test_restart_finds_the_changed_files_of_all_projects(home):
+    library = create(home.parents[1] / "opt/lib", {"mine.py": "X = 1"})
+    project = create(home / "p", {"train.py": f"sys.path.append('{library}'); import mine"})
+    files = select(project)
+    bundle = Bundle("", {**files.bundle.files, LAYOUT_FILE: pack(files.layout)})
+    create(library, {"mine.py": "X = 2"})
+    assert changed_files(bundle, project / "train.py") == {f"{library}/mine.py": b"X = 1"}
 
 
 def test_pure_package_from_a_url_is_sent_without_its_url(home):
