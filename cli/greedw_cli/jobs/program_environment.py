@@ -9,6 +9,7 @@ from typing import Final
 from greedw_cli.console import print_stderr
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.programs.environments.client import DIRECTORY, BuildRequest, build_environment
 from greedw_p2p.errors import DaemonError, DataSetError
@@ -34,8 +35,8 @@ def interpreter_for(program: Path, state_dir: Path) -> str:
         return base
     is_allowed = settings.install_packages
     with contextlib.suppress(DaemonError):  # the daemon's command line may override the settings
-        response = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0).call("consent")
-        is_allowed = bool(response.get("packages"))
+        client = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0)
+        is_allowed = bool(client.send(calls.UpdatePermissions()).packages)
     # Another user's directory must not supply the interpreter of this user's process.
     if not is_allowed or not state_dir.exists() or state_dir.stat().st_uid != os.geteuid():
         lacking = [] if settings.python else Inventory().unsatisfied(declaration.requirements)

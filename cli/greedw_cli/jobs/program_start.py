@@ -3,7 +3,6 @@
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Final, Self
 
@@ -15,6 +14,7 @@ from greedw_cli.jobs.program_environment import interpreter_for
 from greedw_cli.jobs.program_reads import find_uses
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.control.job_calls import Upload
 from greedw_daemon.control.server import BODY_BYTES_MAX
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.program_settings import SCRIPT_FILE
@@ -227,15 +227,15 @@ def upload_program(client: ControlClient, program: PackedProgram) -> dict[str, s
             manifest = DataManifest.create(program.layout.path_of, *names, progress.add)
             packed = program.pack(manifest)
     digest = digest_of(packed).hex()
-    upload = partial(client.call, "upload", digest=digest, nbytes=len(packed))
     missing: Ranges = ()
     for start in range(0, len(packed), BODY_BYTES_MAX):
-        missing = upload(position=start, body=packed[start : start + BODY_BYTES_MAX])["missing"]
+        body = packed[start : start + BODY_BYTES_MAX]
+        missing = client.send(Upload(digest, len(packed), start, body)).missing
     if manifest is not None:
         progress = _Progress("copying the data to greedwd", sum(size for _, size in missing))
         with reporting_wait(progress.describe):
             for body in _read_ranges(program.layout, manifest, missing):
-                upload(position=len(packed) + progress.done_bytes, body=body)
+                client.send(Upload(digest, len(packed), len(packed) + progress.done_bytes, body))
                 progress.add(len(body))
     return {"kind": PROGRAM, "program": digest, "program_name": program.bundle.main}
 

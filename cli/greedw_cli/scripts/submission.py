@@ -8,24 +8,27 @@ import time
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from greedw_cli.console import print_stderr
 from greedw_cli.isolation import daemon_environment
-from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Submission
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, submit
 from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files, upload_program
 from greedw_cli.scripts.submitted_files import START_PREFIX
 from greedw_cli.waiting import WaitingClient
+from greedw_daemon.control.job_calls import SubmitTraining
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.mode_choice import ModeName
+from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.jobs.queue_requests import QUEUE_FULL
 from greedw_p2p.programs.declared_requirements import read_declaration
-from greedw_p2p.programs.file_access import FileRecorder, start_recording
+from greedw_p2p.programs.file_access import FileRecorder
 from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.package_listing import list_packages, script_imports
 from greedw_p2p.programs.script_files import ScriptUse, select_script_files
-from greedw_p2p.programs.scripts.invocation import EntryKind, Invocation
+from greedw_p2p.programs.scripts.invocation import Invocation
 from greedw_p2p.programs.scripts.outline import Outline, ScriptLaunch, save_start
 from greedw_p2p.programs.scripts.recipe import Recipe
 from greedw_p2p.programs.scripts.side_effects import seeded
@@ -42,19 +45,10 @@ class ScriptSubmission:
     """Sends a script's job, with the files that ``recorder`` has seen it use."""
 
     def __init__(
-        self,
-        directory: RunDirectory,
-        invocation: Invocation | Path,
-        recorder: FileRecorder | None = None,
+        self, directory: RunDirectory, invocation: Invocation, recorder: FileRecorder
     ) -> None:
         self._directory, self._record = directory, directory.read()
-        if isinstance(invocation, Path):
-            arguments = tuple(map(os.fsdecode, self._record.command[1:]))
-            search_path = (invocation.resolve().parent,)
-            invocation = Invocation(
-                EntryKind.FILE, str(invocation), arguments, Path.cwd(), search_path
-            )
-        self._invocation, self._recorder = invocation, recorder or start_recording()
+        self._invocation, self._recorder = invocation, recorder
 
     def submit(self, recipe: Recipe, outline: Outline) -> str:
         """Send the files, start the job, and return its id.
@@ -67,48 +61,49 @@ class ScriptSubmission:
         client = WaitingClient(self._directory.state_dir, PREPARE_TIMEOUT_S)
         with self._start_file(recipe) as start:
             program = self._pack(outline, start)
-            request: dict[str, object] = {**upload_program(client, program)}
+            uploaded = upload_program(client, program)
         names = *program.launch.inherited_variables(os.environ), *program.launch.variables
         present = os.environb.keys() & map(os.fsencode, names)
         self._directory.update(environment={name: os.environb[name] for name in present})
         if note := program.shell_note(daemon_environment(self._directory.state_dir)):
             print_stderr(f"note: {note}")
         settings, orders = outline.settings, recipe.orders
-        request |= {
+        options = self._record.job_options
+        if options.get("fastest") and (obstacle := recipe.local_sgd_obstacle()):
+            print_stderr(f"--fastest is not used, and the training is exact: {obstacle}.")
+            options = {n: options[n] for n in options.keys() - {"fastest", "local_steps"}}
+        training = {
             "program_name": self._invocation.name,
             "run": self._record.id,
             "steps": settings.steps,
             "batch": min(orders.batch_size * settings.accumulate, orders.samples),
             "precision": settings.precision,
             "seed": outline.seed,
-            "micro_batch": self._record.micro_batch,
-            "together": self._record.together,
-            "without": self._record.without,
         }
-        if self._record.fastest and (obstacle := recipe.local_sgd_obstacle()):
-            print_stderr(f"--fastest is not used, and the training is exact: {obstacle}.")
-        elif self._record.fastest:
-            request |= {"fastest": True, "local_steps": self._record.local_steps}
+        request = JobRequest.parse({**options, **uploaded, **training})
+        call = SubmitTraining(request)
         # The record names the submission first, in case this process dies before the response.
         self._directory.update(
-            outline=pack(outline), request=json.dumps(request).encode(), program=request["program"]
+            outline=pack(outline),
+            request=json.dumps(call.arguments()).encode(),
+            program=request.program,
         )
-        response = self._send(Submission(client, "train", request), recipe)
-        job, choice = str(response["job"]), response.get("local_steps")
+        response = self._send(client, call, recipe)
+        job, choice = response.job, response.mode_choice
         self._directory.update(job=job, waits_for="")
-        if choice and choice["best"] == ModeName.LOCAL_SGD:
+        if choice and choice.best is ModeName.LOCAL_SGD:
             print_stderr(
                 "The script gets each round's mean loss, and its checkpoints have no optimizer "
                 "state."
             )
-        print_stderr(f"Job {job}: {settings.steps:,} steps of {request['batch']:,} samples.")
+        print_stderr(f"Job {job}: {settings.steps:,} steps of {request.batch:,} samples.")
         return job
 
-    def _send(self, submission: Submission, recipe: Recipe) -> dict[str, Any]:
+    def _send(self, client: WaitingClient, call: SubmitTraining, recipe: Recipe) -> SubmissionReply:
         """Submit the job, as soon as the queue has a free place."""
         while True:
             try:
-                return submission.send(can_use_fastest=lambda: not recipe.local_sgd_obstacle())
+                return submit(client, call, can_use_fastest=lambda: not recipe.local_sgd_obstacle())
             except DaemonError as error:
                 if QUEUE_FULL not in str(error):
                     if error.exit_code not in {Exit.NOT_RUNNING, Exit.UNREACHABLE}:

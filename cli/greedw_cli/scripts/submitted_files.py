@@ -31,7 +31,7 @@ START_PREFIX: Final = ".greedw-start-"
 """Prefix of the temporary file that holds the state of a resumed script."""
 
 
-def changed_files(bundle: Bundle, script: Path, _working: object = None) -> dict[str, bytes]:
+def changed_files(bundle: Bundle, script: Path) -> dict[str, bytes]:
     """Return the submitted content of each file that has changed or is gone, by its real path.
 
     ``script`` is the main file. It matters only for jobs of version 0.3, which have no layout.

@@ -20,6 +20,7 @@ from greedw_cli.setup.local_daemon import create_token
 from greedw_cli.setup.remote_installation import RemoteInstallation
 from greedw_cli.setup.ssh_connection import PromptNeededError, SshConnection
 from greedw_cli.setup.ssh_connection import check_hosts as check_hosts
+from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import installed_build
 from greedw_p2p.errors import DaemonError
@@ -190,7 +191,7 @@ async def _join(
     finally:
         with contextlib.suppress(DaemonError):  # the token has expired, or the daemon is down
             client = ControlClient(directory, CALL_TIMEOUT_S)
-            client.call("revoke", id=parse_token(token).token_id.hex())
+            client.send(calls.RevokeInvite(parse_token(token).token_id.hex()))
     try:
         node = msgspec.json.decode(result.check("join the cluster"), type=JoinedNode)
     except msgspec.DecodeError as error:

@@ -5,7 +5,6 @@ or from a command by the machine's owner.
 """
 
 from collections.abc import Callable
-from typing import Any
 
 from greedw_daemon.configuration.program_permission import ProgramPolicy, write_program_permission
 from greedw_daemon.configuration.settings import Settings
@@ -29,10 +28,6 @@ class ProgramPermission:
         self.programs = ProgramPolicy(settings.programs)
         self.installs_packages = settings.install_packages
 
-    def fields(self) -> dict[str, Any]:
-        """Return the effective permissions, for the response to a call."""
-        return {"programs": self.programs.value, "packages": self.installs_packages}
-
     def allows_members(self) -> bool:
         """Return whether programs started by other members may run on this machine."""
         return self.programs is ProgramPolicy.MEMBERS
@@ -45,21 +40,12 @@ class ProgramPermission:
             self.programs, self.installs_packages = ProgramPolicy.OWN, False
             log.warning("programs of members do not run here", reason=str(error), hint=error.hint)
 
-    def update(self, arguments: dict[str, Any]) -> None:
+    def update(self, *, programs: bool | None = None, packages: bool | None = None) -> None:
         """Store the permission given in a call, if any. An explicit setting takes precedence."""
-        allowed, packages = (
-            None if arguments.get(key) is None else arguments[key] is True
-            for key in ("programs", "packages")
-        )
-        if allowed is None and packages is None:
+        if programs is None and packages is None:
             return
-        write_program_permission(self._state_dir, allowed=allowed, packages=packages)
+        write_program_permission(self._state_dir, allowed=programs, packages=packages)
         self.reload()
         log.info(
             "programs that may run here", of=self.programs.value, packages=self.installs_packages
         )
-
-    async def handle_call(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Handle the ``consent`` call: apply any change and return the effective permission."""
-        self.update(arguments)
-        return self.fields()
