@@ -14,7 +14,6 @@ from greedw_cli.status_details import NodeDetails
 from greedw_cli.waiting import WaitingClient, version_mismatch_text
 from greedw_daemon.configuration.settings import default_state_dir
 from greedw_daemon.control import calls
-from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
@@ -65,11 +64,6 @@ def connect(
 ) -> ControlClient:
     """Return a client of the daemon that serves the chosen state directory."""
     return WaitingClient(chosen_state_dir(context, given), timeout_s)
-
-
-def fetch_status(client: ControlClient) -> dict[str, Any]:
-    """Return the daemon's status as plain values, each job with its smoothed loss."""
-    return reply_json(read_status(client))
 
 
 def read_status(client: ControlClient) -> NodeDetails:

@@ -3,7 +3,7 @@
 import math
 import threading
 import time
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from importlib.metadata import version
 from typing import Any, Final
@@ -16,7 +16,6 @@ from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.jobs.installations import INSTALLING
 from greedw_p2p.node.status import JobStage
-from greedw_p2p.plan.costs.snapshots import transfer_allowance_us
 
 REPORT_AFTER_S: Final = 3.0
 REPORT_INTERVAL_S: Final = 10.0
@@ -41,11 +40,6 @@ def version_mismatch_text(daemon_version: str) -> str:
     return (
         f"greedwd runs greedw {daemon_version}, but this command is version {version('greedw-p2p')}"
     )
-
-
-def transfer_allowance_s(status: Mapping[str, Any]) -> float:
-    """Return the time to add to a timeout for the state of a status's newest job."""
-    return transfer_allowance_us(status.get("state_bytes", 0)) / 1e6
 
 
 @contextmanager

@@ -114,7 +114,7 @@ def _verdict(report: AuditReport, unit: str) -> str:
     if not report.known:
         return "unknown: this node did not take part and has not received the counts"
     if report.complete:
-        so_far = "" if report.state != "running" else " so far"
+        so_far = "" if report.state != JobStage.RUNNING else " so far"
         return f"complete{so_far}: each {unit} of each round was counted once"
     return "NOT complete: see what is missing or wrong below"
 

@@ -10,11 +10,7 @@ from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import JobStage
 
-ENDED: Final = frozenset({"finished", "paused", "stopped", "failed", "interrupted"})
 _LIST_HINT: Final = "greedw jobs lists them"
-
-
-JobList = NodeDetails
 
 
 def current_runs(client: ControlClient) -> NodeDetails:

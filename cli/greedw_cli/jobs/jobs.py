@@ -156,26 +156,6 @@ def reattach(client: ControlClient, job: JobDetails, *, as_json: bool) -> None:
         raise typer.Exit(Exit.INTERRUPTED) from None
 
 
-class Submission:
-    """A submission by name. New code uses ``submit`` or ``submit_and_follow``."""
-
-    def __init__(
-        self, client: ControlClient, call: str, request: dict[str, Any], *, may_queue: bool = True
-    ) -> None:
-        kind = SubmitTraining if call == "train" else SubmitResume
-        self._client, self._call = client, kind.parse({"queue": may_queue} | request)
-
-    def run(self, *, detach: bool, as_json: bool, embedded: bool) -> None:
-        """See ``submit_and_follow``."""
-        submit_and_follow(
-            self._client, self._call, detach=detach, as_json=as_json, embedded=embedded
-        )
-
-    def send(self, can_use_fastest: Callable[[], bool] = lambda: True) -> dict[str, Any]:
-        """See ``submit``."""
-        return reply_json(submit(self._client, self._call, can_use_fastest))
-
-
 def submit(
     client: ControlClient, call: _JobCall, can_use_fastest: Callable[[], bool] = lambda: True
 ) -> SubmissionReply:
@@ -276,10 +256,8 @@ def _print_still_running(job_id: str) -> None:
     print_stderr(f"To stop it: greedw stop {job_id}")
 
 
-def print_detached(reply: SubmissionReply | dict[str, Any], *, as_json: bool) -> None:
+def print_detached(reply: SubmissionReply, *, as_json: bool) -> None:
     """Print the id of a job that the command does not follow."""
-    if isinstance(reply, dict):
-        reply = msgspec.convert(reply, ResumeReply if "round" in reply else SubmissionReply)
     if as_json:
         print_json(reply_json(replace(reply, data_description=(), fastest_speedup=None)))
         return

@@ -10,8 +10,6 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any, Final, cast
 
-import msgspec
-
 from greedw_daemon.cluster.lock import remote_holder_error
 from greedw_daemon.cluster.state_dir import CONTROL_SOCKET
 from greedw_daemon.configuration.settings import (
@@ -52,11 +50,6 @@ class ControlClient:
             if error.exit_code == Exit.NOT_RUNNING:
                 return False
             raise
-
-    def call(self, name: str, /, **arguments: object) -> dict[str, Any]:
-        """Make a call by name. New code uses ``send``."""
-        kind = msgspec.defstruct(name, (), bases=(Call,), namespace={"NAME": name})
-        return self._exchange(cast("type[Call[Any]]", kind), arguments)
 
     def send(self, call: Call[ReplyT]) -> ReplyT:
         """Make a call and return its reply.
