@@ -130,7 +130,7 @@ def test_daemon_explains_its_plan_and_lists_the_members_for_an_unknown_name(
     with pytest.raises(DaemonError, match="no member is named 'nobody'") as caught:
         single_member.call("foresee", changes=["drop=nobody"])
     assert (caught.value.exit_code, caught.value.hint) == (2, f"the members are {name}")
-    with pytest.raises(DaemonError, match="changes must be a list") as caught:
+    with pytest.raises(DaemonError, match=r"Expected `array`.*changes") as caught:
         single_member.call("foresee", changes="drop=nobody")
     assert caught.value.exit_code == 2
 
