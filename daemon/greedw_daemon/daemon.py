@@ -363,7 +363,7 @@ class Daemon:
         return self._runtime is not None and self._runtime.rewrite_consensus_state()
 
     def _write_history(self) -> bool:
-        if self._loaded_history is None or not self._loaded_history.status_entries(set()):
+        if self._loaded_history is None or not self._loaded_history.status_entries(()):
             return False
         self._loaded_history.update(())
         return True

@@ -181,7 +181,7 @@ def health_of(node: NodeStatus) -> str:
     )
     if not is_healthy:
         return "degraded"
-    return state if state in NEEDS_ATTENTION else HEALTHY
+    return state if state and state in NEEDS_ATTENTION else HEALTHY
 
 
 def status_lines(
