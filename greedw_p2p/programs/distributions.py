@@ -66,7 +66,7 @@ class Inventory:
             with suppress(ValueError, KeyError, TypeError):
                 origin = json.loads(distribution.read_text("direct_url.json") or "{}")
                 if origin["dir_info"]["editable"]:
-                    sources[Path(unquote(urlsplit(origin["url"]).path))] = name
+                    sources[Path(unquote(urlsplit(str(origin["url"])).path))] = name
         return {source: name for source, name in sources.items() if name != GREEDW}
 
     def requirements_of(self, name: str, extra: str = "") -> list[Requirement]:

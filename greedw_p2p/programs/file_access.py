@@ -203,7 +203,7 @@ def add_watcher(watcher: Watcher) -> None:
     _install()
     if not _watchers:
         _unwatched.update(stat=os.stat, readlink=os.readlink)
-        vars(os).update(stat=_watched_stat, readlink=_watched_readlink)
+        os.__dict__.update(stat=_watched_stat, readlink=_watched_readlink)
     if watcher not in _watchers:
         _watchers.append(watcher)
 
@@ -213,7 +213,7 @@ def remove_watcher(watcher: Watcher) -> None:
     if watcher in _watchers:
         _watchers.remove(watcher)
         if not _watchers:
-            vars(os).update(_unwatched)
+            os.__dict__.update(_unwatched)
 
 
 def path_user(prefixes: tuple[str, ...]) -> PathUser:

@@ -2,7 +2,6 @@
 
 import ast
 import importlib.util
-import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from importlib import metadata
@@ -12,10 +11,9 @@ from packaging.utils import canonicalize_name
 
 from greedw_p2p.programs.bundle import Bundle
 from greedw_p2p.programs.distributions import GREEDW, PYTORCH, Inventory, name_of
-from greedw_p2p.programs.file_access import GREEDW_MODULES, is_library_path
+from greedw_p2p.programs.file_access import GREEDW_MODULES
 from greedw_p2p.programs.imports import imports_of
 from greedw_p2p.programs.packages import PACKAGES_MAX, Package, PackageList, Pin
-from greedw_p2p.programs.script_files import ScriptFiles
 
 
 def third_party_imports(bundle: Bundle) -> set[str]:
@@ -31,33 +29,6 @@ def third_party_imports(bundle: Bundle) -> set[str]:
         if imported.level == 0
     }
     return imported_modules - own_modules - sys.stdlib_module_names - GREEDW_MODULES
-
-
-def script_imports(files: ScriptFiles, entry: Iterable[str]) -> set[str]:
-    """Return the installed top-level modules that a script needs, in the process that runs it.
-
-    ``entry`` names those of an installed command. A package of the user may import many optional
-    modules inside functions, so of its imports only the loaded ones count.
-    """
-    main, source = files.imported.main, files.imported.files
-    beside = {n: source[n] for n in source if os.path.dirname(n) == os.path.dirname(main)}
-    others = {name: source[name] for name in source.keys() - beside.keys()}
-    modules = third_party_imports(Bundle(main, beside)) | set(entry)
-    modules |= third_party_imports(Bundle(main, others)) & sys.modules.keys()
-    modules -= {"__main__", *files.modules}
-    return {module for module in modules if not _is_in_project(module, files)}
-
-
-def _is_in_project(module: str, files: ScriptFiles) -> bool:
-    """Return whether a module that has not loaded any file yet comes from a project."""
-    if getattr(sys.modules.get(module), "__file__", None):
-        return False
-    try:
-        spec = importlib.util.find_spec(module)
-    except ValueError:  # the script has created the module
-        return True
-    paths = (spec.submodule_search_locations or [spec.origin or ""]) if spec else []
-    return any(not is_library_path(path) and files.layout.name_of(path) for path in paths)
 
 
 def list_packages(

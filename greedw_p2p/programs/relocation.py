@@ -129,8 +129,15 @@ def install(directory: Path) -> None:
         _wrap_file_functions()
     if layout.modules:
         finders.insert(finders.index(PathFinder), _current[0])
-    added = (directory / os.fsdecode(name) for name in (*layout.import_path, METADATA_DIRECTORY))
+    added = (
+        directory / name for name in (*map(os.fsdecode, layout.import_path), METADATA_DIRECTORY)
+    )
     sys.path.extend(str(path) for path in added if path.is_dir())
+
+
+def has_packages() -> bool:
+    """Return whether the copy has packages that replace or extend this machine's."""
+    return bool(_current[0].layout.import_path)
 
 
 def translate(text: str) -> str:
@@ -169,7 +176,8 @@ class _Entry:
     """An entry of the copy, with its path in the directory that the script has listed."""
 
     def __init__(self, entry: os.DirEntry[Any], directory: Any) -> None:  # noqa: ANN401
-        self._entry, self.path = entry, os.path.join(directory, entry.name)
+        self._entry = entry
+        self.path: str | bytes = os.path.join(directory, entry.name)
 
     def __fspath__(self) -> object:
         return self.path
@@ -181,7 +189,7 @@ class _Entry:
 class _Entries:
     """The result of ``os.scandir`` for a list of entries."""
 
-    def __init__(self, entries: list[os.DirEntry[Any]]) -> None:
+    def __init__(self, entries: list[Any]) -> None:
         self._entries: Iterator[os.DirEntry[Any]] = iter(entries)
 
     def __iter__(self) -> Self:
@@ -233,7 +241,7 @@ def _wrap_file_functions() -> None:
     for name in (*_ONE_PATH, *_TWO_PATHS):
         _replace(os, _FileFunction(getattr(os, name), paths=1 + (name in _TWO_PATHS)))
     _replace(io, _FileFunction(io.open))
-    vars(builtins)["open"] = io.open
+    builtins.__dict__["open"] = io.open
 
 
 def _replace(module: ModuleType, wrapper: _FileFunction) -> None:

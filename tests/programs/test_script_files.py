@@ -10,11 +10,13 @@ import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from importlib.machinery import PathFinder
 from pathlib import Path
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from greedw_cli.scripts.submitted_files import changed_files
+from greedw_cli.scripts.submitted_files import SubmittedFiles, changed_files
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.programs import relocation, script_files
 from greedw_p2p.programs.bundle import Bundle, digest_of, write
@@ -24,8 +26,8 @@ from greedw_p2p.programs.file_access import start_recording
 from greedw_p2p.programs.file_layout import LAYOUT_FILE, FileLayout
 from greedw_p2p.programs.fingerprint import fingerprint_of
 from greedw_p2p.programs.launch import LaunchSettings
-from greedw_p2p.programs.package_listing import script_imports
 from greedw_p2p.programs.script_files import ScriptUse, select_script_files
+from greedw_p2p.programs.script_imports import script_imports
 from greedw_p2p.record import pack
 from tests.environments.conftest import install
 
@@ -291,13 +293,21 @@ def late(): return importlib.import_module("mine." + "late").X
     assert send(create(home / "p", {"train.py": source})).distributions == {"mine"}
 
 
-def test_restart_finds_the_changed_files_of_all_projects(home):
+def test_restart_finds_the_changed_files_of_all_projects(home, monkeypatch):
     library = create(home.parents[1] / "opt/lib", {"mine.py": "X = 1"})
     project = create(home / "p", {"train.py": f"sys.path.append('{library}'); import mine"})
     files = select(project)
     bundle = Bundle("", {**files.bundle.files, LAYOUT_FILE: pack(files.layout)})
     create(library, {"mine.py": "X = 2"})
-    assert changed_files(bundle, project / "train.py") == {f"{library}/mine.py": b"X = 1"}
+    changed = changed_files(bundle, project / "train.py")
+    assert changed == {f"{library}/mine.py": b"X = 1"}
+    editable = SimpleNamespace(
+        find_spec=lambda name, *_: PathFinder.find_spec(name, [str(library)])
+    )
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, editable])
+    spec = SubmittedFiles(changed).find_spec("mine", None)
+    spec.loader.exec_module(module := ModuleType("mine"))
+    assert module.X == 1
 
 
 def test_pure_package_from_a_url_is_sent_without_its_url(home):

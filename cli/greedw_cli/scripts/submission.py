@@ -26,8 +26,9 @@ from greedw_p2p.node.jobs.queue_requests import QUEUE_FULL
 from greedw_p2p.programs.declared_requirements import read_declaration
 from greedw_p2p.programs.file_access import FileRecorder
 from greedw_p2p.programs.launch import LaunchSettings
-from greedw_p2p.programs.package_listing import list_packages, script_imports
+from greedw_p2p.programs.package_listing import list_packages
 from greedw_p2p.programs.script_files import ScriptUse, select_script_files
+from greedw_p2p.programs.script_imports import script_imports
 from greedw_p2p.programs.scripts.invocation import Invocation
 from greedw_p2p.programs.scripts.outline import Outline, ScriptLaunch, save_start
 from greedw_p2p.programs.scripts.recipe import Recipe

@@ -86,6 +86,13 @@ class SubmittedFiles:
                     return spec_from_file_location(name, file, loader=_Loader(name, file, source))
                 if os.path.exists(file):
                     return None
+        # An editable installation can have its own finder instead of an entry of sys.path.
+        finders: Any = sys.meta_path
+        for finder in finders[finders.index(PathFinder) + 1 :]:
+            spec = finder.find_spec(name, path) if hasattr(finder, "find_spec") else None
+            if spec and spec.origin and (source := self.content_of(spec.origin)) is not None:
+                loader = _Loader(name, Path(spec.origin), source)
+                return spec_from_file_location(name, spec.origin, loader=loader)
         return None
 
     def _open(self, file: Any, mode: str = "r", *args: object, **options: object) -> Any:  # noqa: ANN401
