@@ -72,6 +72,7 @@ from greedw_p2p.wire.messages import (
     JobExpected,
     ProbeTiming,
     RunMessage,
+    SoloLosses,
     StatesReleased,
     StealingMessage,
 )
@@ -587,7 +588,9 @@ class NodeRuntime:
             self.runs.handle_message(sender, message)
         elif isinstance(message, JobExpected):
             if message.kind != PROGRAM or self._allows_programs():
-                self._jobs.prestart(message)
+                self._jobs.on_announcement(message, sender.node)
+        elif isinstance(message, SoloLosses):
+            self._record_losses(message)
         elif not (
             isinstance(message, GetBytes) and self.store.server.handle_request(sender, message)
         ):
@@ -613,6 +616,17 @@ class NodeRuntime:
         for member in self.mesh.members():
             if member.node not in without:
                 self._send_content(member.id, message)
+
+    def share_losses(self, message: SoloLosses) -> None:
+        """Give a solo trainer's newest losses to the job's script, which may run on any node."""
+        self._record_losses(message)
+        for member in self.mesh.members():
+            self._send_content(member.id, message)
+
+    def _record_losses(self, message: SoloLosses) -> None:
+        job = None if self._node.ledger is None else self._node.ledger.running_job
+        if job is not None and job.spec.id == message.job:
+            self.script_results.record_uncommitted(job, message.rounds_done, message.losses)
 
     def is_saving(self, run: JobId, step: int) -> bool:
         """Return whether this node is about to store the state of a run's step itself."""

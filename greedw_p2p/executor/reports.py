@@ -39,6 +39,8 @@ class StageReached(Record, frozen=True, tag="stage-reached"):
     stage: Stage
     rounds_done: Counter = 0
     loss: float = 0.0
+    losses: Losses = b""
+    """The losses of a script's rounds since the previous report."""
 
 
 class SnapshotSaved(Record, frozen=True, tag="snapshot-saved"):

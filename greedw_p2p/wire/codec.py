@@ -117,6 +117,7 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.InstallStatus: 82,
     messages.TieBreakerRequest: 83,
     messages.StatesReleased: 90,
+    messages.SoloLosses: 91,
     messages.GetHistory: 100,
     messages.HistoryUpdate: 101,
     messages.StopScript: 102,

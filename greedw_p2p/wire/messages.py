@@ -15,9 +15,11 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.config import Config, Member
+from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import JobSpec, Text
 from greedw_p2p.ids import (
+    NO_CONTENT,
     Ballot,
     ClusterIdField,
     ContentDigestField,
@@ -43,7 +45,7 @@ from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.probe import ELAPSED_US_MAX, ProbeConfidence
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import Ancestors, DurableState, Succession
-from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind
+from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind, Losses
 from greedw_p2p.log.history import JOB_HISTORY_MAX, RunSummaries
 from greedw_p2p.log.job_queue import JobQueue
 from greedw_p2p.membership.gossip_update import GossipUpdate as GossipUpdate
@@ -675,14 +677,42 @@ class JobPrepared(Record, frozen=True):
     reserved: bool = False
 
 
-class JobExpected(Record, frozen=True):
-    """Notification that a job is being submitted, so that members can start a worker early.
+ModuleName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_.]+\Z", max_length=200)]
+VariableValue = Annotated[bytes, msgspec.Meta(max_length=1024)]
 
-    An empty ``kind`` cancels the notification.
+
+class ScriptImports(Record, frozen=True):
+    """The library modules that a script has imported so far, and its job's variables.
+
+    The limits keep the record within one request to a worker.
+    """
+
+    modules: Annotated[tuple[ModuleName, ...], msgspec.Meta(max_length=128)]
+    variables: Annotated[tuple[tuple[ModuleName, VariableValue], ...], msgspec.Meta(max_length=16)]
+
+
+class JobExpected(Record, frozen=True):
+    """Announcement of a job that the sender is loading, so that members load it at the same time.
+
+    It is repeated until the job is submitted. ``imports`` is set while the user's process is
+    loading a script. ``program`` is the digest of an uploaded program of ``program_bytes`` bytes,
+    whose model is built with ``options``. An empty ``kind`` withdraws the announcement.
     """
 
     job: JobIdField
     kind: Text
+    imports: ScriptImports | None = None
+    program: ContentDigestField = NO_CONTENT
+    program_bytes: Counter = 0
+    options: ProgramOptions | None = None
+
+
+class SoloLosses(Record, frozen=True):
+    """A solo trainer's uncommitted losses up to round ``rounds_done``, for the job's script."""
+
+    job: JobIdField
+    rounds_done: Counter
+    losses: Losses
 
 
 class StatesReleased(Record, frozen=True):
@@ -969,6 +999,7 @@ ContentMessage = (
     | StealingMessage
     | Evicted
     | JobExpected
+    | SoloLosses
     | StatesReleased
     | RunMessage
     | UpgradeMessage

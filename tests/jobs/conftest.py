@@ -116,6 +116,9 @@ class FakeNode:
     def announce(self, message: JobExpected, without: object) -> None:
         self.announced.append(message)
 
+    def share_losses(self, message: object) -> None:
+        pass
+
     async def fetch(
         self,
         holder: NodeId,

@@ -61,7 +61,7 @@ from greedw_p2p.node.events import (
 )
 from greedw_p2p.reduction.content import block_digest, blocks_of, combine_digests
 from greedw_p2p.snapshot import Snapshot
-from greedw_p2p.wire.messages import StealingMessage
+from greedw_p2p.wire.messages import JobExpected, SoloLosses, StealingMessage
 
 WORKER_LOST_REASON = "the worker of this node was lost"
 
@@ -93,6 +93,7 @@ class ActiveJob:
         self.arithmetic = 0
         """Signature of the optimizer's floating-point rounding (``Replica.arithmetic``)."""
 
+        self.announcement: JobExpected | None = None
         self.environment = JobEnvironment(job, context)
         self._load_request: LoadJob | None = None
         self._machine_warning = ""
@@ -110,7 +111,10 @@ class ActiveJob:
         self._stealing: StealingDriver | None = None
         self._attempt: BeginAttempt | None = None
         self._snapshots = JobSnapshots()
-        self._preload_task: asyncio.Task[None] | None = None
+        self._announced_task: asyncio.Task[None] | None = None
+        self._has_early_imports = self._has_program = False
+        """Whether the current worker has imported a script's libraries, or loaded its program."""
+
         self._install_task: asyncio.Task[None] | None = None
         self._repair_task: asyncio.Task[None] | None = None
         self._fetch_task: asyncio.Task[None] | None = None
@@ -147,17 +151,16 @@ class ActiveJob:
         """
         self._memory = self._memory or JobMemory()
         if self._worker is None or self._worker.has_ended:
+            self._has_early_imports = self._has_program = False
             self._worker = await self._start_worker(self._memory, kind)
         return self._worker
 
-    def preload(self, kind: str) -> None:
-        """Start the worker before the spec is known. Errors are left for ``load`` to report."""
-
-        async def start_worker() -> None:
-            with suppress(DataSetError, WorkerError):
-                (await self.start(kind)).send(Preload(kind))
-
-        self._preload_task = self._tasks.start(start_worker(), f"prestart {self.id}")
+    def load_announced(self, message: JobExpected, holder: NodeId) -> None:
+        """Load the job as far as it is announced. Errors are left for ``load`` to report."""
+        is_new, self.announcement = message != self.announcement, message
+        if is_new and (self._announced_task is None or self._announced_task.done()):
+            work = self._follow_announcements(holder)
+            self._announced_task = self._tasks.start(work, f"load the announced job {self.id}")
 
     async def probe_data(
         self, kind: str, data_dir: str, use: DataOptions | None = None
@@ -167,8 +170,10 @@ class ActiveJob:
         Raises:
             WorkerError, DataSetError, JobError: the worker fails, or the data is unusable.
         """
+        await self._finish_announced()
         if kind == PROGRAM:
             await self._provide_packages(Path(data_dir).parent)
+            await self._check_early_imports(data_dir)
         worker = await self.start(kind)
         return await worker.probe_data(kind, data_dir, use)
 
@@ -211,13 +216,12 @@ class ActiveJob:
                 stopped.
         """
         self._load_request, spec = request, request.spec
+        await self._finish_announced()
         try:
             if spec.kind == PROGRAM:
                 self.lacks_program = True
                 await self._context.programs.ensure_stored(spec, request.holder)
                 self.lacks_program = False
-            if self._preload_task is not None:
-                await self._preload_task
             await self.start(spec.kind)
             local_state = await self._open(
                 spec, request.holder, initialise=_can_initialize_locally(request)
@@ -299,6 +303,8 @@ class ActiveJob:
             self.stage = report.stage.value
             if report.rounds_done:
                 self.solo_progress = report.rounds_done, report.loss
+            if report.losses:
+                self._context.share_losses(SoloLosses(self.id, report.rounds_done, report.losses))
         self._snapshots.on_report(report)
         if self._recorder.is_recording:
             self._tracer.on_report(report)
@@ -544,15 +550,53 @@ class ActiveJob:
 
     # -- the worker -----------------------------------------------------------------------------
 
+    async def _follow_announcements(self, holder: NodeId) -> None:
+        done = None
+        with suppress(DataSetError, WorkerError):
+            while (message := self.announcement) is not None and message != done:
+                worker = await self.start(message.kind)
+                if message.imports is not None and message.kind == PROGRAM:
+                    self._has_early_imports = True
+                    worker.send(
+                        Preload(PROGRAM, message.imports.modules, message.imports.variables)
+                    )
+                elif not message.program or message.kind != PROGRAM:
+                    worker.send(Preload(message.kind))
+                elif not self._has_program:
+                    await self._load_announced_program(message, holder)
+                done = message
+
+    async def _load_announced_program(self, message: JobExpected, holder: NodeId) -> None:
+        main = await self._context.programs.prepare_announced(message, holder)
+        await self._provide_packages(Path(main).parent)
+        await self._check_early_imports(main)
+        await (await self.start(PROGRAM)).load_program(main, message.options)
+        self._has_program = True
+
+    async def _finish_announced(self) -> None:
+        if self._announced_task is not None:
+            await self._announced_task
+
+    async def _check_early_imports(self, main: str) -> None:
+        """Load a script in a worker with early imports, which exits if they do not suit it."""
+        if self._has_early_imports and self._worker is not None:
+            self._has_early_imports = False
+            try:
+                await self._worker.load_program(main, None)
+            except WorkerError:
+                log.info("early imports discarded", job=self.id)
+
     async def _open(self, spec: JobSpec, holder: NodeId, *, initialise: bool) -> StateDigest | None:
         """Load and compile a job, fetching its data if needed; see ``Worker.prepare``."""
-        if spec.kind == PROGRAM:
+        if spec.kind == PROGRAM and not self._has_program:
             directory = self._context.programs.working_directory(spec)
             try:
                 await self._context.programs.prepare_directory(spec, holder)
             except DataSetError as error:
                 raise await self.environment.with_missing_packages(error, directory) from error
             await self._provide_packages(directory)
+            if self._has_early_imports:
+                await self._check_early_imports((await self._localize_spec(spec)).data_dir)
             await self.start(spec.kind)
         prepare = partial(self._prepare, spec, initialise=initialise)
         return await self._context.data_sets.open_with_data(spec, holder, prepare)

@@ -17,7 +17,7 @@ from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.ids import JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.node.events import Event
 from greedw_p2p.snapshot import Snapshot
-from greedw_p2p.wire.messages import JobExpected, StealingMessage
+from greedw_p2p.wire.messages import JobExpected, SoloLosses, StealingMessage
 
 
 class JobContext(Protocol):
@@ -59,6 +59,10 @@ class JobContext(Protocol):
 
     def announce(self, message: JobExpected, without: Collection[str]) -> None:
         """Send a message to all peers except the nodes in ``without``."""
+        ...
+
+    def share_losses(self, message: SoloLosses) -> None:
+        """Give a solo trainer's newest losses to the job's script, which may run on any node."""
         ...
 
     async def fetch(

@@ -2,16 +2,16 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Collection, Container
+from collections.abc import AsyncGenerator, Callable, Collection, Container
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from greedw_daemon.jobs.active_job import ActiveJob
+from greedw_daemon.jobs.announcements import AnnouncedJob, Announcer
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
-from greedw_daemon.jobs.prestart import PrestartedJob
 from greedw_daemon.jobs.queue_store import QueueStore
 from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.jobs.snapshots import SnapshotCache, SnapshotFuture, completed, obtain_state
@@ -21,11 +21,12 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_p2p.description.kinds import ALLREDUCE, PROGRAM
+from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, JobError, PeerError, WorkerError
 from greedw_p2p.executor.events import TimePassed
-from greedw_p2p.ids import EntryId, JobId, MemberId, StateDigest
+from greedw_p2p.ids import ContentDigest, EntryId, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.model_labels import MajorityBaseline
 from greedw_p2p.jobs.registry import with_sizes
 from greedw_p2p.node.effects import (
@@ -50,7 +51,7 @@ from greedw_p2p.node.events import (
 from greedw_p2p.node.jobs.installations import INSTALLING
 from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.snapshot import Snapshot
-from greedw_p2p.wire.messages import JobExpected, StealingMessage
+from greedw_p2p.wire.messages import JobExpected, ScriptImports, StealingMessage
 
 ACTIVE_JOBS_MAX: Final = 4
 """Maximum number of workers at a time, besides those that are exiting."""
@@ -95,7 +96,8 @@ class JobTable:
         self.queue: Final = QueueStore(context, self._create_job)
         self._cache = SnapshotCache(self._load_state)
         self._output = OutputBuffer()
-        self._prestarted = PrestartedJob()
+        self._announcer = Announcer(self._send_announcement)
+        self._announced = AnnouncedJob(self._create_job)
         self._tasks = TaskSet()
 
     # -- job lifecycle ----------------------------------------------------------------------------
@@ -113,12 +115,18 @@ class JobTable:
         """
         job, data_dir, run = new_job_id(request.name), request.data_dir, None
         if isinstance(request, JobRequest) and request.run is not None:
+            if request.is_repeated:
+                self._announcer.withdraw(request.run)
             job, run = (job, request.run) if request.is_repeated else (request.run, None)
         excluded_nodes = request.without if isinstance(request, JobRequest) else ()
         async with self._registered(job, request.kind, excluded_nodes) as active_job:
             if isinstance(request, JobRequest) and request.program:
                 programs, me = self._context.programs, self._context.me.node
                 request, data_dir = await programs.prepare_uploaded(request, job, me)
+                digest, options = ContentDigest(bytes.fromhex(request.program)), request.data_use()
+                assert isinstance(options, ProgramOptions), "the job has a program"
+                message = JobExpected(job, PROGRAM, None, digest, request.program_bytes, options)
+                self._announcer.announce(message, excluded_nodes)
             data_info = await active_job.probe_data(request.kind, data_dir, request.data_use())
             spec = msgspec.structs.replace(request.spec(job, data_info), continued_run=run)
             return spec, await active_job.initialise(spec), data_info.description
@@ -150,6 +158,7 @@ class JobTable:
             text = spec.text
             if spec.kind == PROGRAM:
                 await self._context.programs.ensure_stored(spec, self._context.me.node)
+                self._announcer.announce(_announcement_of(spec), spec.excluded_nodes)
             if text is None:
                 await active_job.start(spec.kind)
             else:
@@ -184,12 +193,23 @@ class JobTable:
         memory = self._memory_of(job)
         return 0.0 if memory is None else memory.fixed_cost.round_units
 
-    def prestart(self, message: JobExpected) -> None:
-        """Prestart a worker for a job that another node is about to submit, or cancel it."""
+    def announce_script(
+        self,
+        run: JobId,
+        imports: ScriptImports,
+        without: Collection[str],
+        is_alive: Callable[[], bool],
+    ) -> None:
+        """Have the workers import a run's libraries, and wait for its job while it ``is_alive``."""
+        if run not in self._jobs:
+            self._announcer.announce(JobExpected(run, PROGRAM, imports), without, is_alive)
+
+    def on_announcement(self, message: JobExpected, sender: NodeId) -> None:
+        """Start loading an announced job if this node is idle, or discard a withdrawn one."""
         if not message.kind:
-            self._prestarted.discard(message.job)
-        elif self._jobs.keys() <= self._ending_jobs:
-            self._prestarted.prestart(self._create_job(message.job), message.kind)
+            self._announced.discard(message.job)
+        elif self._jobs.keys() <= self._ending_jobs and message.job not in self._jobs:
+            self._announced.load(message, sender)
 
     def end_segment(self, request: EndSegment) -> None:
         """Ask a job's worker to end its solo segment early."""
@@ -212,13 +232,12 @@ class JobTable:
         if len(self._jobs.keys() - self._ending_jobs) >= ACTIVE_JOBS_MAX:
             self._context.post(JobRefused(job, "too many jobs are starting or ending here"))
             return
-        active_job = self._jobs[job] = self._prestarted.take(
-            job, request.spec.kind
-        ) or self._create_job(job)
+        active_job = self._jobs[job] = self._announced.take(_announcement_of(request.spec))
         self._load_tasks[job] = self._tasks.start(self._load(active_job, request), f"load {job}")
 
     def store(self, request: StoreJob) -> None:
         """Store a queued job, with the help of its worker if it was submitted on this node."""
+        self._announced.discard(request.job.spec.id)
         self.queue.store(request, self._jobs.get(request.job.spec.id))
 
     def set_running(self, job: JobId) -> None:
@@ -251,7 +270,7 @@ class JobTable:
             del self._jobs[job]
             self._past_progress += active_job.progress
         if self._kinds.pop(job, None) is not None:
-            self._context.announce(JobExpected(job, ""), ())
+            self._announcer.withdraw(job)
         self._ending_jobs.discard(job)
         deferred = self._deferred_loads.pop(job, None)
         if deferred is not None:
@@ -265,7 +284,7 @@ class JobTable:
         """Stop all workers."""
         await self._tasks.close()
         await self.queue.close()
-        await self._prestarted.close()
+        await self._announced.close()
         await asyncio.gather(*(active_job.stop() for active_job in self._jobs.values()))
         self._jobs.clear()
         await self._cache.close()
@@ -275,7 +294,8 @@ class JobTable:
         for active_job in self._jobs.values():
             active_job.dispatch(TimePassed(elapsed_us))
         self._cache.expire()
-        self._prestarted.tick(elapsed_us)
+        self._announcer.tick(elapsed_us)
+        self._announced.tick(elapsed_us)
         self._context.data_sets.tick(elapsed_us)
         self._context.store.tick(elapsed_us)
 
@@ -426,9 +446,9 @@ class JobTable:
                 hint="try again in a few seconds; greedw jobs lists them",
                 exit_code=Exit.REFUSED,
             )
-        active_job = self._jobs[job] = self._create_job(job)
+        active_job = self._jobs[job] = self._announced.take(JobExpected(job, kind))
         self._kinds[job] = kind
-        self._context.announce(JobExpected(job, kind), excluded_nodes)
+        self._announcer.announce(JobExpected(job, kind), excluded_nodes)
         timeout, ended = asyncio.timeout(None), asyncio.Event()
         try:
             async with timeout:
@@ -455,7 +475,12 @@ class JobTable:
                 raise DaemonError(str(error)) from error
             raise
         finally:
+            self._announcer.end(job)
             ended.set()
+
+    def _send_announcement(self, message: JobExpected, without: Collection[str]) -> None:
+        self._context.announce(message, without)
+        self.on_announcement(message, self._context.me.node)
 
     def _output_tail(self, job: JobId) -> str:
         """Return the last output of a program that failed to start, for the error message.
@@ -539,6 +564,12 @@ class JobTable:
         else:
             self._running_job_id = job
         return active_job
+
+
+def _announcement_of(spec: JobSpec) -> JobExpected:
+    if spec.program is None:
+        return JobExpected(spec.id, spec.kind)
+    return JobExpected(spec.id, spec.kind, None, spec.program.digest, spec.program.nbytes)
 
 
 def _preparing_status(active_job: ActiveJob, kind: str) -> JobStatus:

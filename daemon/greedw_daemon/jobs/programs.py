@@ -2,9 +2,9 @@
 
 Rules:
 
-- A program reaches a worker only through ``prepare_uploaded``, ``ensure_stored``,
-  ``prepare_directory`` and ``localize_spec``. Each of them first checks the program permission
-  (``ProgramFiles.check``). Nothing is fetched, unpacked or imported before that check.
+- A program reaches a worker only through ``prepare_uploaded``, ``prepare_announced``,
+  ``ensure_stored``, ``prepare_directory`` and ``localize_spec``. Each of them first checks the
+  program permission (``ProgramFiles.check``). Nothing is fetched, unpacked or imported before that.
 - Only bytes with a verified digest are stored, and only stored programs are run. A path supplied by
   a member is never opened.
 - The daemon itself never imports a program.
@@ -34,6 +34,8 @@ from greedw_p2p.errors import DaemonError, DataSetError, Exit, PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.programs.bundle import PACKED_BYTES_MAX, digest_of
 from greedw_p2p.programs.manifest import Ranges
+from greedw_p2p.record import DIGEST_BYTES
+from greedw_p2p.wire.messages import JobExpected
 
 PARTIAL_UPLOADS_MAX: Final = 64
 """Number of incomplete bundles that are kept in memory: one for each control connection."""
@@ -133,10 +135,20 @@ class ProgramDistributor:
         Raises:
             DataSetError: the program is not permitted on this machine, or cannot be fetched.
         """
-        digest = self._files.check(spec)
-        with self._store.pinning(program_entry(digest)):
-            if await asyncio.to_thread(self._files.read_packed, digest) is None:
-                await self._fetch(spec, digest, holder)
+        nbytes = 0 if spec.program is None else spec.program.nbytes
+        await self._ensure_stored(spec.id, self._files.check(spec), nbytes, holder)
+
+    async def prepare_announced(self, message: JobExpected, holder: NodeId) -> str:
+        """Fetch and unpack an announced program with its data, and return its main file's path.
+
+        Raises:
+            DataSetError: as for ``ensure_stored`` and ``prepare_directory``.
+        """
+        if len(message.program) != DIGEST_BYTES:
+            raise DataSetError(f"{message.job} specifies no program")
+        self._files.check_digest(message.program)
+        await self._ensure_stored(message.job, message.program, message.program_bytes, holder)
+        return (await self._prepare_directory(message.job, message.program, holder)).main
 
     async def prepare_directory(self, spec: JobSpec, holder: NodeId) -> None:
         """Put a stored program's files and data into its working directory, for a new worker.
@@ -202,11 +214,17 @@ class ProgramDistributor:
         async with self._write_lock:
             return await asyncio.to_thread(self._files.extract, digest)
 
-    async def _fetch(self, spec: JobSpec, digest: ContentDigest, holder: NodeId) -> None:
+    async def _ensure_stored(
+        self, job: JobId, digest: ContentDigest, nbytes: int, holder: NodeId
+    ) -> None:
+        with self._store.pinning(program_entry(digest)):
+            if await asyncio.to_thread(self._files.read_packed, digest) is None:
+                await self._fetch(job, digest, nbytes, holder)
+
+    async def _fetch(self, job: JobId, digest: ContentDigest, nbytes: int, holder: NodeId) -> None:
         """Fetch a packed program, trying all peers: on a joining node, ``holder`` is its own id."""
-        nbytes = 0 if spec.program is None else spec.program.nbytes
         if not 0 < nbytes <= PACKED_BYTES_MAX:
-            raise DataSetError(f"the program of {spec.id} has an invalid size of {nbytes:,} bytes")
+            raise DataSetError(f"the program of {job} has an invalid size of {nbytes:,} bytes")
 
         def verify(path: Path) -> None:
             if digest_of(path.read_bytes()) != digest:
@@ -224,6 +242,6 @@ class ProgramDistributor:
             )
         except PeerError as error:
             raise DataSetError(
-                f"cannot fetch the program of {spec.id} from any member: {error}",
+                f"cannot fetch the program of {job} from any member: {error}",
                 hint="start the job again from the program's file: greedw train FILE",
             ) from error

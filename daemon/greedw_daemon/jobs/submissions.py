@@ -16,6 +16,7 @@ from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.checkpoints.writer import CheckpointWriter
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_daemon.jobs.announcements import RENEWAL_US
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
 from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
@@ -51,12 +52,14 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
 from greedw_p2p.limits import QUEUE_LENGTH_MAX, TICK_US
+from greedw_p2p.log.history import RunState
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Reply, Severity
 from greedw_p2p.node.jobs.lost_workers import exclusion_error
 from greedw_p2p.node.jobs.queue_requests import QUEUE_FULL
 from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
+from greedw_p2p.wire.messages import ScriptImports
 
 SUBMIT_TIMEOUT_S: Final = 240.0
 """Timeout for a new job to enter the log; every member may have to compile kernels first. The
@@ -110,6 +113,27 @@ class JobSubmitter:
         self._runs, self._results = runs, results
         self._status = status
         self._turn = asyncio.Lock()
+
+    def expect(
+        self,
+        run: JobId,
+        modules: Sequence[str],
+        variables: Mapping[str, bytes],
+        without: Sequence[str],
+    ) -> None:
+        """Have the members import a script's libraries while the user's process is loading it."""
+        unlisted_until_us = monotonic_us() + RENEWAL_US
+
+        def is_alive() -> bool:
+            if (summary := self._history.runs.get(run)) is None:  # runs are read periodically
+                return monotonic_us() < unlisted_until_us
+            return summary.state is RunState.RUNNING
+
+        # The submission reports a wrong name, and has no limits for the variables.
+        with contextlib.suppress(DaemonError, msgspec.ValidationError):
+            imports = msgspec.convert((modules, tuple(variables.items())), ScriptImports)
+            excluded = self._resolve_excluded(without) if without else ()
+            self._jobs.announce_script(run, imports, excluded, is_alive)
 
     async def train(
         self, request: JobRequest | PageRankRequest, *, may_queue: bool

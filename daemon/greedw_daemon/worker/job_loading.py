@@ -6,10 +6,12 @@ In a lab, this module wraps the job to slow it down. No other worker code knows 
 import gc
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import cached_property, partial
 from pathlib import Path
-from typing import TypeAlias
+from typing import TYPE_CHECKING
 
 import threadpoolctl
 
@@ -21,24 +23,30 @@ from greedw_daemon.worker.calibration import calibrate_job, initialize_for_timin
 from greedw_daemon.worker.device_loss import DeviceGuard
 from greedw_daemon.worker.messages import (
     JobOpened,
+    LoadProgram,
     OpenJob,
+    Preload,
     ProbeData,
     ReopenJob,
     Report,
     Stage,
     StageReached,
 )
+from greedw_daemon.worker.number_formats import AddSums, IsFinite, load_worker_kernels
 from greedw_daemon.worker.programs.program_memory import (
     check_micro_batch,
     check_vectors,
     memory_headroom,
 )
+from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.run_queue import RunQueueWait
-from greedw_daemon.worker.shared_memory import SharedMemory, read_model_labels
+from greedw_daemon.worker.shared_memory import SharedMemory, available_bytes, read_model_labels
 from greedw_p2p.description import kinds
 from greedw_p2p.description.optimizer_settings import OptimizerSettings
+from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import TextTask, TrainingTask, UpdateRule
+from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import NO_STATE, JobId, StateDigest
 from greedw_p2p.jobs import registry
 from greedw_p2p.jobs.cost import JobCost
@@ -47,11 +55,11 @@ from greedw_p2p.jobs.model_labels import pop_cached_labels
 from greedw_p2p.jobs.replica import Replica, SpeculativeReplica
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool
 from greedw_p2p.limits import TEXT_CHARS_MAX
-from greedw_p2p.programs.machine import PROGRAM_HOST as PROGRAM_HOST
-from greedw_p2p.reduction.layout import ElementKind
+from greedw_p2p.programs.machine import ProgramHost
 
-AddSums: TypeAlias = Callable[[Gradient, Gradient, Sequence[Gradient]], None]
-IsFinite: TypeAlias = Callable[[Gradient], bool]
+if TYPE_CHECKING:
+    from greedw_daemon.worker.programs.early_imports import EarlyImports
+    from greedw_p2p.jobs.programs.program_loader import ProgramLoader
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,12 +82,167 @@ class OpenedJob:
     model_labels: str
 
 
-def preload(kind: str) -> None:
-    """Load or compile the kernels that a job kind usually needs, using the built-in data."""
-    from greedw_p2p.kernels import finite, summation  # noqa: PLC0415 - imports numba
+class JobLoader:
+    """Loads one worker's job in stages. A program is loaded only once."""
 
-    summation.warm()
-    finite.warm()
+    def __init__(
+        self, threads: int, resources: WorkerResources, report: Callable[[Report], None]
+    ) -> None:
+        """``report`` sends progress reports to the daemon."""
+        # A lab derives the slower machine's time from one thread's CPU time.
+        self._threads = threads if current_lab_node() is None else 1
+        self._loaders, self._report = resources.loaders, report
+        self._warnings: list[str] = []
+        self._host = ProgramHost(
+            resources.device,
+            measure_headroom=memory_headroom,
+            trim_heap=trim_heap,
+            warn=self._warnings.append,
+        )
+        self._early_imports: EarlyImports | None = None
+        self._load_error: DataSetError | None = None
+        self._free_bytes = 0
+        """The free memory before this worker built a model, which the job's footprint includes."""
+
+    def preload(self, request: Preload) -> None:
+        """Import a script's libraries, and the kernels that a job kind usually needs."""
+        if request.modules:
+            from greedw_daemon.worker.programs.early_imports import EarlyImports  # noqa: PLC0415
+
+            self._early_imports = self._early_imports or EarlyImports()
+            self._early_imports.add(request.modules, dict(request.variables))
+        _preload_kernels(request.kind)
+
+    def load_program(self, request: LoadProgram) -> None:
+        """Load a program. An error is kept, because a script cannot run a second time."""
+        if self._load_error is not None:
+            return
+        self._begin_loading(kinds.PROGRAM)
+        imports, self._early_imports = self._early_imports, None
+        with nullcontext() if imports is None else imports.checking():
+            try:
+                self._programs.load(request.path)
+                if request.options is not None:
+                    self._programs.prepare(request.path, request.options)
+            except DataSetError as error:
+                self._load_error = error
+
+    def open_data(self, request: ProbeData) -> DataSetInfo:
+        """Read a job's data, or analyze its program.
+
+        Raises:
+            DataSetError: the data or the program cannot be used.
+        """
+        self._begin_loading(request.kind)
+        if request.kind != kinds.PROGRAM:
+            return registry.open_data(request.kind, request.data_dir, request.options)
+        if self._load_error is not None:
+            raise self._load_error
+        options = request.options if isinstance(request.options, ProgramOptions) else None
+        return self._programs.inspect(request.data_dir, options)
+
+    def open_job(self, request: OpenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
+        """Open and time a job in the empty shared memory of a descriptor.
+
+        Returns:
+            The job, and the report for the daemon.
+
+        Raises:
+            DataSetError: the data is unreadable or does not match the spec; or a program lacks a
+                requirement on this machine, or does not fit into memory.
+        """
+        spec = request.spec
+        replica = self._open_checked(spec)
+        labels = pop_cached_labels(spec.data_digest)
+        memory = SharedMemory.allocate(descriptor, replica.layout, labels)
+        memory.prefault()
+        add, is_finite = self._compile(replica, spec.kind)
+        cost = self._time(replica, spec, memory.sums[0], is_finite)
+        memory.release_sums()
+        # A snapshot lacks the local optimizer's state.
+        if request.initialise or spec.mode.local is not None:
+            replica.initialize()
+        digest = replica.digest() if request.initialise else NO_STATE
+        emulated, run_queue = _emulate_machine(replica, spec, cost)
+        warning = "; ".join(filter(None, dict.fromkeys(self._warnings)))[:TEXT_CHARS_MAX]
+        guard = DeviceGuard(emulated, request.device_losses)
+        opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
+        return opened, _opened_report(
+            replica, self._host, digest, cost, warning, _round_us(cost, spec)
+        )
+
+    def reopen_job(self, request: ReopenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
+        """Open a job in a dead worker's memory, without writing to that memory.
+
+        The result and the errors are as for ``open_job``.
+        """
+        spec = request.spec
+        replica = self._open_replica(spec)
+        self._host.micro_batch_max = request.micro_batch_max or sys.maxsize
+        memory = SharedMemory(descriptor, replica.layout)
+        add, is_finite = self._compile(replica, spec.kind)
+        emulated, run_queue = _emulate_machine(replica, spec, None)
+        guard = DeviceGuard(emulated, request.device_losses)
+        labels = read_model_labels(descriptor, replica.layout)
+        opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
+        return opened, _opened_report(replica, self._host, NO_STATE, JobCost())
+
+    @cached_property
+    def _programs(self) -> "ProgramLoader":
+        # Imported late, because a built-in job's start must not wait for these modules.
+        from greedw_daemon.worker.programs.loader_pool import LoaderPool  # noqa: PLC0415
+        from greedw_p2p.jobs.programs.program_loader import ProgramLoader  # noqa: PLC0415
+
+        if self._loaders:
+            self._host.make_reader = partial(LoaderPool, max_loaders=self._loaders)
+        self._free_bytes = available_bytes()
+        return ProgramLoader(self._host)
+
+    def _begin_loading(self, kind: str) -> None:
+        """Set the number of compute threads, and report the stage."""
+        threads = self._threads
+        # Environment variables limit most libraries, including numba. This call also limits a BLAS
+        # that ignores those variables. Each of greedw's threads may call that BLAS.
+        threadpoolctl.threadpool_limits(threads if kind == kinds.PROGRAM else 1)
+        if PROCESS_DEFAULTS.thread_pool.threads != threads:
+            PROCESS_DEFAULTS.thread_pool = ThreadPool(threads, lambda: RunQueueWait().total_ns)
+        self._report(StageReached(Stage.LOADING))
+
+    def _open_checked(self, spec: JobSpec) -> Replica:
+        """Return a job's replica, after checking a program's memory and packages."""
+        if spec.kind != kinds.PROGRAM:
+            return self._open_replica(spec)
+        from greedw_p2p.programs import packages  # noqa: PLC0415 - takes 0.1 s
+
+        gc.collect()  # free an earlier model or replica
+        check_vectors(spec, lambda: max(self._free_bytes, available_bytes()))
+        self._warnings.insert(0, packages.check_installed(directory := Path(spec.data_dir).parent))
+        with packages.naming_indirect_packages(directory):
+            if self._load_error is not None:
+                raise self._load_error
+            return self._open_replica(spec)
+
+    def _open_replica(self, spec: JobSpec) -> Replica:
+        self._begin_loading(spec.kind)
+        return registry.open_replica(spec, self._programs if spec.kind == kinds.PROGRAM else None)
+
+    def _compile(self, replica: Replica, kind: str) -> tuple[AddSums, IsFinite]:
+        self._report(StageReached(Stage.COMPILING))
+        replica.warm()
+        add, is_finite = load_worker_kernels(replica.layout.gradient.kind)
+        return add, (lambda _: True) if kinds.is_benchmark(kind) else is_finite
+
+    def _time(
+        self, replica: Replica, spec: JobSpec, gradient: Gradient, is_finite: IsFinite
+    ) -> JobCost:
+        initialize_for_timing(replica, spec)
+        if spec.kind == kinds.PROGRAM:
+            check_micro_batch(replica, spec, gradient, self._host)
+        return _calibrate(replica, gradient, spec, is_finite)
+
+
+def _preload_kernels(kind: str) -> None:
+    """Load or compile the kernels that a job kind usually needs, using the built-in data."""
     if defaults := kinds.DEFAULTS.get(kind):
         data_info = registry.open_data(kind, "")
         optimizer, text = OptimizerSettings(defaults.optimizer), data_info.text
@@ -96,117 +259,6 @@ def preload(kind: str) -> None:
             task=TextTask(defaults.seed, rule, text) if text else TrainingTask(defaults.seed, rule),
         )
         registry.open_replica(spec).warm()
-
-
-def open_data(request: ProbeData) -> DataSetInfo:
-    """Read a job's data, or analyze its program.
-
-    Raises:
-        DataSetError: the data or the program cannot be used.
-    """
-    PROGRAM_HOST.measure_headroom = memory_headroom
-    return registry.open_data(request.kind, request.data_dir, request.options)
-
-
-def open_job(
-    request: OpenJob, descriptor: int, threads: int, report: Callable[[Report], None]
-) -> tuple[OpenedJob, JobOpened]:
-    """Open a job in new shared memory. Return the job and the report for the daemon.
-
-    Args:
-        request: the job to open.
-        descriptor: descriptor of the job's shared memory.
-        threads: number of compute threads.
-        report: sends progress reports to the daemon.
-
-    Raises:
-        DataSetError: the data is unreadable or does not match the spec; or a program lacks a
-            requirement on this machine, or does not fit into memory.
-    """
-    spec = request.spec
-    is_program, warnings = spec.kind == kinds.PROGRAM, list[str]()
-    if is_program:
-        from greedw_p2p.programs import packages  # noqa: PLC0415 - takes 0.1 s
-
-        gc.collect()  # free the model that was built to analyze the program
-        check_vectors(spec)
-        warnings.append(packages.check_installed(directory := Path(spec.data_dir).parent))
-        PROGRAM_HOST.warn = warnings.append
-        with packages.naming_indirect_packages(directory):
-            replica = _load(spec, threads, report)
-    else:
-        replica = _load(spec, threads, report)
-    labels = pop_cached_labels(spec.data_digest)
-    memory = SharedMemory.allocate(descriptor, replica.layout, labels)
-    memory.prefault()
-    add, is_finite = _compile(replica, spec.kind, report)
-    initialize_for_timing(replica, spec)
-    if is_program:
-        check_micro_batch(replica, spec, memory.sums[0])
-    cost = _calibrate(replica, memory.sums[0], spec, is_finite)
-    memory.release_sums()
-    if (
-        request.initialise or spec.mode.local is not None
-    ):  # a snapshot lacks the local optimizer's state
-        replica.initialize()
-    digest = replica.digest() if request.initialise else NO_STATE
-    emulated, run_queue = _emulate_machine(replica, spec, cost)
-    warning = "; ".join(filter(None, warnings))[:TEXT_CHARS_MAX]
-    guard = DeviceGuard(emulated, request.device_losses)
-    opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
-    return opened, _opened_report(replica, digest, cost, warning, _round_us(cost, spec))
-
-
-def reopen_job(
-    request: ReopenJob, descriptor: int, threads: int, report: Callable[[Report], None]
-) -> tuple[OpenedJob, JobOpened]:
-    """Open a job in a dead worker's memory, without writing to that memory.
-
-    Arguments, result and errors are as for ``open_job``.
-    """
-    spec = request.spec
-    replica = _load(spec, threads, report)
-    PROGRAM_HOST.micro_batch_max = request.micro_batch_max or sys.maxsize
-    memory = SharedMemory(descriptor, replica.layout)
-    add, is_finite = _compile(replica, spec.kind, report)
-    emulated, run_queue = _emulate_machine(replica, spec, None)
-    guard = DeviceGuard(emulated, request.device_losses)
-    labels = read_model_labels(descriptor, replica.layout)
-    opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
-    return opened, _opened_report(replica, NO_STATE, JobCost())
-
-
-def _load(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> Replica:
-    """Read the job's data, and set the number of compute threads."""
-    if current_lab_node() is not None:
-        threads = 1  # a lab derives the slower machine's time from one thread's CPU time
-    # Environment variables limit most libraries, including numba. This call also limits a BLAS that
-    # ignores those variables. Each of greedw's threads may call that BLAS.
-    threadpoolctl.threadpool_limits(threads if spec.kind == kinds.PROGRAM else 1)
-    if PROCESS_DEFAULTS.thread_pool.threads != threads:
-        PROCESS_DEFAULTS.thread_pool = ThreadPool(threads, lambda: RunQueueWait().total_ns)
-    PROGRAM_HOST.trim_heap = trim_heap
-    report(StageReached(Stage.LOADING))
-    return registry.open_replica(spec)
-
-
-def _compile(
-    replica: Replica, kind: str, report: Callable[[Report], None]
-) -> tuple[AddSums, IsFinite]:
-    # Imported late, because a worker that only probes data does not need numba.
-    from greedw_p2p.kernels import finite, quantization, summation  # noqa: PLC0415
-
-    report(StageReached(Stage.COMPILING))
-    replica.warm()
-    summation.warm()
-    finite.warm()
-    if replica.layout.gradient.kind is ElementKind.INT8_BLOCKS:
-        return quantization.sum_quantized_parts, quantization.is_finite
-    is_integer = replica.layout.gradient.kind is ElementKind.INT64
-    add = summation.sum_integer_parts if is_integer else summation.sum_parts
-    # Integers are always finite. A job that converts floats to integers checks the floats itself.
-    is_always_finite = is_integer or kinds.is_benchmark(kind)
-    return add, (lambda _: True) if is_always_finite else finite.is_finite
 
 
 def _calibrate(replica: Replica, gradient: Gradient, spec: JobSpec, is_finite: IsFinite) -> JobCost:
@@ -254,7 +306,12 @@ def _round_us(cost: JobCost, spec: JobSpec) -> int:
 
 
 def _opened_report(
-    replica: Replica, digest: StateDigest, cost: JobCost, warning: str = "", round_us: int = 0
+    replica: Replica,
+    host: ProgramHost,
+    digest: StateDigest,
+    cost: JobCost,
+    warning: str = "",
+    round_us: int = 0,
 ) -> JobOpened:
     gradient, state_bytes = replica.layout.gradient, replica.layout.state_bytes
     sizes, can_speculate = (
@@ -271,6 +328,6 @@ def _opened_report(
         warning,
         round_us,
         replica.arithmetic,
-        PROGRAM_HOST.device_description,
-        0 if PROGRAM_HOST.micro_batch_max == sys.maxsize else PROGRAM_HOST.micro_batch_max,
+        host.device_description,
+        0 if host.micro_batch_max == sys.maxsize else host.micro_batch_max,
     )

@@ -30,7 +30,7 @@ from typing import Final, NoReturn
 
 from greedw_daemon.system import proc_files, system_calls
 from greedw_daemon.system.parent_death import die_with_parent
-from greedw_daemon.worker.job_loading import open_data, open_job, preload, reopen_job
+from greedw_daemon.worker.job_loading import JobLoader
 from greedw_daemon.worker.live_state import LiveState
 from greedw_daemon.worker.messages import (
     Adopt,
@@ -47,9 +47,11 @@ from greedw_daemon.worker.messages import (
     Failed,
     FinishSegment,
     Inbox,
+    LoadProgram,
     OpenJob,
     Preload,
     ProbeData,
+    ProgramLoaded,
     ReopenJob,
     Report,
     Request,
@@ -102,9 +104,9 @@ def main() -> None:
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     channel = socket.socket(fileno=channel_fd)
     threading.Thread(target=_exit_on_hangup, args=(channel,), daemon=True).start()
-    runner = JobRunner(memory, channel, threads)
+    runner = JobRunner(memory, channel, threads, resources)
     try:
-        send_message(channel, Started(sys.executable, _configure_resources(resources)))
+        send_message(channel, Started(sys.executable, _other_build(resources)))
         _serve(runner)
         if runner.device_loss is not None:
             _exit_after(partial(send_message, channel, runner.device_loss))
@@ -134,21 +136,11 @@ def _exit_on_hangup(channel: socket.socket) -> None:
     os._exit(0)  # nothing to clean up: the shared memory is anonymous, and the kernel frees it
 
 
-def _configure_resources(resources: WorkerResources) -> str:
-    """Configure the device and the data loaders for a user's program.
+def _other_build(resources: WorkerResources) -> str:
+    """Return the installed greedw build, or an empty string in the daemon's interpreter.
 
-    Returns:
-        The installed greedw build if the worker runs in another interpreter than the daemon, else
-            an empty string. The daemon monitors its own build, and the lookup takes 0.1 s.
+    The daemon monitors its own build, and the lookup takes 0.1 s.
     """
-    if resources == WorkerResources():
-        return ""
-    from greedw_daemon.worker.programs.loader_pool import LoaderPool  # noqa: PLC0415 - for programs only
-    from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: PLC0415
-
-    PROGRAM_HOST.device = resources.device
-    if resources.loaders:
-        PROGRAM_HOST.make_reader = partial(LoaderPool, max_loaders=resources.loaders)
     if resources.python is None:
         return ""
     from greedw_daemon.upgrading.installation import installed_build  # noqa: PLC0415
@@ -192,10 +184,16 @@ class JobRunner:
     - The state survives this process only as a snapshot that the daemon holds.
     """
 
-    def __init__(self, memory_descriptor: int, channel: socket.socket, threads: int = 1) -> None:
+    def __init__(
+        self,
+        memory_descriptor: int,
+        channel: socket.socket,
+        threads: int = 1,
+        resources: WorkerResources | None = None,
+    ) -> None:
         self.inbox: Final = Inbox(channel)
         self._memory_descriptor = memory_descriptor
-        self._threads = threads
+        self._loader = JobLoader(threads, resources or WorkerResources(), self._report)
         self._channel = channel
         self._share_computer: ShareComputer | None = None
         self._state: LiveState | None = None
@@ -261,8 +259,11 @@ class JobRunner:
         if self._overlap is not None and not self._overlap.admit(request):
             self._end_overlap(is_kept=False)
         match request:
-            case Preload(kind):
-                preload(kind)
+            case Preload():
+                self._loader.preload(request)
+            case LoadProgram():
+                self._loader.load_program(request)
+                self._report(ProgramLoaded())
             case ProbeData():
                 self._probe(request)
             case OpenJob() | ReopenJob():
@@ -330,9 +331,8 @@ class JobRunner:
             self._report(SnapshotSaved(state.digest), snapshot)
 
     def _probe(self, request: ProbeData) -> None:
-        self._report(StageReached(Stage.LOADING))
         try:
-            info = open_data(request)
+            info = self._loader.open_data(request)
         except DataSetError as error:
             self._refuse(error)
             return
@@ -342,12 +342,11 @@ class JobRunner:
 
     def _open(self, request: OpenJob | ReopenJob) -> None:
         assert self._share_computer is None
-        args = self._memory_descriptor, self._threads, self._report
         try:
             if isinstance(request, OpenJob):
-                opened, info = open_job(request, *args)
+                opened, info = self._loader.open_job(request, self._memory_descriptor)
             else:
-                opened, info = reopen_job(request, *args)
+                opened, info = self._loader.reopen_job(request, self._memory_descriptor)
         except DataSetError as error:
             self._refuse(error)
             return

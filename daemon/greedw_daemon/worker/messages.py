@@ -6,7 +6,7 @@ needed. Gradients and states never cross the socket. Gradients are in shared mem
 state is a snapshot file whose descriptor accompanies a message (``SCM_RIGHTS``).
 
 The requests and reports for an open job are defined in ``greedw_p2p.executor.requests``. This
-module adds the messages for starting a worker and opening a job. ``DataProbed``,
+module adds the messages for starting a worker and opening a job. ``ProgramLoaded``, ``DataProbed``,
 ``JobOpened`` and ``DataRefused`` are replies to the oldest request that still awaits one.
 ``Failed`` or ``DeviceLost`` is the last message of a worker.
 """
@@ -20,7 +20,7 @@ import msgspec
 
 from greedw_daemon.system.system_calls import RECEIVE_CLOEXEC
 from greedw_daemon.worker.snapshot_files import open_snapshot
-from greedw_p2p.description.program_settings import ProgramFindings
+from greedw_p2p.description.program_settings import ProgramFindings, ProgramOptions
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import JobSpec, Text
 from greedw_p2p.description.text_settings import TextSettings
@@ -85,9 +85,25 @@ class DeviceLost(Record, frozen=True, tag="device-lost"):
 
 
 class Preload(Record, frozen=True, tag="preload"):
-    """Request to import greedw's code for a job kind before the spec is known. No reply."""
+    """Request to import greedw's code for a job kind before the spec is known. No reply.
+
+    ``modules`` are a script's libraries, which are imported with the environment ``variables``.
+    """
 
     kind: Text
+    modules: tuple[str, ...] = ()
+    variables: tuple[tuple[str, bytes], ...] = ()
+
+
+class LoadProgram(Record, frozen=True, tag="load-program"):
+    """Request to load a program before the spec is known, and with ``options`` also its model.
+
+    The reply is ``ProgramLoaded``. The worker exits instead if its preloaded modules do not suit
+    the program (``programs/early_imports.py``).
+    """
+
+    path: Text
+    options: ProgramOptions | None = None
 
 
 class ProbeData(Record, frozen=True, tag="probe-data"):
@@ -132,7 +148,7 @@ class ReopenJob(Record, frozen=True, tag="reopen-job"):
     micro_batch_max: Counter = 0
 
 
-Request = Preload | ProbeData | OpenJob | ReopenJob | WorkRequest
+Request = Preload | LoadProgram | ProbeData | OpenJob | ReopenJob | WorkRequest
 
 # -- reports ----------------------------------------------------------------------------------
 
@@ -146,6 +162,10 @@ class Started(Record, frozen=True, tag="started"):
 
     python: Text
     build: Text
+
+
+class ProgramLoaded(Record, frozen=True, tag="program-loaded"):
+    """Report that a program's load has ended. Its error is reported when the program is used."""
 
 
 class DataProbed(Record, frozen=True, tag="data-probed"):
@@ -226,6 +246,7 @@ class Failed(Record, frozen=True, tag="failed"):
 
 Report = (
     Started
+    | ProgramLoaded
     | DataProbed
     | JobOpened
     | DataRefused

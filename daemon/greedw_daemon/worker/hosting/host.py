@@ -35,8 +35,10 @@ from greedw_daemon.worker.messages import (
     DeviceLost,
     Failed,
     JobOpened,
+    LoadProgram,
     OpenJob,
     ProbeData,
+    ProgramLoaded,
     ReopenJob,
     Request,
     SoloJobFinished,
@@ -46,8 +48,10 @@ from greedw_daemon.worker.messages import (
     send_message,
     truncate_text,
 )
+from greedw_daemon.worker.number_formats import load_daemon_kernel
 from greedw_daemon.worker.resources import WorkerResources, resolve_threads
 from greedw_daemon.worker.run_queue import CpuContention
+from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import (
     CheckpointError,
@@ -60,7 +64,7 @@ from greedw_p2p.executor.reports import Report, SegmentTrained, SnapshotSaved
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.job import DataOptions, DataSetInfo, JobLayout
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
-from greedw_p2p.reduction.layout import BucketLayout
+from greedw_p2p.reduction.layout import BucketLayout, ElementKind
 from greedw_p2p.snapshot import Snapshot
 
 
@@ -113,8 +117,8 @@ STDERR_TAIL_LINES_MAX: Final = 20
 _PACKETS_PER_WAKE: Final = 64
 """Maximum number of packets handled before control returns to the event loop."""
 
-Reply = Started | DataProbed | JobOpened
-ReplyT = TypeVar("ReplyT", Started, DataProbed, JobOpened)
+Reply = Started | ProgramLoaded | DataProbed | JobOpened
+ReplyT = TypeVar("ReplyT", Started, ProgramLoaded, DataProbed, JobOpened)
 
 
 class Worker:
@@ -258,6 +262,10 @@ class Worker:
 
     # -- requests ------------------------------------------------------------------------------
 
+    async def load_program(self, path: str, options: ProgramOptions | None) -> None:
+        """Load a program ahead of its use, as for ``LoadProgram``; raises WorkerError."""
+        await self._call(LoadProgram(path, options), ProgramLoaded)
+
     async def probe_data(
         self, kind: str, data_dir: str, use: DataOptions | None = None
     ) -> DataSetInfo:
@@ -331,6 +339,10 @@ class Worker:
         gradient = BucketLayout(opened.buckets, opened.kind, opened.order)
         self.memory.map(JobLayout(gradient, opened.state_bytes))
         self.arithmetic, self.device = opened.arithmetic, opened.device
+        if opened.kind is not ElementKind.FLOAT32:  # that kernel is loaded at startup
+            await asyncio.to_thread(load_daemon_kernel, opened.kind)
+            if self.has_ended:
+                raise self._failure or self._error("has ended while its job was loading", "")
         return opened
 
     def send(self, request: Request, snapshot: Snapshot | None = None) -> None:
@@ -472,7 +484,7 @@ class Worker:
         if self._is_stopping or self._has_lost_report:
             return
         match report:
-            case Started() | DataProbed() | JobOpened():
+            case Started() | ProgramLoaded() | DataProbed() | JobOpened():
                 reply_future = self._pending_replies.popleft()
                 if not reply_future.done():  # the caller may have been canceled
                     reply_future.set_result(report)

@@ -17,7 +17,7 @@ from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.limits import MIB
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import ProgramHost
 
 _TRIAL_SAMPLES: Final = 2
 """Number of samples in the trial: the minimum for batch normalization."""
@@ -43,7 +43,11 @@ def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> N
 
 
 def check_micro_batch(
-    replica: Replica, spec: JobSpec, gradient: Gradient, free: Callable[[], int] = available_bytes
+    replica: Replica,
+    spec: JobSpec,
+    gradient: Gradient,
+    host: ProgramHost,
+    free: Callable[[], int] = available_bytes,
 ) -> None:
     """Fit the micro-batch size to the free memory; refuse a fixed size that is too large.
 
@@ -62,10 +66,10 @@ def check_micro_batch(
 
     if spec.is_size_free:
         step_samples = spec.batch
-        PROGRAM_HOST.micro_batch_max = trial_samples
+        host.micro_batch_max = trial_samples
         bytes_used_by(trial_samples)  # warm-up, to exclude one-time allocations from later calls
         budget_bytes = max(free() - footprint_bytes(spec), free() // 2) // _ACTIVATION_MARGIN
-        _raise_size_limit(bytes_used_by, step_samples, budget_bytes)
+        _raise_size_limit(host, bytes_used_by, step_samples, budget_bytes)
         return
     trial_bytes = bytes_used_by(trial_samples)
     # Linear scaling is an upper bound, because some memory does not depend on the sample count.
@@ -87,14 +91,16 @@ def check_micro_batch(
         raise _too_large(needed_bytes, available, hint)
 
 
-def _raise_size_limit(bytes_used_by: Callable[[int], int], samples: int, budget_bytes: int) -> None:
+def _raise_size_limit(
+    host: ProgramHost, bytes_used_by: Callable[[int], int], samples: int, budget_bytes: int
+) -> None:
     """Raise ``micro_batch_max`` toward ``samples``, as far as the activations fit a budget.
 
     Linear scaling is an upper bound, so each size that is tried fits if the previous one did.
     """
-    while (size := PROGRAM_HOST.micro_batch_max) < samples:
+    while (size := host.micro_batch_max) < samples:
         fitting = size * budget_bytes // max(bytes_used_by(size), 1)
-        PROGRAM_HOST.micro_batch_max = max(fitting, 1)
+        host.micro_batch_max = max(fitting, 1)
         if fitting < 2 * size:
             return
 

@@ -1,4 +1,4 @@
-"""Prestarting a worker for a job that another member is about to submit."""
+"""Loading a job that another member has announced."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 import psutil
 import pytest
 
+from greedw_daemon.jobs.announcements import LIFETIME_US
 from greedw_daemon.jobs.job_request import JobRequest
-from greedw_daemon.jobs.prestart import LIFETIME_US
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import NO_STATE, JobId
 from greedw_p2p.node.effects import LoadJob
@@ -23,11 +23,11 @@ async def until(condition):
 
 
 @asynccontextmanager
-async def prestarted(spec):
+async def announced(spec):
     node = FakeNode()
     try:
-        node.jobs.prestart(JobExpected(spec.id, spec.kind))
-        active_job = node.jobs._prestarted._job
+        node.jobs.on_announcement(JobExpected(spec.id, spec.kind), HOLDER)
+        active_job = node.jobs._announced._job
         await until(lambda: active_job._worker)
         worker = active_job._worker
         yield node, worker
@@ -37,9 +37,9 @@ async def prestarted(spec):
 
 
 @pytest.mark.parametrize("dies", [False, True])
-def test_job_uses_the_prestarted_worker_or_a_new_one_if_it_died(spec, dies):
+def test_job_uses_the_announced_worker_or_a_new_one_if_it_died(spec, dies):
     async def test():
-        async with prestarted(spec) as (node, worker):
+        async with announced(spec) as (node, worker):
             if dies:
                 psutil.Process(worker.pid).kill()
                 await until(lambda: worker.has_ended)
@@ -52,16 +52,18 @@ def test_job_uses_the_prestarted_worker_or_a_new_one_if_it_died(spec, dies):
 
 
 @pytest.mark.parametrize("why", ["withdrawn", "expired", "replaced", "daemon stops"])
-def test_prestarted_worker_exits_if_its_job_is_not_loaded(spec, why):
+def test_announced_worker_exits_if_its_job_is_not_loaded(spec, why):
     async def test():
-        async with prestarted(spec) as (node, worker):
+        async with announced(spec) as (node, worker):
             match why:
                 case "withdrawn":
-                    node.jobs.prestart(JobExpected(spec.id, ""))
+                    node.jobs.on_announcement(JobExpected(spec.id, ""), HOLDER)
                 case "expired":
                     node.jobs.tick(LIFETIME_US)
                 case "replaced":
-                    node.jobs.prestart(JobExpected(JobId("other-1"), "an unknown kind"))
+                    node.jobs.on_announcement(
+                        JobExpected(JobId("other-1"), "an unknown kind"), HOLDER
+                    )
                 case _:
                     await node.jobs.close()
             await until(lambda: not psutil.pid_exists(worker.pid))
@@ -74,7 +76,7 @@ def test_announcement_is_withdrawn_if_the_job_cannot_be_prepared(tmp_path):
     async def test():
         node = FakeNode()
         with pytest.raises(DaemonError):
-            await node.jobs.prepare(JobRequest("mnist-2nn", str(tmp_path)))
+            await node.jobs.prepare(JobRequest(kind="mnist-2nn", data_dir=str(tmp_path)))
         announcement, withdrawal = node.announced
         assert (announcement.kind, withdrawal) == ("mnist-2nn", JobExpected(announcement.job, ""))
 

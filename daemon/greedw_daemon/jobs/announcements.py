@@ -1,0 +1,120 @@
+"""Announcements, with which all members load a job at the same time as the submitting machine.
+
+A job is listed in the queue only when its spec is complete, which takes one load. Until then, its
+machine announces what it knows: the kind, a script's libraries, and finally the program. An idle
+member takes these steps of its load at once (``ActiveJob.load_announced``), and the others when the
+leader asks for the job. A member that has missed the announcement takes all steps then.
+"""
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import Final
+
+from greedw_daemon.jobs.active_job import ActiveJob
+from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.wire.messages import JobExpected
+
+RENEWAL_US: Final = 5_000_000
+LIFETIME_US: Final = 6 * RENEWAL_US
+"""Interval at which an announcement is repeated, and the time after which its worker is stopped."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Announcement:
+    message: JobExpected
+    without: Collection[str]
+    is_valid: Callable[[], bool]
+
+
+class Announcer:
+    """Sends and repeats the announcements of this machine's jobs."""
+
+    def __init__(self, send: Callable[[JobExpected, Collection[str]], None]) -> None:
+        """``send`` delivers a message to all nodes, except those in its second argument."""
+        self._send = send
+        self._announcements: dict[JobId, _Announcement] = {}
+        self._age_us = 0
+
+    def announce(
+        self,
+        message: JobExpected,
+        without: Collection[str],
+        is_valid: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Announce a job until it is submitted or withdrawn, or ``is_valid`` returns False."""
+        self._announcements[message.job] = _Announcement(message, without, is_valid)
+        self._send(message, without)
+
+    def end(self, job: JobId) -> None:
+        """Stop repeating the announcement of a job that the leader is about to ask for."""
+        self._announcements.pop(job, None)
+
+    def withdraw(self, job: JobId) -> None:
+        """Notify the members that a job will not start now."""
+        self.end(job)
+        self._send(JobExpected(job, ""), ())
+
+    def tick(self, elapsed_us: int) -> None:
+        """Repeat or withdraw the announcements."""
+        periods, self._age_us = divmod(self._age_us + elapsed_us, RENEWAL_US)
+        for job, announcement in tuple(self._announcements.items()):
+            if not announcement.is_valid():
+                self.withdraw(job)
+            elif periods:
+                self._send(announcement.message, announcement.without)
+
+
+class AnnouncedJob:
+    """The one announced job that this node is loading. A sweep announces many at a time."""
+
+    def __init__(self, create_job: Callable[[JobId], ActiveJob]) -> None:
+        self._create_job = create_job
+        self._job: ActiveJob | None = None
+        self._age_us = 0
+        self._tasks = TaskSet()
+
+    def load(self, message: JobExpected, holder: NodeId) -> None:
+        """Load a job as far as it is known, unless another one is as close to its start."""
+        known = None if self._job is None else self._job.announcement
+        if known is not None and not _continues(known, message):
+            if known.job != message.job and (message.imports or known.program):
+                return
+            self._drop()
+        self._job, self._age_us = self._job or self._create_job(message.job), 0
+        self._job.load_announced(message, holder)
+
+    def take(self, wanted: JobExpected) -> ActiveJob:
+        """Return the announced job if it is the wanted one. Otherwise replace it by a new job."""
+        known = None if self._job is None else self._job.announcement
+        if known is not None and not _continues(known, wanted):
+            self._drop()
+        found, self._job = self._job, None
+        return found or self._create_job(wanted.job)
+
+    def discard(self, job: JobId) -> None:
+        """Stop the worker of a job that will not start now."""
+        if self._job is not None and self._job.id == job:
+            self._drop()
+
+    def tick(self, elapsed_us: int) -> None:
+        """Stop the worker if its announcement has expired."""
+        self._age_us += elapsed_us
+        if self._age_us >= LIFETIME_US:
+            self._drop()
+
+    async def close(self) -> None:
+        """Stop the worker and wait for it to exit."""
+        self._drop()
+        await self._tasks.finish()
+
+    def _drop(self) -> None:
+        dropped, self._job = self._job, None
+        if dropped is not None:
+            self._tasks.start(dropped.stop(), f"discard {dropped.id}")
+
+
+def _continues(known: JobExpected, later: JobExpected) -> bool:
+    """Return whether a worker that has loaded ``known`` can go on to load ``later``."""
+    is_same_job = (known.job, known.kind) == (later.job, later.kind)
+    return is_same_job and (not known.program or known.program == later.program)
