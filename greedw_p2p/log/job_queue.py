@@ -1,7 +1,7 @@
 """The job queue, which every log entry repeats.
 
-A job enters at the end of the queue and starts from its head. It stays in the queue while it runs,
-so that it starts again if a recovery returns to an entry before its start.
+Every job enters at the end of the queue and starts from its head. A job that has waited stays in
+the queue while it runs, so that it starts again if a recovery returns to an entry before its start.
 """
 
 from typing import Annotated
@@ -10,22 +10,46 @@ import msgspec
 
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.ids import NodeIdField, StateDigestField
+from greedw_p2p.ids import Counter, NodeIdField, StateDigestField
 from greedw_p2p.limits import QUEUE_LENGTH_MAX
+from greedw_p2p.log.job_mode import with_mode
+from greedw_p2p.plan.mode_records import ChosenMode
 from greedw_p2p.record import Record
 
 
 class QueuedJob(Record, frozen=True):
     """A job in the queue, with the digest of its initial state and the node that submitted it.
 
-    ``is_replicated`` means that a quorum has stored the job's program, data and initial state. Only
-    then is the submission acknowledged, and only then may the job start.
+    Attributes:
+        is_replicated: whether a quorum has stored the job's program, data and initial state. Only
+            then is the submission of a job that waits acknowledged.
+        is_immediate: whether the job found the cluster idle. Its user then waits for the start, so
+            the job is not stored, and fails if any member refuses it.
+        noise_scale: the gradient noise scale in samples that an earlier job measured, or 0.
     """
 
     spec: JobSpec
     initial_state: StateDigestField
     origin: NodeIdField
     is_replicated: bool = False
+    is_immediate: bool = False
+    noise_scale: Counter = 0
+
+    @property
+    def may_start(self) -> bool:
+        """Whether the job starts as soon as no job is ahead of it."""
+        return self.is_immediate or self.is_replicated
+
+    @property
+    def is_mode_open(self) -> bool:
+        """Whether the user has left the execution mode to greedw."""
+        return self.spec.mode.choice is not None
+
+    def spec_in(self, chosen: ChosenMode | None) -> JobSpec:
+        """Return the job's spec after the leader's comparison of the modes."""
+        if chosen is None or not self.is_mode_open:
+            return self.spec
+        return with_mode(self.spec, chosen)
 
 
 JobQueue = Annotated[tuple[QueuedJob, ...], msgspec.Meta(max_length=QUEUE_LENGTH_MAX)]
@@ -38,6 +62,13 @@ def without_job(queue: JobQueue, job: JobState | None) -> JobQueue:
     return tuple(queued for queued in queue if queued.spec.id != job.spec.id)
 
 
-def without_ended(queue: JobQueue, job: JobState | None) -> JobQueue:
-    """Return the queue without a job if that job has ended."""
-    return queue if job is None or job.phase is JobPhase.RUNNING else without_job(queue, job)
+def stored_jobs(queue: JobQueue) -> JobQueue:
+    """Return the jobs that are kept on disk, and therefore survive a restart of the cluster."""
+    return tuple(job for job in queue if not job.is_immediate)
+
+
+def queue_after(queue: JobQueue, job: JobState | None) -> JobQueue:
+    """Return the queue of an entry with this job state."""
+    if job is None or not queue:
+        return queue
+    return stored_jobs(queue) if job.phase is JobPhase.RUNNING else without_job(queue, job)

@@ -49,7 +49,7 @@ from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import AcceptedSuccession, DurableState, Succession
 from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.log.job_queue import JobQueue, without_ended
+from greedw_p2p.log.job_queue import JobQueue, queue_after, stored_jobs
 from greedw_p2p.log.workload import workload_after
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.view import ViewDelta
@@ -289,7 +289,7 @@ class SuccessionBallot:
             leader=config.nodes[0],
             job=job,
             delta=ViewDelta(),
-            queue=without_ended(self._newest_queue(), job),
+            queue=queue_after(stored_jobs(self._newest_queue()), job),
         )
 
     def _newest_queue(self) -> JobQueue:

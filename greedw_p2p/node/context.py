@@ -19,7 +19,7 @@ from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import AcceptedConfig, DurableState
 from greedw_p2p.log.entry import Entry
-from greedw_p2p.log.job_queue import JobQueue
+from greedw_p2p.log.job_queue import JobQueue, stored_jobs
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.heartbeat import DEVICE_CHARS_MAX, LiveProgress, StorageReport
 from greedw_p2p.membership.peers import Peers
@@ -190,7 +190,7 @@ class Context:
     @property
     def queue(self) -> JobQueue:
         """The committed job queue, or the one on disk before the first entry is known."""
-        return self.durable.queue if self.ledger is None else self.ledger.entry.queue
+        return stored_jobs(self.durable.queue) if self.ledger is None else self.ledger.entry.queue
 
     @property
     def is_member(self) -> bool:
@@ -374,7 +374,8 @@ class Context:
 
     def persist(self, entry: Entry) -> None:
         """Persist a committed entry's config and job queue, if either has changed."""
-        self._write_if_changed(self.durable.with_committed(entry.index, entry.config, entry.queue))
+        queue = stored_jobs(entry.queue)
+        self._write_if_changed(self.durable.with_committed(entry.index, entry.config, queue))
 
     def persist_vote(
         self, index: EntryIndex, config: Config, accepted: AcceptedConfig | None

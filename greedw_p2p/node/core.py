@@ -106,7 +106,10 @@ class Node:
             follows_upgrade=boot.follows_upgrade,
             now_us=now_us,
         )
-        self._submission = JobSubmission(self._context, self._is_saving)
+        self._link_monitor = LinkMonitor(self._context)
+        self._submission = JobSubmission(
+            self._context, self._is_saving, self._link_monitor.has_provisional_links
+        )
         self.job_data = self._submission.data
         """The members that lack each job's data, exposed for the daemon to query."""
 
@@ -132,7 +135,6 @@ class Node:
         )
         self._changes = ChangeReporter(self._context)
         self._prober = PeerProber(self._context, self._log_peer_loss, self._voting.abort_attempt)
-        self._link_monitor = LinkMonitor(self._context)
         self.versions = VersionTracker(self._context)
         self._connections = PeerConnections(self._context, self._link_monitor)
         self._replicas = ReplicaChecker(
@@ -215,7 +217,8 @@ class Node:
     def is_being_submitted(self, job: JobId) -> bool:
         """Return whether a submission waits for transfers or installations, which have timeouts."""
         submission = self._submission
-        return bool(submission.describe_progress(job)) or submission.queue_requests.is_pending(job)
+        is_replicating = submission.queue_requests.is_replicating(job)
+        return is_replicating or bool(submission.describe_progress(job))
 
     def save_status(self, job: JobId) -> SaveStatus:
         """Return the progress of a job's last checkpoint on this node."""
@@ -259,6 +262,7 @@ class Node:
                 self._prepare(*waiting)
             self._recovery.advance()
             if not self._recovery.is_restarting:
+                self._submission.advance(is_leader=self._leading.is_leader)
                 self._leading.advance()
             if not self._context.out.has_loopback:
                 return
@@ -321,7 +325,7 @@ class Node:
             case events.Restart(after):
                 self._recovery.restart(after)
             case events.SubmitJob():
-                if not self._submission.should_queue(event):
+                if not self._submission.queue_requests.job_ahead():
                     self._context.loaded_device = event.spec.id, event.device
                     self._replicas.record_arithmetic(event.spec.id, event.arithmetic)
                 self._submission.submit(event, submission_blocker(self._context, self._voting.open))
@@ -345,6 +349,8 @@ class Node:
                 self._voting.on_applied(event, self._checkpointing.write_kept_state)
                 self._checkpointing.advance()
                 return
+            case events.JobLoaded() if self._submission.is_outdated(event):
+                return  # the catch-up asks the worker for the job's mode
             case events.JobLoaded():
                 self._context.loaded_device = event.spec.id, event.device
                 self._replicas.record_arithmetic(event.spec.id, event.arithmetic)
@@ -509,7 +515,7 @@ class Node:
                 self._recovery.on_message(sender, message)
             case m.Propose() | m.Evict() | m.TieBreakerRequest():
                 self._on_request(sender, message)
-            case m.Declined() | m.PrepareJob() | m.JobPrepared() | m.DataFetchStatus():
+            case m.PrepareJob() | m.JobPrepared() | m.DataFetchStatus():
                 self._submission.on_message(sender, message)
             case m.InstallStatus():
                 self._submission.installations.on_status(sender, message)

@@ -27,6 +27,7 @@ from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import DurableState
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.job_queue import QueuedJob
+from greedw_p2p.plan.mode_records import ChosenMode
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.reduction.parts import HeldOutLoss, UnitRun
 from greedw_p2p.view import Speed
@@ -71,6 +72,9 @@ class LoadJob(msgspec.Struct, frozen=True):
 
     Answered by JobLoaded or JobRefused, immediately if a worker already has the job. If ``state``
     is empty, no state is fetched: a later InstallState provides it.
+
+    A worker that has the job in another execution mode changes its mode. It keeps the parameters of
+    its initial state, whose digest may change.
     """
 
     spec: JobSpec
@@ -239,8 +243,8 @@ class Reply(msgspec.Struct, frozen=True):
     """Reply to a user's request.
 
     An empty ``error`` means success; otherwise ``fault`` classifies the error. ``text`` is the
-    human-readable outcome of a successful request, one item per line. ``round_us`` is the result of
-    a trial: the members' single-node round times.
+    human-readable outcome of a successful request, one item per line. ``chosen`` is the leader's
+    comparison of the execution modes for a job that has started, or a forecast if it waits.
     """
 
     request: int
@@ -248,7 +252,7 @@ class Reply(msgspec.Struct, frozen=True):
     job: JobId | None = None
     fault: RequestFault = RequestFault.FAILED
     text: str = ""
-    round_us: tuple[tuple[NodeId, int], ...] = ()
+    chosen: ChosenMode | None = None
 
 
 class Severity(IntEnum):

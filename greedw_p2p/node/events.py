@@ -21,6 +21,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.flows import Window
 from greedw_p2p.membership.heartbeat import LiveProgress
+from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.reduction.parts import Contribution, Evaluation, MetricSums
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import ControlMessage
@@ -174,13 +175,13 @@ class JobLoaded(msgspec.Struct, frozen=True):
 
     ``state`` is the digest of the initial state's bytes. On the submitting node, loading completes
     ``spec`` (data digest, sizes). ``note`` is a remark about this machine for the job's user, shown
-    after the machine's name. ``round_us`` is the time of a round on this node alone, 0 if unknown.
+    after the machine's name. ``step_time`` is the time of a round on this node alone.
     """
 
     spec: JobSpec
     state: StateDigest
     note: str = ""
-    round_us: int = 0
+    step_time: StepTime = StepTime()
     arithmetic: int = 0
     """The signature of the optimizer's rounding on this machine (``Replica.arithmetic``)."""
 
@@ -340,20 +341,19 @@ class Restart(msgspec.Struct, frozen=True):
 class SubmitJob(msgspec.Struct, frozen=True):
     """A user submits a job. ``spec`` is complete, because the local worker has loaded it.
 
-    ``round_us`` is the time of a round on this node alone, 0 if unknown. ``arithmetic`` and
-    ``device`` are the same as in ``JobLoaded``. With ``may_queue``, a job that cannot start because
-    of other jobs is queued instead of refused. With ``is_trial``, the members only load and time
-    the job.
+    ``step_time``, ``arithmetic`` and ``device`` are the same as in ``JobLoaded``, and
+    ``noise_scale`` as in ``QueuedJob``. Without ``may_queue``, a job that would have to wait for
+    other jobs is refused.
     """
 
     request: int
     spec: JobSpec
     state: StateDigest
-    round_us: int = 0
+    step_time: StepTime = StepTime()
     arithmetic: int = 0
     device: str = ""
     may_queue: bool = False
-    is_trial: bool = False
+    noise_scale: int = 0
 
 
 class StopJob(msgspec.Struct, frozen=True):

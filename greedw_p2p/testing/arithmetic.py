@@ -47,6 +47,11 @@ def next_state(state: StateDigest, values: Sums) -> StateDigest:
     return value_of(StateDigest(after))
 
 
+def in_other_layout(state: StateDigest) -> StateDigest:
+    """Return an initial state's digest after a change to or from local SGD."""
+    return StateDigest(bytes([state[0] ^ 0xFF]) + state[1:]) if state else state
+
+
 def value_of(state: StateDigest) -> StateDigest:
     """Return the exact state that a digest stands for, without corruption and rounding."""
     return _with_bits(state, CORRUPTION_BIT | ROUNDING_BITS, 0)

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from greedw_p2p.config import Address, Config
-from greedw_p2p.description.mode import ExecutionMode, LocalSgd, PlanStyle
+from greedw_p2p.description.mode import ExecutionMode, LocalSgd, OpenChoice, PlanStyle
 from greedw_p2p.description.spec import JobSizes, JobSpec
 from greedw_p2p.description.tasks import TrainingTask, UpdateRule
 from greedw_p2p.executor.events import FetchParameters, SegmentEnded
@@ -39,7 +39,7 @@ from greedw_p2p.testing.oracle import Oracle, ViolationError
 from greedw_p2p.testing.outbox import SendToSelf
 from greedw_p2p.testing.trace import Trace
 from greedw_p2p.testing.transfers import Transfers
-from greedw_p2p.testing.worker import SimWorker, measured_round_us
+from greedw_p2p.testing.worker import SimWorker, measured_step_time
 from greedw_p2p.wire.messages import StealingMessage
 
 CLUSTER: Final = ClusterId("c" * 32)
@@ -193,7 +193,7 @@ class SimCluster:
         alone: bool = False,
         data_dir: str = "",
         may_queue: bool = False,
-        is_trial: bool = False,
+        fastest: bool = False,
         local: LocalSgd | None = None,
     ) -> JobId:
         """Submit a job on a host, and return its id.
@@ -220,16 +220,17 @@ class SimCluster:
                 plan=style,
                 solo_enabled=alone,
                 stealing=stealing,
+                choice=OpenChoice(is_fastest=True, may_quantize=True) if fastest else None,
             ),
             sizes=JOB_SIZES,
         )
         host = self.hosts[number]
         host.load_for_submission(spec, INITIAL_STATE)
-        round_us = measured_round_us(spec, host.unit_us)
+        step_time = measured_step_time(spec, host.unit_us)
         request, rounding = self._last_request_id, host.program.rounding
         self.oracle.queue.submissions[request] = spec.id
-        fields = request, spec, INITIAL_STATE, round_us, rounding
-        host.deliver(events.SubmitJob(*fields, may_queue=may_queue, is_trial=is_trial))
+        fields = request, spec, INITIAL_STATE, step_time, rounding
+        host.deliver(events.SubmitJob(*fields, may_queue=may_queue))
         return spec.id
 
     def evict(self, number: int, victim: int) -> int:

@@ -20,7 +20,7 @@ from greedw_p2p.limits import TICK_US
 from greedw_p2p.node import effects, events
 from greedw_p2p.node.context import Boot
 from greedw_p2p.node.core import Node
-from greedw_p2p.testing.arithmetic import Sums
+from greedw_p2p.testing.arithmetic import Sums, in_other_layout
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt
 from greedw_p2p.testing.checkpoint_writer import SimCheckpointWriter
 from greedw_p2p.testing.cluster_services import ClusterServices
@@ -528,8 +528,16 @@ class SimHost:
 
         self.states.read(request.checkpoint.state, on_settled)
 
-    def load_later(self, request: effects.LoadJob) -> None:
-        """Load a job whose data is present; the worker is ready after ``load_us``."""
+    def change_mode(self, request: effects.LoadJob) -> None:
+        """Replace a job's executor and memory for another mode, which is faster than a load."""
+        spec, before = request.spec, self.workers[request.spec.id]
+        has_same_layout = (spec.mode.local is None) == (before.spec.mode.local is None)
+        state = before.digest if has_same_layout else in_other_layout(before.digest)
+        self._unload(spec.id)
+        self.load_later(effects.LoadJob(spec, state, request.holder), 1 if before.is_loading else 4)
+
+    def load_later(self, request: effects.LoadJob, speedup: int = 1) -> None:
+        """Load a job whose data is present; the worker is ready after ``load_us / speedup``."""
         spec = request.spec
         worker = self._start_worker(spec, request.state)
 
@@ -538,7 +546,7 @@ class SimHost:
                 worker.open()
                 worker.post(request)
 
-        self.call_later(self.load_us, loaded)
+        self.call_later(self.load_us // speedup, loaded)
 
     def _fetch(self, request: effects.FetchResult) -> None:
         """Fetch a result for the running job."""
@@ -558,6 +566,7 @@ class SimHost:
     def _worker_of(self, spec: JobSpec, action: str) -> SimWorker:
         worker = self.workers.get(spec.id)
         assert worker is not None, f"{self.name} {action} {spec.id}, which it has not loaded"
+        assert worker.spec == spec, f"{self.name} {action} {spec.id} in another mode"
         self._running_job = spec.id
         return worker
 

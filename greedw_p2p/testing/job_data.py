@@ -29,6 +29,10 @@ class DataHost(Protocol):
         """Start loading a job whose data is present."""
         ...
 
+    def change_mode(self, request: effects.LoadJob) -> None:
+        """Start changing the execution mode of a loaded job."""
+        ...
+
     def request_data(self, request: effects.FetchData) -> None:
         """Start downloading a job's data."""
         ...
@@ -51,8 +55,8 @@ class SimData:
         if host.refusal_reason:
             host.deliver_later(host.load_us, events.JobRefused(job, host.refusal_reason))
             return
-        if job in host.workers:
-            host.workers[job].post(request)
+        if (worker := host.workers.get(job)) is not None:
+            (worker.post if worker.spec == request.spec else host.change_mode)(request)
             return
         if self.is_present:
             self.drop(job)  # the user copied the data during the download

@@ -99,7 +99,7 @@ class Oracle:
             m.Entries: self._check_entries_message,
             m.Heartbeat: self._check_heartbeat,
             m.Propose: self._check_propose,
-            m.JobPrepared: lambda _host, _history, message: self.queue.on_prepared(message),
+            m.JobPrepared: lambda host, _history, message: self.queue.on_prepared(host, message),
             m.SnapshotOffer: self._check_snapshot,
             m.RecoveryPromise: self.recovery.check_promise,
             m.RecoveryAccept: self.recovery.check_accept,

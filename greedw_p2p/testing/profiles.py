@@ -113,6 +113,9 @@ class RunProfile:
     queues_jobs: bool = False
     """Whether short jobs are submitted while other jobs run, and some queued ones are stopped."""
 
+    chooses_modes: bool = False
+    """Whether half of the jobs leave their execution mode to the leader."""
+
     moves_tie_breaker: bool = False
     """Whether users keep giving the tie-breaking vote to random hosts."""
 
@@ -374,6 +377,7 @@ PROFILES: Final = (
         faults=(2, 8),
         horizon_us=15 * SECOND,
         data_percent=30,
+        chooses_modes=True,
     ),
     RunProfile(
         "unlike",
@@ -392,6 +396,7 @@ PROFILES: Final = (
         spare_hosts=1,
         horizon_us=25 * SECOND,
         queues_jobs=True,
+        chooses_modes=True,
     ),
 )
 

@@ -2,12 +2,15 @@
 
 Every acknowledged job starts exactly once in the surviving history and in order, unless a user
 stops it or it fails with cause. A run checks at its end that the queue drains.
+
+Every job starts in a final execution mode, which a quorum of workers has loaded.
 """
 
 from collections.abc import Sequence
 
 from greedw_p2p.description.progress import JobPhase, JobState
-from greedw_p2p.ids import EntryId, JobId, short
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.ids import EntryId, JobId, NodeId, StateDigest, short
 from greedw_p2p.log.entry import Entry
 from greedw_p2p.node.effects import Reply
 from greedw_p2p.testing.host import SimHost
@@ -32,6 +35,9 @@ class QueueOracle:
 
         self._ended: set[JobId] = set()
         self._refused: set[JobId] = set()
+        self._prepared: dict[JobSpec, dict[NodeId, set[StateDigest]]] = {}
+        """The hosts that were ready with a worker in each mode, and their initial states."""
+
         self._started: dict[EntryId, tuple[JobId, ...]] = {}
         """The queued jobs that have started in the history up to each chosen entry."""
 
@@ -39,10 +45,14 @@ class QueueOracle:
         """Return the queued jobs that have started in the history up to an entry, in order."""
         return self._started.get(entry_id, ())
 
-    def on_prepared(self, message: JobPrepared) -> None:
-        """Record a member's refusal, which is a cause for a job to fail."""
+    def on_prepared(self, host: SimHost, message: JobPrepared) -> None:
+        """Record a member's readiness, or its refusal, which is a cause for a job to fail."""
         if message.refusal:
             self._refused.add(message.job)
+        elif (worker := host.workers.get(message.job)) is not None:
+            self._prepared.setdefault(worker.spec, {}).setdefault(host.node_id, set()).add(
+                message.state
+            )
 
     def on_reply(self, reply: Reply) -> None:
         """Record that a job in the queue was acknowledged."""
@@ -58,6 +68,12 @@ class QueueOracle:
             return
         label = f"entry {entry.index} of {short(entry.lineage)}"
         ended = [job for job in (entry.dropped, entry.job) if job and not _is_running(job)]
+        if (
+            entry.job is not None
+            and _is_running(entry.job)
+            and any(job.is_immediate for job in before.queue)
+        ):
+            ended.append(entry.job)  # it leaves the queue when it starts
         old, new = _ids(before), _ids(entry)
         kept = [job for job in old if all(job != other.spec.id for other in ended)]
         self._require(new[: len(kept)] == kept, f"{label} loses or reorders a queued job")
@@ -74,6 +90,7 @@ class QueueOracle:
             self._require(job == old[0], f"{label} starts {job} before {old[0]}")
             self._require(job not in started, f"{label} starts {job} a second time")
             self._started[entry_id] = (*started, job)
+            self._check_mode(before, running, label)
 
     def check_recovery(self, first: Entry, first_id: EntryId) -> None:
         """Check that a new lineage's queue has the acknowledged jobs that have not ended."""
@@ -82,6 +99,20 @@ class QueueOracle:
         self._require(
             [job for job in _ids(first) if job in due] == due,
             f"lineage {short(first.lineage)} loses or reorders an acknowledged job",
+        )
+
+    def _check_mode(self, before: Entry, job: JobState, label: str) -> None:
+        """Check that a job starts in a final mode that a quorum has, with that mode's state."""
+        spec, prepared = job.spec, self._prepared.get(job.spec, {})
+        self._require(spec.mode.choice is None, f"{label} starts {spec.id} with an open mode")
+        self._require(
+            before.config.is_quorum(m for m in before.config.ids if m.node in prepared),
+            f"{label} starts {spec.id} in a mode that no quorum has loaded",
+        )
+        states = {state for reported in prepared.values() for state in reported}
+        self._require(
+            job.initial_state in states or not all(states),  # a worker may have lost the state
+            f"{label} starts {spec.id} with the initial state of another mode",
         )
 
     def _check_replicated(self, before: Entry, entry: Entry, label: str) -> None:

@@ -272,6 +272,7 @@ class Run:
             micro_batch_size=plan.micro_batch_size,
             alone=plan.profile.solo_enabled,
             may_queue=may_queue,
+            fastest=plan.profile.chooses_modes and self.cluster.rng.randrange(2) == 0,
         )
 
 

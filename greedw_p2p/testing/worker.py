@@ -17,6 +17,7 @@ from greedw_p2p.executor.requests import Adopt, Apply, BeginSpeculation, Request
 from greedw_p2p.executor.results import RESULTS_MIN
 from greedw_p2p.ids import NO_STATE, EntryId, JobId, StateDigest
 from greedw_p2p.node import effects, events
+from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.testing.arithmetic import Sums, digest_of, is_corrupted, next_state, value_of
 from greedw_p2p.testing.data_plane import SimDataPlane
 from greedw_p2p.testing.memory import SimMemory
@@ -372,7 +373,9 @@ class SimWorker:
             case events.JobLoaded(spec=spec):
                 host.deliver_later(
                     0,
-                    msgspec.structs.replace(effect, round_us=measured_round_us(spec, host.unit_us)),
+                    msgspec.structs.replace(
+                        effect, step_time=measured_step_time(spec, host.unit_us)
+                    ),
                 )
             case events.StateApplied(state=state):
                 self.digest = state
@@ -400,10 +403,12 @@ class SimWorker:
             self._process.wake()
 
 
-def measured_round_us(spec: JobSpec, unit_us: int) -> int:
-    """Return the round time measured when a job is loaded, if single-node mode is allowed.
+def measured_step_time(spec: JobSpec, unit_us: int) -> StepTime:
+    """Return the round time measured when a job is loaded, if its mode depends on that time.
 
     Otherwise return 0, so that the job starts without a measured throughput, like a real job that
     is too small to time.
     """
-    return FIXED_US + spec.round_size * unit_us if spec.mode.solo_enabled else 0
+    return StepTime(
+        FIXED_US + spec.round_size * unit_us if spec.mode.solo_enabled or spec.mode.choice else 0
+    )

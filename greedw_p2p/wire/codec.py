@@ -82,7 +82,6 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.FlowAttributed: 38,
     messages.ProbeResult: 39,
     messages.Propose: 40,
-    messages.Declined: 41,
     messages.PrepareJob: 42,
     messages.JobPrepared: 43,
     messages.Evict: 44,

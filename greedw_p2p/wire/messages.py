@@ -17,9 +17,10 @@ import msgspec
 from greedw_p2p.config import Config, Member
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.progress import JobState
-from greedw_p2p.description.spec import JobSpec, Text
+from greedw_p2p.description.spec import Text
 from greedw_p2p.ids import (
     NO_CONTENT,
+    NO_STATE,
     Ballot,
     ClusterIdField,
     ContentDigestField,
@@ -47,9 +48,10 @@ from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import Ancestors, DurableState, Succession
 from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind, Losses
 from greedw_p2p.log.history import JOB_HISTORY_MAX, RunSummaries
-from greedw_p2p.log.job_queue import JobQueue
+from greedw_p2p.log.job_queue import JobQueue, QueuedJob
 from greedw_p2p.membership.gossip_update import GossipUpdate as GossipUpdate
 from greedw_p2p.membership.heartbeat import Heartbeat as Heartbeat
+from greedw_p2p.plan.mode_records import ChosenMode, StepTime
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from greedw_p2p.view import RoundReport, View
@@ -578,7 +580,6 @@ class NewLineage(Record, frozen=True):
 class RequestKind(StrEnum):
     """The kind of change that a node asks the leader to append to the log."""
 
-    START_JOB = "start-job"
     STOP_JOB = "stop-job"
     FAIL_JOB = "fail-job"
     QUEUE_JOB = "queue-job"
@@ -595,21 +596,17 @@ class RequestFault(StrEnum):
 
 
 class Propose(Record, frozen=True):
-    """Request to the leader for a change; repeated until it is in the log or is declined.
+    """Request to the leader for a change; repeated until it is in the log.
 
-    ``state`` is the digest of the job's initial state. In a request to queue a job, ``known`` is
-    the sender's newest committed entry. With ``is_trial``, the members load and time a job, and
-    the leader then declines it.
+    A request to queue a job has that job in ``queued``, and the sender's newest committed entry in
+    ``known``.
     """
 
-    request: Counter
     kind: RequestKind
     job: JobIdField
-    spec: JobSpec | None
-    state: StateDigestField
     reason: Text
+    queued: QueuedJob | None = None
     known: EntryIndexField = EntryIndex(0)
-    is_trial: bool = False
 
 
 class Evict(Record, frozen=True):
@@ -628,44 +625,28 @@ class TieBreakerRequest(Record, frozen=True):
     known: EntryIndexField
 
 
-class Declined(Record, frozen=True):
-    """Response from the leader that it will not propose the request, with the reason.
-
-    A completed trial has no reason, and ``round_us`` holds the members' single-node round times.
-    """
-
-    request: Counter
-    job: JobIdField
-    reason: Text
-    fault: RequestFault
-    round_us: Annotated[
-        tuple[tuple[NodeIdField, Counter], ...], msgspec.Meta(max_length=MEMBERS_MAX)
-    ] = ()
-
-
 class PrepareJob(Record, frozen=True):
-    """Request that every member load a job's data and code before the job enters the log.
+    """Request from the leader to load the head of the queue; repeated until that job starts.
 
-    ``pending_members`` lists the members that have not responded yet. ``refusers`` lists the
-    members that cannot run the job; if there are any, the job is declined once all members have
-    responded. With ``is_queued``, the job is the head of the queue: each member loads its own copy,
-    and the job starts without the refusers if the others are a quorum.
+    ``holder`` has the files of an immediate job. ``pending_members`` lists the members that have
+    not responded yet, and ``refusers`` those that cannot run the job. ``chosen`` is the execution
+    mode, once the members have timed the job.
     """
 
-    spec: JobSpec
-    state: StateDigestField
+    job: JobIdField
     holder: NodeIdField
     pending_members: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     refusers: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
-    is_queued: bool = False
+    chosen: ChosenMode | None = None
 
 
 class JobPrepared(Record, frozen=True):
     """Response to ``PrepareJob``: the member can run the job and holds its initial state.
 
     If it cannot, ``refusal`` gives the reason. ``note`` is a remark about the member for the user;
-    the leader forwards it to the node where the job was submitted. ``round_us`` is the member's
-    round time in single-node mode, 0 if unknown. ``reserved`` is unused.
+    the leader forwards it to the node where the job was submitted. ``step_time`` is the member's
+    timing of the job as it is listed. ``chosen`` repeats the request's mode, and ``state`` is the
+    digest of the initial state in that mode. ``arithmetic`` is the member's rounding signature.
 
     A member also sends a refusal if it cannot store a job that is being queued.
     """
@@ -673,8 +654,10 @@ class JobPrepared(Record, frozen=True):
     job: JobIdField
     refusal: Text
     note: Text = ""
-    round_us: Counter = 0
-    reserved: bool = False
+    step_time: StepTime = StepTime()
+    chosen: ChosenMode | None = None
+    state: StateDigestField = NO_STATE
+    arithmetic: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 ModuleName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_.]+\Z", max_length=200)]
@@ -980,7 +963,6 @@ ControlMessage = (
     | Propose
     | Evict
     | TieBreakerRequest
-    | Declined
     | PrepareJob
     | JobPrepared
     | DataFetchStatus

@@ -208,31 +208,19 @@ class ActiveJob:
         await self._open(spec, self._context.me.node, initialise=False)
         self._commit_state(snapshot)
 
-    async def load(self, request: LoadJob) -> str:
-        """Load a job submitted elsewhere, obtain its initial state, and notify the node.
+    async def load(self) -> str:
+        """Load the requested job or change its mode, and notify the node.
 
         Returns:
             An empty string on success. Otherwise the reason for the refusal; the worker is then
                 stopped.
         """
-        self._load_request, spec = request, request.spec
         await self._finish_announced()
         try:
-            if spec.kind == PROGRAM:
-                self.lacks_program = True
-                await self._context.programs.ensure_stored(spec, request.holder)
-                self.lacks_program = False
-            await self.start(spec.kind)
-            local_state = await self._open(
-                spec, request.holder, initialise=_can_initialize_locally(request)
-            )
-            request = (
-                self._load_request
-            )  # the job may have started while its data was being fetched
-            if request.state not in {NO_STATE, local_state}:
-                source = request.state, request.holder
-                snapshot, _ = await obtain_state(self._context, self._cache, *source)
-                self._commit_state(snapshot)
+            if self.spec is None:
+                await self._load_with_state(self._request)
+            while self.spec != self._request.spec:
+                await self._change_mode(self._request.spec)
         except (DataSetError, WorkerError, PeerError) as error:
             refusal = refusal_reason(error)
             if self.lacks_program and isinstance(error, DataSetError):
@@ -242,17 +230,16 @@ class ActiveJob:
                 refusal = refusal_reason(self.environment.explain(error))
             self.environment.report_refusal(refusal)
         else:
-            if request.state in {NO_STATE, local_state}:
-                self.dispatch(ev.Loaded(request.state))
-            self.dispatch(request)
+            self.dispatch(self._request)
             return ""
         await self.stop()
         return refusal
 
-    def load_again(self, request: LoadJob) -> None:
-        """Handle a repeated load request: notify the node again as soon as the job is loaded."""
+    def request_load(self, request: LoadJob) -> None:
+        """Set the request for ``load``. If the job is loaded already, notify the node again."""
         self._load_request = request
-        self.dispatch(request)
+        if request.spec == self.spec:
+            self.dispatch(request)
 
     async def finish_snapshots(self) -> None:
         """Wait, with a timeout, until the worker has written the requested snapshots."""
@@ -411,9 +398,9 @@ class ActiveJob:
                 self._tracer.on_applied()
                 self._context.post(effect)
             case JobLoaded():
-                note, round_us = self._machine_warning, self._require_memory().round_us
+                note, step_time = self._machine_warning, self._require_memory().step_time
                 self._context.post(
-                    replace(effect, note=note, round_us=round_us, device=self.device)
+                    replace(effect, note=note, step_time=step_time, device=self.device)
                 )
             case ResultFetched() | ResultNotFetched() | WorkerLost():
                 self._context.post(effect)
@@ -586,6 +573,45 @@ class ActiveJob:
             except WorkerError:
                 log.info("early imports discarded", job=self.id)
 
+    @property
+    def _request(self) -> LoadJob:
+        assert self._load_request is not None, "the node has requested the job"
+        return self._load_request
+
+    async def _load_with_state(self, request: LoadJob) -> None:
+        spec = request.spec
+        if spec.kind == PROGRAM:
+            self.lacks_program = True
+            await self._context.programs.ensure_stored(spec, request.holder)
+            self.lacks_program = False
+        await self.start(spec.kind)
+        own_state = await self._open(
+            spec, request.holder, initialise=_can_initialize_locally(request)
+        )
+        request = self._request  # the job may have started while its data was being fetched
+        if request.state in {NO_STATE, own_state}:
+            self.dispatch(ev.Loaded(request.state))
+        else:
+            snapshot, _ = await obtain_state(
+                self._context, self._cache, request.state, request.holder
+            )
+            self._commit_state(snapshot)
+
+    async def _change_mode(self, spec: JobSpec) -> None:
+        """Give the worker another execution mode, with new memory and a new executor."""
+        local_spec = await self._localize_spec(spec)
+        await self.finish_snapshots()
+        worker, old_memory, has_state = self._worker, self._require_memory(), bool(self.state)
+        if worker is None or self._executor.worker is not WorkerState.READY:
+            raise WorkerError(f"the worker of job {self.id} was lost before the job began")
+        self._memory, self._executor = JobMemory(), JobExecutor(self.id, self._context.me.node)
+        old_memory.close()
+        self._snapshots.clear()
+        self.spec = spec
+        state = await worker.change_mode(local_spec, self._memory)
+        self._notify_opened(spec, worker)
+        self.dispatch(ev.Loaded(state if has_state else NO_STATE))
+
     async def _open(self, spec: JobSpec, holder: NodeId, *, initialise: bool) -> StateDigest | None:
         """Load and compile a job, fetching its data if needed; see ``Worker.prepare``."""
         if spec.kind == PROGRAM and not self._has_program:
@@ -631,7 +657,7 @@ class ActiveJob:
     def _notify_opened(self, spec: JobSpec, worker: Worker) -> None:
         memory, self.device = self._require_memory(), worker.device
         self.arithmetic = worker.arithmetic
-        properties = memory.can_speculate, memory.round_us, self.arithmetic
+        properties = memory.can_speculate, memory.step_time.step_us, self.arithmetic
         self.dispatch(ev.Opened(spec, len(memory.results), *properties))
 
     async def _localize_spec(self, spec: JobSpec) -> JobSpec:

@@ -50,6 +50,7 @@ from greedw_p2p.node.events import (
 )
 from greedw_p2p.node.jobs.installations import INSTALLING
 from greedw_p2p.node.status import JobStage, JobStatus
+from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected, ScriptImports, StealingMessage
 
@@ -183,15 +184,10 @@ class JobTable:
         await ended.wait()
         return True
 
-    def round_us(self, job: JobId) -> int:
-        """Return the time this machine needs for a whole round of a job, or 0 if unknown."""
+    def step_time_of(self, job: JobId) -> StepTime:
+        """Return the time that this machine needs for a whole round of a job."""
         memory = self._memory_of(job)
-        return 0 if memory is None else memory.round_us
-
-    def fixed_units(self, job: JobId) -> float:
-        """Return the part of a job's round that does not depend on the share, in samples."""
-        memory = self._memory_of(job)
-        return 0.0 if memory is None else memory.fixed_cost.round_units
+        return StepTime() if memory is None else memory.step_time
 
     def announce_script(
         self,
@@ -217,7 +213,7 @@ class JobTable:
             self._jobs[request.job].dispatch(request)
 
     def load(self, request: LoadJob) -> None:
-        """Load a job submitted on another node. A loaded job reports its readiness again."""
+        """Load a job, or change its mode. A job that needs neither reports its readiness again."""
         job = request.spec.id
         self._cancel_recheck(job)
         if job in self._ending_jobs:
@@ -227,12 +223,17 @@ class JobTable:
             return
         known = self._jobs.get(job)
         if known is not None:
-            known.load_again(request)
+            known.request_load(request)
+            if job not in self._load_tasks and known.spec not in {None, request.spec}:
+                self._load_tasks[job] = self._tasks.start(
+                    self._load(known, request), f"reopen {job}"
+                )
             return
         if len(self._jobs.keys() - self._ending_jobs) >= ACTIVE_JOBS_MAX:
             self._context.post(JobRefused(job, "too many jobs are starting or ending here"))
             return
         active_job = self._jobs[job] = self._announced.take(_announcement_of(request.spec))
+        active_job.request_load(request)
         self._load_tasks[job] = self._tasks.start(self._load(active_job, request), f"load {job}")
 
     def store(self, request: StoreJob) -> None:
@@ -502,7 +503,7 @@ class JobTable:
 
     async def _load(self, active_job: ActiveJob, request: LoadJob) -> None:
         await self.queue.finish_storing(active_job.id)
-        refusal = await active_job.load(request)
+        refusal = await active_job.load()
         self._load_tasks.pop(active_job.id, None)
         if not refusal:
             return

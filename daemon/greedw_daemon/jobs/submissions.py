@@ -7,7 +7,7 @@ commands, and at most one job is loaded next to the running one.
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -22,15 +22,10 @@ from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.mode_choice import (
-    AUTO_ROUNDS_MIN,
-    RECOMMENDED_SPEEDUP_MIN,
-    ROUNDS_MIN,
-    JobTimings,
     ModeChoice,
-    compare_modes,
-    compare_splits,
+    describe_choice,
+    recommended_speedup,
 )
-from greedw_daemon.jobs.mode_timings import exchange_ns, step_times_ns
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
 from greedw_daemon.jobs.resumption import (
     ResumeRequest,
@@ -47,11 +42,10 @@ from greedw_daemon.runs.registry import RunRegistry
 from greedw_daemon.runs.script_results import ScriptResults
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.config import Config
-from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
-from greedw_p2p.ids import NO_STATE, JobId, NodeId, StateDigest
-from greedw_p2p.limits import QUEUE_LENGTH_MAX, TICK_US
+from greedw_p2p.ids import JobId, NodeId, StateDigest
+from greedw_p2p.limits import QUEUE_LENGTH_MAX
 from greedw_p2p.log.history import RunState
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
@@ -64,9 +58,6 @@ from greedw_p2p.wire.messages import ScriptImports
 SUBMIT_TIMEOUT_S: Final = 240.0
 """Timeout for a new job to enter the log; every member may have to compile kernels first. The
 timeout restarts while members install packages, or receive data or a queued job's files."""
-
-NEW_LINKS_TIMEOUT_S: Final = 10.0
-"""Maximum wait for the first measurements of new links before a job's mode is chosen."""
 
 
 class SubmittedJob(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -149,23 +140,21 @@ class JobSubmitter:
     async def _train(
         self, request: JobRequest | PageRankRequest, *, may_queue: bool
     ) -> SubmittedJob:
-        choice, speedup = None, 0.0
         if isinstance(request, JobRequest):
             excluded = self._resolve_excluded(request.without)
             members = self._count_participants(excluded)
             request = msgspec.structs.replace(request, without=excluded, members=max(members, 1))
             request.check_members(members)
-            if request.chooses_mode:
-                request, choice = await self._choose_mode(request)
         spec, state, description = await self._jobs.prepare(request)
         self._results.pin(spec)
         self._history.set_data_description(spec.id, description)
-        cost = self._jobs.round_us(spec.id), self._jobs.fixed_units(spec.id)
-        await self._submit(spec, state, may_queue=may_queue)
-        if isinstance(request, JobRequest) and spec.mode.local is None and choice is None:
-            # The log now has the speeds that the members measured while loading the job.
-            speedup = self._speedup_with_fastest(request, spec, *cost)
-        return SubmittedJob(spec.id, description, speedup or None, choice)
+        chosen = (await self._submit(spec, state, may_queue=may_queue)).chosen
+        if chosen is None or spec.mode.choice is None:
+            return SubmittedJob(
+                spec.id, description, recommended_speedup(chosen) if chosen else None
+            )
+        names = {member.id: member.name for member in self._status().members}
+        return SubmittedJob(spec.id, description, None, describe_choice(chosen, spec, names))
 
     async def all_reduce(self, request: AllReduceRequest) -> tuple[JobId, list[str]]:
         """Start an all-reduce benchmark on all members.
@@ -290,97 +279,7 @@ class JobSubmitter:
 
     def _count_participants(self, excluded: Collection[NodeId]) -> int:
         """Return the number of members that are alive and not excluded."""
-        return len(self._participant_names(excluded))
-
-    def _participant_names(self, excluded: Collection[NodeId]) -> dict[NodeId, str]:
-        """Return the names of the members that are alive and not excluded, by node id."""
-        members = self._status().members
-        eligible = (m for m in members if m.state == "alive" and m.id not in excluded)
-        return {m.id: m.name for m in eligible}
-
-    async def _choose_mode(self, request: JobRequest) -> tuple[JobRequest, ModeChoice]:
-        """Time the job on the members, and return the request for the fastest mode."""
-        request, spec, choice = await self._time_modes(request)
-        if whole := request.with_whole_batches(spec):
-            whole, _, whole_choice = await self._time_modes(whole)
-            is_split, choice = compare_splits(choice, whole_choice)
-            request = request if is_split else whole
-        return request.with_mode(choice, spec.batch), choice
-
-    async def _time_modes(self, request: JobRequest) -> tuple[JobRequest, JobSpec, ModeChoice]:
-        """Return the request with the current number of members, its spec, and its best mode."""
-        spec, _, _ = await self._jobs.prepare(msgspec.structs.replace(request, is_repeated=True))
-        try:
-            cost = self._jobs.round_us(spec.id), self._jobs.fixed_units(spec.id)
-            round_us = await self._time_on_members(spec)
-        finally:
-            await self._jobs.discard(spec.id)
-        await self._wait_for_new_links()
-        members = max(self._count_participants(spec.excluded_nodes), 1)  # may have changed
-        request = msgspec.structs.replace(request, members=members)
-        return request, spec, self._compare_modes(request, spec, *cost, round_us)
-
-    async def _time_on_members(self, spec: JobSpec) -> dict[NodeId, int]:
-        """Return the members' round times from a trial; empty if they are busy with other jobs."""
-        is_busy = any(job.id != spec.id and _is_busy(job) for job in self._status().jobs)
-        if is_busy or self._count_participants(spec.excluded_nodes) < 2:
-            return {}
-        try:
-            reply = await self._submit(spec, NO_STATE, may_queue=False, is_trial=True)
-        except DaemonError as error:
-            if error.exit_code == Exit.REFUSED:
-                return {}
-            raise
-        return dict(reply.round_us)
-
-    async def _wait_for_new_links(self) -> None:
-        """Wait for the first probes of new links to finish.
-
-        Plans adapt to later measurements, but the number of local steps is fixed for the job.
-        """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(NEW_LINKS_TIMEOUT_S):
-                while self._node.has_rough_links(monotonic_us()):  # noqa: ASYNC110 - time-dependent
-                    await asyncio.sleep(TICK_US / 1e6)
-
-    def _speedup_with_fastest(
-        self, request: JobRequest, spec: JobSpec, own_us: int, fixed_units: float
-    ) -> float:
-        """Estimate a started job's speedup with ``--fastest``; 0 if too small to recommend."""
-        if not own_us or spec.mode.reduction is Reduction.EXACT:
-            return 0.0
-        fastest = msgspec.structs.replace(request, fastest=True)
-        speedup = self._compare_modes(fastest, spec, own_us, fixed_units, {}).speedup
-        return speedup if speedup >= RECOMMENDED_SPEEDUP_MIN else 0.0
-
-    def _compare_modes(
-        self,
-        request: JobRequest,
-        spec: JobSpec,
-        own_us: int,
-        fixed_units: float,
-        round_us: Mapping[NodeId, int],
-    ) -> ModeChoice:
-        """Compare the execution modes for a job whose ``spec`` has one step per round.
-
-        ``own_us`` and ``fixed_units`` are the cost of a step on this machine. ``round_us`` holds
-        the result of a trial, if there was one.
-        """
-        status, snapshot = self._status(), self._node.survey(monotonic_us())
-        me = status.node
-        names = self._participant_names(spec.excluded_nodes) or {me: status.name}
-        times_ns = step_times_ns(snapshot, names.keys(), me, spec.batch, own_us, round_us)
-        noise_samples = self._history.noise_scale_of(spec)
-        measured = JobTimings(
-            {names[node]: ns for node, ns in times_ns.items()},
-            fixed_units / (fixed_units + spec.batch),
-            cache(partial(exchange_ns, snapshot, names.keys(), spec)),
-            None if noise_samples is None else noise_samples / spec.batch,
-        )
-        is_format_free = request.fastest and request.reduction is None
-        may_quantize = is_format_free and not snapshot.network.is_cpu_bound
-        rounds_min = ROUNDS_MIN if request.fastest else AUTO_ROUNDS_MIN
-        return compare_modes(spec, measured, may_quantize=may_quantize, rounds_min=rounds_min)
+        return sum(m.state == "alive" and m.id not in excluded for m in self._status().members)
 
     def _resolve_excluded(
         self, names_or_ids: Sequence[str], previously_excluded: Collection[NodeId] = ()
@@ -392,16 +291,16 @@ class JobSubmitter:
             names_or_ids, previously_excluded, self._status().members, config
         )
 
-    async def _submit(
-        self, spec: JobSpec, state: StateDigest, *, may_queue: bool, is_trial: bool = False
-    ) -> Reply:
+    async def _submit(self, spec: JobSpec, state: StateDigest, *, may_queue: bool) -> Reply:
         """Propose a prepared job to the log. On failure, make sure that it does not run."""
 
         def event(number: int) -> events.Event:
-            round_us, device = self._jobs.round_us(spec.id), self._jobs.device_of(spec.id)
-            arithmetic = self._jobs.arithmetic_of(spec.id)
-            fields = number, spec, state, round_us, arithmetic, device
-            return events.SubmitJob(*fields, may_queue, is_trial)
+            step_time, device = self._jobs.step_time_of(spec.id), self._jobs.device_of(spec.id)
+            fields = number, spec, state, step_time, self._jobs.arithmetic_of(spec.id), device
+            noise = self._history.noise_scale_of(spec)
+            return events.SubmitJob(
+                *fields, may_queue, 0 if noise is None else max(round(noise), 1)
+            )
 
         try:
             is_progressing = partial(self._node.is_being_submitted, spec.id)

@@ -13,13 +13,14 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
 import threadpoolctl
 
 from greedw_daemon.emulation.conditions import current_lab_node, job_hash
 from greedw_daemon.emulation.slow_job import with_slowdown
 from greedw_daemon.system.cgroup_limits import cpu_quota
 from greedw_daemon.system.system_calls import trim_heap
-from greedw_daemon.worker.calibration import calibrate_job, initialize_for_timing
+from greedw_daemon.worker.calibration import calibrate_job, initialize_for_timing, step_time
 from greedw_daemon.worker.device_loss import DeviceGuard
 from greedw_daemon.worker.messages import (
     JobOpened,
@@ -42,6 +43,7 @@ from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_daemon.worker.shared_memory import SharedMemory, available_bytes, read_model_labels
 from greedw_p2p.description import kinds
+from greedw_p2p.description.mode_change import with_whole_batches
 from greedw_p2p.description.optimizer_settings import OptimizerSettings
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
@@ -53,8 +55,11 @@ from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import DataSetInfo, Gradient
 from greedw_p2p.jobs.model_labels import pop_cached_labels
 from greedw_p2p.jobs.replica import Replica, SpeculativeReplica
+from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool
 from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.plan.mode_records import StepTime
+from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.machine import ProgramHost
 
 if TYPE_CHECKING:
@@ -101,6 +106,10 @@ class JobLoader:
         )
         self._early_imports: EarlyImports | None = None
         self._load_error: DataSetError | None = None
+        self._labels = ""
+        self._costs: dict[tuple[object, ...], JobCost] = {}
+        """The timings so far, by the parts of a mode that affect them."""
+
         self._free_bytes = 0
         """The free memory before this worker built a model, which the job's footprint includes."""
 
@@ -152,8 +161,9 @@ class JobLoader:
                 requirement on this machine, or does not fit into memory.
         """
         spec = request.spec
+        whole_cost = self._time_whole_batches(spec)
         replica = self._open_checked(spec)
-        labels = pop_cached_labels(spec.data_digest)
+        labels = self._labels = pop_cached_labels(spec.data_digest) or self._labels
         memory = SharedMemory.allocate(descriptor, replica.layout, labels)
         memory.prefault()
         add, is_finite = self._compile(replica, spec.kind)
@@ -168,7 +178,7 @@ class JobLoader:
         guard = DeviceGuard(emulated, request.device_losses)
         opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
         return opened, _opened_report(
-            replica, self._host, digest, cost, warning, _round_us(cost, spec)
+            replica, self._host, digest, cost, warning, _step_time(spec, cost, whole_cost)
         )
 
     def reopen_job(self, request: ReopenJob, descriptor: int) -> tuple[OpenedJob, JobOpened]:
@@ -185,7 +195,7 @@ class JobLoader:
         guard = DeviceGuard(emulated, request.device_losses)
         labels = read_model_labels(descriptor, replica.layout)
         opened = OpenedJob(spec, emulated, memory, run_queue, add, is_finite, guard, labels)
-        return opened, _opened_report(replica, self._host, NO_STATE, JobCost())
+        return opened, _opened_report(replica, self._host, NO_STATE, JobCost(), "", StepTime())
 
     @cached_property
     def _programs(self) -> "ProgramLoader":
@@ -238,7 +248,22 @@ class JobLoader:
         initialize_for_timing(replica, spec)
         if spec.kind == kinds.PROGRAM:
             check_micro_batch(replica, spec, gradient, self._host)
-        return _calibrate(replica, gradient, spec, is_finite)
+        key = spec.mode.reduction, spec.mode.local, spec.mode.micro_batch_size
+        if key not in self._costs:
+            self._costs[key] = _calibrate(replica, gradient, spec, is_finite)
+        return self._costs[key]
+
+    def _time_whole_batches(self, spec: JobSpec) -> JobCost:
+        """Time the job with one pass per step, if the choice of its mode needs that."""
+        if (whole := with_whole_batches(spec)) is None:
+            return JobCost()
+        replica = self._open_checked(whole)
+        try:
+            _, is_finite = self._compile(replica, spec.kind)
+            gradient = aligned_floats(replica.layout.gradient.elements)
+            return self._time(replica, whole, gradient, is_finite)
+        except ProgramError:  # for example, a whole batch does not fit in memory
+            return JobCost()
 
 
 def _preload_kernels(kind: str) -> None:
@@ -293,16 +318,21 @@ def _run_queue_wait() -> RunQueueWait:
     return RunQueueWait(PROCESS_DEFAULTS.thread_pool.run_queue_ns)
 
 
-def _round_us(cost: JobCost, spec: JobSpec) -> int:
-    """Return the time of a whole round on this machine, or 0 if the job was not timed."""
+def _step_time(spec: JobSpec, cost: JobCost, whole_cost: JobCost) -> StepTime:
+    """Return the time of a whole round on this machine, which is 0 if the job was not timed."""
     if not cost.sample_ns:
-        return 0
-    lab_node = current_lab_node()
-    measured_ns = int(cost.duration_ns(spec.round_samples) + cost.apply_ns)
-    if lab_node is None:
-        return measured_ns // 1_000
-    common_ns = lab_node.conditions.round_ns(lab_node.node, job_hash(spec.id), measured_ns)
-    return int(lab_node.slowdown * common_ns / 1_000)
+        return StepTime()
+    samples = spec.round_samples
+    step_ns = measured_ns = max(int(cost.duration_ns(samples) + cost.apply_ns), 1)
+    if (lab_node := current_lab_node()) is not None:
+        rounds = job_hash(f"{spec.id} {samples}")
+        step_ns = int(
+            lab_node.slowdown * lab_node.conditions.round_ns(lab_node.node, rounds, measured_ns)
+        )
+    whole_ns = (whole_cost.duration_ns(samples) + whole_cost.apply_ns) * step_ns / measured_ns
+    return msgspec.structs.replace(
+        step_time(cost, samples, step_ns // 1_000), whole_us=int(whole_ns / 1_000)
+    )
 
 
 def _opened_report(
@@ -310,8 +340,8 @@ def _opened_report(
     host: ProgramHost,
     digest: StateDigest,
     cost: JobCost,
-    warning: str = "",
-    round_us: int = 0,
+    warning: str,
+    timing: StepTime,
 ) -> JobOpened:
     gradient, state_bytes = replica.layout.gradient, replica.layout.state_bytes
     sizes, can_speculate = (
@@ -326,7 +356,7 @@ def _opened_report(
         can_speculate,
         gradient.order,
         warning,
-        round_us,
+        timing,
         replica.arithmetic,
         host.device_description,
         0 if host.micro_batch_max == sys.maxsize else host.micro_batch_max,

@@ -62,6 +62,16 @@ class LiveState:
         if labels and len(msgspec.json.encode(labels)) <= _LABELS_BYTES_MAX:
             self._metadata["legend"] = labels
 
+    @property
+    def snapshot(self) -> Snapshot | None:
+        """The snapshot of the committed state, if there is one."""
+        return self._snapshot
+
+    def take_parameters(self, snapshot: Snapshot) -> None:
+        """Replace the initial parameters by those of an initial state in another mode."""
+        self._load(snapshot, parameters_only=True)
+        self.commit_change()
+
     def adopt(self, snapshot: Snapshot) -> None:
         """Make a snapshot the committed state, without loading it."""
         self.digest, self._snapshot = snapshot.state, snapshot

@@ -28,6 +28,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
+import msgspec
+
 from greedw_daemon.system import proc_files, system_calls
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.worker.job_loading import JobLoader
@@ -39,6 +41,7 @@ from greedw_daemon.worker.messages import (
     BeginSpeculation,
     BucketArrived,
     CancelComputation,
+    ChangeMode,
     Compute,
     DataProbed,
     DataRefused,
@@ -47,6 +50,7 @@ from greedw_daemon.worker.messages import (
     Failed,
     FinishSegment,
     Inbox,
+    JobOpened,
     LoadProgram,
     OpenJob,
     Preload,
@@ -177,8 +181,8 @@ class JobRunner:
 
     Invariants:
 
-    - A job is opened once. All requests except preloading, probing and step timing need an open
-      job.
+    - A job is opened once, and may change its mode until it starts. All requests except those that
+      load it need an open job.
     - The replica holds the job's only live state. ``LiveState`` tracks whether it is the committed
       one, and every request that reads or advances the committed state restores it first.
     - The state survives this process only as a snapshot that the daemon holds.
@@ -196,6 +200,7 @@ class JobRunner:
         self._loader = JobLoader(threads, resources or WorkerResources(), self._report)
         self._channel = channel
         self._share_computer: ShareComputer | None = None
+        self._opening: OpenJob | ReopenJob | None = None
         self._state: LiveState | None = None
         self._rounds_done = 0
         """Number of committed rounds, as of the newest request. Stored in snapshot headers."""
@@ -267,7 +272,10 @@ class JobRunner:
             case ProbeData():
                 self._probe(request)
             case OpenJob() | ReopenJob():
-                self._open(request)
+                if (opened := self._open(request)) is not None:
+                    self._report(opened)
+            case ChangeMode():
+                self._change_mode(request)
             case Compute():
                 self._compute(request)
             case Evaluate():
@@ -340,8 +348,10 @@ class JobRunner:
         description = tuple(map(truncate_text, info.description))
         self._report(DataProbed(info.digest, *sizes, info.text, description, info.findings))
 
-    def _open(self, request: OpenJob | ReopenJob) -> None:
+    def _open(self, request: OpenJob | ReopenJob) -> JobOpened | None:
+        """Open the job and return its report, or report a refusal and return None."""
         assert self._share_computer is None
+        self._opening = request
         try:
             if isinstance(request, OpenJob):
                 opened, info = self._loader.open_job(request, self._memory_descriptor)
@@ -349,7 +359,7 @@ class JobRunner:
                 opened, info = self._loader.reopen_job(request, self._memory_descriptor)
         except DataSetError as error:
             self._refuse(error)
-            return
+            return None
         directory = Path(os.fsdecode(request.directory)) if request.directory else None
         self._state = LiveState(opened, info.state, directory, self._report)
         self._rounds_done = request.spec.first_round
@@ -357,7 +367,26 @@ class JobRunner:
             opened, self._memory_descriptor, self._report, self.inbox.has_cancellation
         )
         self._report(StageReached(Stage.READY))
-        self._report(info)
+        return info
+
+    def _change_mode(self, request: ChangeMode) -> None:
+        before, snapshot = self._opening, self._require_state().snapshot
+        assert before is not None, "a job is open"
+        # Only local SGD has another state. A state without a snapshot was created by this worker.
+        has_same_state = (before.spec.mode.local is None) == (request.spec.mode.local is None)
+        initialise = bool(self._require_state().digest) and not (snapshot and has_same_state)
+        self._share_computer = self._state = None
+        os.close(self._memory_descriptor)
+        self._memory_descriptor = request.memory
+        opened = self._open(
+            OpenJob(request.spec, initialise, before.directory, before.device_losses)
+        )
+        if opened is None:
+            return
+        state = self._require_state()
+        if snapshot is not None:
+            (state.adopt if has_same_state else state.take_parameters)(snapshot)
+        self._report(msgspec.structs.replace(opened, state=state.digest))
 
     def _refuse(self, error: DataSetError) -> None:
         self._report(DataRefused(truncate_text(str(error)), truncate_text(error.hint)))

@@ -50,6 +50,7 @@ from greedw_p2p.executor.requests import TrainSegment as TrainSegment
 from greedw_p2p.ids import NO_STATE, ContentDigestField, Counter, StateDigestField
 from greedw_p2p.jobs.job import DataOptions
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
+from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.layout import ElementKind
 from greedw_p2p.reduction.parts import Evaluation, FaultText
@@ -148,7 +149,18 @@ class ReopenJob(Record, frozen=True, tag="reopen-job"):
     micro_batch_max: Counter = 0
 
 
-Request = Preload | LoadProgram | ProbeData | OpenJob | ReopenJob | WorkRequest
+class ChangeMode(Record, frozen=True, tag="change-mode"):
+    """Request to open a job that has not started again, in the execution mode of ``spec``.
+
+    The job keeps its program and its initial parameters. New shared memory accompanies the request,
+    and the ``Inbox`` sets ``memory`` to its descriptor. The reply is as for ``OpenJob``.
+    """
+
+    spec: JobSpec
+    memory: int = -1
+
+
+Request = Preload | LoadProgram | ProbeData | OpenJob | ReopenJob | ChangeMode | WorkRequest
 
 # -- reports ----------------------------------------------------------------------------------
 
@@ -190,7 +202,7 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
         can_speculate: whether the job can start a speculative round on a partial result.
         order: the order of the buckets (``BucketLayout``).
         warning: a warning about this machine for the job's user, shown after the machine's name.
-        round_us: the time that this machine alone needs for a whole round.
+        step_time: the time that this machine alone needs for a whole round.
         arithmetic: signature of the optimizer's floating-point rounding (``Replica.arithmetic``).
         device: human-readable device of a PyTorch model; empty for other models.
         micro_batch_max: the most samples whose activations fit in memory; 0 if unlimited.
@@ -205,7 +217,7 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
     can_speculate: bool = False
     order: tuple[Counter, ...] = ()
     warning: Text = ""
-    round_us: Counter = 0
+    step_time: StepTime = StepTime()
     arithmetic: Annotated[int, msgspec.Meta(ge=0)] = 0
     device: Text = ""
     micro_batch_max: Counter = 0
@@ -280,13 +292,14 @@ def encode(message: Request | Report) -> bytes:
 
 
 def send_message(
-    channel: socket.socket, message: Request | Report, snapshot: Snapshot | None = None
+    channel: socket.socket, message: Request | Report, attachment: Snapshot | int | None = None
 ) -> None:
-    """Send a message, and with it a snapshot's descriptor; raises OSError."""
-    if snapshot is None:
+    """Send a message, and with it a snapshot or another descriptor; raises OSError."""
+    if attachment is None:
         channel.send(encode(message))
     else:
-        socket.send_fds(channel, [encode(message)], [snapshot.descriptor])
+        descriptor = attachment if isinstance(attachment, int) else attachment.descriptor
+        socket.send_fds(channel, [encode(message)], [descriptor])
 
 
 def receive_packet(channel: socket.socket, flags: int = 0) -> tuple[bytes, Snapshot | None]:
@@ -298,10 +311,15 @@ def receive_packet(channel: socket.socket, flags: int = 0) -> tuple[bytes, Snaps
         OSError: the socket has no packet or is disconnected.
         CheckpointError: the snapshot cannot be read.
     """
+    packet, descriptor = _receive_with_descriptor(channel, flags)
+    return packet, None if descriptor is None else open_snapshot(descriptor)
+
+
+def _receive_with_descriptor(channel: socket.socket, flags: int) -> tuple[bytes, int | None]:
     space = socket.CMSG_LEN(_DESCRIPTOR_BYTES)
     packet, ancillary, _, _ = channel.recvmsg(PACKET_BYTES_MAX, space, flags | RECEIVE_CLOEXEC)
     data = ancillary[0][2] if ancillary else b""
-    return packet, open_snapshot(int.from_bytes(data, sys.byteorder)) if data else None
+    return packet, int.from_bytes(data, sys.byteorder) if data else None
 
 
 def decode_request(packet: bytes) -> Request:
@@ -377,10 +395,13 @@ class Inbox:
             return None
 
     def _receive(self, flags: int) -> Request | None:
-        packet, snapshot = receive_packet(self._channel, flags)
+        packet, descriptor = _receive_with_descriptor(self._channel, flags)
         if not packet:
             return None
         request = decode_request(packet)
-        if snapshot is not None:
-            self._snapshots.append((request, snapshot))
+        if descriptor is None:
+            return request
+        if isinstance(request, ChangeMode):
+            return ChangeMode(request.spec, descriptor)
+        self._snapshots.append((request, open_snapshot(descriptor)))
         return request

@@ -31,7 +31,7 @@ from greedw_p2p.ids import NO_CONTENT, NO_STATE, EntryIndex, MemberId, NodeId
 from greedw_p2p.limits import ENTRY_LINKS_MAX
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.log.job_queue import without_ended
+from greedw_p2p.log.job_queue import queue_after
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.gossip_update import Liveness
 from greedw_p2p.node.consensus.admissions import Admissions
@@ -226,7 +226,7 @@ class Proposals:
             leader=self._next_leader(ledger, kind, config, job, delta),
             job=job,
             delta=delta,
-            queue=without_ended(queue, job),
+            queue=queue_after(queue, job),
             dropped=None if queue_change is None else queue_change.dropped,
         )
 

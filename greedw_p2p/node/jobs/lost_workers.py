@@ -11,7 +11,7 @@ from typing import Final
 
 from greedw_p2p.config import Config
 from greedw_p2p.description.progress import JobState
-from greedw_p2p.ids import JobId, MemberId, NodeId, StateDigest
+from greedw_p2p.ids import JobId, MemberId, NodeId
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.reduction.faults import Fault, group_by_cause
@@ -57,7 +57,7 @@ class LostWorkers:
             return
         job, reason = self._own_failure
         if running is not None and running.spec.id == job:
-            propose = Propose(0, RequestKind.FAIL_JOB, job, None, StateDigest(b""), reason)
+            propose = Propose(RequestKind.FAIL_JOB, job, reason)
             context.out.send(context.leader, propose)
 
     def on_failure_report(self, sender: MemberId, message: Propose) -> None:

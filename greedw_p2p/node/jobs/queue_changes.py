@@ -3,7 +3,8 @@
 Rules:
 
 1. A requested job is appended if the queue has room. The request must come from a node that knows
-   the newest change of the queue, so that a delayed request cannot append a job a second time.
+   the newest change of the queue, so that a delayed request cannot append a job a second time. An
+   immediate job is appended only on an idle cluster, and rules 2 and 4 do not apply to it.
 2. A job is marked as replicated when the members that have stored it are a quorum. They must be all
    reachable members that take part, or after ``ALL_MEMBERS_WAIT_TICKS`` at least two.
 3. A waiting job is dropped if a user stops it, if a member refuses it before it is replicated, or
@@ -58,16 +59,16 @@ class QueueChanges:
 
     def on_request(self, sender: MemberId, message: Propose, ledger: Ledger) -> None:
         """Record a request to append a job, unless an earlier request is still valid."""
-        if message.spec is not None and self._job_to_append(ledger) is None:
-            self._requested = QueuedJob(message.spec, message.state, sender.node), message.known
+        job = message.queued
+        is_valid = job is not None and job.origin == sender.node and not job.is_replicated
+        if job is not None and is_valid and self._job_to_append(ledger) is None:
+            self._requested = job, message.known
 
     def on_refusal(self, sender: MemberId, message: JobPrepared, ledger: Ledger) -> None:
         """Drop a job that a member cannot store, unless the submission has been acknowledged."""
         job, context = ledger.queued(message.job), self._context
-        if job is None or job.is_replicated or sender not in ledger.config:
+        if job is None or job.may_start or sender not in ledger.config:
             return
-        if sender.node == job.origin:
-            return  # the submitter has the files, and only refuses a direct start
         refusals = Refusals()
         refusals.add(sender, message.refusal, context.now_us)
         self.drop(job, JobPhase.FAILED, refusals.text(context, job.spec, self.origin_of(job), ()))
@@ -88,7 +89,7 @@ class QueueChanges:
         if ledger.running_job is not None or not ledger.waiting_jobs:
             return None
         head = ledger.waiting_jobs[0]
-        return head if head.is_replicated and head.spec.id not in self._drops else None
+        return head if head.may_start and head.spec.id not in self._drops else None
 
     def holders(self, job: JobId) -> list[MemberId]:
         """Return the reachable nodes that have stored a job, including this node."""
@@ -107,8 +108,8 @@ class QueueChanges:
         self._waiting_ticks = {name: self._waiting_ticks.get(name, 0) + 1 for name in waiting}
         self._ticks_without_files = {
             name: self._ticks_without_files.get(name, 0) + 1
-            for name in waiting
-            if not (self.holders(name) or self._storage.is_storing(name))
+            for name, job in waiting.items()
+            if not (job.is_immediate or self.holders(name) or self._storage.is_storing(name))
         }
         for name, ticks in self._ticks_without_files.items():
             job = waiting[name]
@@ -128,7 +129,7 @@ class QueueChanges:
         for job in ledger.waiting_jobs:
             if (dropped := self._drops.get(job.spec.id)) is not None:
                 return QueueChange(without_job(queue, dropped), dropped)
-            if not job.is_replicated and self._is_replicated(job, ledger):
+            if not job.may_start and self._is_replicated(job, ledger):
                 marked = msgspec.structs.replace(job, is_replicated=True)
                 return QueueChange(tuple(marked if other == job else other for other in queue))
         appended = self._job_to_append(ledger)
@@ -140,7 +141,9 @@ class QueueChanges:
         job, known = self._requested
         is_current = ledger.queue_changed_at <= known
         is_new = not ledger.has_job(job.spec.id) and ledger.queued(job.spec.id) is None
-        if is_current and is_new and len(ledger.entry.queue) < QUEUE_LENGTH_MAX:
+        is_idle = ledger.running_job is None and not ledger.entry.queue
+        has_room = is_idle if job.is_immediate else len(ledger.entry.queue) < QUEUE_LENGTH_MAX
+        if is_current and is_new and has_room:
             return job
         self._requested = None
         return None

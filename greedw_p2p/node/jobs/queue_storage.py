@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from greedw_p2p.ids import JobId, MemberId, NodeId
-from greedw_p2p.log.job_queue import QueuedJob
+from greedw_p2p.log.job_queue import QueuedJob, stored_jobs
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import KeepJobs, Severity, StoreJob
 from greedw_p2p.node.events import JobStored
@@ -80,7 +80,7 @@ class QueueStorage:
         if not (self._copies or self._submitted or context.queue or context.durable.queue):
             return
         jobs = (*context.queue, *context.durable.queue, *self._submitted.values())
-        kept = {job.spec.id: job for job in jobs}
+        kept = {job.spec.id: job for job in stored_jobs(jobs)}
         if list(kept) != list(self._copies):
             self._copies = {name: self._copies.get(name, _Copy(job)) for name, job in kept.items()}
             context.out.emit(KeepJobs(tuple(kept.values())))
@@ -89,7 +89,7 @@ class QueueStorage:
     def tick(self) -> None:
         """Start the next attempt, and report refusals of the jobs that are not replicated yet."""
         context, ledger = self._context, self._context.ledger
-        for job in () if ledger is None else ledger.waiting_jobs:
+        for job in () if ledger is None else stored_jobs(ledger.waiting_jobs):
             copy = self._copies[job.spec.id]
             if copy.is_stored or context.me.node in job.spec.excluded_nodes:
                 continue

@@ -30,7 +30,7 @@ _PROGRAM_DIRECTORY: Final = re.compile(r"/[^\s'\"]*/programs/[0-9a-f]{32}/files/
 
 def needs_all_answers(spec: JobSpec) -> bool:
     """Return whether a job has a program or data of its own, which any member may lack."""
-    return spec.program is not None or bool(spec.data_dir)
+    return spec.kind == PROGRAM or bool(spec.data_dir)
 
 
 @dataclass(slots=True)

@@ -1,10 +1,12 @@
-"""Mutants of the job queue."""
+"""Mutants of the job queue and of a job's start."""
 
 from typing import Final
 
+from greedw_p2p.ids import StateDigest
 from greedw_p2p.log.job_queue import JobQueue, QueuedJob
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.log.succession import SuccessionBallot
+from greedw_p2p.node.jobs.preparation import Preparation
 from greedw_p2p.node.jobs.queue_changes import QueueChanges
 from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 
@@ -22,9 +24,20 @@ def _needs_one_copy(self: QueueChanges, job: QueuedJob, _ledger: Ledger) -> bool
 
 def _starts_newest(self: QueueChanges, ledger: Ledger) -> QueuedJob | None:
     head = _original_next_job(self, ledger)
-    return head and [job for job in ledger.waiting_jobs if job.is_replicated][-1]
+    return head and [job for job in ledger.waiting_jobs if job.may_start][-1]
 
 
+def _keeps_readiness(self: Preparation, *, has_new_links: bool) -> None:
+    ready = self._ready
+    _original_choose_mode(self, has_new_links=has_new_links)
+    self._ready = ready
+
+
+def _keeps_listed_state(self: Preparation) -> StateDigest:
+    return self.job.initial_state
+
+
+_original_choose_mode: Final = Preparation.choose_mode
 _original_next_job: Final = QueueChanges.next_job
 
 JOB_QUEUE: Final = (
@@ -44,6 +57,18 @@ JOB_QUEUE: Final = (
         "newest-job-first",
         "the newest queued job starts before the older ones",
         patch_attribute(QueueChanges, "next_job", _starts_newest),
+        profiles=("queue",),
+    ),
+    Mutant(
+        "start-before-mode-change",
+        "a job starts in its chosen mode before the workers have changed to it",
+        patch_attribute(Preparation, "choose_mode", _keeps_readiness),
+        profiles=("queue",),
+    ),
+    Mutant(
+        "state-of-timed-mode",
+        "a job starts with local SGD, but with the initial state of the mode that was timed",
+        patch_attribute(Preparation, "_initial_state", _keeps_listed_state),
         profiles=("queue",),
     ),
 )

@@ -94,29 +94,3 @@ def test_job_that_is_stopped_around_its_start_does_not_continue(origin):
         cluster.stop_job(origin, job)
         cluster.run_for(10 * SECOND_US)
         assert ledger.running_job is None, early
-
-
-@pytest.mark.parametrize("origin", [0, 2])
-def test_trial_reports_every_members_round_time_and_leaves_no_job(origin):
-    cluster = formed(1_000, 2_000, 4_000, load_s=3)
-    cluster.submit(origin, alone=True, is_trial=True)
-    cluster.run_for(5 * SECOND_US)
-    reply = cluster.hosts[origin].replies[-1]
-    fastest, middle, slowest = (dict(reply.round_us)[host.node_id] for host in cluster.hosts)
-    assert reply.error == ""
-    assert (middle / fastest, slowest / fastest) == pytest.approx((2, 4), rel=0.1)
-    assert [(host.workers, host.node.ledger.job) for host in cluster.hosts] == [({}, None)] * 3
-    assert took_us(cluster, origin, epochs=1) > 0
-
-
-def test_trial_is_completed_by_the_next_leader():
-    cluster = formed(1_000, 1_000, 1_000, load_s=4)
-    leader = [host.node_id for host in cluster.hosts].index(cluster.hosts[0].node.ledger.leader)
-    origin = (leader + 1) % 3
-    job = cluster.submit(origin, alone=True, is_trial=True)
-    cluster.run_for(SECOND_US)
-    cluster.hosts[leader].crash()
-    cluster.run_for(30 * SECOND_US)
-    reply = cluster.hosts[origin].replies[-1]
-    assert (reply.job, reply.error, len(reply.round_us)) == (job, "", 2)
-    assert cluster.hosts[origin].node.ledger.job is None

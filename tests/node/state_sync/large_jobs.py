@@ -6,7 +6,7 @@ from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.scale import code_of_cost
 from greedw_p2p.node import events
 from greedw_p2p.testing.cluster import INITIAL_STATE, SimCluster
-from greedw_p2p.testing.worker import measured_round_us
+from greedw_p2p.testing.worker import measured_step_time
 from greedw_p2p.wire.messages import Gossip
 from tests.support.specs import make_spec
 
@@ -78,7 +78,7 @@ def large_job(
     )
     origin = cluster.hosts[0]
     origin.load_for_submission(spec, INITIAL_STATE)
-    round_us = measured_round_us(spec, origin.unit_us)
-    origin.deliver(events.SubmitJob(1_000, spec, INITIAL_STATE, round_us))
+    step_time = measured_step_time(spec, origin.unit_us)
+    origin.deliver(events.SubmitJob(1_000, spec, INITIAL_STATE, step_time))
     cluster.run_until(lambda: cluster.job_state(members - 1) == "running", within_us=20 * SECOND_US)
     return cluster

@@ -9,7 +9,7 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node import effects, events
 from greedw_p2p.testing.cluster import INITIAL_STATE, FaultHooks, SimCluster
 from greedw_p2p.testing.host import SimHost
-from greedw_p2p.testing.worker import measured_round_us
+from greedw_p2p.testing.worker import measured_step_time
 from tests.support.specs import make_spec
 
 from .large_jobs import report_slow_links
@@ -61,8 +61,8 @@ class ScriptRun(FaultHooks):
         self.report(*limits)
         origin = cluster.hosts[0]
         origin.load_for_submission(spec, INITIAL_STATE)
-        round_us = measured_round_us(spec, origin.unit_us)
-        origin.deliver(events.SubmitJob(1_000, spec, INITIAL_STATE, round_us))
+        step_time = measured_step_time(spec, origin.unit_us)
+        origin.deliver(events.SubmitJob(1_000, spec, INITIAL_STATE, step_time))
 
     def after(self, host: SimHost, effect: effects.Effect) -> None:
         if isinstance(effect, effects.WriteCheckpoint):

@@ -16,7 +16,6 @@ from greedw_p2p.wire.messages import (
     Accept,
     AttemptFailureReport,
     Commit,
-    Declined,
     Entries,
     Gossip,
     PrepareJob,
@@ -380,11 +379,11 @@ def test_job_that_is_only_preparing_can_be_stopped(stopper: int) -> None:
     assert all(cluster.jobs(n) == () for n in range(3))
 
 
-def test_refused_job_is_unloaded_everywhere_although_declined_message_is_lost() -> None:
+def test_refused_job_is_unloaded_everywhere_although_a_commit_is_lost() -> None:
     cluster = SimCluster.formed(4, seed=5)
     cluster.hosts[1].refusal_reason = "no data"
     cluster.hosts[1].load_us = SECOND_US
-    cluster.loses = DropFirst(Declined)
+    cluster.loses = DropFirst(Commit)
     cluster.submit(2)
     cluster.run_until(lambda: errors_of(cluster, 2) != [], within_us=20 * SECOND_US)
     assert errors_of(cluster, 2) == [

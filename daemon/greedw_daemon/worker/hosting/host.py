@@ -30,6 +30,7 @@ from greedw_daemon.worker.hosting.output import WorkerOutput
 from greedw_daemon.worker.hosting.process import ProcessExit, interpreter_error, spawn
 from greedw_daemon.worker.messages import (
     LOSSES_MAX,
+    ChangeMode,
     DataProbed,
     DataRefused,
     DeviceLost,
@@ -146,7 +147,7 @@ class Worker:
         Raises:
             OSError: if the host has no descriptors, processes or memory left.
         """
-        self.memory: Final = memory
+        self.memory = memory
         self.has_raised = False
         """Whether the job's code raised an exception, which another worker would raise too."""
 
@@ -312,12 +313,26 @@ class Worker:
         """
         losses = tuple(device_losses[-LOSSES_MAX:])
         opened = await self._open(OpenJob(spec, initialise, os.fsencode(directory or ""), losses))
+        self._record_timing(opened)
+        return opened.state if initialise else None
+
+    async def change_mode(self, spec: JobSpec, memory: JobMemory) -> StateDigest:
+        """Open the job again in new memory, as for ``ChangeMode``; raises as ``prepare`` does.
+
+        Returns:
+            The digest of the initial state in the new mode; empty if the worker has no state.
+        """
+        self.memory = memory
+        opened = await self._open(ChangeMode(spec))
+        self._record_timing(opened)
+        return opened.state
+
+    def _record_timing(self, opened: JobOpened) -> None:
         self.memory.fixed_cost = FixedCost(opened.fixed_units, opened.apply_units)
         self.memory.can_speculate = opened.can_speculate
-        self.memory.round_us = opened.round_us
+        self.memory.step_time = opened.step_time
         self.memory.micro_batch_max = opened.micro_batch_max
         self.warning = opened.warning
-        return opened.state if initialise else None
 
     async def resume(
         self, spec: JobSpec, directory: Path | None = None, device_losses: Sequence[DeviceLost] = ()
@@ -334,7 +349,7 @@ class Worker:
         limit = self.memory.micro_batch_max
         await self._open(ReopenJob(spec, os.fsencode(directory or ""), losses, limit))
 
-    async def _open(self, request: OpenJob | ReopenJob) -> JobOpened:
+    async def _open(self, request: OpenJob | ReopenJob | ChangeMode) -> JobOpened:
         opened = await self._call(request, JobOpened)
         gradient = BucketLayout(opened.buckets, opened.kind, opened.order)
         self.memory.map(JobLayout(gradient, opened.state_bytes))
@@ -349,8 +364,9 @@ class Worker:
         """Send a request, and with it a snapshot, without waiting for a reply."""
         if self.has_ended:
             return
+        attachment = self.memory.descriptor if isinstance(request, ChangeMode) else snapshot
         try:
-            send_message(self._channel, request, snapshot)
+            send_message(self._channel, request, attachment)
         except BlockingIOError:
             # Hundreds of requests are queued, so the worker has been stuck for that many attempts.
             self.end("it stopped reading requests")

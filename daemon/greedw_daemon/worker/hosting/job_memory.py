@@ -18,6 +18,7 @@ from greedw_daemon.worker.shared_memory import (
 from greedw_p2p.errors import WorkerError
 from greedw_p2p.jobs.job import Gradient, JobLayout
 from greedw_p2p.jobs.model_labels import MajorityBaseline, baseline_from_json
+from greedw_p2p.plan.mode_records import StepTime
 
 
 class JobMemory:
@@ -41,7 +42,7 @@ class JobMemory:
         self.micro_batch_max = 0
         """The first worker's ``JobOpened.micro_batch_max``, for a restarted worker."""
 
-        self.round_us = 0
+        self.step_time = StepTime()
         """Time of a whole round on this machine, measured when the job was loaded."""
 
         self.model_labels = ""
