@@ -73,12 +73,7 @@ class ProgramNode(FakeNode):
 def parts_of(packed: bytes, size: int = 100) -> list[UploadPart]:
     digest = digest_of(packed).hex()
     return [
-        UploadPart.parse({
-            "digest": digest,
-            "nbytes": len(packed),
-            "position": offset,
-            "body": packed[offset : offset + size],
-        })
+        UploadPart(digest, len(packed), offset, packed[offset : offset + size])
         for offset in range(0, len(packed), size)
     ]  # fmt: skip
 

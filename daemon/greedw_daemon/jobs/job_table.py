@@ -20,6 +20,7 @@ from greedw_daemon.programs.output_buffer import OutputBuffer
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.job_memory import JobMemory
+from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.description.kinds import ALLREDUCE, PROGRAM
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
@@ -27,7 +28,6 @@ from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, JobError, PeerError, WorkerError
 from greedw_p2p.executor.events import TimePassed
 from greedw_p2p.ids import ContentDigest, EntryId, JobId, MemberId, NodeId, StateDigest
-from greedw_p2p.jobs.model_labels import MajorityBaseline
 from greedw_p2p.jobs.registry import with_sizes
 from greedw_p2p.node.effects import (
     ApplyResult,

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Any, Final, Self
+from typing import Final
 
 import msgspec
 
@@ -44,28 +44,13 @@ FETCH_TIMEOUT_S: Final = 20.0
 """Time for which fetching is retried while no member has the program."""
 
 
-class UploadPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A part of a command's upload, which follows ``position`` bytes of earlier parts.
+class UploadPart(msgspec.Struct, frozen=True):
+    """The validated arguments of an ``Upload`` call."""
 
-    An upload is the packed program, of ``nbytes`` bytes, followed by the data that the store lacks.
-    """
-
-    digest: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
-    nbytes: Annotated[int, msgspec.Meta(ge=1, le=PACKED_BYTES_MAX)]
-    position: Annotated[int, msgspec.Meta(ge=0)]
+    digest: str
+    nbytes: int
+    position: int
     body: bytes
-
-    @classmethod
-    def parse(cls, arguments: dict[str, Any]) -> Self:
-        """Validate a command's arguments.
-
-        Raises:
-            DaemonError: the arguments do not describe a part of a program (exit 2).
-        """
-        try:
-            return msgspec.convert(arguments, cls)
-        except msgspec.ValidationError as error:
-            raise DaemonError(f"program: {error}", exit_code=Exit.WRONG_USAGE) from error
 
 
 class ProgramDistributor:

@@ -22,11 +22,11 @@ from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.local_sgd_request import with_resized_rounds
 from greedw_daemon.jobs.mode_choice import (
-    ModeChoice,
     describe_choice,
     recommended_speedup,
 )
 from greedw_daemon.jobs.provisional_results import ProvisionalResults
+from greedw_daemon.jobs.replies import ResumeReply, SubmissionReply
 from greedw_daemon.jobs.resumption import (
     ResumeRequest,
     choose_checkpoint,
@@ -58,18 +58,6 @@ from greedw_p2p.wire.messages import ScriptImports
 SUBMIT_TIMEOUT_S: Final = 240.0
 """Timeout for a new job to enter the log; every member may have to compile kernels first. The
 timeout restarts while members install packages, or receive data or a queued job's files."""
-
-
-class SubmittedJob(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The response to a submission."""
-
-    job: JobId
-    data_description: tuple[str, ...] = msgspec.field(default=(), name="about")
-    fastest_speedup: float | None = msgspec.field(default=None, name="local_times")
-    """Estimated speedup with ``--fastest``, if it is large enough to recommend."""
-
-    mode_choice: ModeChoice | None = msgspec.field(default=None, name="local_steps")
-    """The chosen mode, if the user left the choice to greedw."""
 
 
 class JobSubmitter:
@@ -128,7 +116,7 @@ class JobSubmitter:
 
     async def train(
         self, request: JobRequest | PageRankRequest, *, may_queue: bool
-    ) -> SubmittedJob:
+    ) -> SubmissionReply:
         """Start or queue a job; return once it is running, or is queued on a quorum.
 
         Raises:
@@ -139,7 +127,7 @@ class JobSubmitter:
 
     async def _train(
         self, request: JobRequest | PageRankRequest, *, may_queue: bool
-    ) -> SubmittedJob:
+    ) -> SubmissionReply:
         if isinstance(request, JobRequest):
             excluded = self._resolve_excluded(request.without)
             members = self._count_participants(excluded)
@@ -150,11 +138,11 @@ class JobSubmitter:
         self._history.set_data_description(spec.id, description)
         chosen = (await self._submit(spec, state, may_queue=may_queue)).chosen
         if chosen is None or spec.mode.choice is None:
-            return SubmittedJob(
+            return SubmissionReply(
                 spec.id, description, recommended_speedup(chosen) if chosen else None
             )
         names = {member.id: member.name for member in self._status().members}
-        return SubmittedJob(spec.id, description, None, describe_choice(chosen, spec, names))
+        return SubmissionReply(spec.id, description, None, describe_choice(chosen, spec, names))
 
     async def all_reduce(self, request: AllReduceRequest) -> tuple[JobId, list[str]]:
         """Start an all-reduce benchmark on all members.
@@ -178,7 +166,7 @@ class JobSubmitter:
         await self._submit(spec, state, may_queue=False)
         return spec.id, sorted(members)
 
-    async def resume(self, request: ResumeRequest, *, may_queue: bool) -> dict[str, Any]:
+    async def resume(self, request: ResumeRequest, *, may_queue: bool) -> ResumeReply:
         """Resume a job from a checkpoint on this node's disk; return as ``train`` does.
 
         Raises:
@@ -188,7 +176,7 @@ class JobSubmitter:
         async with self._take_turn(may_queue=may_queue):
             return await self._resume(request, may_queue=may_queue)
 
-    async def _resume(self, request: ResumeRequest, *, may_queue: bool) -> dict[str, Any]:
+    async def _resume(self, request: ResumeRequest, *, may_queue: bool) -> ResumeReply:
         for job in self._status().jobs:
             if job.saving and job.id.startswith(request.job) and not request.checkpoint:
                 await self._last_checkpoint.wait(job.id, monotonic_us())
@@ -224,7 +212,7 @@ class JobSubmitter:
 
     async def _continue_run(
         self, run: JobId, request: ResumeRequest, *, may_queue: bool
-    ) -> dict[str, Any]:
+    ) -> ResumeReply:
         """Start a job for the remaining steps of a run."""
         for job in self._status().jobs:
             if job.run == run:

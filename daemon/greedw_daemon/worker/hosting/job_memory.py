@@ -15,9 +15,10 @@ from greedw_daemon.worker.shared_memory import (
     create_memory,
     read_model_labels,
 )
+from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.errors import WorkerError
 from greedw_p2p.jobs.job import Gradient, JobLayout
-from greedw_p2p.jobs.model_labels import MajorityBaseline, baseline_from_json
+from greedw_p2p.jobs.model_labels import baseline_from_json
 from greedw_p2p.plan.mode_records import StepTime
 
 
