@@ -4,7 +4,8 @@ Rules:
 
 1. The leader repeats ``PrepareJob`` until the job starts. The members load and time the job.
 2. The leader compares the execution modes by these timings, and adds its choice to ``PrepareJob``.
-   The job starts when the members have confirmed that choice. A new leader begins again at rule 1.
+   If the job's mode is open, the members must change to that mode and confirm it. Otherwise the
+   choice is a recommendation for the user. A new leader begins again at rule 1.
 3. The ready members must be a quorum, and the start waits for all reachable members that the job
    does not exclude. After ``DATA_WAIT_US``, it no longer waits for a member that lacks the job's
    files, or is still loading an immediate built-in job that permits single-node mode. Such a member
@@ -111,9 +112,9 @@ class Preparation:
         self._chosen = choose_job_mode(
             job.spec, ledger.view, ledger.config, times, job.origin, job.noise_scale, arithmetic
         )
-        if self._chosen is not None:
+        if job.is_mode_open:
             self._ready, self._started_us = {}, context.now_us
-            self.ask_members()
+        self.ask_members()
 
     def started_job(self) -> JobState | None:
         """Return the state in which the job starts, or None if it cannot start yet."""

@@ -29,7 +29,7 @@ def test_job_starts_without_member_with_slow_data_transfer_and_includes_it_later
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=DATA_WAIT_US * 2)
     assert DATA_WAIT_US <= cluster.agenda.now_us - started_us < DATA_WAIT_US + SECOND_US
     assert not cluster.hosts[2].data.is_present
-    cluster.run_for(SECOND_US)
+    cluster.run_for(SECOND_US // 2)
     expected = "1 machine lacks the data: sending 600 MB to host-2, 0 % done"
     assert {cluster.jobs(number)[-1].reason for number in range(3)} == {expected}
     cluster.run_until(lambda: computes(cluster, 2), within_us=20 * SECOND_US)

@@ -225,7 +225,7 @@ def test_job_that_cannot_start_fails_with_its_reason_and_the_next_one_runs() -> 
         host.refusal_reason = "no module named timm"
     cluster.stop_job(0, first)
     cluster.run_until(
-        lambda: any(note.event == "job failed" for note in cluster.hosts[0].notes),
+        lambda: all(any(n.event == "job refused here" for n in h.notes) for h in cluster.hosts[1:]),
         within_us=10 * SECOND_US,
     )
     for host in cluster.hosts:

@@ -5,25 +5,22 @@ one without early imports, in these cases:
 
 - An import fails, or draws random numbers, which the script would have drawn after its seed.
 - The script changes an environment variable that an import has read.
-- A directory that the script has put in front of ``sys.path`` has a module of an imported name.
+- With the job's files and the script's ``sys.path``, an imported name refers to another module.
 """
 
 import importlib
-import importlib.util
 import os
 import random
 import sys
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
-from importlib.machinery import PathFinder
-from itertools import takewhile
 from typing import Any, NoReturn
 
 import numpy as np
 
 from greedw_p2p.programs.library_imports import is_library_module
 from greedw_p2p.programs.scripts.debugging import MEMBER_VARIABLES
-from greedw_p2p.programs.seeding import seed_future_generators
+from greedw_p2p.programs.scripts.running import seed_script
 
 
 class EarlyImports:
@@ -38,7 +35,8 @@ class EarlyImports:
         """Import the modules that are installed, with the job's environment variables."""
         os.environ.update({name: os.fsdecode(value) for name, value in variables.items()})
         os.environ.update(MEMBER_VARIABLES)
-        seed_future_generators()
+        self._variables |= variables.keys()
+        seed_script(0)
         before = set(sys.modules)
         try:
             # A script always starts with PyTorch imported, so its variables do not count.
@@ -56,16 +54,14 @@ class EarlyImports:
     @contextmanager
     def checking(self) -> Generator[None]:
         """Exit the process if the script that loads in this block would import differently."""
-        path, self._is_checking = set(sys.path), True
+        origins, self._is_checking = list(map(_origin_of, self._packages)), True
         if self._variables:
             sys.addaudithook(self._check_variable)
         try:
             yield
         finally:
             self._is_checking = False
-            added = list(takewhile(lambda directory: directory not in path, sys.path))
-            found = (PathFinder.find_spec(name, added) for name in self._packages)
-            if any(spec is not None and spec.has_location for spec in found):
+            if list(map(_origin_of, self._packages)) != origins:
                 _give_up()
 
     @contextmanager
@@ -96,6 +92,14 @@ def _import_if_installed(name: str) -> None:
     except ModuleNotFoundError as error:
         if not f"{name}.".startswith(f"{error.name}."):
             raise
+
+
+def _origin_of(package: str) -> str | None:
+    """Return the file from which a package would be imported now."""
+    specs = (
+        finder.find_spec(package, None) for finder in sys.meta_path if hasattr(finder, "find_spec")
+    )
+    return next((spec.origin for spec in specs if spec is not None), None)
 
 
 def _generator_states(torch: Any) -> tuple[object, ...]:  # noqa: ANN401

@@ -1,0 +1,59 @@
+"""A script is loaded in two stages: by the user's process, and then by all workers at once."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import forking
+from tests.scripts.conftest import WAIT_S, newest_job
+
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("project")]
+
+SCRIPT = """
+import json, os, sys, time
+loads = {loads!r}
+if is_member := "GREEDW_MEMBER" in os.environ:
+    assert "torch.utils.flop_counter" in sys.modules, "the libraries were not imported early"
+import greedw, torch, torch.utils.flop_counter
+
+with open(loads, "a") as file:
+    print(json.dumps(is_member), file=file)
+deadline = time.monotonic() + 120
+while is_member and len(open(loads).readlines()) < 3:
+    assert time.monotonic() < deadline, "the workers load one after another"
+    time.sleep(0.02)
+
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+loader = torch.utils.data.DataLoader(torch.randn(400, 4), 4)
+
+def loss(model, batch):
+    time.sleep(0.004)  # a fixed cost, which only local SGD divides
+    return model(batch).square().mean()
+
+for step in greedw.train(model, loader, torch.optim.Adam(model.parameters(), 0.05), loss, epochs=1):
+    pass
+print(loss(model, loader.dataset).item())
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _fork():
+    with forking("torch._dynamo.config"):
+        yield
+
+
+@pytest.mark.parametrize("options", [(), ("--fastest",)])
+def test_each_worker_loads_the_script_once_and_all_at_the_same_time(greedw, pair, options):
+    loads = pair.first.state_dir.parent / f"loads-{len(options)}"
+    Path("counted.py").write_text(SCRIPT.format(loads=str(loads)))
+    here = "--state-dir", pair.first.state_dir
+    done = greedw("run", *here, *options, "counted.py", limit_s=WAIT_S)
+
+    assert done.code == 0, done
+    assert list(map(json.loads, loads.read_text().split())) == [False, True, True]
+    assert float(done.out) < 0.02
+    assert greedw("jobs", "audit", newest_job(pair.first)["id"], *here).code == 0
+    print(done.err)
