@@ -22,11 +22,17 @@ class RunCalls:
     def routes(self) -> list[CallRoute]:
         """Return the calls with their handlers."""
         return [
+            calls.ExpectJob.handled_by(self._expect_job),
             calls.RefreshRuns.handled_by(self._refresh_runs),
             calls.FetchStepResult.handled_by(self._script_fetch),
             calls.ReleaseStates.handled_by(self._script_release),
             calls.StopRun.handled_by(self._stop_script),
         ]
+
+    async def _expect_job(self, call: calls.ExpectJob) -> EmptyReply:
+        submissions = self._require_runtime().submissions
+        submissions.expect(call.run, call.modules, call.variables, call.without)
+        return EmptyReply()
 
     async def _refresh_runs(self, _call: calls.RefreshRuns) -> EmptyReply:
         await self._require_runtime().runs.refresh()
