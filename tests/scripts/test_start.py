@@ -56,4 +56,4 @@ def test_each_worker_loads_the_script_once_and_all_at_the_same_time(greedw, pair
     assert list(map(json.loads, loads.read_text().split())) == [False, True, True]
     assert float(done.out) < 0.02
     assert greedw("jobs", "audit", newest_job(pair.first)["id"], *here).code == 0
-    print(done.err)
+    assert ("each round's mean loss" in done.err) == bool(options), "--fastest uses local SGD"

@@ -47,6 +47,7 @@ from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import JobId, NodeId, StateDigest
 from greedw_p2p.limits import QUEUE_LENGTH_MAX
 from greedw_p2p.log.history import RunState
+from greedw_p2p.log.job_mode import with_mode
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Reply, Severity
@@ -141,6 +142,10 @@ class JobSubmitter:
             return SubmissionReply(
                 spec.id, description, recommended_speedup(chosen) if chosen else None
             )
+        if with_mode(spec, chosen).mode.micro_batch_size >= spec.batch:
+            advice = f"--micro-batch {spec.batch} "  # the chosen mode follows it already
+            description = tuple(note for note in description if advice not in note)
+            self._history.set_data_description(spec.id, description)
         names = {member.id: member.name for member in self._status().members}
         return SubmissionReply(spec.id, description, None, describe_choice(chosen, spec, names))
 
