@@ -111,7 +111,6 @@ def run(
         tuple(os.fsencode(path.absolute()) for path in extra or ()),
         tuple(map(os.fsencode, variables or ())),
         keep_every,
-        **checked,  # type: ignore[arg-type]
         options=json.dumps(checked).encode(),
         name=new_job_id(resolved.name.removesuffix(".py")),
         started_s=int(time.time()),
