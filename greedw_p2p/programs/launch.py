@@ -35,7 +35,8 @@ _MACHINE_SPECIFIC: Final = re.compile(
 """Variables that are expected to differ between machines."""
 
 _LAUNCHER_SPECIFIC: Final = re.compile(
-    r"SHLVL|OLDPWD|PS1|COLUMNS|LINES|(_|KMP_|CONDA_|VIRTUAL_ENV|UV_|MAKE|MFLAGS|SLURM_|QT_)\w*"
+    r"SHLVL|OLDPWD|PS1|COLUMNS|LINES|MAKEFLAGS|MAKELEVEL|MFLAGS|VIRTUAL_ENV\w*"
+    r"|_*(KMP|CONDA|UV|SLURM|QT)_\w+"
     r"|\w+_(HOME|CACHE|CACHE_DIR|PROXY|VISIBLE_DEVICES)",
     re.IGNORECASE,
 )

@@ -197,6 +197,23 @@ def has_ended(process):
         return True
 
 
+DRAWS = """
+import random, sys, numpy
+from greedw_p2p.programs.scripts.running import seed_script
+sys.path.append("site-packages")
+for _ in range(2):
+    seed_script(1)
+    import library, rich.style
+    print(random.random(), numpy.random.default_rng().random())
+"""
+
+
+def test_scripts_random_numbers_do_not_depend_on_whether_libraries_were_imported_before():
+    write("site-packages/library.py", "import numpy; numpy.random.default_rng()")
+    first, second = subprocess.check_output([sys.executable, "-c", DRAWS]).splitlines()
+    assert first == second
+
+
 HYDRA_RESULT = """
 from greedw_p2p.programs.errors import ProgramError
 class JobReturn:

@@ -35,7 +35,7 @@ from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.errors import Exit, GreedwError, MalformedMessageError
 from greedw_p2p.programs.bundle import unpack as unpack_bundle
-from greedw_p2p.programs.errors import format_names
+from greedw_p2p.programs.errors import BASE_FILE, format_names
 from greedw_p2p.programs.library_imports import MODULES_MAX
 
 _POLL_S: Final = 0.05
@@ -99,7 +99,8 @@ class _Supervisor:
             return
         is_trained, has_job = TrainingOutcome.TRAINED in outcome, TrainingOutcome.HAS_JOB in outcome
         # Many scripts turn an exception into code 1. Another code after the training is a result.
-        has_failed = code == 1 or (code != 0 and not is_trained)
+        has_raised = code in {Exit.FAILED, Exit.INTERRUPTED} or self._execution.is_marked("failed")
+        has_failed = has_raised or (code != 0 and not is_trained)
         if self._record.job and TrainingOutcome.JOB_FAILED not in outcome:
             if has_failed or not has_job:
                 return
@@ -173,8 +174,11 @@ class _Supervisor:
         """Return a ``PATH`` whose ``python`` has the hook even after ``PYTHONPATH=. python``."""
         wrappers = self._execution.path / "bin"
         wrappers.mkdir()
+        own = [sys.executable]
+        with contextlib.suppress(FileNotFoundError):  # a job environment replaces its base
+            own.append(os.fsdecode(Path(sys.prefix, BASE_FILE).read_bytes()))
         for name in ("python", "python3"):
-            if is_beside(shutil.which(name) or sys.executable, sys.executable):
+            if any(is_beside(shutil.which(name) or one, one) for one in own):
                 search_path = shlex.quote(STARTUP_DIRECTORY) + "${PYTHONPATH:+:$PYTHONPATH}"
                 (wrappers / name).write_text(
                     f"#!/bin/sh\nPYTHONPATH={search_path}\nexport PYTHONPATH\n"

@@ -3,19 +3,22 @@
 Nothing here imports a library before the script does.
 """
 
+import inspect
 import os
 import random
 import runpy
 import sys
+import traceback
 from functools import partial
 from importlib import import_module
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.import_hooks import after_import, before_import
-from greedw_p2p.programs.scripts.invocation import EntryKind
+from greedw_p2p.programs.scripts.invocation import EntryKind, is_installed
 from greedw_p2p.programs.scripts.session import SESSIONS, ScriptSession
 from greedw_p2p.programs.seeding import seed_future_generators, seed_global_generators
 
@@ -56,10 +59,29 @@ def seed_script(seed: int) -> None:
     """Make a script's set-up draw the same numbers in the user's process and on the members."""
     seed_future_generators()
     seed_global_generators(seed)
+    after_import("numpy.random", partial(_separate_library_entropy, seed))
     if _DRAWING_MODULE not in sys.modules:
         states: list[Any] = []
         before_import(_DRAWING_MODULE, lambda: states.append(random.getstate()))
         after_import(_DRAWING_MODULE, lambda _: random.setstate(states.pop()))
+
+
+def _separate_library_entropy(seed: int, module: Any) -> None:  # noqa: ANN401
+    """Keep the unseeded generators that a library creates at import from shifting the script's.
+
+    A worker may have imported the library, such as ``scipy.stats``, before it runs the script.
+    """
+    own, sources = module.bit_generator.randbits, dict[str, random.Random]()
+
+    def entropy(bits: int) -> object:
+        frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+        importing = next((f.f_globals for f in frames if f.f_code.co_name == "<module>"), None)
+        name, file = (str((importing or {}).get(key, "")) for key in ("__name__", "__file__"))
+        if name == "__main__" or not file or not is_installed(Path(file)):
+            return own(bits)
+        return sources.setdefault(name, random.Random(f"{seed} {name}")).getrandbits(bits)  # noqa: S311
+
+    module.bit_generator.randbits = entropy
 
 
 def run_on_member(session: ScriptSession, launch: "ScriptLaunch", directory: Path) -> None:
@@ -84,6 +106,9 @@ def run_on_member(session: ScriptSession, launch: "ScriptLaunch", directory: Pat
         os.environ["PYTHONPATH"] = os.pathsep.join([*entries, *inherited])
     install_adapters(session)
     seed_script(launch.seed)
+    if launch.search_path is None:  # version 0.3 also counted the generators of libraries
+        seed_future_generators()
+    sys.addaudithook(partial(_refuse_exec, os.getpid()))
     match launch.kind:
         case EntryKind.FILE:
             runpy.run_path(str(path), run_name="__main__")
@@ -102,7 +127,17 @@ def run_source(source: bytes, path: str) -> None:
     """Run source code as the main module, as if it were the content of a file."""
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__file__ = path
+    if not os.path.isfile(path):  # or multiprocessing would run the file in spawned processes
+        main.__spec__ = ModuleSpec("__main__", None)
     exec(compile(source, path, "exec", dont_inherit=True), vars(main))  # noqa: S102
+
+
+def _refuse_exec(worker: int, event: str, _arguments: object) -> None:
+    if event == "os.exec" and os.getpid() == worker:
+        raise ProgramError(
+            "the script replaces its process with exec on a member, but not in the user's process",
+            hint="pass the variable that it tests with --env, or set it where greedwd is started",
+        )
 
 
 def _installed_file(name: str) -> Path:
