@@ -15,7 +15,7 @@ from greedw_cli.scripts.script_process import start_script
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.runs.directory import RunDirectory, RunRecord
 from greedw_p2p.programs.launch import portable_variables
-from greedw_p2p.programs.scripts.invocation import EntryKind, Invocation
+from greedw_p2p.programs.scripts.invocation import EntryPointKind, Invocation
 from tests.scripts.conftest import WAIT_S
 
 
@@ -81,11 +81,11 @@ def test_record_of_version_0_3_runs_its_file():
 
 def test_installed_entries_do_not_depend_on_their_directory():
     script = Path(sys.executable).with_name("greedw")
-    console = Invocation(EntryKind.FILE, str(script), (), Path.cwd())
-    assert console.portable_entry() == (EntryKind.CODE, script.read_text())
+    console = Invocation(EntryPointKind.FILE, str(script), (), Path.cwd())
+    assert console.portable_entry() == (EntryPointKind.CODE, script.read_text())
     assert (console.file, console.packages) == (None, ("greedw_cli",))
-    installed = Invocation(EntryKind.FILE, psutil.__file__, (), Path.cwd())
-    assert installed.portable_entry() == (EntryKind.INSTALLED, "psutil/__init__.py")
+    installed = Invocation(EntryPointKind.FILE, psutil.__file__, (), Path.cwd())
+    assert installed.portable_entry() == (EntryPointKind.INSTALLED, "psutil/__init__.py")
     assert (installed.file, installed.packages) == (None, ("psutil",))
 
 

@@ -68,7 +68,9 @@ def test_requeued_job_ends_like_an_uninterrupted_run_on_another_node(slurm):
     paused, out, err = Path("paused").absolute(), Path("job.out"), Path("job.err")
     for path in (paused, out, err):
         path.touch()
-    words = "--together", f"--env=PAUSE_FILE={paused}", "own_loop.py", "out", "--long"
+    # The launcher survives the preemption, and hides the script's exit code.
+    launcher = f"trap : TERM; {shlex.quote(sys.executable)} own_loop.py out --long; true"
+    words = "--together", f"--env=PAUSE_FILE={paused}", "sh", "-c", launcher
     options = "--parsable", "--nodes=2", "--open-mode=append", f"--output={out}", f"--error={err}"
     job = slurm.call("sbatch", *options, "--wrap", shlex.join(["srun", *RUN, *words]))
     wait_for(lambda: "step 5 " in out.read_text() or "error" in err.read_text(), "step 5", WAIT_S)

@@ -24,7 +24,7 @@ from greedw_p2p.programs.file_access import FileRecorder, start_recording
 from greedw_p2p.programs.import_hooks import after_import
 from greedw_p2p.programs.library_imports import ImportWatcher
 from greedw_p2p.programs.scripts import running
-from greedw_p2p.programs.scripts.invocation import EntryKind, Invocation, is_installed
+from greedw_p2p.programs.scripts.invocation import EntryPointKind, Invocation, is_installed
 from greedw_p2p.programs.scripts.local_training import LocalTrainingDetector
 from greedw_p2p.programs.scripts.session import ResumePoint, ScriptSession, second_call_error
 
@@ -35,10 +35,10 @@ if TYPE_CHECKING:
     from greedw_p2p.programs.scripts.recipe import Recipe
 
 _START_EVENTS: Final = {
-    "cpython.run_file": EntryKind.FILE,
-    "cpython.run_module": EntryKind.MODULE,
-    "cpython.run_command": EntryKind.CODE,
-    "cpython.run_stdin": EntryKind.CODE,
+    "cpython.run_file": EntryPointKind.FILE,
+    "cpython.run_module": EntryPointKind.MODULE,
+    "cpython.run_command": EntryPointKind.CODE,
+    "cpython.run_stdin": EntryPointKind.CODE,
 }
 """The audit events that precede the main module, when ``sys.path`` and ``sys.argv`` are final."""
 
@@ -66,14 +66,14 @@ def install() -> None:
     sys.addaudithook(on_event)
 
 
-def _invocation(execution: CommandExecution, kind: EntryKind, target: str = "") -> Invocation:
+def _invocation(execution: CommandExecution, kind: EntryPointKind, target: str = "") -> Invocation:
     python_path = os.environ.get("PYTHONPATH", "")
     entries = [] if sys.flags.safe_path else sys.path[:1]
     entries += python_path.split(os.pathsep) if python_path else []
     paths = (Path(os.path.abspath(entry)) for entry in entries)
     return Invocation(
         kind,
-        os.path.abspath(target) if kind is EntryKind.FILE else target,
+        os.path.abspath(target) if kind is EntryPointKind.FILE else target,
         tuple(sys.argv[1:]),
         Path.cwd(),
         tuple(path for path in paths if not is_installed(path)),
@@ -138,7 +138,7 @@ class _CommandProcess:
 
         submitted = self._submitted = SubmittedFiles(self._execution.submitted_files())
         submitted.install()
-        is_file = self._invocation.kind is EntryKind.FILE
+        is_file = self._invocation.kind is EntryPointKind.FILE
         source = submitted.content_of(self._invocation.target) if is_file else None
         if not self._is_expected:  # it may read files that the training process has written
             submitted.end_setup()

@@ -15,7 +15,7 @@ from enum import StrEnum
 from pathlib import Path
 
 
-class EntryKind(StrEnum):
+class EntryPointKind(StrEnum):
     """The source of a process's main module."""
 
     FILE = "file"
@@ -29,7 +29,7 @@ class EntryKind(StrEnum):
 class Invocation:
     """A process's command line and search path, as they were before its main module ran."""
 
-    kind: EntryKind
+    kind: EntryPointKind
     target: str
     """The absolute path of a file, the name of a module, or the code of ``python -c``."""
 
@@ -45,7 +45,7 @@ class Invocation:
     @property
     def name(self) -> str:
         """The name of the script or the module, for messages."""
-        return "python -c" if self.kind is EntryKind.CODE else os.path.basename(self.target)
+        return "python -c" if self.kind is EntryPointKind.CODE else os.path.basename(self.target)
 
     @property
     def file(self) -> Path | None:
@@ -59,7 +59,7 @@ class Invocation:
         if self.file is not None:
             return ()
         kind, target = self.portable_entry()
-        if kind is not EntryKind.CODE:
+        if kind is not EntryPointKind.CODE:
             return (target.partition(os.sep)[0].partition(".")[0],)
         names: set[str] = set()
         for node in ast.walk(ast.parse(os.fsencode(target))):
@@ -70,20 +70,20 @@ class Invocation:
         imported = {name.partition(".")[0] for name in names} & sys.modules.keys()
         return tuple(sorted(imported - sys.stdlib_module_names))
 
-    def portable_entry(self) -> tuple[EntryKind, str]:
+    def portable_entry(self) -> tuple[EntryPointKind, str]:
         """Return the kind and the target for a machine whose packages are in another directory."""
-        if self.kind is not EntryKind.FILE or self.file is not None:
+        if self.kind is not EntryPointKind.FILE or self.file is not None:
             return self.kind, self.target
         path = Path(self.target).resolve()
         for directory in filter(path.is_relative_to, _package_directories()):
-            return EntryKind.INSTALLED, str(path.relative_to(directory))
-        return EntryKind.CODE, os.fsdecode(path.read_bytes())  # a console script
+            return EntryPointKind.INSTALLED, str(path.relative_to(directory))
+        return EntryPointKind.CODE, os.fsdecode(path.read_bytes())  # a console script
 
     def _main_file(self) -> Path | None:
-        if self.kind is EntryKind.MODULE:
+        if self.kind is EntryPointKind.MODULE:
             with suppress(AttributeError):  # a package may train while it is being imported
                 return Path(str(sys.modules["__main__"].__file__))
-        return Path(self.target) if self.kind is EntryKind.FILE else None
+        return Path(self.target) if self.kind is EntryPointKind.FILE else None
 
 
 def is_installed(path: Path) -> bool:

@@ -15,7 +15,7 @@ from greedw_p2p.programs import fingerprint
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.pytorch.program_optimizer import load_optimizer
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, projection, torch
-from greedw_p2p.programs.scripts.invocation import EntryKind, Invocation
+from greedw_p2p.programs.scripts.invocation import EntryPointKind, Invocation
 from greedw_p2p.programs.scripts.recipe import Optimizer, Recipe
 from greedw_p2p.programs.scripts.side_effects import seeded
 from greedw_p2p.programs.type_guards import is_list_or_tuple
@@ -133,7 +133,7 @@ class ScriptLaunch(Record, frozen=True):
     seed: int
     outline: Outline
     start_file: bytes = b""
-    kind: EntryKind = EntryKind.FILE
+    kind: EntryPointKind = EntryPointKind.FILE
     target: bytes = b""
     entry_name: bytes = b""
     search_path: tuple[bytes, ...] | None = None

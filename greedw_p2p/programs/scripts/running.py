@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.import_hooks import after_import, before_import
-from greedw_p2p.programs.scripts.invocation import EntryKind, is_installed
+from greedw_p2p.programs.scripts.invocation import EntryPointKind, is_installed
 from greedw_p2p.programs.scripts.session import SESSIONS, ScriptSession
 from greedw_p2p.programs.seeding import seed_future_generators, seed_global_generators
 
@@ -110,15 +110,15 @@ def run_on_member(session: ScriptSession, launch: "ScriptLaunch", directory: Pat
         seed_future_generators()
     sys.addaudithook(partial(_refuse_exec, os.getpid()))
     match launch.kind:
-        case EntryKind.FILE:
+        case EntryPointKind.FILE:
             runpy.run_path(str(path), run_name="__main__")
-        case EntryKind.INSTALLED:
+        case EntryPointKind.INSTALLED:
             path = _installed_file(target)
             sys.path.insert(0, str(path.parent))
             runpy.run_path(str(path), run_name="__main__")
-        case EntryKind.MODULE:
+        case EntryPointKind.MODULE:
             runpy.run_module(target, run_name="__main__", alter_sys=True)
-        case EntryKind.CODE:
+        case EntryPointKind.CODE:
             sys.argv[0] = launch.name
             run_source(os.fsencode(relocation.translate(target)), launch.name)
 
