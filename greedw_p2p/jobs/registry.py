@@ -106,11 +106,12 @@ def open_replica(spec: JobSpec, programs: "ProgramLoader | None" = None) -> Repl
 
     if spec.kind != PROGRAM:
         return flat_replica(spec, open_job(spec), state_arrays(spec))
-    from greedw_p2p.jobs.programs.program import NumpyProgramJob, open_model  # noqa: PLC0415
+    from greedw_p2p.jobs.programs.numpy_job import NumpyProgramJob  # noqa: PLC0415
+    from greedw_p2p.jobs.programs.program_loader import ProgramLoader  # noqa: PLC0415
     from greedw_p2p.programs.numpy_backend import NumpyBackend  # noqa: PLC0415
 
     inner = _inner_spec(spec)
-    program, backend = open_model(inner, programs)
+    program, backend = (programs or ProgramLoader()).open(inner)
     if isinstance(backend, NumpyBackend):
         job = _wrapped(spec, NumpyProgramJob(inner, program, backend))
         return flat_replica(spec, job, state_arrays(spec))

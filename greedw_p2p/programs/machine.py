@@ -4,7 +4,6 @@ import math
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final
 
 from greedw_p2p.programs.reading import PlainReader, Read, Reader
 
@@ -58,7 +57,3 @@ class ProgramHost:
         if self._reader is not None:
             self._reader.close()
         self._reader, self.micro_batch_max = None, sys.maxsize
-
-
-PROGRAM_HOST: Final = ProgramHost()
-"""The settings of this process. A program's directory, modules and RNGs are also process-wide."""

@@ -15,11 +15,12 @@ from greedw_daemon.worker.programs.program_memory import check_micro_batch, chec
 from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
+from greedw_p2p.jobs.programs.program_loader import ProgramLoader
 from greedw_p2p.jobs.registry import open_replica
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.limits import MIB
 from greedw_p2p.programs.errors import ProgramError
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import ProgramHost
 from tests.support.specs import changed_spec
 from tests.worker.conftest import start_worker  # noqa: F401 - a fixture
 
@@ -100,11 +101,14 @@ def test_large_model_needs_less_memory_if_solo_mode_is_allowed(make_program: Mak
     assert needed_mib(str(caught.value)) == footprint_bytes(parallel) // MIB
 
 
-def check(spec: JobSpec, mib: float) -> None:
+def check(spec: JobSpec, mib: float) -> ProgramHost:
     """Check a job's micro-batches against that much free memory."""
-    replica = open_replica(spec)
+    replica = open_replica(spec, ProgramLoader(host := ProgramHost()))
     replica.initialize()
-    check_micro_batch(replica, spec, aligned_floats(replica.layout.gradient.elements), free(mib))
+    check_micro_batch(
+        replica, spec, aligned_floats(replica.layout.gradient.elements), host, free(mib)
+    )
+    return host
 
 
 def refused(path: Path) -> tuple[str, str]:
@@ -123,8 +127,7 @@ def fitted(path: Path) -> tuple[int]:
     """Return the micro-batch size that is chosen for 32 samples' memory, in a fresh process."""
     spec, _ = examine_program(path, batch=64)
     assert spec.is_size_free
-    check(spec, 32 * SAMPLE_MIB)
-    return (PROGRAM_HOST.micro_batch_max,)
+    return (check(spec, 32 * SAMPLE_MIB).micro_batch_max,)
 
 
 def in_fresh_process(function: Callable[[Path], object], path: Path) -> list[str]:

@@ -23,7 +23,7 @@ from greedw_p2p.jobs.programs.program_loader import ProgramLoader
 from greedw_p2p.jobs.registry import open_replica
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.limits import KIB
-from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.machine import ProgramHost
 
 _MEASURE_S_MAX: Final = 2.0
 """Longest batch time that is measured. The time of a slower batch is extrapolated."""
@@ -39,8 +39,7 @@ def main(request: bytes) -> TrialResult:
 
 
 def _run_trial(trial: RoundTrial) -> TrialResult:
-    host = PROGRAM_HOST
-    host.device, host.measure_headroom = configured_device(), memory_headroom
+    host = ProgramHost(configured_device(), measure_headroom=memory_headroom)
     programs, options = ProgramLoader(host), trial.use
     data_info = programs.inspect(trial.path, options)
     request = JobRequest(
@@ -60,7 +59,7 @@ def _run_trial(trial: RoundTrial) -> TrialResult:
     replica.warm()
     replica.initialize()
     if spec.is_size_free:
-        check_micro_batch(replica, spec, gradient)
+        check_micro_batch(replica, spec, gradient, host)
     start, stop = spec.batch_range(0)
 
     def compute(positions: range) -> float:

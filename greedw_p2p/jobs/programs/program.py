@@ -3,8 +3,6 @@
 For these jobs, the spec's ``data_dir`` is the path of the program file on this machine.
 """
 
-from typing import Final
-
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.jobs.job import (
@@ -12,17 +10,12 @@ from greedw_p2p.jobs.job import (
     DataSetInfo,
     StateArray,
 )
-from greedw_p2p.jobs.programs.numpy_job import NumpyProgramJob as NumpyProgramJob
+from greedw_p2p.jobs.programs.numpy_job import NumpyProgramJob
 from greedw_p2p.jobs.programs.numpy_job import layout_of as layout_of
 from greedw_p2p.jobs.programs.program_loader import ProgramLoader
 from greedw_p2p.programs.flat_layout import PARAMETERS
-from greedw_p2p.programs.machine import PROGRAM_HOST
-from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.numpy_backend import NumpyBackend
-from greedw_p2p.programs.program import Program
 from greedw_p2p.reduction.layout import ELEMENT_BYTES
-
-_inspected: Final[list[ProgramLoader]] = []
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
@@ -41,26 +34,13 @@ def open_data(kind: str, data_dir: str, options: DataOptions | None) -> DataSetI
         ProgramError: the program has an error, or something it needs is missing on this machine.
     """
     del kind
-    _inspected[:] = [ProgramLoader(PROGRAM_HOST)]
-    return _inspected[0].inspect(data_dir, options if isinstance(options, ProgramOptions) else None)
-
-
-def open_model(
-    spec: JobSpec, programs: ProgramLoader | None = None
-) -> tuple[Program, ModelBackend]:
-    """Import the program and create its data and model.
-
-    Raises:
-        ProgramError: the program has an error, or something it needs is missing on this machine.
-        DataSetError: the data or the model differs from that of the machine that started the job.
-    """
-    return (programs or (_inspected.pop() if _inspected else ProgramLoader(PROGRAM_HOST))).open(
-        spec
+    return ProgramLoader().inspect(
+        data_dir, options if isinstance(options, ProgramOptions) else None
     )
 
 
 def open_job(spec: JobSpec) -> NumpyProgramJob:
-    """Open a program whose model is a dict of numpy arrays. Errors are as for ``open_model``."""
-    program, backend = open_model(spec)
+    """Open a program whose model is a dict of numpy arrays; raises DataSetError."""
+    program, backend = ProgramLoader().open(spec)
     assert isinstance(backend, NumpyBackend), "a PyTorch model needs registry.open_replica"
     return NumpyProgramJob(spec, program, backend)
