@@ -233,11 +233,6 @@ class Node:
         self._context.now_us = max(now_us, self._context.now_us)
         return take_snapshot(self._context)
 
-    def has_rough_links(self, now_us: int) -> bool:
-        """Return whether an outgoing link's bandwidth estimate is still provisional."""
-        self._context.now_us = max(now_us, self._context.now_us)
-        return self._link_monitor.has_provisional_links()
-
     def submission_blocker(self, now_us: int) -> str:
         """Return why this node cannot start a job, or "" if it can."""
         self._context.now_us = max(now_us, self._context.now_us)

@@ -130,7 +130,7 @@ def test_link_estimates_become_precise_within_seconds_ignoring_crashed_member() 
     cluster = formed(4, seed=5)
 
     def is_rough() -> bool:
-        return cluster.hosts[2].node.has_rough_links(0)
+        return cluster.hosts[2].node._link_monitor.has_provisional_links()
 
     assert is_rough()
     cluster.crash(3)

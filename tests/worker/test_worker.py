@@ -4,6 +4,7 @@ import asyncio
 import math
 import socket
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -25,7 +26,7 @@ from greedw_daemon.worker.messages import (
     Evaluate,
     SaveSnapshot,
 )
-from greedw_p2p.description.mode import Reduction
+from greedw_p2p.description.mode import LocalSgd, Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest, EntryId, EntryIndex, short
@@ -198,16 +199,18 @@ def test_adopt_without_its_snapshot_raises(opened: InProcessJob) -> None:
         opened.send(Adopt(digest_of(opened.reset())))
 
 
-def test_published_parameters_replace_those_of_a_member_that_differs(opened: InProcessJob) -> None:
-    opened.reset()
-    opened.set_result(0, 1)
-    (reference,) = opened.send(Apply(FIRST, 0, 0, publishes=True))
-    (published,) = opened.snapshots
-    assert reference == Applied(FIRST, published.state)
-    opened.reset()
-    opened.set_result(0, 2)
-    assert opened.send(Apply(FIRST, 0, 0), snapshot=published) == [reference]
-    assert opened.replica.digest() == published.state
+def test_published_parameters_replace_those_of_a_member_that_differs(spec: JobSpec) -> None:
+    # With local SGD, a built-in model's digest covers only the parameters, as PyTorch's does.
+    with threadpool_limits(1), closing(InProcessJob(spec.with_mode(local=LocalSgd(2)))) as opened:
+        opened.reset()
+        opened.set_result(0, 1)
+        (reference,) = opened.send(Apply(FIRST, 0, 0, publishes=True))
+        (published,) = opened.snapshots
+        assert reference == Applied(FIRST, published.state)
+        opened.reset()
+        opened.set_result(0, 2)
+        assert opened.send(Apply(FIRST, 0, 0), snapshot=published) == [reference]
+        assert opened.replica.digest() == published.state
 
 
 def test_snapshot_header_names_the_job_and_the_round(opened: InProcessJob) -> None:

@@ -201,6 +201,9 @@ class JobRunner:
         self._channel = channel
         self._share_computer: ShareComputer | None = None
         self._opening: OpenJob | ReopenJob | None = None
+        self._initial: tuple[Snapshot, bool] | None = None
+        """The initial state for further mode changes, and whether it is without local SGD."""
+
         self._state: LiveState | None = None
         self._rounds_done = 0
         """Number of committed rounds, as of the newest request. Stored in snapshot headers."""
@@ -260,6 +263,8 @@ class JobRunner:
 
     def handle(self, request: Request) -> None:
         """Execute one request and send its reports."""
+        if isinstance(request, Apply | Adopt | TrainSegment):
+            self._initial = None
         self._interrupt_solo(request)
         if self._overlap is not None and not self._overlap.admit(request):
             self._end_overlap(is_kept=False)
@@ -370,11 +375,14 @@ class JobRunner:
         return info
 
     def _change_mode(self, request: ChangeMode) -> None:
-        before, snapshot = self._opening, self._require_state().snapshot
+        before, has_state = self._opening, bool(self._require_state().digest)
         assert before is not None, "a job is open"
+        if self._initial is None and (saved := self._require_state().snapshot) is not None:
+            self._initial = saved, before.spec.mode.local is None
         # Only local SGD has another state. A state without a snapshot was created by this worker.
-        has_same_state = (before.spec.mode.local is None) == (request.spec.mode.local is None)
-        initialise = bool(self._require_state().digest) and not (snapshot and has_same_state)
+        snapshot, is_plain = self._initial or (None, None)
+        has_same_state = is_plain == (request.spec.mode.local is None)
+        initialise = has_state and not has_same_state
         self._share_computer = self._state = None
         os.close(self._memory_descriptor)
         self._memory_descriptor = request.memory

@@ -4,16 +4,19 @@ That must not change what the script computes. The worker therefore exits, and i
 one without early imports, in these cases:
 
 - An import fails, or draws random numbers, which the script would have drawn after its seed.
-- The script changes an environment variable that an import has read.
+- The script changes an environment variable that an import has read by name.
 - With the job's files and the script's ``sys.path``, an imported name refers to another module.
 """
 
 import importlib
+import inspect
 import os
 import random
 import sys
+import traceback
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
+from itertools import islice
 from typing import Any, NoReturn
 
 import numpy as np
@@ -70,7 +73,11 @@ class EarlyImports:
         encode = environ.encodekey  # every access by name calls it
 
         def record(name: str) -> object:
-            self._variables.add(name)
+            # A scan of all variables would include those that many scripts set, such as
+            # PYTHONHASHSEED.
+            callers = islice(traceback.walk_stack(inspect.currentframe()), 3)
+            if not any(frame.f_code.co_name in {"__iter__", "copy"} for frame, _ in callers):
+                self._variables.add(name)
             return encode(name)
 
         environ.encodekey = record
