@@ -4,11 +4,13 @@ import json
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from greedw_daemon.process.kernels import CACHE_DIRECTORY, KERNEL_COUNT
+from greedw_daemon.process.kernels import CACHE_DIRECTORY, KERNEL_COUNT, planner_loops_if_ready
 
 LOAD = """
 import asyncio, json, sys, threading
@@ -46,6 +48,14 @@ def load(tmp_path: Path) -> tuple[list[dict[str, object]], str]:
 def test_importing_the_daemon_does_not_import_numba() -> None:
     program = "import sys, greedw_daemon.__main__; sys.exit('numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-P", "-c", program], check=False).returncode == 0
+
+
+def test_planner_loops_become_available_without_a_blocking_call() -> None:
+    deadline_s = time.monotonic() + 120
+    while (loops := planner_loops_if_ready()) is None:
+        assert time.monotonic() < deadline_s
+        time.sleep(0.02)
+    assert loops.top_down(np.array([1, 1, 0])) == [1, 0, 2]
 
 
 @pytest.mark.slow

@@ -60,6 +60,20 @@ def test_step_that_the_node_missed_has_no_loss(tmp_path):
     assert [files.loss_of(step) for step in (1, 2, 3, 4)] == [2.5, None, 0.0, None]
 
 
+def test_uncommitted_losses_never_replace_committed_ones_or_end_the_script(tmp_path):
+    async def check():
+        member, job = Member(tmp_path / "a"), checkpoint_after(2).entry.job
+        member.files.write_losses([(2, struct.pack("<d", 9.0))])
+        member.results.record_uncommitted(job, 5, struct.pack("<4f", 2, 3, float("nan"), 5))
+        for rounds_done in (0, 200, 2**61):
+            member.results.record_uncommitted(job, rounds_done, struct.pack("<f", 1) + b"x")
+        await member.results.flush()
+        losses = {step: loss for step in range(1, 202) if (loss := member.files.loss_of(step))}
+        assert losses == {2: 9, 3: 3, 5: 5}
+
+    asyncio.run(check())
+
+
 def test_state_outlives_its_checkpoint_until_it_is_released(tmp_path):
     async def check():
         member = Member(tmp_path / "a")

@@ -49,7 +49,10 @@ def planner_loops_if_ready() -> CompiledLoops | None:
 
 @functools.cache
 def _compile_planner_in_thread() -> Future[CompiledLoops]:
-    return ThreadPoolExecutor(1, "compile-planner").submit(planner_loops)
+    thread = ThreadPoolExecutor(1, "compile-planner")
+    compiling = thread.submit(planner_loops)
+    thread.shutdown(wait=False)
+    return compiling
 
 
 class Kernels:

@@ -14,6 +14,8 @@ requests between rounds. Rules:
 4. Each non-empty segment ends with a snapshot. The report of the job's end uses the same snapshot
    as the last segment.
 5. A segment ends at each step whose state a script needs.
+6. A script's losses are also reported while their segment is requested, just before a round. A job
+   that is stopped therefore ends after a later step than the script has seen.
 """
 
 import math
@@ -72,6 +74,7 @@ class SoloTrainer:
         self._segment_metrics = EMPTY_METRICS
         self._evaluations: list[Evaluation] = []
         self._losses: list[float] = []
+        self._reported_losses, self._are_losses_due = 0, True
         self._weights: list[float] = []
         self._last_fault = ""
         """Fault of the most recent round that was not applied."""
@@ -130,13 +133,14 @@ class SoloTrainer:
             self._deliver()
             return
         now_ns = time.perf_counter_ns()
-        if now_ns - self._last_report_ns > KEEPALIVE_US * 500:
-            self._last_report_ns = now_ns
-            self._report_stage(Stage.READY)
         sleep_us = self._duty_cycle.required_sleep_us(now_ns // 1000)
+        if now_ns - self._last_report_ns > KEEPALIVE_US * 500:
+            self._last_report_ns, self._are_losses_due = now_ns, True
+            self._report_stage(Stage.READY)
         if sleep_us:
             time.sleep(min(sleep_us, SLEEP_US_MAX) / 1e6)
         else:
+            self._report_losses()
             self._train()
 
     @property
@@ -213,6 +217,14 @@ class SoloTrainer:
     def _report_stage(self, stage: Stage) -> None:
         self._report(StageReached(stage, self._round, self._last_loss))
 
+    def _report_losses(self) -> None:
+        """Report a script's first loss at once, and later ones after each keepalive."""
+        is_followed = self.pending_request is not None and self._opened.spec.run is not None
+        if is_followed and self._are_losses_due and len(self._losses) > self._reported_losses:
+            losses = np.array(self._losses[self._reported_losses :], "<f4").tobytes()
+            self._reported_losses, self._are_losses_due = len(self._losses), False
+            self._report(StageReached(Stage.READY, self._round, self._last_loss, losses))
+
     def _observe(self, evaluation: HeldOutLoss | None) -> None:
         """Give the replica the newest held-out loss, whether from a request or measured locally."""
         newest = self._newest_evaluation
@@ -251,7 +263,7 @@ class SoloTrainer:
         history = tuple(self._evaluations), np.array(self._losses, "<f4").tobytes()
         weights = self._packed_weights()
         self._evaluations, self._losses, self._weights, self._last_fault = [], [], [], ""
-        self.pending_request = None
+        self.pending_request, self._reported_losses = None, 0
         self._first_round, self._segment_metrics, self._must_pause = (
             self._round,
             EMPTY_METRICS,
