@@ -75,7 +75,6 @@ in single-node mode. The decay makes the cluster retry data-parallel mode occasi
 class Mode:
     """An execution mode; the default is data-parallel with all members."""
 
-    is_local_sgd: bool = False
     solo: NodeId | None = None
     """The solo trainer in single-node mode."""
 
@@ -155,9 +154,7 @@ def select(
             margin = MEASURED_MARGIN_PERCENT
         return is_faster(costs[mode], costs[current], margin)
 
-    ranked = sorted(
-        costs, key=lambda m: (costs[m], m.is_local_sgd, m.solo or "", len(m.standby), m.standby)
-    )
+    ranked = sorted(costs, key=lambda m: (costs[m], m.solo or "", len(m.standby), m.standby))
     best = ranked[0]
     if current is not None and not beats_current(best):
         return current

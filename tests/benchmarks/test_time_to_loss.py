@@ -15,7 +15,8 @@ from contest.jobs import predicted_round_s
 from contest.machines import Machines
 from contest.results import NotMeasuredError, Results, cost_to, search
 from greedw_cli.jobs.mode_text import choice_lines
-from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
+from greedw_daemon.jobs.mode_choice import ModeChoice
+from greedw_p2p.plan.mode_records import ModeName
 from loss_workloads import WORKLOADS
 from time_to_loss import row
 

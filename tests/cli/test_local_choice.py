@@ -2,12 +2,18 @@
 
 import msgspec
 
-from greedw_cli.jobs.mode_text import mode_lines
-from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
+from greedw_cli.jobs.jobs import reply_lines
+from greedw_daemon.jobs.mode_choice import ModeChoice
+from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_p2p.description.mode import Reduction
+from greedw_p2p.plan.mode_records import ModeName
 
 LOCAL, PLAIN, SOLO = "local SGD: 9.0 ms", "all-reduce every step: 510.0 ms", "pi alone"
 STEP_MS = {ModeName.LOCAL_SGD: 9.0, ModeName.DATA_PARALLEL: 510.0, ModeName.SOLO: 13.0}
+
+
+def mode_lines(response):
+    return reply_lines(msgspec.convert({"job": "net-1"} | response, SubmissionReply))
 
 
 def lines_of(best, **fields):
@@ -29,6 +35,10 @@ def test_single_node_mode_is_listed_first_and_says_that_more_machines_do_not_hel
         f"{SOLO}: 13.0 ms per step of progress, {LOCAL}, {PLAIN}",
         "More machines would not reach the same loss sooner on these links.",
     ]
+
+
+def test_choice_for_a_queued_job_is_called_a_forecast():
+    assert lines_of(ModeName.SOLO, is_forecast=True)[1].startswith("This is a forecast.")
 
 
 def test_obstacle_to_local_sgd_is_named():

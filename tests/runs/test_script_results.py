@@ -62,7 +62,8 @@ def test_step_that_the_node_missed_has_no_loss(tmp_path):
 
 def test_uncommitted_losses_never_replace_committed_ones_or_end_the_script(tmp_path):
     async def check():
-        member, job = Member(tmp_path / "a"), checkpoint_after(2).entry.job
+        spec = spec_of(ScriptSettings(200, 200, batch_size=4), 1).with_mode(local=None)
+        member, job = Member(tmp_path / "a"), replace(checkpoint_after(2).entry.job, spec=spec)
         member.files.write_losses([(2, struct.pack("<d", 9.0))])
         member.results.record_uncommitted(job, 5, struct.pack("<4f", 2, 3, float("nan"), 5))
         for rounds_done in (0, 200, 2**61):

@@ -60,8 +60,12 @@ def first_run(tmp_path_factory):
             cwd=project, env=os.environ | environment,
             capture_output=True, text=True, check=False, timeout=WAIT_S,
         )  # fmt: skip
-        print(cluster.first.log_tail(), done.stderr)
-    assert done.returncode == 0, done.stderr
+        assert done.returncode == 0, done.stderr
+        metrics = cluster.first.state_dir / "metrics"
+        lines = cluster.wait_for(
+            lambda: "".join(path.read_text() for path in metrics.glob("*")), WAIT_S, "the metrics"
+        )
+    assert '"nodes":1' in lines, "the job did not run in single-node mode"
     return done, cache
 
 

@@ -1,23 +1,9 @@
 """Text for the execution mode that greedw chose for a new job, or would choose."""
 
-from collections.abc import Mapping
-from typing import Any
-
 from greedw_cli import formatting
-from greedw_cli.daemon import convert
-from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
+from greedw_daemon.jobs.mode_choice import ModeChoice
 from greedw_p2p.description.mode import Reduction
-
-
-def mode_lines(response: Mapping[str, Any]) -> list[str]:
-    """Return the lines about the mode in the daemon's response to a submission."""
-    if chosen := response.get("local_steps"):
-        return choice_lines(convert(chosen, ModeChoice))
-    if speedup := response.get("local_times"):
-        return [
-            f"With --fastest, this job would reach the same loss about {speedup:.1f} times as fast."
-        ]
-    return []
+from greedw_p2p.plan.mode_records import ModeName
 
 
 def choice_lines(choice: ModeChoice) -> list[str]:
@@ -31,6 +17,8 @@ def choice_lines(choice: ModeChoice) -> list[str]:
     (best, best_ms), *others = step_times
     parts = [f"{names[best]}: {formatting.millis(best_ms)} per step of progress"]
     lines = [", ".join(parts + [f"{names[mode]}: {formatting.millis(ms)}" for mode, ms in others])]
+    if choice.is_forecast:
+        lines.append("This is a forecast. The mode is chosen when the job starts.")
     if best is ModeName.LOCAL_SGD:
         return lines + _local_sgd_lines(choice)
     if choice.obstacle:

@@ -69,11 +69,6 @@ class FixedCost:
         self._shares: list[tuple[int, int]] = []
         self._apply_units = [apply_units] if apply_units else []
 
-    @property
-    def round_units(self) -> float:
-        """The fixed cost of a round: one computation, and applying the result."""
-        return self.units + median(self._apply_units or [0.0])
-
     def fixed_us_of(self, compute_us: int, count: int, computations: int = 1) -> int:
         """Return the fixed part of the time that a share of ``count`` samples took.
 
