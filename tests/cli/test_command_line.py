@@ -150,9 +150,9 @@ def test_join_finds_the_token_in_standard_input(
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        (["train", "mnist-2nn", "--lr", "1e30"], "above 0 and at most 1e5"),
-        (["resume", "--lr", "-1"], "above 0 and at most 1e5"),
-        (["resume", "--lr", "nan"], "above 0 and at most 1e5"),
+        (["train", "mnist-2nn", "--lr", "1e30"], "above 0 and at most 100000"),
+        (["resume", "--lr", "-1"], "above 0 and at most 100000"),
+        (["resume", "--lr", "nan"], "above 0 and at most 100000"),
         (["resume", "--local-steps", "auto"], "only greedw train takes auto"),
         (["resume", "--local-steps", "0"], "a whole number from 1 to 1,000,000"),
         (["train", "mnist-2nn", "--data", __file__], "is a file"),

@@ -78,13 +78,11 @@ class NodeCalls:
     async def _train(self, call: SubmitTraining) -> SubmissionReply:
         runtime = self._runtime_for_submission()
         with runtime.programs.submitting(call.request):
-            reply = await runtime.submissions.train(call.request, may_queue=call.may_queue)
-        return msgspec.convert(msgspec.to_builtins(reply), SubmissionReply)
+            return await runtime.submissions.train(call.request, may_queue=call.may_queue)
 
     async def _pagerank(self, call: SubmitPageRank) -> SubmissionReply:
         submissions = self._runtime_for_submission().submissions
-        reply = await submissions.train(call.request, may_queue=call.may_queue)
-        return msgspec.convert(msgspec.to_builtins(reply), SubmissionReply)
+        return await submissions.train(call.request, may_queue=call.may_queue)
 
     async def _resume(self, call: SubmitResume) -> ResumeReply:
         submissions = self._runtime_for_submission().submissions
