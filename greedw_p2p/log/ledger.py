@@ -180,7 +180,9 @@ class Ledger:
             self.job_changed_at = entry.index
         if before is not None and not _is_same_job(self.entry, entry):
             self._job_history.append(JobRecord(before, self.trail, self._unwitnessed))
-        if entry.dropped is not None:
+        # The user of an immediate job gets its error, and the job leaves no record.
+        immediate = (job.spec.id for job in self.entry.queue if job.is_immediate)
+        if entry.dropped is not None and entry.dropped.spec.id not in immediate:
             self._job_history.append(JobRecord(entry.dropped, None))
 
 

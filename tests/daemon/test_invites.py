@@ -144,7 +144,7 @@ def test_revoked_invitation_is_void_and_the_others_stay_valid(store: InviteStore
     request, other = make(store), make(store, uses=2)
     assert redeem(store, other, A, NOW) is None
     shown = request.token_id.hex()[: invites.SHOWN_DIGITS]
-    assert [(i["id"], i["uses_left"]) for i in store.list_valid()] == [
+    assert [(i.id, i.uses_left) for i in store.list_valid()] == [
         (shown, 1),
         (other.token_id.hex()[: invites.SHOWN_DIGITS], 1),
     ]
@@ -191,7 +191,7 @@ def test_invitation_lifetime_is_unaffected_by_wall_clock_changes(
     for set_to_s in (NOW + 14 * 86_400, NOW - 14 * 86_400):
         monkeypatch.setattr("time.time", lambda now=set_to_s: now)
         assert store.is_open()
-        assert [invite["expires"] for invite in store.list_valid()] == [set_to_s + 60]
+        assert [invite.expires for invite in store.list_valid()] == [set_to_s + 60]
     passed_s += 60
     assert not store.is_open()
 

@@ -17,7 +17,7 @@ from greedw_daemon.cluster.invites import WRONG_GUESSES_MAX, InviteStore
 from greedw_daemon.cluster.join import read_token, redeem
 from greedw_daemon.cluster.registrar import Registrar
 from greedw_daemon.cluster.setup import found_cluster, join_cluster
-from greedw_daemon.cluster.state_dir import StateDir
+from greedw_daemon.cluster.state_dir import ClusterRecord, StateDir
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.network.addresses import is_loopback
 from greedw_daemon.network.authenticator import TlsAuthenticator
@@ -109,7 +109,7 @@ class Newcomer:
         public_key = public_key_of(self.state.node_key())
         return await redeem(invitation, self.member, public_key, self.authenticator)
 
-    async def join(self, invitation: Invitation) -> dict[str, Any]:
+    async def join(self, invitation: Invitation) -> ClusterRecord:
         token = format_token(invitation)
         return await join_cluster(self.state, token, self.member.address, self.authenticator)
 
@@ -309,7 +309,7 @@ def test_joining_writes_the_cluster_and_joining_again_is_refused(run: Run) -> No
     async def scenario(inviter: Inviter) -> None:
         invitation, newcomer = inviter.invite(uses=2), inviter.newcomer
         made = await newcomer.join(invitation)
-        assert (made["cluster"], made["cluster_name"]) == (inviter.record.cluster, "lab")
+        assert (made.cluster, made.name) == (inviter.record.cluster, "lab")
         record = newcomer.state.cluster()
         assert record is not None
         # The node is not its own contact, although the inviter listed it.

@@ -11,10 +11,11 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
+from greedw_daemon.cluster.invite_status import InviteStatus, IssuedInvite
 from greedw_daemon.cluster.state_dir import TTL_S_MAX, Invite, StateDir
 from greedw_daemon.system.clock import boot_time_s
 from greedw_p2p.config import Address
@@ -86,17 +87,15 @@ class InviteStore:
         self._unknown_request_times_s: deque[float] = deque(maxlen=UNKNOWN_MAX)
         self._last_redeemed_s = -math.inf
 
-    def issue(
-        self, cluster: ClusterId, address: Address, *, ttl_s: int, uses: int
-    ) -> dict[str, Any]:
+    def issue(self, cluster: ClusterId, address: Address, *, ttl_s: int, uses: int) -> IssuedInvite:
         """Create an invitation to connect to ``address`` and return the response for the CLI."""
         token_id, secret = self.create(ttl_s=ttl_s, uses=uses, now_s=self.now_s())
         invitation = Invitation(cluster, token_id, secret, (address,))
-        return {
-            "token": format_token(invitation),
-            "expires": int(time.time()) + ttl_s,
-            "uses": uses,
-        }
+        return IssuedInvite(
+            token=format_token(invitation),
+            expires=int(time.time()) + ttl_s,
+            uses=uses,
+        )
 
     def create(self, *, ttl_s: int, uses: int, now_s: float) -> tuple[bytes, bytes]:
         """Create an invitation and return its token id and its secret, which is not stored.
@@ -176,7 +175,7 @@ class InviteStore:
             for invite in self._invites.values()
         )
 
-    def list_valid(self) -> list[dict[str, Any]]:
+    def list_valid(self) -> list[InviteStatus]:
         """Return the unexpired invitations as a response for the CLI.
 
         ``expires`` is converted to the current wall clock.
@@ -184,12 +183,12 @@ class InviteStore:
         now_s = self.now_s()
         clock_offset_s = time.time() - now_s
         return [
-            {
-                "id": invite.token_id[:SHOWN_DIGITS],
-                "expires": round(invite.expires_s + clock_offset_s),
-                "uses_left": invite.uses_left,
-                "redeemed_by": invite.redeemed_by,
-            }
+            InviteStatus(
+                id=invite.token_id[:SHOWN_DIGITS],
+                expires=round(invite.expires_s + clock_offset_s),
+                uses_left=invite.uses_left,
+                redeemed_by=invite.redeemed_by,
+            )
             for invite in self._invites.values()
             if invite.expires_s > now_s
         ]

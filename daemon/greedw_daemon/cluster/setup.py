@@ -1,7 +1,6 @@
 """Founding and joining a cluster by writing the state directory, with or without a daemon."""
 
 import os
-from typing import Any
 
 from greedw_daemon.cluster.join import read_token, redeem
 from greedw_daemon.cluster.state_dir import SCHEMA, ClusterRecord, StateDir, clean_name
@@ -13,7 +12,7 @@ from greedw_p2p.ids import ClusterId, LineageId, MemberId
 from greedw_p2p.wire.messages import Credentials, JoinAccepted
 
 
-def found_cluster(directory: StateDir, cluster_name: str) -> dict[str, Any]:
+def found_cluster(directory: StateDir, cluster_name: str) -> ClusterRecord:
     """Create a cluster with this node as its first member.
 
     Raises:
@@ -39,7 +38,7 @@ def found_cluster(directory: StateDir, cluster_name: str) -> dict[str, Any]:
         contacts=(),
     )
     directory.write_cluster(record, credentials)
-    return _response(directory, record)
+    return record
 
 
 async def join_cluster(
@@ -49,7 +48,7 @@ async def join_cluster(
     authenticator: TlsAuthenticator,
     *,
     planned_host: str | None = None,
-) -> dict[str, Any]:
+) -> ClusterRecord:
     """Redeem an invitation and store the cluster record.
 
     Args:
@@ -84,7 +83,7 @@ async def join_cluster(
     record = _record_of(accepted, me.id)
     _check_not_in_cluster(directory, "join")
     directory.write_cluster(record, accepted.credentials)
-    return _response(directory, record)
+    return record
 
 
 def _checked_name(name: str) -> str:
@@ -120,13 +119,3 @@ def _check_not_in_cluster(directory: StateDir, command: str) -> None:
             hint="run greedw leave first, or use another directory: --state-dir DIR",
             exit_code=Exit.INCOMPATIBLE,
         )
-
-
-def _response(directory: StateDir, record: ClusterRecord) -> dict[str, Any]:
-    return {
-        "schema": SCHEMA,
-        "node": directory.identity.node,
-        "name": directory.identity.name,
-        "cluster": record.cluster,
-        "cluster_name": record.name,
-    }

@@ -14,6 +14,7 @@ from greedw_daemon.jobs.job_request import (
     check_one_length,
     with_total_steps,
 )
+from greedw_daemon.jobs.replies import ResumeReply
 from greedw_p2p.description.kinds import PROGRAM, training_kinds
 from greedw_p2p.description.mode import LOCAL_STEPS_MAX
 from greedw_p2p.description.progress import JobState
@@ -158,17 +159,17 @@ def continued_spec(spec: JobSpec, rounds_done: int) -> JobSpec:
 
 def resume_reply(
     spec: JobSpec, checkpoint: Path, written_s: int, warnings: tuple[str, ...]
-) -> dict[str, Any]:
+) -> ResumeReply:
     """Return the reply to a resume command."""
-    return {
-        "job": spec.id,
-        "resumed_from": spec.resumed_from,
-        "round": spec.first_round,
-        "rounds": spec.rounds,
-        "checkpoint": str(checkpoint),
-        "checkpoint_written": written_s,
-        "warnings": list(warnings),
-    }
+    return ResumeReply(
+        job=spec.id,
+        resumed_from=spec.resumed_from,
+        round=spec.first_round,
+        rounds=spec.rounds,
+        checkpoint=str(checkpoint),
+        checkpoint_written_s=written_s,
+        warnings=warnings,
+    )
 
 
 def resume_warnings(
