@@ -11,7 +11,6 @@ from greedw_daemon.jobs.local_sgd_request import (
     check_local_sgd_supported,
     check_round_size,
 )
-from greedw_daemon.jobs.mode_choice import ModeChoice, ModeName
 from greedw_p2p.description.kinds import (
     ADAM_LEARNING_RATE,
     ADAMW_WEIGHT_DECAY,
@@ -112,10 +111,10 @@ class JobRequest(JobOptions, frozen=True):
     """Number of participants. Set by the daemon for local SGD."""
 
     overlap_steps: Annotated[int, msgspec.Meta(ge=0, le=LOCAL_STEPS_MAX)] = 0
-    """Local steps that a node takes during an all-reduce. Set by the daemon."""
+    """Local steps that a node takes during an all-reduce. Tests set it with ``local_steps``."""
 
     fallback_noise: Annotated[int, msgspec.Meta(ge=0, le=NOISE_UNIT)] = 0
-    """``LocalSgd.fallback_noise``. Set by the daemon."""
+    """``LocalSgd.fallback_noise``. Tests set it with ``local_steps``."""
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
@@ -222,11 +221,6 @@ class JobRequest(JobOptions, frozen=True):
         )
 
     @property
-    def chooses_mode(self) -> bool:
-        """Whether the daemon still has to choose between local SGD and the other modes."""
-        return self.local_steps == 0 or (self.fastest and self.local_steps is None)
-
-    @property
     def _has_local_defaults(self) -> bool:
         return self.local_steps is not None and not self.fastest
 
@@ -235,43 +229,6 @@ class JobRequest(JobOptions, frozen=True):
         """The requested optimizer, or the default for the model or for local SGD."""
         default = defaults_of(self.kind).optimizer
         return self.optimizer or (LOCAL_OPTIMIZER if self._has_local_defaults else default)
-
-    def with_whole_batches(self, spec: JobSpec) -> Self | None:
-        """Return the request with one pass per step, if ``fastest`` must also consider that.
-
-        Micro-batches of a fixed size, as with batch normalization, take longer than the user's own
-        step, so their time is no measure of one machine.
-        """
-        is_fixed = self.kind == PROGRAM and spec.script is None and not spec.is_size_free
-        is_free = self.fastest and self.micro_batch is None and self.max_share == 1
-        if is_fixed and is_free and spec.unit_samples < spec.batch <= MICRO_BATCH_MAX:
-            return msgspec.structs.replace(self, micro_batch=spec.batch)
-        return None
-
-    def with_mode(self, choice: ModeChoice, batch: int) -> Self:
-        """Return the request for a chosen mode. ``batch`` is the number of samples per step."""
-        chosen = msgspec.structs.replace(self, reduction=choice.reduction, local_steps=None)
-        if choice.best is ModeName.LOCAL_SGD:
-            steps, overlap = choice.steps, choice.overlap_steps
-            return msgspec.structs.replace(
-                chosen,
-                local_steps=steps,
-                overlap_steps=overlap,
-                fallback_noise=choice.fallback_noise,
-            )
-        if not self._has_local_defaults:
-            return chosen
-        # The options in rounds were given for local SGD, and must cover the same samples.
-        rounds = choice.steps * self.members
-        # A default that does not change stays unset, so that it does not count as a given option.
-        is_default_kept = defaults_of(self.kind).optimizer is LOCAL_OPTIMIZER
-        return msgspec.structs.replace(
-            chosen,
-            optimizer=self.optimizer if is_default_kept else self.effective_optimizer,
-            batch=batch,
-            warmup_rounds=self.warmup_rounds and rounds * self.warmup_rounds,
-            evaluate_rounds=rounds * self.evaluate_rounds,
-        )
 
     def data_use(self) -> TextUse | ProgramOptions | None:
         """Return the options needed to examine a text data set or a program."""
@@ -303,7 +260,7 @@ class JobRequest(JobOptions, frozen=True):
         )
 
     def spec(self, job: JobId, data_info: DataSetInfo) -> JobSpec:
-        """Return the job's complete spec for a data set; without local SGD if ``chooses_mode``.
+        """Return the job's complete spec for a data set; its mode may still be open.
 
         Raises:
             DaemonError: a round needs more samples than the data set has, the job is too long, the
