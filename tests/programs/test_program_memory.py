@@ -155,7 +155,7 @@ def test_worker_rejects_job_that_exceeds_memory_and_accepts_the_next(
     make_program: MakeProgram,
 ) -> None:
     spec = spec_of(make_program(MEMORY_INTENSIVE), micro_batch_size=2)
-    huge = changed_spec(spec, payload_bytes=2**44)
+    huge = changed_spec(spec, payload_bytes=2**42)
 
     async def main() -> None:
         async with start_worker() as (worker, _):
