@@ -4,9 +4,7 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
-from greedw_daemon.cluster.invite_status import InviteStatus, IssuedInvite
+from greedw_daemon.cluster.invite_status import IssuedInvite
 from greedw_daemon.cluster.invites import InviteStore, steady_clock
 from greedw_daemon.cluster.registrar import Registrar
 from greedw_daemon.cluster.state_dir import StateDir
@@ -101,11 +99,10 @@ class ConnectionAcceptor:
         if runtime is None:
             raise unprepared_error()
         cluster, address = runtime.record.cluster, runtime.member.address
-        issued = self._invites.issue(cluster, address, ttl_s=call.ttl_s, uses=call.uses)
-        return msgspec.convert(issued, IssuedInvite)
+        return self._invites.issue(cluster, address, ttl_s=call.ttl_s, uses=call.uses)
 
     async def _list(self, _call: calls.GetInvites) -> calls.InvitesReply:
-        return calls.InvitesReply(msgspec.convert(self._invites.list_valid(), list[InviteStatus]))
+        return calls.InvitesReply(self._invites.list_valid())
 
     async def _revoke(self, call: calls.RevokeInvite) -> calls.RevokeReply:
         return calls.RevokeReply(self._invites.revoke(call.id))

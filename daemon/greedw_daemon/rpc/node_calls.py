@@ -5,8 +5,6 @@ import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from greedw_daemon.control import calls
 from greedw_daemon.control.call import CallRoute
 from greedw_daemon.control.diagnostic_calls import (
@@ -86,8 +84,7 @@ class NodeCalls:
 
     async def _resume(self, call: SubmitResume) -> ResumeReply:
         submissions = self._runtime_for_submission().submissions
-        reply = await submissions.resume(call.request, may_queue=call.may_queue)
-        return msgspec.convert(reply, ResumeReply)
+        return await submissions.resume(call.request, may_queue=call.may_queue)
 
     async def _all_reduce(self, call: SubmitAllReduce) -> AllReduceReply:
         job, nodes = await self._runtime_for_submission().submissions.all_reduce(call.request)
