@@ -85,7 +85,7 @@ class ScriptUse:
 
 
 @dataclass(frozen=True, slots=True)
-class ScriptFiles:
+class ScriptSelection:
     """The files of a script's job."""
 
     bundle: Bundle
@@ -101,7 +101,7 @@ class ScriptFiles:
     """The top-level modules and the distributions that are sent, and need no installation."""
 
 
-def select_script_files(use: ScriptUse) -> ScriptFiles:
+def select_script_files(use: ScriptUse) -> ScriptSelection:
     """Select a script's files, in the process that runs it.
 
     Raises:
@@ -131,7 +131,7 @@ class _ScriptSelector:
         self._withheld: set[str] = set()
         self._notes: list[str] = []
 
-    def select(self) -> ScriptFiles:
+    def select(self) -> ScriptSelection:
         imported = self._imported_source()
         sizes, directories = self._select_data(imported)
         files = self._bundled_files(imported, sizes)
@@ -150,7 +150,7 @@ class _ScriptSelector:
             layout = _with_package(layout, package, sizes)
         distributions = {module.distribution for module in self._modules} - {""}
         distributions.update(package.distribution for package in local)
-        return ScriptFiles(
+        return ScriptSelection(
             Bundle(imported.main, files | self._metadata(distributions)),
             imported,
             FileSelection(sizes, tuple(sorted(directories)), tuple(self._notes)),

@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from greedw_p2p.programs.bundle import Bundle
 from greedw_p2p.programs.file_access import is_library_path
 from greedw_p2p.programs.package_listing import third_party_imports
-from greedw_p2p.programs.script_files import ScriptFiles
+from greedw_p2p.programs.script_files import ScriptSelection
 
 
-def script_imports(files: ScriptFiles, entry: Iterable[str]) -> set[str]:
+def script_imports(files: ScriptSelection, entry: Iterable[str]) -> set[str]:
     """Return the installed top-level modules that a script needs, in the process that runs it.
 
     ``entry`` names those of an installed command. A package of the user may import many optional
@@ -26,7 +26,7 @@ def script_imports(files: ScriptFiles, entry: Iterable[str]) -> set[str]:
     return {module for module in modules if not _is_in_project(module, files)}
 
 
-def _is_in_project(module: str, files: ScriptFiles) -> bool:
+def _is_in_project(module: str, files: ScriptSelection) -> bool:
     """Return whether a module that has not loaded any file yet comes from a project."""
     if getattr(sys.modules.get(module), "__file__", None):
         return False
