@@ -93,6 +93,9 @@ class OpenChoice(Record, frozen=True):
     has_whole_local_steps: bool = False
     """Whether a local step is one pass, so that batch normalization sees the user's batch."""
 
+    rounds_min: Counter = 0
+    """The number of rounds that the user's warm-up needs."""
+
 
 class ExecutionMode(Record, frozen=True):
     """How a job is executed. Changing the mode changes none of the user's training values.

@@ -48,7 +48,7 @@ def with_chosen_mode(
         return spec
     steps, schedule = local.round_steps, spec.schedule
     intervals = RoundIntervals(
-        min(steps * schedule.warmup_rounds, spec.rounds),
+        min(steps * schedule.warmup_rounds, spec.rounds - 1),
         schedule.step_rounds,
         min(steps * spec.evaluate_rounds, spec.rounds),
     )
@@ -61,9 +61,9 @@ def _with_local_sgd(plain: JobSpec, local: LocalSgd, choice: OpenChoice) -> JobS
         local=replace(local, scales_own_optimizer=choice.is_fastest and plain.has_optimizer),
         micro_batch_size=min(pass_size, plain.batch),
     )
-    warmup, evaluation = plain.schedule.warmup_rounds, plain.evaluate_rounds
+    warmup, evaluation = min(plain.schedule.warmup_rounds, spec.rounds - 1), plain.evaluate_rounds
     if choice.is_fastest:
-        warmup = _warmup_rounds(spec, local, warmup)
+        warmup = _warmup_rounds(spec, local, plain.schedule.warmup_rounds)
         evaluation = evaluation and max(round(Fraction(evaluation, local.round_steps)), 1)
     spec = spec.with_mode(intervals=RoundIntervals(warmup, _step_rounds(plain, spec), evaluation))
     return replace(spec, first_round=spec.rounds_for(plain.first_round))

@@ -48,6 +48,7 @@ def test_mode_keeps_the_users_values_and_has_the_workers_sizes(
 
     assert msgspec.structs.replace(spec, mode=plain.mode) == plain
     assert spec.mode.choice is None
+    assert spec.schedule.warmup_rounds < spec.rounds
     assert 0 <= spec.optimizer_steps - plain.rounds < 2 * steps
     layout = layout_of(spec)
     assert (spec.gradient_bytes, spec.state_bytes) == (layout.gradient.nbytes, layout.state_bytes)

@@ -341,6 +341,7 @@ class JobRequest(JobOptions, frozen=True):
             may_quantize=self.fastest and self.reduction is None,
             may_use_whole_batches=may_join and self.max_share == 1,
             has_whole_local_steps=may_join and self.batch is not None,
+            rounds_min=0 if self.fastest else (self.warmup_rounds or 0) + 1,
         )
         return ExecutionMode(
             reduction=self.reduction or Reduction.FLOAT32,
