@@ -19,6 +19,7 @@ import msgspec
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.programs import relocation
 from greedw_p2p.programs.bundle import Bundle
+from greedw_p2p.programs.credentials import may_hold_secret
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.record import Record, pack, unpack
 
@@ -43,7 +44,8 @@ _LAUNCHER_SPECIFIC: Final = re.compile(
 """Variables with which shells, launchers and their libraries describe their own machine."""
 
 _SECRET: Final = re.compile(
-    r"\w*(SECRET|PASSW|CREDENTIAL|WEBHOOK|(TOKEN|KEY|PASS|PWD|AUTH|DSN|_PAT)[_=])|.*://[^/]*@",
+    r"\w*(SECRET|PASSW|CREDENTIAL|WEBHOOK|CONNECTION_?STR|(TOKEN|KEY|PASS|PWD|AUTH|DSN|_PAT)[_=])"
+    r"|.*://[^/]*@",
     re.IGNORECASE,
 )
 """Matches the start of a ``NAME=VALUE`` that probably holds a credential."""
@@ -137,6 +139,7 @@ def portable_variables(variables: Mapping[str, str]) -> dict[str, str]:
         if _NAME.fullmatch(name)
         and not any(pattern.fullmatch(name) for pattern in local)
         and not _SECRET.match(f"{name}={value}")
+        and not may_hold_secret(name, os.fsencode(value))
     }
 
 

@@ -93,6 +93,7 @@ def test_launcher_passes_on_neither_credentials_nor_its_machines_settings():
     sent = {"RATE": "0.1", "MAX_TOKENS": "9", "TOKENIZERS_PARALLELISM": "false"}
     names = "HF_TOKEN WANDB_API_KEY DB_PASSWORD CUDA_VISIBLE_DEVICES HF_HOME SHLVL PYTHONPATH"
     kept = dict.fromkeys(names.split(), "x") | {"DATABASE": "postgres://me:word@host"}
+    kept |= {"AZURE_STORAGE_CONNECTION_STRING": "x", "HUB": "hf_" + 34 * "a"}
     assert portable_variables(sent | kept) == sent
 
 
@@ -162,6 +163,12 @@ def test_every_way_to_start_python_keeps_the_hook():
     write("train.py", "import sys; print('greedw_cli' in sys.modules)")
     warning = "warning: launch.py has ended without starting a job\n"
     assert run("launch.py") == (0, 5 * "True\n" + warning)
+
+
+def test_python_of_a_shell_script_follows_an_environment_that_it_activates():
+    write("other/python", "#!/bin/sh\necho other $1; exit 4")
+    in_place = 'PATH="${PATH%%:*}:$PWD/other:${PATH#*:}"'  # as conda does
+    assert run("sh", "-c", f"{in_place}; python train.py") == (4, "other train.py\n")
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ therefore sees its own ``PYTHONPATH``, and can replace it for a subprocess.
 """
 
 import os
+import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
@@ -12,24 +13,56 @@ from functools import wraps
 from pathlib import Path
 from typing import Any, Final
 
-STARTUP_DIRECTORY: Final = str(Path(__file__).absolute().with_name("startup"))
+from greedw_p2p.programs.errors import BASE_FILE
+
+_STARTUP_DIRECTORY: Final = str(Path(__file__).absolute().with_name("startup"))
 
 _EXECUTION: Final = "_GREEDW_EXECUTION"
 _SEARCH_PATH: Final = "PYTHONPATH"
 _SPAWN_EVENTS: Final = frozenset({"os.exec", "os.posix_spawn", "os.system", "subprocess.Popen"})
 
+_WRAPPER: Final = """\
+#!/bin/sh
+export PYTHONPATH={startup}"${{PYTHONPATH:+:$PYTHONPATH}}"
+set -f; IFS=:; _rest=
+for _entry in $PATH; do [ "$_entry" -ef {wrappers} ] || _rest=${{_rest:+$_rest:}}$_entry; done
+_found=$(PATH=$_rest; command -v {name})
+if [ -z "$_found" ] || [ "${{_found%/*}}" -ef {base} ]; then exec {python} "$@"; fi
+PATH=$_rest exec "$_found" "$@"
+"""
+"""Looks Python up at each call, because a shell script may have activated another environment."""
+
+
+def path_with_wrappers(execution: Path) -> str:
+    """Return a ``PATH`` whose ``python`` has the hook even after ``PYTHONPATH=. python``."""
+    (wrappers := execution / "bin").mkdir()
+    base_file = Path(sys.prefix, BASE_FILE)  # a job environment replaces its base
+    base = os.fsdecode(base_file.read_bytes()) if base_file.is_file() else sys.executable
+    for name in ("python", "python3"):
+        source = _WRAPPER.format(
+            name=name,
+            startup=shlex.quote(_STARTUP_DIRECTORY),
+            wrappers=shlex.quote(str(wrappers)),
+            base=shlex.quote(os.path.dirname(base)),
+            python=shlex.quote(sys.executable),
+        )
+        (wrappers / name).write_bytes(os.fsencode(source))
+        (wrappers / name).chmod(0o700)
+    added = [] if os.pathsep in str(wrappers) else [str(wrappers)]
+    return os.pathsep.join([*added, *os.get_exec_path()])
+
 
 def with_hook(environment: Mapping[Any, Any], execution: Path) -> dict[str, str]:
     """Return an environment in which a Python process takes part in an execution."""
     found = {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()}
-    entries = filter(None, [STARTUP_DIRECTORY, found.get(_SEARCH_PATH)])
+    entries = filter(None, [_STARTUP_DIRECTORY, found.get(_SEARCH_PATH)])
     return found | {_EXECUTION: str(execution), _SEARCH_PATH: os.pathsep.join(entries)}
 
 
 def take_execution() -> Path | None:
     """Remove the variables from this process, and return the directory that they name."""
     entries = os.environ.pop(_SEARCH_PATH, "").split(os.pathsep)
-    if own := [entry for entry in entries if entry != STARTUP_DIRECTORY]:
+    if own := [entry for entry in entries if entry != _STARTUP_DIRECTORY]:
         os.environ[_SEARCH_PATH] = os.pathsep.join(own)
     return Path(path) if (path := os.environ.pop(_EXECUTION, "")) else None
 

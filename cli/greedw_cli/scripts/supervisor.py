@@ -6,7 +6,6 @@ The command's own processes cannot do that, because any of them may exit early o
 import contextlib
 import os
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -25,9 +24,9 @@ from greedw_cli.scripts.execution import (
     checksum_of,
     stdin_identity,
 )
-from greedw_cli.scripts.hook_variables import STARTUP_DIRECTORY, with_hook
+from greedw_cli.scripts.hook_variables import path_with_wrappers, with_hook
 from greedw_cli.scripts.submitted_files import changed_files
-from greedw_cli.scripts.user_command import UserCommand, is_beside
+from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
@@ -35,7 +34,7 @@ from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.errors import Exit, GreedwError, MalformedMessageError
 from greedw_p2p.programs.bundle import unpack as unpack_bundle
-from greedw_p2p.programs.errors import BASE_FILE, format_names
+from greedw_p2p.programs.errors import format_names
 from greedw_p2p.programs.library_imports import MODULES_MAX
 
 _POLL_S: Final = 0.05
@@ -68,7 +67,10 @@ class _Supervisor:
         self._execution = CommandExecution.create(directory.path, settings, list(changed.values()))
         self._process = subprocess.Popen(  # noqa: S603 - the user's own command
             self._command.argv(sys.executable),
-            env=with_hook(os.environ | {"PATH": self._program_path()}, self._execution.path),
+            env=with_hook(
+                os.environ | {"PATH": path_with_wrappers(self._execution.path)},
+                self._execution.path,
+            ),
             preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - takes no lock
         )
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
@@ -169,25 +171,6 @@ class _Supervisor:
                         f"{sys.executable}, without -E, -I and -S, and keep the entries of "
                         "PYTHONPATH: PYTHONPATH=$PYTHONPATH:DIRECTORY"
                     )
-
-    def _program_path(self) -> str:
-        """Return a ``PATH`` whose ``python`` has the hook even after ``PYTHONPATH=. python``."""
-        wrappers = self._execution.path / "bin"
-        wrappers.mkdir()
-        own = [sys.executable]
-        with contextlib.suppress(FileNotFoundError):  # a job environment replaces its base
-            own.append(os.fsdecode(Path(sys.prefix, BASE_FILE).read_bytes()))
-        for name in ("python", "python3"):
-            if any(is_beside(shutil.which(name) or one, one) for one in own):
-                search_path = shlex.quote(STARTUP_DIRECTORY) + "${PYTHONPATH:+:$PYTHONPATH}"
-                (wrappers / name).write_text(
-                    f"#!/bin/sh\nPYTHONPATH={search_path}\nexport PYTHONPATH\n"
-                    f'exec {shlex.quote(sys.executable)} "$@"\n',
-                    errors="surrogateescape",
-                )
-                (wrappers / name).chmod(0o700)
-        added = [] if os.pathsep in str(wrappers) else [str(wrappers)]
-        return os.pathsep.join([*added, *os.get_exec_path()])
 
     def _changed_files(self) -> dict[str, bytes]:
         program = self._directory.program_directory()

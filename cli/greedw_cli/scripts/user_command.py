@@ -40,7 +40,7 @@ class UserCommand:
             raise ValueError("name a Python file, -m MODULE or a command")
         first, *rest = words
         if _PYTHON.fullmatch(os.path.basename(first)):
-            if os.sep in first and not is_beside(first, interpreter):
+            if os.sep in first and not _is_beside(first, interpreter):
                 raise ValueError(
                     f"scripts run with {interpreter}, not with {first}. Omit it, or make it the "
                     "daemon's python setting"
@@ -83,7 +83,7 @@ class UserCommand:
         return [os.path.abspath(first) if os.path.isfile(first) else first, *rest]
 
 
-def is_beside(program: str, interpreter: str) -> bool:
+def _is_beside(program: str, interpreter: str) -> bool:
     """Return whether a program is in the ``bin`` directory of an interpreter's environment."""
     return Path(program).parent.resolve() == Path(interpreter).parent.resolve()
 
@@ -100,7 +100,7 @@ def _python_script(name: str, interpreter: str) -> str:
         raise ValueError(f"{path} cannot be read: {error.strerror}") from error
     if shebang := _PYTHON_SHEBANG.match(head):
         own = os.fsdecode(shebang[1])
-        if path != name and os.path.isabs(own) and not is_beside(own, interpreter):
+        if path != name and os.path.isabs(own) and not _is_beside(own, interpreter):
             print_stderr(
                 f"note: {name} is installed for {own}, but runs with {interpreter}, the daemon's "
                 "python setting. That environment needs its package too"
