@@ -1,14 +1,16 @@
 """A loaded job changes its execution mode in the same worker."""
 
+import asyncio
+
 import numpy as np
 
-from greedw_p2p.description.mode import LocalSgd, Reduction
-from greedw_p2p.ids import NO_STATE, EntryId
+from greedw_p2p.description.mode import LocalSgd, OpenChoice, Reduction
+from greedw_p2p.ids import NO_STATE, EntryId, StateDigest
 from greedw_p2p.node.effects import LoadJob
 from greedw_p2p.node.events import JobLoaded
 from tests.daemon.snapshots import flat_state, snapshot_of
 
-from .conftest import HOLDER, loaded_job, run
+from .conftest import HOLDER, FakeNode, loaded_job, run
 
 
 def test_worker_keeps_fetched_parameters_in_every_mode_and_trains_like_a_new_one(spec):
@@ -31,5 +33,24 @@ def test_worker_keeps_fetched_parameters_in_every_mode_and_trains_like_a_new_one
                 assert loaded.state == snapshot_of(mode, state_in(mode)).state
             job.spec = local
             assert await job.round(EntryId(bytes(16))) == expected
+
+    run(test())
+
+
+def test_late_member_loads_without_the_listed_state_and_reports_only_a_settled_mode(spec):
+    listed, local = spec.with_mode(choice=OpenChoice()), spec.with_mode(local=LocalSgd(1))
+
+    async def test():
+        node = FakeNode()
+        try:
+            node.jobs.load(LoadJob(listed, StateDigest(b"gone" * 4), HOLDER))
+            assert (await node.next(JobLoaded)).state == NO_STATE
+            node.jobs.load(LoadJob(local, NO_STATE, HOLDER))
+            await asyncio.sleep(0)
+            node.jobs.load(LoadJob(listed, NO_STATE, HOLDER))
+            loaded = await node.next(JobLoaded)
+            assert (loaded.spec, loaded.state, node.jobs._load_tasks) == (listed, NO_STATE, {})
+        finally:
+            await node.jobs.close()
 
     run(test())

@@ -96,6 +96,7 @@ class ActiveJob:
         self.announcement: JobExpected | None = None
         self.environment = JobEnvironment(job, context)
         self._load_request: LoadJob | None = None
+        self._is_loading = False
         self._machine_warning = ""
         """Warning about this machine for the job's user, displayed after the machine's name."""
 
@@ -215,6 +216,7 @@ class ActiveJob:
             An empty string on success. Otherwise the reason for the refusal; the worker is then
                 stopped.
         """
+        self._is_loading = True
         await self._finish_announced()
         try:
             if self.spec is None:
@@ -230,6 +232,7 @@ class ActiveJob:
                 refusal = refusal_reason(self.environment.explain(error))
             self.environment.report_refusal(refusal)
         else:
+            self._is_loading = False
             self.dispatch(self._request)
             return ""
         await self.stop()
@@ -238,7 +241,7 @@ class ActiveJob:
     def request_load(self, request: LoadJob) -> None:
         """Set the request for ``load``. If the job is loaded already, notify the node again."""
         self._load_request = request
-        if request.spec == self.spec:
+        if request.spec == self.spec and not self._is_loading:
             self.dispatch(request)
 
     async def finish_snapshots(self) -> None:
@@ -591,10 +594,17 @@ class ActiveJob:
         request = self._request  # the job may have started while its data was being fetched
         if request.state in {NO_STATE, own_state}:
             self.dispatch(ev.Loaded(request.state))
-        else:
+            return
+        try:
             snapshot, _ = await obtain_state(
                 self._context, self._cache, request.state, request.holder
             )
+        except PeerError:
+            if spec.mode.choice is None:
+                raise
+            # The holder may have changed to the chosen mode. This node catches up after the start.
+            self.dispatch(ev.Loaded(NO_STATE))
+        else:
             self._commit_state(snapshot)
 
     async def _change_mode(self, spec: JobSpec) -> None:

@@ -147,7 +147,12 @@ class JobSubmitter:
             description = tuple(note for note in description if advice not in note)
             self._history.set_data_description(spec.id, description)
         names = {member.id: member.name for member in self._status().members}
-        return SubmissionReply(spec.id, description, None, describe_choice(chosen, spec, names))
+        queue = () if self._node.ledger is None else self._node.ledger.entry.queue
+        has_to_wait = any(job.spec.id == spec.id for job in queue)
+        choice = msgspec.structs.replace(
+            describe_choice(chosen, spec, names), is_forecast=has_to_wait
+        )
+        return SubmissionReply(spec.id, description, None, choice)
 
     async def all_reduce(self, request: AllReduceRequest) -> tuple[JobId, list[str]]:
         """Start an all-reduce benchmark on all members.

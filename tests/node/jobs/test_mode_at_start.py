@@ -3,6 +3,8 @@
 import pytest
 
 from greedw_p2p.description.progress import JobPhase
+from greedw_p2p.ids import NO_STATE
+from greedw_p2p.node.effects import LoadJob
 from greedw_p2p.plan.mode_records import ModeName
 from greedw_p2p.wire.messages import JobPrepared
 from tests.node.jobs.test_slow_loading import SECOND_US, formed
@@ -72,3 +74,11 @@ def test_member_that_is_still_loading_at_the_start_joins_in_the_chosen_mode():
     assert late.workers[job].is_loading
     cluster.run_until(lambda: len(ledger.entry.contributions) == 3, within_us=60 * SECOND_US)
     assert late.workers[job].spec == ledger.job.spec
+
+
+def test_member_without_the_listed_state_catches_up_after_the_start():
+    cluster = formed(100, 100)
+    late, load = cluster.hosts[1], cluster.hosts[1].data.load
+    late.data.load = lambda request: load(LoadJob(request.spec, NO_STATE, request.holder))
+    assert finished_spec(cluster, 1, submit(cluster, 0)).mode.local is not None
+    assert "state installed" in [note.event for note in late.notes]
