@@ -41,13 +41,19 @@ _TEXT_CONTENT: Final = re.compile(
 )
 """Private keys, and the token formats of Hugging Face, GitHub, AWS, OpenAI, Anthropic and Slack."""
 
-_SECRET_WORD: Final = re.compile(rb"passw|secret|key|token")
+_SECRET_WORD: Final = re.compile(rb"pass|pwd|secret|key|token")
 _SECRET_SETTING: Final = re.compile(
-    rb"""(password | passwd | secret | (api|access|private|secret|wandb)[_-]?key
-        | (api|access|auth|bot|github|hf|hub|refresh)[_-]?token | (?<![\w-])token
-    )["']?[ \t]*[:=][ \t]*(?P<quote>["']?)(?![$<{%\[])[^\s"']{6}""",
+    rb"""(?: (?P<certain> password | passwd | secret | (?<![\w-])token
+            | (api|access|kaggle|private|secret|wandb)[_-]?key
+            | (api|access|auth|bot|github|hf|hub|refresh)[_-]?token
+        ) | key | token | _pass | _pwd
+    ) (?: ["']?\]? (?:[ \t]*:[ \t]*(?:str|final|optional)[^=]*)? [ \t]*[:=] | (?P<argument>["'],) )
+    [ \t]* (?P<quote>["']?) (?![$<{%\[=]) (?P<value>[^\s"']{6,})""",
     re.VERBOSE,
 )
+_RANDOM_VALUE: Final = re.compile(rb"sk-[\w-]{16}|(?=.*\d.*\d)[\w:+/=.-]{10}")
+"""Distinguishes a key from the value of a setting such as ``label_key`` or ``eos_token``."""
+
 _URL_WITH_PASSWORD: Final = re.compile(rb"://[\w.-]+:[^\s/@${<]+@")
 
 
@@ -56,17 +62,27 @@ def may_hold_secret(name: str, content: bytes) -> bool:
 
     This test has more false positives than ``is_credential``, so it suits only unused files.
     """
-    if _TEXT_CONTENT.search(content) or _URL_WITH_PASSWORD.search(content):
+    if _has_token(content) or _URL_WITH_PASSWORD.search(content):
         return True
     lines = (line for line in content.lower().splitlines() if _SECRET_WORD.search(line))
     settings = (found for line in lines for found in _SECRET_SETTING.finditer(line))
-    return any(found["quote"] or not name.endswith(".py") for found in settings)
+    return any(
+        (found["certain"] and not found["argument"]) or _RANDOM_VALUE.match(found["value"])
+        for found in settings
+        if found["quote"] or not name.endswith(".py")
+    )
+
+
+def _has_token(content: bytes) -> bool:
+    """Return whether a text has a key or token that is not a placeholder such as ``hf_xxx...``."""
+    tokens = (found[0].lower() for found in _TEXT_CONTENT.finditer(content))
+    return any(not token.endswith((b"x" * 8, b"example")) for token in tokens)
 
 
 def is_secret_module(name: str, content: bytes) -> bool:
     """Return whether an imported module holds credentials. A name like ``keys.py`` is no proof."""
     is_named = _PATH.search(name) or _TEXT_STEM.search(os.path.basename(name).removesuffix(".py"))
-    return may_hold_secret(name, content) if is_named else bool(_TEXT_CONTENT.search(content))
+    return may_hold_secret(name, content) if is_named else _has_token(content)
 
 
 def is_credential(path: str, name: str, nbytes: int) -> bool:

@@ -75,13 +75,16 @@ class FileAccesses:
     """Files whose existence was checked. Libraries often do that before a native read."""
 
     sampled: frozenset[str] = frozenset()
-    """The files that were read or tested while a data set produced samples."""
+    """The files that were read or looked for while a data set produced samples."""
 
     started_ns: int | None = None
     """Wall-clock start of the run. A file that changed later is an output of the run."""
 
     resolved: frozenset[str] = frozenset()
     """Symbolic links whose targets were looked up."""
+
+    probed: frozenset[str] = frozenset()
+    """Paths that were tested or opened, and were directories or missing."""
 
     def is_changed_by_run(self, status: os.stat_result) -> bool:
         """Return whether a file has changed since the run started, also through native code."""
@@ -100,6 +103,7 @@ class FileRecorder:
         self._prefixes = self._directory, os.path.join(os.path.realpath(directory), "")
         self._paths: dict[PathUse, set[str]] = {use: set() for use in PathUse}
         self._sampled: set[str] = set()
+        self._probed: set[str] = set()
         self._is_sampling = False
         self._started_ns = time.time_ns()
         self._earlier_modules = set(sys.modules)
@@ -144,6 +148,7 @@ class FileRecorder:
             sampled=frozenset(self._sampled),
             started_ns=self._started_ns,
             resolved=paths[PathUse.RESOLVE],
+            probed=frozenset(self._probed),
         )
 
     @property
@@ -163,6 +168,11 @@ class FileRecorder:
             if os.path.isabs(given):
                 name = os.path.normpath(self._directory + name)
             if use in {PathUse.READ, PathUse.TEST}:
+                is_missing = not os.access(path, os.F_OK)
+                if is_missing or stat.S_ISDIR(_STAT(path).st_mode):
+                    self._probed.add(name)
+                if is_missing and self._is_sampling:  # other samples may have this optional file
+                    self._sampled.add(name)
                 status = _STAT(path)
                 if os.path.basename(path) in REPOSITORIES:
                     self._paths[PathUse.TEST].add(name)

@@ -7,7 +7,7 @@ bytes, because they need not be valid UTF-8.
 import hashlib
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
@@ -15,6 +15,7 @@ from typing import Final, Self
 import msgspec
 
 from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.limits import KIB
 from greedw_p2p.programs.bundle import Bundle
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.manifest import DATA_FILES_MAX
@@ -28,7 +29,13 @@ CONFIGURATION_SUFFIXES: Final = (
     ".cfg", ".conf", ".gin", ".ini", ".json", ".json5", ".jsonnet", ".toml", ".yaml", ".yml",
 )  # fmt: skip
 
+CONFIGURATION_BYTES_MAX: Final = 256 * KIB
+"""A larger file is data."""
+
 ENTRY_KEY_BYTES: Final = 6
+LISTING: Final = "/"
+ANY_ENTRY: Final = "//"
+"""Suffixes for a directory in ``unsent``: its listing is incomplete, or lacks too many to name."""
 
 _PLAIN_PATH: Final = re.compile(r"[\w/.@+-]+", re.ASCII)
 """A path that needs no quoting in source code, configuration files and arguments."""
@@ -49,13 +56,23 @@ class FileLayout(Record, frozen=True):
     several, through ``~`` and symbolic links. The script's data came from the first one."""
 
     kept: tuple[bytes, ...] = ()
-    """Paths in the script's text that stay as they are, because nothing of them is sent."""
+    """Paths in the script's text that stay as they are, for example because they are not sent."""
 
     modules: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
     """The file of each top-level module that is sent instead of being installed."""
 
     import_path: tuple[bytes, ...] = ()
     """The directories that such installations and ``.pth`` files add to ``sys.path``."""
+
+    spelled: tuple[bytes, ...] = ()
+    """The files and directories whose absolute paths the script spells out."""
+
+    unsent: bytes = b""
+    """The ``entry_key`` of each name that exists only in the original."""
+
+    checked_files: dict[bytes, int | None] = msgspec.field(default_factory=dict[bytes, int | None])
+    """Some of the sent files, by which a machine recognizes the original. Only data has a size,
+    because the user may edit the source during the job."""
 
     @classmethod
     def read(cls, directory: Path) -> Self:
@@ -110,6 +127,25 @@ class FileLayout(Record, frozen=True):
                     orders[os.fsencode(name)] = b"".join(map(entry_key, entries))
         return msgspec.structs.replace(self, orders=orders)
 
+    def for_this_machine(self) -> Self:
+        """Return the layout without the spellings that lead to the original on this machine.
+
+        The script keeps such paths, and with them its access to the files that are not sent.
+        """
+        lacking = {p: n for p, n in decoded(self.spellings).items() if not self._is_original(p, n)}
+        return msgspec.structs.replace(self, spellings=encoded(lacking))
+
+    def _is_original(self, spelling: str, name: str) -> bool:
+        places = {self.path_of(name): os.path.expanduser(spelling)}
+        try:
+            for file, size in self.checked_files.items():
+                path = replace_prefix(self.path_of(os.fsdecode(file)), places)
+                if path and size not in {None, os.stat(path).st_size}:
+                    return False
+        except OSError:
+            return False
+        return os.path.isdir(os.path.expanduser(spelling))
+
     def translate(self, text: str, directory: Path) -> str:
         """Replace the original paths in a text by those of the copy in ``directory``."""
         names = decoded(self.spellings)
@@ -131,13 +167,26 @@ def translate_bundle(bundle: Bundle, directory: Path) -> Bundle:
     """
     if LAYOUT_FILE not in bundle.files:
         return bundle
-    layout = unpack(bundle.files[LAYOUT_FILE], FileLayout)
+    layout = unpack(bundle.files[LAYOUT_FILE], FileLayout).for_this_machine()
     translated = {
         name: os.fsencode(layout.translate(os.fsdecode(content), directory))
         for name, content in bundle.files.items()
-        if name.endswith((".py", *CONFIGURATION_SUFFIXES))
+        if is_translated(name, len(content))
     }
     return Bundle(bundle.main, {**bundle.files, **translated})
+
+
+def is_translated(name: str, nbytes: int) -> bool:
+    """Return whether a file is source or configuration."""
+    is_small = nbytes <= CONFIGURATION_BYTES_MAX
+    return name.endswith(".py") or (is_small and name.endswith(CONFIGURATION_SUFFIXES))
+
+
+def is_below(name: str, names: Container[str]) -> bool:
+    """Return whether a name, or one of its parents, is among some names."""
+    while name and name not in names:
+        name = name.rpartition(os.sep)[0]
+    return bool(name) or os.curdir in names
 
 
 def path_pattern(directories: Iterable[str]) -> re.Pattern[str]:

@@ -18,18 +18,17 @@ from typing import Final
 
 from pathspec import GitIgnoreSpec
 
-from greedw_p2p.limits import KIB, MIB
+from greedw_p2p.limits import MIB
 from greedw_p2p.programs.file_access import GREEDW_MODULES, REPOSITORIES, FileAccesses
-from greedw_p2p.programs.file_layout import CONFIGURATION_SUFFIXES
+from greedw_p2p.programs.file_layout import CONFIGURATION_BYTES_MAX, CONFIGURATION_SUFFIXES
 from greedw_p2p.programs.file_selection import is_environment, is_hidden_or_generated
 
 PROJECT_FILES_MAX: Final = 2000
 PROJECT_BYTES_MAX: Final = 16 * MIB
 """Limits of the source and configuration files of a job. Members keep them with its checkpoints."""
 
-CONFIGURATION_BYTES_MAX: Final = 256 * KIB
 CONFIGURATIONS_MAX: Final = 200
-"""A larger file is data, and so are more files than this in one directory."""
+"""More configuration files than this in one directory are data."""
 
 _ROOT_MARKERS: Final = (".project-root", ".here", "pyproject.toml", "setup.py", "setup.cfg")
 _OTHER_SOURCE: Final = (

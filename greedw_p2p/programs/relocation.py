@@ -1,9 +1,10 @@
 """Makes a member's copy of a job's files behave like the original, in the process that runs it.
 
 - Directory listings have the original's order, which otherwise depends on the file system.
-- Absolute paths of the project lead to the copy. Those in arguments, variables, source and
-  configuration are replaced as text, so they also work in native code. Those that the script
-  computes, or finds in its data, are redirected in Python's file functions.
+- On a machine without the original, absolute paths of the project lead to the copy. Those in
+  arguments, variables, source and configuration are replaced as text, so they also work in native
+  code. Others are redirected in Python's file functions. A file that only the original has causes
+  an error there, because it must not look absent.
 - Packages that the submitting machine has installed from a path or URL come from the copy.
 """
 
@@ -21,12 +22,16 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, Self
 
+from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.file_layout import (
+    ANY_ENTRY,
     ENTRY_KEY_BYTES,
+    LISTING,
     METADATA_DIRECTORY,
     FileLayout,
     decoded,
     entry_key,
+    is_below,
     is_within,
     replace_prefix,
 )
@@ -36,7 +41,12 @@ _ONE_PATH: Final = (
     "unlink", "utime",
 )  # fmt: skip
 _TWO_PATHS: Final = ("link", "rename", "replace", "symlink")
+_LOOKUPS: Final = ("open", "stat")
 _ACCESS: Final = os.access
+
+
+def _positions(keys: bytes) -> dict[bytes, int]:
+    return {keys[n : n + ENTRY_KEY_BYTES]: n for n in range(0, len(keys), ENTRY_KEY_BYTES)}
 
 
 class _Copy:
@@ -46,6 +56,13 @@ class _Copy:
         self.directory, self.layout = directory, layout
         spellings = decoded(layout.spellings)
         self._copies = {os.path.expanduser(p): str(directory / n) for p, n in spellings.items()}
+        self.lacking = layout.for_this_machine()
+        lacking = decoded(self.lacking.spellings)
+        self._lacking = {os.path.expanduser(path): name for path, name in lacking.items()}
+        present = {name for path, name in spellings.items() if path not in lacking}
+        spelled = map(os.fsdecode, layout.spelled)
+        self._spelled = {name for name in spelled if not is_below(name, present)}
+        self._unsent = _positions(layout.unsent)
         roots = directory, directory.resolve()
         self._roots = tuple(map(str, roots))
         self._orders = {
@@ -65,7 +82,7 @@ class _Copy:
                 text = text.replace(copy + os.sep, os.path.join(original, ""))
         return text
 
-    def locate(self, given: Any, *, is_listed: bool = False) -> Any:  # noqa: ANN401
+    def locate(self, given: Any) -> Any:  # noqa: ANN401
         """Return the path that a file function must use instead of its argument."""
         if not self._copies or (
             not hasattr(given, "__fspath__") and type(given) not in {str, bytes}
@@ -75,15 +92,39 @@ class _Copy:
         copy = replace_prefix(path, self._copies)
         if copy is None or any(is_within(path, root) for root in self._roots):
             return given
-        # A machine that has the original keeps its access to the files that were not sent.
-        if _exists(copy):
-            is_file = not _exists(copy + os.sep)
-            is_moved = is_file or (is_listed and copy in self._orders) or not _exists(path)
+        if replace_prefix(path, self._lacking) is None:
+            # The user may edit the original during the job.
+            is_moved = _exists(copy) and not _exists(copy + os.sep)
         else:
-            is_moved = _exists(os.path.dirname(copy)) and not _exists(os.path.dirname(path))
+            is_moved = _exists(copy) or (_exists(os.path.dirname(copy)) and not _exists(path))
         if not is_moved:
             return given
         return os.fsencode(copy) if isinstance(given, bytes) else copy
+
+    def check_sent(self, given: Any, *, is_listed: bool = False) -> None:  # noqa: ANN401
+        """Raise ProgramError if a missing path, or a listing, may be different in the original."""
+        if not self._unsent or given is None or isinstance(given, int):
+            return
+        path = os.path.normpath(os.fsdecode(given))
+        name = replace_prefix(path, dict.fromkeys(self._roots, os.curdir))
+        if name is None and _exists(path) and self.locate(given) is given:
+            return  # this machine has a directory of its own there
+        if name is not None and not is_below(name, self._spelled):
+            return
+        if (name := name or replace_prefix(path, self._lacking)) is None:
+            return
+        missing = [
+            one
+            for one in (Path(name), *Path(name).parents)
+            if not _exists(f"{self.directory}/{one}")
+        ]
+        keys = [key for one in missing for key in (str(one), f"{one.parent}{ANY_ENTRY}")]
+        if any(entry_key(key) in self._unsent for key in [*keys, *[name + LISTING] * is_listed]):
+            original = self.layout.path_of(name)
+            raise ProgramError(
+                f"the script looks for {original}, which has not been sent to this machine",
+                hint="send it or its directory with --with, or put it at that path on every member",
+            )
 
     def sort_key(self, listed: Any) -> Callable[[Any], tuple[int, Any]] | None:  # noqa: ANN401
         """Return the sort key for the entries of a directory, if its original order is known."""
@@ -92,9 +133,10 @@ class _Copy:
         else:
             path = os.path.abspath(os.fsdecode(listed or os.curdir))
             order = self._orders.get(path) or self._orders.get(os.path.realpath(path))
+            order = order or self._orders.get(replace_prefix(path, self._copies) or "")
         if order is None:
             return None
-        ranks = {order[n : n + ENTRY_KEY_BYTES]: n for n in range(0, len(order), ENTRY_KEY_BYTES)}
+        ranks = _positions(order)
         return lambda entry: (ranks.get(entry_key(entry), len(order)), entry)
 
     @cached_property
@@ -122,6 +164,7 @@ def install(directory: Path) -> None:
     with suppress(ValueError):
         finders.remove(_current[0])
     layout = FileLayout.read(directory)
+    _current[0] = _Copy(Path(os.sep), FileLayout())  # the next line must see the real files
     _current[0] = _Copy(directory.absolute(), layout)
     if layout.orders or layout.spellings:
         _wrap_listings()
@@ -142,13 +185,13 @@ def has_packages() -> bool:
 
 def translate(text: str) -> str:
     """Replace the project's original paths in an argument or a variable by those of the copy."""
-    return _current[0].layout.translate(text, _current[0].directory)
+    return _current[0].lacking.translate(text, _current[0].directory)
 
 
 def copy_of(path: str) -> str:
     """Return the copy of an original file or directory, or the same path if it was not sent."""
     directory, name = _current[0].directory, _current[0].layout.name_of(path)
-    return str(directory / name) if name and (directory / name).exists() else path
+    return str(directory / name) if name and _exists(str(directory / name)) else path
 
 
 def original_text(text: str) -> str:
@@ -166,7 +209,19 @@ class _FileFunction:
     def __call__(self, *args: object, **options: object) -> Any:  # noqa: ANN401
         locate = _current[0].locate
         options |= {n: locate(options[n]) for n in ("file", "path", "src", "dst") if n in options}
-        return self._function(*map(locate, args[: self._paths]), *args[self._paths :], **options)
+        is_lookup = self._function.__name__ in _LOOKUPS
+        given = args[0] if args else options.get("file", options.get("path"))
+        try:
+            result = self._function(
+                *map(locate, args[: self._paths]), *args[self._paths :], **options
+            )
+        except FileNotFoundError:
+            if is_lookup:
+                _current[0].check_sent(given)
+            raise
+        if result is False:  # from os.access
+            _current[0].check_sent(given)
+        return result
 
     def __reduce__(self) -> str:
         return self._function.__name__
@@ -213,12 +268,14 @@ def _wrap_listings() -> None:
     plain: dict[str, Any] = {"listdir": os.listdir, "scandir": os.scandir}
 
     def listdir(path: object = None) -> object:
-        entries = plain["listdir"](path := _current[0].locate(path, is_listed=True))
+        _current[0].check_sent(path, is_listed=True)
+        entries = plain["listdir"](path := _current[0].locate(path))
         key = _current[0].sort_key(path)
         return entries if key is None else sorted(entries, key=key)
 
     def scandir(path: object = None) -> object:
-        entries = plain["scandir"](located := _current[0].locate(path, is_listed=True))
+        _current[0].check_sent(path, is_listed=True)
+        entries = plain["scandir"](located := _current[0].locate(path))
         key = _current[0].sort_key(located)
         if key is None and located is path:
             return entries

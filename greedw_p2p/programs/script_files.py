@@ -21,26 +21,27 @@ from typing import Final
 import msgspec
 
 from greedw_p2p.limits import MIB
+from greedw_p2p.programs.absolute_paths import ABSOLUTE_BYTES_MAX, ABSOLUTE_FILES_MAX, AbsolutePaths
 from greedw_p2p.programs.bundle import Bundle, collect, is_valid_name, read_file
 from greedw_p2p.programs.credentials import is_credential, is_secret_module, may_hold_secret
 from greedw_p2p.programs.distributions import Inventory
-from greedw_p2p.programs.errors import format_names
+from greedw_p2p.programs.errors import ProgramError, format_names
 from greedw_p2p.programs.file_access import REPOSITORIES, FileAccesses, is_library_path
 from greedw_p2p.programs.file_layout import (
+    CONFIGURATION_BYTES_MAX,
     CONFIGURATION_SUFFIXES,
     METADATA_DIRECTORY,
     FileLayout,
     decoded,
     encoded,
+    is_below,
     is_within,
-    path_pattern,
     replace_prefix,
 )
 from greedw_p2p.programs.file_selection import PRIVATE_NOTE, FileSelection, parents_of, select_files
 from greedw_p2p.programs.local_packages import LocalPackage, find_local_packages
 from greedw_p2p.programs.own_modules import find_own_modules, leading_import_path
 from greedw_p2p.programs.project_files import (
-    CONFIGURATION_BYTES_MAX,
     CONFIGURATIONS_MAX,
     PROJECT_BYTES_MAX,
     PROJECT_FILES_MAX,
@@ -69,7 +70,7 @@ class ScriptUse:
     """The user's part of ``sys.path`` at the script's start."""
 
     arguments: Sequence[str]
-    """The arguments, and the values of the variables that are sent."""
+    """The arguments, and the values of ``--env``. The paths among them are sent."""
 
     accesses: FileAccesses
     """The record of ``start_recording``."""
@@ -82,6 +83,9 @@ class ScriptUse:
 
     excluded: Path | None = None
     """A path that the members do not need, although the script has read it."""
+
+    inherited: Sequence[str] = ()
+    """The values of the variables that a launcher has set."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +137,11 @@ class _ScriptSelector:
 
     def select(self) -> ScriptSelection:
         imported = self._imported_source()
-        sizes, directories = self._select_data(imported)
+        texts = *self._use.arguments, *self._use.inherited
+        source = map(os.fsdecode, imported.files.values())
+        absolute = AbsolutePaths(self._layout, self._accesses, [*texts, *source])
+        self._find_listed_inputs(absolute)
+        sizes, directories = self._select_within_limits(imported, absolute)
         files = self._bundled_files(imported, sizes)
         sizes = {name: size for name, size in sizes.items() if name not in files}
         if private := sorted(self._withheld - sizes.keys() - files.keys()):
@@ -141,10 +149,9 @@ class _ScriptSelector:
             self._notes.append(PRIVATE_NOTE.format(names=format_names(shown), first=shown[0]))
         sent = *files, *sizes, *directories
         listed = (os.path.join(os.sep, path) for path in self._accesses.listed)
-        layout = msgspec.structs.replace(
-            self._with_editable_modules().with_orders(sent, listed),
-            kept=self._kept_paths([*self._use.arguments, *map(os.fsdecode, files.values())], sent),
-        )
+        layout = self._with_editable_modules().with_orders(sent, listed)
+        texts += tuple(map(os.fsdecode, files.values()))
+        layout = absolute.added_to(layout, texts, sent, self._own)
         local = list(find_local_packages(self._inventory))
         for package in local:
             layout = _with_package(layout, package, sizes)
@@ -264,7 +271,45 @@ class _ScriptSelector:
                     files[name] = content
         return Bundle(main_name, files)
 
-    def _select_data(self, imported: Bundle) -> tuple[dict[str, int], set[str]]:
+    def _find_listed_inputs(self, absolute: AbsolutePaths) -> None:
+        """Treat a listed directory as input if ``makedirs`` is the only sign of an output."""
+        found = self._accesses
+        outputs = {parent for path in found.written for parent in parents_of(path)}
+        inputs = {
+            path
+            for path in (found.written & self._use.accesses.listed) - outputs
+            if is_below(self._layout.name_of(path) or os.sep, absolute.names)
+            and os.path.isabs(path)
+            and os.path.isdir(path)
+            and not found.is_changed_by_run(os.stat(path))
+            and not outputs_in(Path(path))
+        }
+        self._accesses = replace(found, written=found.written - inputs)
+
+    def _select_within_limits(
+        self, imported: Bundle, absolute: AbsolutePaths
+    ) -> tuple[dict[str, int], set[str]]:
+        """Like ``_select_data``, but without large data sets at absolute paths."""
+        sizes, directories = dict[str, int](), set[str]()
+        try:
+            sizes, directories = self._select_data(imported, set())
+            large = absolute.too_large(sizes)
+        except ProgramError:  # there may be too many files; any other error is raised again
+            if not (large := absolute.names):
+                raise
+        if large:
+            self._notes.clear()
+            everything, (sizes, directories) = sizes, self._select_data(imported, large)
+            if not everything or sizes != everything:
+                absolute.shared, paths = large, sorted(map(self._layout.path_of, large))
+                self._notes.append(
+                    f"data at an absolute path is not sent beyond {ABSOLUTE_FILES_MAX:,} files or "
+                    f"{ABSOLUTE_BYTES_MAX >> 30} GiB, so every member needs {format_names(paths)}. "
+                    "To send it, use a relative path or --with"
+                )
+        return sizes, directories | set(filter(is_valid_name, absolute.tested_directories()))
+
+    def _select_data(self, imported: Bundle, shared: set[str]) -> tuple[dict[str, int], set[str]]:
         """Return the sizes of the other files that the script needs, and its empty directories."""
         sizes, directories = dict[str, int](), set[str]()
         places = decoded(self._layout.directories)
@@ -277,7 +322,9 @@ class _ScriptSelector:
             inside = (n for n in imported.files if is_within(self._layout.path_of(n), place))
             source = Bundle("", {os.path.relpath(n, prefix): imported.files[n] for n in inside})
             own = [os.path.relpath(one, place) for one in self._own if is_within(one, place)]
-            found = select_files(source, Path(place), extra, spelled, self._accesses_in(place), own)
+            found = select_files(
+                source, Path(place), extra, spelled, self._accesses_in(place, shared), own
+            )
             sizes |= {os.path.normpath(f"{prefix}/{n}"): size for n, size in found.sizes.items()}
             directories.update(os.path.normpath(f"{prefix}/{n}") for n in found.directories)
             self._notes += found.notes
@@ -289,7 +336,7 @@ class _ScriptSelector:
                 directories.add(self._name(path))
         return sizes, directories - sizes.keys()
 
-    def _accesses_in(self, place: str) -> FileAccesses:
+    def _accesses_in(self, place: str, shared: set[str]) -> FileAccesses:
         """Return the accesses that the copy of a directory must serve, relative to it."""
         projects, excluded = list(map(str, self._projects)), self._use.excluded
         main = [str(one) for one in self._main if self._is_nearby(one) and one.parent != one]
@@ -297,6 +344,8 @@ class _ScriptSelector:
         def rebased(recorded: str) -> str | None:
             path = os.path.normpath(os.path.join(os.sep, recorded))
             if not is_within(path, place) or (excluded and is_within(path, str(excluded))):
+                return None
+            if shared and os.path.isabs(recorded) and is_below(self._name(path), shared):
                 return None
             if not os.path.isabs(recorded) or any(is_within(path, one) for one in projects):
                 return replace_prefix(path, {place: os.curdir})
@@ -345,25 +394,6 @@ class _ScriptSelector:
         }
         ranked = sorted(found, key=lambda name: os.path.splitext(name)[1] not in {"", ".py"})
         return {name: found[name] for name in ranked}
-
-    def _kept_paths(self, texts: Iterable[str], sent: Iterable[str]) -> tuple[bytes, ...]:
-        """Return the project's absolute paths in some texts that the copy cannot serve."""
-        spellings = decoded(self._layout.spellings)
-        pattern = path_pattern(spellings)
-        texts = (text for text in texts if any(path in text for path in spellings))
-        written = (self._layout.name_of(os.path.join("/", p)) for p in self._accesses.written)
-        served = {os.curdir, *sent, *filter(None, written)}
-        for directory in set(map(os.path.dirname, served)):
-            served.update((directory, *parents_of(directory)))
-        kept: set[str] = set()
-        for directory, rest in {found for text in texts for found in pattern.findall(text)}:
-            name = os.path.normpath(spellings[directory] + rest)
-            exists = os.path.exists(self._layout.path_of(name))
-            # For a project in /data, the text may be the end of a path, as in root + "/data".
-            is_ambiguous = directory.rfind(os.sep) == 0 and not (exists and rest.strip(os.sep))
-            if is_ambiguous or (exists and name not in served):
-                kept.add(directory + rest)
-        return tuple(map(os.fsencode, sorted(kept)))
 
     # -- editable installations -------------------------------------------------------------------
 
@@ -443,7 +473,8 @@ def _mapped(accesses: FileAccesses, function: Callable[[str], str | None]) -> Fi
     read, listed, written, tested, sampled = (
         frozenset(filter(None, map(function, paths))) for paths in sets
     )
-    return FileAccesses(read, listed, written, tested, sampled, accesses.started_ns)
+    probed = frozenset(filter(None, map(function, accesses.probed)))
+    return FileAccesses(read, listed, written, tested, sampled, accesses.started_ns, probed=probed)
 
 
 def _is_private(path: str, name: str, content: bytes) -> bool:

@@ -21,8 +21,10 @@ from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.programs import relocation, script_files
 from greedw_p2p.programs.bundle import Bundle, digest_of, write
 from greedw_p2p.programs.bundle import pack as pack_bundle
+from greedw_p2p.programs.credentials import is_secret_module, may_hold_secret
 from greedw_p2p.programs.distributions import Inventory
-from greedw_p2p.programs.file_access import start_recording
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.file_access import FileAccesses, start_recording
 from greedw_p2p.programs.file_layout import LAYOUT_FILE, FileLayout
 from greedw_p2p.programs.fingerprint import fingerprint_of
 from greedw_p2p.programs.launch import LaunchSettings
@@ -84,6 +86,8 @@ def as_submitter(working, main, arguments):
     recorder = start_recording()
     time.sleep(0.02)  # file times come from a coarse clock
     names = run(working, main, arguments)
+    with recorder.reading_samples():
+        names.get("read_samples", list)()
     recorder.stop()
     use = ScriptUse(main, working, [main.parent], arguments, recorder.accesses, recorder.modules)
     files = select_script_files(use)
@@ -108,22 +112,23 @@ def select(working, main="train.py", *arguments):
     return forked(as_submitter, working, working / main, arguments)[0]
 
 
-def send(working, main="train.py", *arguments, copy_name="copy"):
+def send(working, main="train.py", *arguments, copy_name="copy", is_shared=False):
     """Check that a member without the original files gets the submitter's results."""
     files, expected = forked(as_submitter, working, working / main, arguments)
     machine = Path.home().parents[1]
     bundle = Bundle(files.bundle.main, {**files.bundle.files, LAYOUT_FILE: pack(files.layout)})
+    data = {name: Path(files.layout.path_of(name)).read_bytes() for name in files.data.sizes}
+    if not is_shared:
+        shutil.rmtree(machine)
     machine.with_name(copy_name).mkdir()
     stored, packed = ProgramFiles(machine.with_name(copy_name), "b", bool), pack_bundle(bundle)
     stored.write_packed(digest_of(packed), packed, is_local=False)
     copy = stored.extract(digest_of(packed)).directory
-    data = {name: Path(files.layout.path_of(name)).read_bytes() for name in files.data.sizes}
     write(Bundle("", data), copy)
     for name in (*files.data.directories, files.layout.name_of(working)):
         (copy / name).mkdir(parents=True, exist_ok=True)
-    shutil.rmtree(machine)
     assert forked(as_member, copy, working, working / main, arguments) == expected
-    assert not machine.exists()
+    assert machine.exists() == is_shared
     return files
 
 
@@ -231,9 +236,86 @@ os.makedirs(out); (out / "log").write_text("x"); assert os.listdir(out) == ["log
 sample = spelled[:3], computed[0], os.path.abspath("d/1"), __file__
 """
     create(project, {f"d/{n}": str(n) for n in range(8)} | {"train.py": source})
-    create(project, {"a.json": f'"{project}/d/2"', "list.csv": f"{project}/d/5"})
+    create(project, {"a.json": f'"{project}/d/2"', "list.csv": f"{project}/e/5", "e/5": "5"})
     files = send(project, "train.py", f"--data={project}/d/1", copy_name=copy_name)
     assert "d/7" not in names_of(files)
+
+
+def test_machine_with_the_original_keeps_its_access_to_unsent_files(home):
+    unsent = "d/rare", "../shared/x", ".cache/x"
+    source = f"""
+ROOT = "{home}/p"
+sample = text(ROOT + "/d/1"), ROOT
+def late(): return [native(ROOT + "/" + name) for name in {unsent}], sorted(os.listdir(ROOT + "/d"))
+"""
+    project = create(home / "p", dict.fromkeys(("d/1", *unsent), "x") | {"train.py": source})
+    assert names_of(send(project, is_shared=True)) == {"train.py", "d/1"}
+
+
+@pytest.mark.parametrize(
+    "lookup", ["os.path.exists(R + '/d/2')", "Path(R, 'e/1').is_file()", "glob.glob(R + '/d/*')"]
+)
+def test_unsent_file_at_an_absolute_path_is_an_error_instead_of_absent(home, lookup):
+    source = f"R = '{home}/p'; text(R + '/d/1')\ndef late(): return {lookup}"
+    with pytest.raises(ProgramError, match=f"looks for {home}/p/.* not been sent"):
+        send(create(home / "p", {"train.py": source, "d/1": "", "d/2": "", "e/1": ""}))
+
+
+def test_optional_files_and_tested_directories_are_equal_on_members(home):
+    source = f"""
+R = "{home}/p"
+os.makedirs(R + "/d", exist_ok=True)
+result = os.path.isdir(R + "/masks"), os.listdir(R + "/d"), os.path.exists(R + "/out/last.pt")
+def read_samples(count=4): return [os.path.exists(f"{{R}}/labels/{{n}}") for n in range(count)]
+def late(): return read_samples(9), os.path.exists(R + "/masks/2")
+"""
+    data = dict.fromkeys(("masks/1", "d/1", "labels/7", "out/old.pt"), "")
+    files = send(create(home / "p", data | {"train.py": source}))
+    assert names_of(files) == {"train.py", "d/1", "labels/7"}
+
+
+def test_paths_in_source_stay_equal_to_those_in_data(home):
+    source = f"result = [path == text('bad.txt') for path in glob.glob('{home}/p/d/*')]"
+    send(create(home / "p", {"train.py": source, "bad.txt": f"{home}/p/d/1", "d/1": "", "d/2": ""}))
+
+
+@pytest.mark.parametrize("limit", ["absolute_paths.ABSOLUTE", "file_selection.DATA"])
+def test_large_data_at_an_absolute_path_is_not_sent(home, monkeypatch, limit):
+    monkeypatch.setattr(f"{relocation.__package__}.{limit}_FILES_MAX", 2)
+    source = "result = list(map(native, glob.glob(sys.argv[1] + '/*')))"
+    project = create(home / "p", {"train.py": source, "d/1": "", "d/2": "", "d/3": ""})
+    files = send(project, "train.py", f"{project}/d", is_shared=True)
+    assert names_of(files) == {"train.py"}
+    assert f"every member needs {project}/d." in files.data.notes[0]
+    with pytest.raises(ProgramError, match="not been sent"):
+        send(project, "train.py", f"{project}/d", copy_name="apart")
+
+
+def test_directory_in_a_launchers_variable_is_not_sent(home):
+    project = create(home / "p", {"raw/dump.csv": ""})
+    use = ScriptUse(None, project, [], [], FileAccesses(), [], inherited=[f"{project}/raw"])
+    assert not select_script_files(use).data.sizes
+
+
+@pytest.mark.parametrize(
+    ("name", "line"),
+    [
+        ("a.py", 'os.environ["WANDB_API_KEY"] = "abcdefabcdef"'),
+        ("a.py", 'os.environ.setdefault("COMET_KEY", "a1b2c3d4e5f6")'),
+        ("a.py", 'wandb.login(key="a1b2c3d4e5f6")'),
+        ("a.py", 'API_KEY: str = "abcdefgh"'),
+        ("a.py", 'KAGGLE_KEY="abcdefgh"'),
+        ("a.yaml", "telegram_token: 1234:abcdefgh"),
+        ("a.yaml", "openai_key: sk-abcdefabcdefabcdef"),
+    ],
+)
+def test_assignment_of_a_key_is_recognized(name, line):
+    assert may_hold_secret(name, line.encode())
+
+
+def test_placeholders_and_ordinary_keys_are_no_secrets():
+    assert not is_secret_module("config.py", b"# hf_" + b"x" * 34)
+    assert not may_hold_secret("a.py", b'label_key = "input_ids"; kinds = "token", "sentence"')
 
 
 def test_only_whole_paths_of_sent_files_are_translated(home):

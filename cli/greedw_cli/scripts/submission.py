@@ -5,7 +5,7 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Generator, Iterable
+from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -141,7 +141,7 @@ class ScriptSubmission:
         record, invocation = self._record, self._invocation
         variables = [*map(os.fsdecode, record.variables)]
         variables += (f"{name}={value}" for name, value in invocation.variables.items())
-        files = select_script_files(self._use(variables, start))
+        files = select_script_files(self._use(start))
         root = Path(files.layout.path_of(os.curdir))
         try:
             settings = LaunchSettings.create(files.imported, root, invocation.arguments, variables)
@@ -160,8 +160,9 @@ class ScriptSubmission:
         launch = ScriptLaunch.of(invocation, root, bundle.main, record.seed, outline, start_file)
         return PackedProgram(bundle, settings, data, packages, files.layout, script=pack(launch))
 
-    def _use(self, variables: Iterable[str], start: Path | None) -> ScriptUse:
+    def _use(self, start: Path | None) -> ScriptUse:
         record, invocation = self._record, self._invocation
+        variables = map(os.fsdecode, record.variables)
         values = (one.partition("=")[2] or os.environ.get(one, "") for one in variables)
         extra = [Path(os.fsdecode(record.directory), os.fsdecode(path)) for path in record.extra]
         resumed = invocation.working_directory / os.fsdecode(record.resume_path)
@@ -174,4 +175,5 @@ class ScriptSubmission:
             self._recorder.modules,
             extra if start is None else [*extra, start],
             resumed if record.resume_path else None,  # its state is in the start file
+            tuple(invocation.variables.values()),
         )
