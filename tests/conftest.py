@@ -34,7 +34,7 @@ os.environ.pop("NOTIFY_SOCKET", None)
 # Without this directory, greedw finds no systemd user instance, and creates no service or scope.
 os.environ["XDG_RUNTIME_DIR"] = os.devnull
 
-LOOPS.provide = planner_loops
+LOOPS.provide = planner_loops  # as in a daemon, large clusters use the compiled planner
 
 SLOW_DESELECTED = pytest.StashKey[int]()
 WITHOUT_KERNELS = frozenset(

@@ -93,7 +93,7 @@ def test_segment_is_bit_identical_to_plain_loop_and_has_all_evaluations(
 def test_segment_trained_in_place_keeps_committed_state(tmp_path: Path) -> None:
     path = tmp_path / "texts.tsv"
     path.write_text("".join(f"{n % 2}\tword{n % 7} word{n % 31}\n" for n in range(100)))
-    job_request = JobRequest(TEXT_CNN, str(path), epochs=2, batch=16, seed=5)
+    job_request = JobRequest(kind=TEXT_CNN, data_dir=str(path), epochs=2, batch=16, seed=5)
     spec = job_request.spec(JobId("job-1"), open_data(TEXT_CNN, str(path), TextUse(2, 16, 5)))
     with closing(InProcessJob(spec)) as in_process:
         first = in_process.reset()
