@@ -58,7 +58,7 @@ def choose_job_mode(
         may_overlap=spec.allows_overlap,
         may_use_whole_batches=with_whole_batches(spec) is not None,
         noise=NOISE_UNIT * noise_scale // (noise_scale + spec.batch) if noise_scale else None,
-        rounds_min=ROUNDS_MIN if choice.is_fastest else AUTO_ROUNDS_MIN,
+        rounds_min=max(choice.rounds_min, ROUNDS_MIN if choice.is_fastest else AUTO_ROUNDS_MIN),
     )
     workload = replace(workload_after(JobState.started(spec, NO_STATE)), arithmetic=arithmetic)
     return choose_mode(view, config, workload, options, times, origin)

@@ -137,6 +137,14 @@ def test_auto_without_local_sgd_covers_the_same_samples(mbit):
     assert spec.schedule.warmup_rounds == 2 * spec.rounds_between_evaluations
 
 
+def test_auto_leaves_more_rounds_than_the_warmup():
+    options = {"steps": 10_000, "batch": 16, "together": True, "fastest": False, "local_steps": 0}
+    specs = (spec_of(request_of(warmup_rounds=rounds, **options)) for rounds in (0, 200))
+    plain, with_warmup = (with_mode(spec, choose(spec, 0.5)) for spec in specs)
+    assert with_warmup.mode.local is not None
+    assert plain.rounds < with_warmup.schedule.warmup_rounds == 200 < with_warmup.rounds
+
+
 def test_local_step_of_fastest_is_one_pass_over_the_given_batch():
     def pass_size(**options):
         request = request_of(batch=32, local_steps=4, **PROGRAM, **options)
