@@ -6,7 +6,7 @@ that the trainer's own ``training_step`` passes to ``accelerator.backward``.
 
 import math
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import wraps
 from typing import Any, Final
 
@@ -15,6 +15,7 @@ from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.machine import print_warning
 from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.pytorch.fixed_draws import uncompiled
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
 from greedw_p2p.programs.scripts.debugging import without_breakpoints
 from greedw_p2p.programs.scripts.following import Following
@@ -159,7 +160,7 @@ class _TrainerAdapter:
             self._has_begun = True
             model.train()
             with without_breakpoints():
-                self._measure_scaling(inputs)
+                self._measure_scaling(self._recipe, inputs)
             if self.following is None:
                 self._follow(self._recipe)
             else:
@@ -274,11 +275,26 @@ class _TrainerAdapter:
     def _batch_factor(self, batches: int) -> float:
         return 1 / batches if self._divides_by_batches else 1.0
 
-    def _measure_scaling(self, batch: Batch) -> None:
+    def _measure_scaling(self, recipe: Recipe, batch: Batch) -> None:
         """Find out whether the loss is divided by a step's tokens or by its number of batches.
 
-        Both depend on the model, on the subclass and on the release.
+        Both depend on the model, on the subclass and on the release. Two samples usually show them,
+        at a fraction of a batch's cost.
         """
+        if recipe.orders.batch_size > 2:
+            with (
+                recipe.trial(),
+                uncompiled(),
+                suppress(Exception),
+            ):  # the loss may need more samples
+                recipe.seed(0)
+                samples = [recipe.loader.dataset[number] for number in range(2)]
+                if self._measure_on(recipe.loader.collate_fn(samples)):
+                    return
+        self._measure_on(batch)
+
+    def _measure_on(self, batch: Batch) -> bool:
+        """Set the scaling from one batch, and return whether the result is unambiguous."""
         items = self._count_items(batch)
 
         def loss(item_factor: int, batches: int) -> float:
@@ -286,11 +302,17 @@ class _TrainerAdapter:
             with seeded(0), preserved(self._trainer.model, [self._trainer]), torch.no_grad():
                 return float(self._captured_loss(batch, scaled, batches))
 
-        plain = loss(1, 1)
+        plain, accumulate = loss(1, 1), self._trainer.args.gradient_accumulation_steps
+        by_items = by_batches = plain
+        self._divides_by_items = self._divides_by_batches = False
         if items is not None:
-            self._divides_by_items = not math.isclose(loss(2, 1), plain, rel_tol=0.05)
-        if not self._divides_by_items and self._trainer.args.gradient_accumulation_steps > 1:
-            self._divides_by_batches = not math.isclose(loss(1, 2), plain, rel_tol=0.05)
+            by_items = loss(2, 1)
+            self._divides_by_items = not math.isclose(by_items, plain, rel_tol=0.05)
+        if not self._divides_by_items and accumulate > 1:
+            by_batches = loss(1, 2)
+            self._divides_by_batches = not math.isclose(by_batches, plain, rel_tol=0.05)
+        has_loss = 0 < abs(plain) < math.inf and (items is None or bool(items > 0))
+        return has_loss and {by_items, by_batches} <= {plain, plain / 2}
 
     def _count_items(self, batch: Batch) -> Tensor | None:
         """Return the number of tokens by which the trainer would normalize a batch, if any."""

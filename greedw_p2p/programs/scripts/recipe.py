@@ -14,7 +14,7 @@ from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.pytorch.program_optimizer import averaging_obstacle
-from greedw_p2p.programs.pytorch.tensors import Module, Tensor, flatten_arguments, torch
+from greedw_p2p.programs.pytorch.tensors import Module, Tensor, are_same, flatten_arguments, torch
 from greedw_p2p.programs.scripts.debugging import without_breakpoints
 from greedw_p2p.programs.scripts.sample_orders import Loader, SamplerOrders
 from greedw_p2p.programs.scripts.side_effects import preserved, seeded
@@ -47,6 +47,13 @@ class PeriodicScheduler(NamedTuple):
 
     scheduler: Scheduler
     period: int = 1
+
+
+class FirstProbe(NamedTuple):
+    """The first samples' loss, and the buffers that it changes apart from running statistics."""
+
+    loss: float
+    changed_buffers: Sequence[str]
 
 
 @dataclass(frozen=True)
@@ -147,6 +154,22 @@ class Recipe:
             with torch.enable_grad():
                 return compute()
 
+    @cached_property
+    def first_probe(self) -> FirstProbe:
+        """The result of ``probe`` before the training, which several checks share."""
+        buffers = self.module.named_buffers
+        before = {n: b.clone() for n, b in buffers() if not n.endswith(_NORMALIZATION_BUFFERS)}
+        changed: list[str] = []
+
+        def is_changed(name: str, now: Tensor) -> bool:
+            is_comparable = name in before and now.layout == torch.strided and not now.is_meta
+            return is_comparable and not are_same(now, before[name].to(now.device))
+
+        loss = self.probe(
+            observe=lambda: changed.extend(name for name, now in buffers() if is_changed(name, now))
+        )
+        return FirstProbe(loss, changed)
+
     @contextmanager
     def trial(self) -> Generator[None]:
         """Return a seeded context for greedw's own calls of the loss, and undo their effects."""
@@ -195,7 +218,7 @@ class Recipe:
         """
         if not getattr(self.loader.dataset, "__getitems__", None):
             return
-        single = self.probe()
+        single = self.first_probe.loss
         differs = abs(self.probe(batched=True) - single) > _READING_TOLERANCE * abs(single)
         if differs and self.probe(data_seed=1) == single:
             raise ProgramError(
@@ -217,14 +240,7 @@ class Recipe:
         """Return why the script cannot train with local SGD, or else ""."""
         if obstacle := averaging_obstacle([self.optimizer]):
             return obstacle
-        buffers = self.module.named_buffers
-        before = {n: b.clone() for n, b in buffers() if not n.endswith(_NORMALIZATION_BUFFERS)}
-        changed: list[str] = []
-        self.probe(
-            observe=lambda: changed.extend(
-                name for name, now in buffers() if name in before and not now.equal(before[name])
-            )
-        )
+        changed = self.first_probe.changed_buffers
         # A buffer that counts steps would advance by one machine's steps only.
         return f"each step changes the buffer {changed[0]}" if changed else ""
 
