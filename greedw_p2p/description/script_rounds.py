@@ -45,8 +45,8 @@ class ScriptRounds:
 
 def stops_max(script: ScriptSettings, epoch_steps: int) -> int:
     """Return an upper bound on the number of stops in an epoch, its end included."""
-    periods = {period for period in script.keep_every if period % epoch_steps}
-    periods = {one for one in periods if not any(one % other == 0 for other in periods - {one})}
+    periods = sorted({period for period in script.keep_every if period % epoch_steps})
+    periods = [one for at, one in enumerate(periods) if all(one % other for other in periods[:at])]
     count = 1 + len(_kept_batches(script, epoch_steps)[:_STOPS_MAX])
     for period in periods:
         is_aligned = epoch_steps % period == 0 or script.steps <= epoch_steps
