@@ -262,17 +262,20 @@ class Run:
             self._submit(number, EPOCHS, may_queue=False)
 
     def _submit(self, number: int, epochs: int, *, may_queue: bool) -> None:
-        plan = self._plan
+        plan, rng = self._plan, self.cluster.rng
+        fastest = plan.profile.chooses_modes and rng.randrange(2) == 0
+        # Such short jobs gain from local SGD only if their batches cannot be split.
+        is_unsplittable = fastest and rng.randrange(3) > 0
         self.cluster.submit(
             number,
             samples=plan.batch * plan.profile.batches,
             epochs=epochs,
             batch=plan.batch,
             style=plan.style,
-            micro_batch_size=plan.micro_batch_size,
+            micro_batch_size=plan.batch if is_unsplittable else plan.micro_batch_size,
             alone=plan.profile.solo_enabled,
             may_queue=may_queue,
-            fastest=plan.profile.chooses_modes and self.cluster.rng.randrange(2) == 0,
+            fastest=fastest,
         )
 
 

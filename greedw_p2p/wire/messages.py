@@ -657,7 +657,7 @@ class JobPrepared(Record, frozen=True):
     step_time: StepTime = StepTime()
     chosen: ChosenMode | None = None
     state: StateDigestField = NO_STATE
-    arithmetic: Annotated[int, msgspec.Meta(ge=0)] = 0
+    arithmetic: Counter = 0
 
 
 ModuleName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9_.]+\Z", max_length=200)]

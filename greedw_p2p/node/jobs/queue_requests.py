@@ -23,6 +23,7 @@ from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import QUEUE_LENGTH_MAX, TEXT_CHARS_MAX, TICK_US
+from greedw_p2p.log.job_mode import choose_job_mode
 from greedw_p2p.log.job_queue import QueuedJob
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.context import Context
@@ -30,9 +31,9 @@ from greedw_p2p.node.effects import Reply, UnloadJob
 from greedw_p2p.node.events import JobStored, SubmitJob
 from greedw_p2p.node.jobs.loading import JobLoading
 from greedw_p2p.node.jobs.lost_workers import exclusion_error
-from greedw_p2p.node.jobs.mode_forecast import forecast_mode
 from greedw_p2p.node.jobs.queue_storage import QueueStorage
 from greedw_p2p.node.peers.reachability import reachable_through
+from greedw_p2p.plan.mode_records import ChosenMode, StepTime
 from greedw_p2p.wire.messages import Propose, RequestFault, RequestKind
 
 TIMEOUT_TICKS: Final = 60
@@ -207,5 +208,21 @@ class QueueRequests:
             self._loading.unload(job)
         chosen = None if prepared is None else prepared.chosen
         if not error and not request.job.is_immediate:
-            chosen = forecast_mode(self._context, request.job, request.event.step_time)
+            chosen = _forecast_mode(self._context, request.job, request.event.step_time)
         self._context.out.emit(Reply(request.event.request, error, job, fault, chosen=chosen))
+
+
+def _forecast_mode(context: Context, job: QueuedJob, own: StepTime) -> ChosenMode | None:
+    """Predict a waiting job's mode from this node's timing and the speeds in the running job."""
+    ledger, spec = context.ledger, job.spec
+    if ledger is None or not context.is_member:
+        return None
+    relative = {s.node: max(s.fixed_ns + spec.batch * s.unit_ns, 1) for s in ledger.view.speeds}
+    slowest = max(relative.values(), default=1)
+    own_ns, own_us = relative.get(job.origin, slowest), (own.step_us, own.fixed_us, own.whole_us)
+    times = {
+        member.node: StepTime(*(us * relative.get(member.node, slowest) // own_ns for us in own_us))
+        for member in ledger.config.ids
+        if member.node not in spec.excluded_nodes and context.peers.is_reachable(member)
+    }
+    return choose_job_mode(spec, ledger.view, ledger.config, times, job.origin, job.noise_scale)
