@@ -6,6 +6,7 @@ from typing import Annotated
 import msgspec
 
 from greedw_p2p.ids import Counter, NodeIdField
+from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import NOISE_UNIT
 
@@ -105,7 +106,7 @@ class ChosenMode(Record, frozen=True):
     mode: ModeCandidate
     alternatives: Annotated[tuple[ModeCandidate, ...], msgspec.Meta(max_length=len(ModeName))]
     default_ns: Counter
-    members: Counter
+    members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)]
     fastest: NodeIdField
     step_ns: Counter
     is_noise_measured: bool

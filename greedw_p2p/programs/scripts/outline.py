@@ -57,7 +57,7 @@ class Outline(Record, frozen=True):
         Raises:
             ProgramError: the loss of a batch is not repeatable.
         """
-        data, loss = recipe.loader.dataset, recipe.probe()
+        data, loss = recipe.loader.dataset, recipe.first_probe.loss
         if not is_same_loss(recipe.probe(), loss, _LOSS_TOLERANCE):
             raise ProgramError(
                 "the loss of the same samples differs from one call to the next, with equal seeds",

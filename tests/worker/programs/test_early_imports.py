@@ -28,6 +28,8 @@ given, cache, everything = os.environ["GIVEN"], os.getenv("CACHE"), list(os.envi
         ("", "os.environ.update(GIVEN='1', PATH='/', NEW='1'); sys.path.append('project')", True),
         ("", "os.environ.setdefault('CACHE', 'mine')", False),
         ("", "sys.path.insert(0, 'project')", False),
+        ("os.getenv('PYTHONPATH')", "os.environ['PYTHONPATH'] = 'other'", True),
+        ("", "from accelerate.utils.environment import *; clear_environment()", True),
         ("random.random()", "pass", False),
         ("import a_missing_dependency", "pass", False),
     ],
@@ -38,11 +40,14 @@ def test_worker_exits_if_its_imports_do_not_suit_the_script(tmp_path, library, s
         "get_rng_state = lambda: array.array('b')\n"
         "cuda = default_generator = types.SimpleNamespace(manual_seed=id, is_initialized=bool)",
         "installed/datasets.py": LIBRARY + library,
+        "installed/accelerate/__init__.py": "",
+        "installed/accelerate/utils/environment.py": "import os\ndef clear_environment():\n"
+        "    before = dict(os.environ); os.environ.clear(); os.environ.update(before)",
         "installed/unlisted.py": "",
         "project/datasets.py": "",
     }
     for name, source in files.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(source)
     command = [sys.executable, "-c", WORKER.format(script=script)]
     output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120)

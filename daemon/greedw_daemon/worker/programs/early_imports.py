@@ -22,6 +22,7 @@ from typing import Any, NoReturn
 import numpy as np
 
 from greedw_p2p.programs.library_imports import is_library_module
+from greedw_p2p.programs.relocation import has_packages
 from greedw_p2p.programs.scripts.debugging import MEMBER_VARIABLES
 from greedw_p2p.programs.scripts.running import seed_script
 
@@ -42,30 +43,34 @@ class EarlyImports:
         seed_script(0)
         before = set(sys.modules)
         try:
-            # A script always starts with PyTorch imported, so its variables do not count.
+            # On a member, a script starts with PyTorch imported, so its variables do not count.
             torch = importlib.import_module("torch")
             generators = _generator_states(torch)
             with self._recording_variables():
                 for name in filter(is_library_module, modules):
                     _import_if_installed(name)
-        except Exception:  # noqa: BLE001 - the script's own import reports it
-            _give_up()
+        except Exception as error:  # noqa: BLE001 - the script's own import reports it
+            _give_up(f"an import has raised {type(error).__name__}")
         if _generator_states(torch) != generators:
-            _give_up()
+            _give_up("an import has drawn random numbers")
         self._packages |= {name for name in sys.modules.keys() - before if "." not in name}
 
     @contextmanager
     def checking(self) -> Generator[None]:
         """Exit the process if the script that loads in this block would import differently."""
-        origins, self._is_checking = list(map(_origin_of, self._packages)), True
+        origins, self._is_checking = {name: _origin_of(name) for name in self._packages}, True
+        self._variables.discard("PYTHONPATH")  # greedw sets it, and the origins show its effect
         if self._variables:
             sys.addaudithook(self._check_variable)
         try:
             yield
         finally:
             self._is_checking = False
-            if list(map(_origin_of, self._packages)) != origins:
-                _give_up()
+            if has_packages():
+                _give_up("the job has packages of its own")
+            for name, origin in origins.items():
+                if _origin_of(name) != origin:
+                    _give_up(f"the script has another module {name}")
 
     @contextmanager
     def _recording_variables(self) -> Generator[None]:
@@ -89,8 +94,16 @@ class EarlyImports:
     def _check_variable(self, event: str, arguments: tuple[Any, ...]) -> None:
         if self._is_checking and event in {"os.putenv", "os.unsetenv"}:
             name, *value = map(os.fsdecode, arguments)
-            if name in self._variables and os.environ.get(name) != next(iter(value), None):
-                _give_up()
+            is_changed = name in self._variables and os.environ.get(name) != next(iter(value), None)
+            if is_changed and not _is_temporary_change():
+                _give_up(f"the script changes the variable {name}")
+
+
+def _is_temporary_change() -> bool:
+    """Return whether Accelerate is emptying or restoring the environment, as Trainer makes it."""
+    frames = traceback.walk_stack(inspect.currentframe())
+    functions = ((frame.f_globals.get("__name__"), frame.f_code.co_name) for frame, _ in frames)
+    return ("accelerate.utils.environment", "clear_environment") in functions
 
 
 def _import_if_installed(name: str) -> None:
@@ -114,5 +127,6 @@ def _generator_states(torch: Any) -> tuple[object, ...]:  # noqa: ANN401
     return random.getstate(), numpy_state, torch.get_rng_state().tolist()
 
 
-def _give_up() -> NoReturn:
+def _give_up(reason: str) -> NoReturn:
+    os.write(2, f"greedw imports the libraries again, because {reason}\n".encode(errors="replace"))
     os._exit(0)  # the script could catch an exception
