@@ -1,11 +1,9 @@
 """Connect to the local daemon, and read its status."""
 
 import os
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Final
 
-import msgspec
 import typer
 from msgspec.structs import replace
 
@@ -34,8 +32,6 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print exactly one JSON obj
 
 CALL_TIMEOUT_S: Final = 10.0
 """Timeout of a call that the daemon answers from memory."""
-
-ResponseT = TypeVar("ResponseT")
 
 
 def chosen_state_dir(context: typer.Context, given: Path | None) -> Path:
@@ -74,7 +70,7 @@ def read_status(client: ControlClient) -> NodeDetails:
     if status.build:
         return status
     warning = HealthWarning("restart", version_mismatch_text(status.version), RESTART_HINT)
-    return replace(status, concerns=(*status.concerns, warning))
+    return replace(status, health_warnings=(*status.health_warnings, warning))
 
 
 def member_status(client: ControlClient) -> NodeDetails:
@@ -91,20 +87,3 @@ def member_status(client: ControlClient) -> NodeDetails:
             exit_code=Exit.INCOMPATIBLE,
         )
     return status
-
-
-def convert(response: Mapping[str, Any], kind: type[ResponseT]) -> ResponseT:
-    """Convert a daemon's response to a typed value.
-
-    Raises:
-        DaemonError: the response does not match the type, because the daemon runs a different
-            version than this command.
-    """
-    try:
-        return msgspec.convert(response, kind, strict=False)
-    except msgspec.ValidationError as error:
-        raise DaemonError(
-            f"the daemon's response is not what this version of greedw expects ({error})",
-            hint="The daemon probably runs a different version: restart greedwd.",
-            exit_code=Exit.INCOMPATIBLE,
-        ) from error

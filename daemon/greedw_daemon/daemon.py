@@ -457,7 +457,7 @@ class Daemon:
             )
         return replace(
             status,
-            concerns=(*status.concerns, *local_warnings),
+            health_warnings=(*status.health_warnings, *local_warnings),
             pid=os.getpid(),
             version=self._version,
             build=self._installation.running,

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from greedw_p2p.description.baseline import MajorityBaseline as MajorityBaseline
+from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.ids import ContentDigest
 
 PADDING_WORD: Final = "<padding>"

@@ -206,7 +206,7 @@ class Node:
         return msgspec.structs.replace(
             status,
             checkpoint=self._checkpointing.status(),
-            concerns=self._health.health_warnings(),
+            health_warnings=self._health.health_warnings(),
         )
 
     def jobs(self, now_us: int) -> tuple[JobStatus, ...]:

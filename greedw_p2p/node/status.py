@@ -108,7 +108,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     left_out: bool = False
     """Whether the running job excludes the member (``--without``)."""
 
-    rests: bool = False
+    is_standby: bool = msgspec.field(default=False, name="rests")
     """Whether the member is on standby: it keeps a replica, but the job is faster without it."""
 
     device: str = ""
@@ -148,27 +148,24 @@ class EventStatus(ReportedEvent, frozen=True):
 
 
 class ModeStatus(msgspec.Struct, frozen=True):
-    """A job's execution mode and the estimated round time in each mode.
+    """A job's execution mode and the estimated round time in each mode."""
 
-    The field names are JSON keys.
-    """
-
-    alone: str
+    solo_trainer: str = msgspec.field(name="alone")
     """Name of the solo trainer; empty in data-parallel mode."""
 
     fastest: str
     """Name of the member that trains, or would train, in single-node mode."""
 
-    alone_ms: float
+    solo_ms: float = msgspec.field(name="alone_ms")
     """Round time of ``fastest`` in single-node mode, in milliseconds."""
 
-    together_ms: float
+    active_ms: float = msgspec.field(name="together_ms")
     """Round time of the active set in data-parallel mode, in milliseconds."""
 
-    resting: tuple[str, ...] = ()
+    standby: tuple[str, ...] = msgspec.field(default=(), name="resting")
     """Names of the standby members, which keep a replica but do not compute."""
 
-    everybody_ms: float = 0.0
+    all_ms: float = msgspec.field(default=0.0, name="everybody_ms")
     """Round time in data-parallel mode with no member on standby, in milliseconds."""
 
 
@@ -234,7 +231,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     reduction: Reduction = Reduction.FLOAT32
     held_out_loss: float | None = None
     warnings: tuple[str, ...] = ()
-    ways: ModeStatus | None = None
+    mode: ModeStatus | None = msgspec.field(default=None, name="ways")
     """The execution mode of a running multi-member job, once throughput has been measured."""
 
     handing_over: bool = False
@@ -391,7 +388,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     why_apart: str = ""
     """Human-readable explanation of why the lineages diverged."""
 
-    concerns: tuple[HealthWarning, ...] = ()
+    health_warnings: tuple[HealthWarning, ...] = msgspec.field(default=(), name="concerns")
     """This node's health warnings."""
 
     tie_breaker: str = ""

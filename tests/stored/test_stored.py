@@ -8,17 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from greedw_cli.daemon import convert
 from greedw_cli.observation.status import HEALTHY, health_of
 from greedw_daemon.checkpoints.export import export
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.cluster.state_dir import StateDir
+from greedw_daemon.control import calls
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.jobs.resumption import ResumeRequest, choose_checkpoint
 from greedw_daemon.security.certificates import id_of_key, public_key_of
 from greedw_daemon.security.contexts import TlsContexts
 from greedw_p2p.jobs.prediction import predict
-from greedw_p2p.node.status import NodeStatus
 from tests.support.forked_process import ForkedPopen
 
 from .archives import unpack
@@ -163,7 +162,7 @@ def test_models_predict_as_before_and_can_be_exported(sample, recorded, tmp_path
 
 
 def verdict(daemon):
-    return health_of(convert(daemon.status(), NodeStatus))
+    return health_of(daemon.send(calls.GetStatus()))
 
 
 @pytest.mark.slow

@@ -50,7 +50,7 @@ def daemon_findings(state_dir: Path) -> Iterator[Finding]:
         yield free_port_finding(state_dir)
         return
     yield version_finding(status.version)
-    for warning in status.concerns:
+    for warning in status.health_warnings:
         yield warn(warning.subject, warning.text, warning.advice)
     if not status.has_cluster:
         yield warn("cluster", "this machine is not in a cluster yet", status.pause)

@@ -197,8 +197,8 @@ def _watch(
             if job.state.has_ended and not job.handing_over:
                 break
             running_status = node
-            if job.ways is not None:
-                estimates.append(job.ways)
+            if job.mode is not None:
+                estimates.append(job.mode)
             remaining_s = meter.seconds_left(job.rounds - job.round)
             if message := injector.advance(node, job, remaining_s):
                 screen.print_line(message)
@@ -211,7 +211,7 @@ def _watch(
     return DemoOutcome(
         job=job,
         seconds=now_s - start_s,
-        solo_s=median(estimate.alone_ms for estimate in estimates) * job.round / 1000
+        solo_s=median(estimate.solo_ms for estimate in estimates) * job.round / 1000
         if estimates
         else None,
         outage=injector.outage,

@@ -67,27 +67,27 @@ def _committed_loss_text(job: JobDetails) -> str:
 def mode_text(estimates: ModeStatus, members: int) -> str:
     """Describe the execution mode and compare its round time with the other modes."""
     active_time, all_members_time = (
-        formatting.millis(estimates.together_ms),
-        formatting.millis(estimates.everybody_ms),
+        formatting.millis(estimates.active_ms),
+        formatting.millis(estimates.all_ms),
     )
     fastest = (
-        f", {formatting.millis(estimates.alone_ms)} on {estimates.fastest} alone"
+        f", {formatting.millis(estimates.solo_ms)} on {estimates.fastest} alone"
         if estimates.fastest
         else ""
     )
-    if estimates.alone:
-        solo_time = formatting.millis(estimates.alone_ms)
+    if estimates.solo_trainer:
+        solo_time = formatting.millis(estimates.solo_ms)
         return (
-            f"Single-node mode on {estimates.alone}. Round time: {solo_time}, against "
+            f"Single-node mode on {estimates.solo_trainer}. Round time: {solo_time}, against "
             f"{all_members_time} on all "
             f"{members}"
         )
-    if estimates.resting:
-        standby_names = ", ".join(estimates.resting)
-        verb, pronoun = ("is", "it") if len(estimates.resting) == 1 else ("are", "them")
+    if estimates.standby:
+        standby_names = ", ".join(estimates.standby)
+        verb, pronoun = ("is", "it") if len(estimates.standby) == 1 else ("are", "them")
         active_text = (
             f"Round time: {active_time} without "
-            f"{standby_names if len(estimates.resting) == 1 else pronoun}"
+            f"{standby_names if len(estimates.standby) == 1 else pronoun}"
         )
         return (
             f"{standby_names} {verb} on standby. {active_text}, {all_members_time} with "
@@ -104,14 +104,14 @@ def work_text(estimates: ModeStatus, members: Sequence[MemberStatus]) -> str:
     available = [member.name for member in members if _can_train(member)]
     if len(available) == len(members):
         return mode_text(estimates, len(members))
-    if estimates.alone in available:
+    if estimates.solo_trainer in available:
         return (
-            f"Single-node mode on {estimates.alone}. Round time: "
-            f"{formatting.millis(estimates.alone_ms)}"
+            f"Single-node mode on {estimates.solo_trainer}. Round time: "
+            f"{formatting.millis(estimates.solo_ms)}"
         )
-    if estimates.alone:
-        return f"{estimates.alone} was training in single-node mode and is unavailable"
-    standby = [name for name in available if name in estimates.resting]
+    if estimates.solo_trainer:
+        return f"{estimates.solo_trainer} was training in single-node mode and is unavailable"
+    standby = [name for name in available if name in estimates.standby]
     training = len(available) - len(standby)
     verb = "is training" if training == 1 else "are training"
     text = f"{training} of {len(members)} members {verb}"

@@ -257,11 +257,11 @@ def follow(
         else:
             missing_until_s = now_s + _MISSING_S_MAX
             record_progress(meter, job, now_s)
-            if job.ways is not None:
-                mode = job.ways.alone, job.ways.resting, len(unavailable_members(members))
+            if job.mode is not None:
+                mode = job.mode.solo_trainer, job.mode.standby, len(unavailable_members(members))
                 if mode != shown_mode:
                     shown_mode = mode
-                    reporter.print_lines([f"{work_text(job.ways, members)}."])
+                    reporter.print_lines([f"{work_text(job.mode, members)}."])
             has_ended = job.state.has_ended and (
                 job.state is not JobStage.INTERRUPTED or now_s > interrupted_until_s
             )

@@ -32,7 +32,7 @@ def _state(member: MemberStatus) -> str:
     word = member.state if member.state != "alive" else "leader" if member.is_leader else "alive"
     if member.left_out:
         word += ", excluded"
-    elif member.rests:
+    elif member.is_standby:
         word += ", standby"
     elif member.state == "alive" and not member.can_compute:
         word += f", {formatting.plural(member.behind, 'entry')} behind"

@@ -130,7 +130,7 @@ def _print_status(
                     "unprepared", "the daemon is running, but this node is not in a cluster yet"
                 )
             )
-            warnings = node.concerns
+            warnings = node.health_warnings
             for label, text in _warning_lines(warnings):
                 print_line(labelled(label, text))
             next_steps = [
@@ -176,7 +176,7 @@ def health_of(node: NodeStatus) -> str:
         or node.apart
         or node.catching_up
         or node.identity_conflict
-        or node.concerns
+        or node.health_warnings
         or is_checkpoint_failing
     )
     if not is_healthy:
@@ -197,7 +197,7 @@ def status_lines(
         lines.append(("refused", node.identity_conflict))
     if node.apart:
         lines.append(("diverged", _diverged_text(node)))
-    lines += _warning_lines(node.concerns)
+    lines += _warning_lines(node.health_warnings)
     lines += _member_lines(node.members)
     lines += _outbound_only_lines(node.members)
     lines += _missing_lines(_missing_members(node))
@@ -211,9 +211,9 @@ def status_lines(
         if job.state is not JobStage.PREPARING and (devices := device_texts(node.members)):
             lines.append(("devices", "\n".join(_wrapped("\n".join(devices)))))
         if job.state is JobStage.RUNNING:
-            if job.ways is not None:
-                lines.append(("work", work_text(job.ways, node.members)))
-            if job.ways is None or not job.ways.alone:
+            if job.mode is not None:
+                lines.append(("work", work_text(job.mode, node.members)))
+            if job.mode is None or not job.mode.solo_trainer:
                 lines += _balance_lines(node, job)
                 if not unavailable_members(
                     node.members
@@ -235,7 +235,7 @@ def status_lines(
     elif health not in _NOT_A_MEMBER:
         lines.append(("next", advice(node, health)))
     elif next_steps := list(
-        dict.fromkeys([*filter(None, [node.advice]), *remedies(node.concerns)])
+        dict.fromkeys([*filter(None, [node.advice]), *remedies(node.health_warnings)])
     ):
         lines.append(
             ("next", "\n".join(next_steps))

@@ -83,7 +83,7 @@ def _unhealthy_advice(node: NodeDetails, health: str) -> str:
         lines.append(f"{_name_list(restarted)} will rejoin automatically after catching up")
     if node.advice and node.advice not in lines:
         lines.append(node.advice)
-    lines += remedies(node.concerns)
+    lines += remedies(node.health_warnings)
     if not lines:
         lines.append("see the reason above; greedw events and the daemon logs have details")
     return "\n".join(dict.fromkeys(lines))

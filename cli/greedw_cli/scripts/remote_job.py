@@ -273,7 +273,7 @@ class RemoteJob:
             raise DaemonError(f"the job {job.id} is {job.state} before step {step:,}{reason}")
         if run is not None and run.waits_for:
             return _Wait(run.waits_for)
-        return _Wait(_ROUTINE_WAITS[job.ways is not None and bool(job.ways.alone)])
+        return _Wait(_ROUTINE_WAITS[job.mode is not None and bool(job.mode.solo_trainer)])
 
     def _fetch(self, subject: StepResult, step: int) -> _Wait | None:
         """Let the daemon fetch a result. Return None if no connected member has it."""

@@ -103,7 +103,7 @@ def _ended_headline(node: NodeDetails, job: JobDetails, health: str) -> Headline
 
 def _running_text(node: NodeDetails, job: JobDetails, available: int, machines: str) -> str:
     verb = "running" if is_pagerank(job.kind) else "training"
-    solo_trainer = "" if job.ways is None else job.ways.alone
+    solo_trainer = "" if job.mode is None else job.mode.solo_trainer
     if solo_trainer and len(node.members) > 1:
         others = (
             "The other machine replicates"
@@ -115,7 +115,7 @@ def _running_text(node: NodeDetails, job: JobDetails, available: int, machines: 
             f"faster. {others} "
             "its state."
         )
-    standby = () if job.ways is None else job.ways.resting
+    standby = () if job.mode is None else job.mode.standby
     if standby:
         copula = "is" if len(standby) == 1 else "are"
         active = formatting.plural(available - len(standby), "machine")

@@ -118,7 +118,7 @@ class DashboardView:
             "steps": status_text.next_steps(node, has_checkpoint=self._has_checkpoint(job)),
             "runs": [(run, run_note(run)) for run in notable_runs(node)],
             "node": node,
-            "alone": "" if job is None or job.ways is None else job.ways.alone,
+            "alone": "" if job is None or job.mode is None else job.mode.solo_trainer,
             "members": self._members(node, job),
             "network": self._network(node, job),
             "events": [_event_row(event, node.name) for event in shown[: -EVENTS_SHOWN - 1 : -1]],
@@ -204,7 +204,7 @@ class DashboardView:
             network.Machine(m.name, shares[m.name], m.state in PARTICIPATING_STATES)
             for m in node.members
         ]
-        solo_trainer = "" if job is None or job.ways is None else job.ways.alone
+        solo_trainer = "" if job is None or job.mode is None else job.mode.solo_trainer
         if solo_trainer:
             others = [member.name for member in node.members if member.name != solo_trainer]
             return network.draw(machines, network.solo_links(self._plan, solo_trainer, others))
@@ -242,8 +242,8 @@ def _shares(node: NodeDetails, job: JobDetails | None) -> Mapping[str, float]:
     """Return each member's current share of a round, from 0 to 1; all 0 without a job."""
     if job is None or job.state.has_ended:
         return {member.name: 0.0 for member in node.members}
-    if job.ways is not None and job.ways.alone:
-        return {member.name: float(member.name == job.ways.alone) for member in node.members}
+    if job.mode is not None and job.mode.solo_trainer:
+        return {member.name: float(member.name == job.mode.solo_trainer) for member in node.members}
     total = sum(member.share for member in node.members) or 1
     return {member.name: member.share / total for member in node.members}
 

@@ -56,6 +56,7 @@ from greedw_daemon.checkpoints.manifest import (
     read_sequence_number,
 )
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.description.spec import JobSpec
@@ -63,7 +64,6 @@ from greedw_p2p.errors import CheckpointError, JobError
 from greedw_p2p.ids import JobId, LineageId, StateDigest
 from greedw_p2p.jobs.job import StateArray
 from greedw_p2p.jobs.model_labels import (
-    MajorityBaseline,
     ModelLabels,
     baseline_from_json,
     decode_labels,

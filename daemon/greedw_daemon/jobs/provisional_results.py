@@ -182,7 +182,7 @@ class ProvisionalResults:
         outdated = {skip.text for skip in job.skips}
         warnings = [warning for warning in job.warnings if warning not in outdated]
         return replace(
-            status, handing_over=is_busy, warnings=(*warnings, *status.warnings), ways=job.ways
+            status, handing_over=is_busy, warnings=(*warnings, *status.warnings), mode=job.mode
         )
 
     async def _save(self, report: SoloJobFinished, snapshot: Snapshot) -> None:

@@ -181,7 +181,7 @@ class AddressWaiter:
             status = replace(status, state=NodeState.JOINING, cluster=record.name, pause=pause)
         return replace(
             status,
-            concerns=connection_warnings(status, self.settings),
+            health_warnings=connection_warnings(status, self.settings),
             pid=os.getpid(),
             version=version("greedw-p2p"),
             build=installation_of_process().running,

@@ -83,7 +83,7 @@ def _member(context: Context, plan: Plan | None, member: Member, newest: int) ->
         or bool(reachable_through(context, member.node)),
         dials_only=dials_only(context, member.node),
         left_out=context.job_excludes(member.node),
-        rests=is_standby,
+        is_standby=is_standby,
         device=context.device if is_self else _device_of(context, peer),
     )
 

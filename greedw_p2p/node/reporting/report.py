@@ -302,8 +302,8 @@ def _job(
     status = job_status(state.spec, stage, state, digests, reason)
     if not newest or not running:
         return status
-    ways, live = _mode_status(context, state.spec), _live_status(context, state)
-    return msgspec.structs.replace(status, ways=ways, live=live, waits_for=context.job_waits_for)
+    mode, live = _mode_status(context, state.spec), _live_status(context, state)
+    return msgspec.structs.replace(status, mode=mode, live=live, waits_for=context.job_waits_for)
 
 
 def _live_status(context: Context, state: JobState) -> LiveStatus | None:
@@ -333,12 +333,12 @@ def _mode_status(context: Context, spec: JobSpec) -> ModeStatus | None:
     is_solo = trains_solo(view, leader)
     trainer = leader if is_solo else trainer
     return ModeStatus(
-        alone=context.name_of(leader) if is_solo else "",
+        solo_trainer=context.name_of(leader) if is_solo else "",
         fastest="" if trainer is None else context.name_of(trainer),
-        alone_ms=0.0 if trainer is None else solo_ns.get(trainer, 0) / 1e6,
-        together_ms=estimates.active_ns / 1e6,
-        resting=tuple(context.name_of(node) for node in view.standby),
-        everybody_ms=estimates.all_ns / 1e6,
+        solo_ms=0.0 if trainer is None else solo_ns.get(trainer, 0) / 1e6,
+        active_ms=estimates.active_ns / 1e6,
+        standby=tuple(context.name_of(node) for node in view.standby),
+        all_ms=estimates.all_ns / 1e6,
     )
 
 

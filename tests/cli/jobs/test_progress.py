@@ -84,7 +84,7 @@ class DyingDaemon:
 
 
 def test_follow_prints_the_execution_mode_again_when_a_member_fails(make_job: Make) -> None:
-    job, shown = make_job(state="running", ways=ModeStatus("", "", 5.0, 9.0)), io.StringIO()
+    job, shown = make_job(state="running", mode=ModeStatus("", "", 5.0, 9.0)), io.StringIO()
     daemon = DyingDaemon(job, ["alive"] * 3, ["alive", "alive", "failed"])
     with pytest.raises(DaemonError, match="left to the other members"):
         follow(

@@ -371,16 +371,18 @@ def test_paused_job_shows_the_reason_and_how_to_resume() -> None:
 
 def test_health_warning_is_shown_with_its_remedy_and_degrades_the_cluster():
     late = HealthWarning("slow", "rounds take 50 times as long as they should", "restart greedwd")
-    status = node(concerns=(late,))
+    status = node(health_warnings=(late,))
     assert health_of(status) == "degraded"
     lines = status_lines(status, None)
     assert ("slow", late.text) in lines
     assert dict(lines)["next"] == "restart greedwd"
     clock = HealthWarning("clock", "word " * 40, "set the clock")
-    lines = text_of(node(concerns=(late, clock)))
+    lines = text_of(node(health_warnings=(late, clock)))
     assert lines["next"] == "slow: restart greedwd\nclock: set the clock"
     assert max(map(len, lines["clock"].splitlines())) < 90
-    assert "restart greedwd" in text_of(node(state=NodeState.LEAVING, concerns=(late,)))["next"]
+    assert (
+        "restart greedwd" in text_of(node(state=NodeState.LEAVING, health_warnings=(late,)))["next"]
+    )
 
 
 @pytest.mark.parametrize(
@@ -390,16 +392,20 @@ def test_health_warning_is_shown_with_its_remedy_and_degrades_the_cluster():
         ({"state": "failed"}, {}, "2 of 3 members are training"),
         ({"left_out": True}, {}, "2 of 3 members are training"),
         ({"can_compute": False}, {}, "2 of 3 members are training"),
-        ({"state": "failed"}, {"resting": ("pi-2",)}, "2 of 3 members are training"),
+        ({"state": "failed"}, {"standby": ("pi-2",)}, "2 of 3 members are training"),
         (
             {"state": "failed"},
-            {"resting": ("pi-1",)},
+            {"standby": ("pi-1",)},
             "1 of 3 members is training; pi-1 is on standby",
         ),
-        ({"state": "failed"}, {"alone": "attic"}, "Single-node mode on attic. Round time: 5.0 ms"),
         (
             {"state": "failed"},
-            {"alone": "pi-2"},
+            {"solo_trainer": "attic"},
+            "Single-node mode on attic. Round time: 5.0 ms",
+        ),
+        (
+            {"state": "failed"},
+            {"solo_trainer": "pi-2"},
             "pi-2 was training in single-node mode and is unavailable",
         ),
     ],
@@ -408,7 +414,7 @@ def test_work_line_counts_only_members_that_train(
     third: dict[str, Any], mode: dict[str, Any], expected: str
 ) -> None:
     members = member("attic"), member("pi-1"), member("pi-2", **third)
-    running = job(ways=msgspec.structs.replace(ModeStatus("", "", 5.0, 9.0), **mode))
+    running = job(mode=msgspec.structs.replace(ModeStatus("", "", 5.0, 9.0), **mode))
     assert text_of(node(members=members, jobs=(running,)))["work"] == expected
 
 

@@ -90,13 +90,13 @@ def test_headline_is_a_verdict_and_one_sentence(make_job: MakeJob) -> None:
 
     assert headline() == ("ready", "good", "3 machines are ready. No job is running.")
     assert headline(make_job()) == ("healthy", "good", "mnist-2nn is training on 3 machines.")
-    ways = ModeStatus(alone="attic", fastest="attic", alone_ms=13.0, together_ms=180.0)
-    assert headline(make_job(ways=ways))[2] == (
+    ways = ModeStatus(solo_trainer="attic", fastest="attic", solo_ms=13.0, active_ms=180.0)
+    assert headline(make_job(mode=ways))[2] == (
         "mnist-2nn is training in single-node mode on attic, which is faster. The other machines "
         "replicate its state."
     )
-    ways = ModeStatus("", "attic", 400.0, 118.0, resting=("pi",), everybody_ms=1500.0)
-    assert headline(make_job(ways=ways))[2] == (
+    ways = ModeStatus("", "attic", 400.0, 118.0, standby=("pi",), all_ms=1500.0)
+    assert headline(make_job(mode=ways))[2] == (
         "mnist-2nn is training on 2 machines. pi is on standby, which is faster."
     )
     away = (member("desk"), member("attic"), member("pi", state="failed"))

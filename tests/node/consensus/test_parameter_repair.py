@@ -44,4 +44,4 @@ def test_member_that_differs_despite_an_equal_signature_is_repaired_from_then_on
     cluster.hosts[2].corrupt_next_state(job)
     train(cluster)
     assert mismatches(cluster, 2) == ["replica rounded differently"]
-    assert not cluster.status(2).concerns
+    assert not cluster.status(2).health_warnings

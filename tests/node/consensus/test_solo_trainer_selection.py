@@ -89,6 +89,6 @@ def test_second_fastest_host_takes_over_when_fastest_crashes(unit_us: tuple[int,
     cluster.crash(1)
     wait_for_trainer(cluster, unit_us.index(200))
     (job,) = cluster.hosts[0].node.jobs(cluster.agenda.now_us)
-    assert job.ways.alone == cluster.hosts[unit_us.index(200)].node.status(0).name
+    assert job.mode.solo_trainer == cluster.hosts[unit_us.index(200)].node.status(0).name
     cluster.restart(1)
     wait_for_trainer(cluster, 1)

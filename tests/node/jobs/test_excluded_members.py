@@ -64,7 +64,7 @@ def test_excluded_member_is_shown_in_status_and_causes_no_warnings() -> None:
     for number in range(4):
         status = cluster.status(number)
         assert [member.name for member in status.members if member.left_out] == ["host-2"]
-        assert (status.concerns, status.pause, status.catching_up) == ((), "", "")
+        assert (status.health_warnings, status.pause, status.catching_up) == ((), "", "")
         assert sorted(status.topology.shares) == ["host-0", "host-1", "host-3"]
         assert sum(status.topology.shares.values()) == 16
 

@@ -185,4 +185,4 @@ def test_warning_about_member_that_refused_running_job_clears_once_it_computes()
 def worker_warnings(cluster: SimCluster) -> list[str]:
     """Return the leader's health warnings about workers."""
     leader = next(n for n in range(3) if cluster.status(0).leader == f"host-{n}")
-    return [c.text for c in cluster.status(leader).concerns if c.subject == "worker"]
+    return [c.text for c in cluster.status(leader).health_warnings if c.subject == "worker"]

@@ -28,7 +28,7 @@ def test_members_with_another_version_are_named_and_block_forced_recovery(versio
         host.deliver(events.VersionDiffers(other.node_id, version))
     status = cluster.status(2)
     assert "--force" not in status.advice
-    (warning,) = (c for c in status.concerns if c.subject == "versions")
+    (warning,) = (c for c in status.health_warnings if c.subject == "versions")
     assert warning.text.startswith(summary)
     assert advice in warning.advice
     assert [m.state for m in status.members] == ["other version", "other version", "alive"]

@@ -26,7 +26,7 @@ def test_member_behind_a_router_sees_all_others_and_starts_a_job(cluster: SimClu
     status = cluster.status(4)
     assert (status.state, status.hears_quorum, status.pause) == (NodeState.MEMBER, True, "")
     assert {member.state for member in status.members} == {"alive"}
-    assert status.topology.unreachable == status.concerns == ()
+    assert status.topology.unreachable == status.health_warnings == ()
     for host in cluster.hosts:
         host.unit_us = 10_000
     cluster.submit(4, epochs=20)
@@ -45,7 +45,7 @@ def test_cluster_freezes_and_warns_until_its_only_public_machine_restarts(
     cluster.run_for(3 * SECOND_US)
     status = cluster.status(4)
     assert status.state is NodeState.FROZEN
-    (warning,) = status.concerns
+    (warning,) = status.health_warnings
     assert "host-1" in warning.text
     cluster.restart(0)
     cluster.run_until(

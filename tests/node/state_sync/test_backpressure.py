@@ -103,19 +103,19 @@ def test_job_waits_without_alarms_until_half_of_the_members_have_space(solo: boo
     cluster.run_for(70 * SECOND_US)
     assert cluster.oracle.entries == entries
     for status in cluster.statuses():
-        (warning,) = status.concerns
+        (warning,) = status.health_warnings
         assert "waits for disk space on host-1 and host-2" in warning.text
         assert not status.pause
     assert run.count("job waits") == 3
 
     run.report(40, 20, 50)
     run.wait_before(50, "host-0 and host-1")
-    assert all(len(status.concerns) == 1 for status in cluster.statuses())
+    assert all(len(status.health_warnings) == 1 for status in cluster.statuses())
     run.report(None, -1, 10**30)
     run.wait_for_job("finished", STEPS)
     assert run.kinds == {EntryKind.SEGMENT if solo else EntryKind.ROUND}
     assert run.count("ballot started") == run.count("worker lost") == 0
-    assert not any(status.concerns for status in cluster.statuses())
+    assert not any(status.health_warnings for status in cluster.statuses())
 
 
 def test_solo_trainer_needs_space_itself_and_writes_every_kept_state() -> None:
@@ -145,7 +145,7 @@ def test_standby_member_neither_counts_nor_copies_the_state_at_every_wait() -> N
     for kept in (30, 40, 50):
         run.report(*[kept - 10] * 3)
         run.wait_for_job("running", kept - 1, "disk space on host-0, host-1 and host-2")
-    assert run.cluster.jobs(0)[-1].ways.resting == ("host-4",)
+    assert run.cluster.jobs(0)[-1].mode.standby == ("host-4",)
     assert run.count("state installed") <= 1
     run.report(None)
     run.wait_for_job("finished", STEPS)

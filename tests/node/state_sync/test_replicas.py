@@ -51,9 +51,11 @@ def test_member_with_diverged_replica_fetches_correct_state_and_continues(
     cluster.run_until(lambda: cluster.oracle.rounds > reached + 5, within_us=5 * SECOND_US)
     assert not cluster.hosts[bad].is_corrupted
     assert all(host.is_up for host in cluster.hosts)
-    (warning,) = cluster.status(bad).concerns
+    (warning,) = cluster.status(bad).health_warnings
     assert f"host-{bad} has discarded its replica" in warning.text
-    assert [cluster.status(n).concerns for n in range(hosts) if n != bad] == [()] * (hosts - 1)
+    assert [cluster.status(n).health_warnings for n in range(hosts) if n != bad] == [()] * (
+        hosts - 1
+    )
 
 
 def test_second_divergence_ends_job_on_that_member_but_not_its_daemon() -> None:
@@ -68,7 +70,7 @@ def test_second_divergence_ends_job_on_that_member_but_not_its_daemon() -> None:
         cluster.run_for(2 * SECOND_US)
     assert "worker failed" in events_of(cluster, bad)
     assert not computes(cluster, bad)
-    (warning,) = cluster.status(bad).concerns
+    (warning,) = cluster.status(bad).health_warnings
     assert f"has ended on host-{bad}" in warning.text
     reached = cluster.oracle.rounds
     cluster.run_until(lambda: cluster.oracle.rounds > reached + 5, within_us=5 * SECOND_US)
@@ -78,4 +80,4 @@ def test_second_divergence_ends_job_on_that_member_but_not_its_daemon() -> None:
     cluster.run_until(lambda: cluster.job_state(bad) == "stopped", within_us=5 * SECOND_US)
     cluster.submit(bad)
     cluster.run_until(lambda: cluster.job_state(bad) == "finished", within_us=20 * SECOND_US)
-    assert cluster.status(bad).concerns == ()
+    assert cluster.status(bad).health_warnings == ()

@@ -31,7 +31,7 @@ def set_sample_time(cluster: SimCluster, unit_us: int) -> None:
 
 
 def warnings_of(cluster: SimCluster) -> list[tuple[HealthWarning, ...]]:
-    return [status.concerns for status in cluster.statuses()]
+    return [status.health_warnings for status in cluster.statuses()]
 
 
 def collect_warnings(cluster: SimCluster, seconds: int) -> set[str]:
@@ -107,7 +107,7 @@ def test_warning_names_member_that_responds_but_sends_no_heartbeats() -> None:
     cluster.loses = lambda host, send: host is mute and isinstance(send.message, Heartbeat)
     cluster.run_for(40 * SECOND_US)
     for number in (0, 2):
-        texts = [warning.text for warning in cluster.status(number).concerns]
+        texts = [warning.text for warning in cluster.status(number).health_warnings]
         assert any("host-1 responds but has sent no heartbeat" in text for text in texts)
 
 
@@ -115,7 +115,7 @@ def test_daemon_warns_when_its_own_tick_loop_has_stalled() -> None:
     cluster = training(2, seed=7)
     node = cluster.hosts[1].node
     assert node is not None
-    (warning,) = node.status(cluster.agenda.now_us + 60 * SECOND_US).concerns[:1]
+    (warning,) = node.status(cluster.agenda.now_us + 60 * SECOND_US).health_warnings[:1]
     assert "greedwd on host-1 has been stalled" in warning.text
     assert warning.advice.startswith("restart greedwd on host-1")
 
@@ -127,11 +127,11 @@ def test_failed_worker_is_reported_by_its_node_and_the_leader_and_later_by_all()
     job = cluster.jobs(0)[-1].id
     cluster.hosts[idle].kill_worker(job, "worker died: signal 9\nits last lines")
     cluster.run_for(30 * SECOND_US)
-    (own,) = cluster.status(idle).concerns
+    (own,) = cluster.status(idle).health_warnings
     assert own.text == f"job {job} continues without host-{idle}: worker died: signal 9"
-    (at_leader,) = cluster.status(leader).concerns
+    (at_leader,) = cluster.status(leader).health_warnings
     assert at_leader.text == f"the job continues without host-{idle}: worker died: signal 9"
-    assert cluster.status(third).concerns == ()
+    assert cluster.status(third).health_warnings == ()
     cluster.run_for(40 * SECOND_US)
-    (warning,) = cluster.status(third).concerns
+    (warning,) = cluster.status(third).health_warnings
     assert warning.text.startswith(f"host-{idle} has not computed for ")
